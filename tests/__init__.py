@@ -1,4 +1,4 @@
-"""The tests of a package are in the folder with its name: tests/raft for nokv.raft, for example. Other folders:
+"""The tests of a package are in the folder with its name: tests/server/raft for nokv.raft, for example. Other folders:
 
 - `processes`     real clusters under faults and load
 - `sim`           whole clusters on virtual time

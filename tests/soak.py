@@ -67,7 +67,7 @@ def raft(rng: Random) -> Iterator[Command]:
     """Run the Raft core with random faults."""
     while True:
         first = rng.randrange(SEED_MAX)
-        yield ".venv/bin/python", "-m", "tests.raft.explorer", "--seeds", f"{first}:{first + 100}"
+        yield ".venv/bin/python", "-m", "tests.server.raft.explorer", "--seeds", f"{first}:{first + 100}"
 
 
 def properties(rng: Random) -> Iterator[Command]:

@@ -16,8 +16,8 @@ import msgspec
 from msgspec import Struct
 
 from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
+from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.proto.region import PeerRole, Region
-from nokv.proto.scheduling import UNKNOWN_BYTES, RegionLoad
 
 INFINITE_MS: Final = 1 << 62
 """Age of an event that has never happened."""

@@ -19,7 +19,7 @@ from nokv.control.change_detector import reuse_if_equal
 from nokv.control.resync_backoff import ResyncBackoff
 from nokv.proto.control import RegionRoute, StoreHeartbeat
 from nokv.proto.ids import RegionId, StoreId
-from nokv.proto.scheduling import RegionLoad
+from nokv.proto.placement.scheduling import RegionLoad
 
 NEVER_MS: Final = -1
 """Age of a store without a heartbeat."""

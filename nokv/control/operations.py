@@ -24,7 +24,7 @@ from msgspec import Struct
 from nokv.control.cluster_view import ClusterView
 from nokv.control.steps import Step, StepRequest, describe, is_done, replica_age_ms, request_for, step_fault, view_after
 from nokv.proto.ids import RegionId
-from nokv.proto.scheduling import OperationKind, OperationState, OperationStatus, QueueStatus
+from nokv.proto.placement.scheduling import OperationKind, OperationState, OperationStatus, QueueStatus
 
 STEP_RETRY_MS: Final = 2_000
 """Time between two requests for the same step. The time between two requests is as long as two heartbeat intervals, so

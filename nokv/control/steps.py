@@ -18,7 +18,7 @@ from nokv.control.cluster_view import INFINITE_MS, ClusterView, RegionView
 from nokv.proto import control, region_changes
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId, WorkerId
-from nokv.proto.moves import MoveWorkerRequest
+from nokv.proto.placement.moves import MoveWorkerRequest
 from nokv.proto.region import PeerRole, printable
 from nokv.proto.region_changes import ChangePeersRequest, MergeRequest, PeerChange, PeerChangeKind
 

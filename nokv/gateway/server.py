@@ -16,7 +16,7 @@ from itertools import count
 from typing import Final, cast
 
 from nokv.gateway.call import Request
-from nokv.gateway.commands import Commands
+from nokv.gateway.commands.table import Commands
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.outcomes import OUTCOME_S
 from nokv.gateway.request_timer import REQUEST_S, RequestTimer

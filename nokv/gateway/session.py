@@ -11,7 +11,8 @@ from typing import Final
 import nokv
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.call import Request
-from nokv.gateway.commands import (
+from nokv.gateway.commands.connection import checked_name
+from nokv.gateway.commands.table import (
     COMMANDS,
     Batching,
     Commands,
@@ -20,7 +21,6 @@ from nokv.gateway.commands import (
     error_reply,
     with_prefix,
 )
-from nokv.gateway.connection_commands import checked_name
 from nokv.gateway.databases import DEFAULT, Database, database_of
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer

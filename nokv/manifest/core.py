@@ -35,10 +35,11 @@ from nokv.manifest.stores.addresses import TRY_MS, Addresses, authenticated
 from nokv.manifest.stores.lifecycle import StoreLifecycle
 from nokv.manifest.stores.membership import ALIAS_STEP, StoreMembership
 from nokv.manifest.stores.runs import Runs, RunStatus
-from nokv.proto import control, errors, moves, scheduling, stores
+from nokv.proto import control, errors, stores
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, WorkerId, physical_ms
 from nokv.proto.link import FROM_CLIENT, FROM_FORMER_STORE, FROM_MISDIRECTED, FROM_ROUTER, FROM_STORE, FROM_WORKER
+from nokv.proto.placement import moves, scheduling
 from nokv.proto.stats import NodeStatus
 from nokv.proto.stores import StoreLocation
 from nokv.status.cluster_state import CLUSTER_STATE_MS, REGIONS_MAX, ClusterState, PeerNode, StatusExchange

@@ -22,8 +22,8 @@ from nokv.control.tso import Oracle
 from nokv.manifest.identity import StoreIdentity
 from nokv.proto.control import RegionRoute, RegionStatus, RouterReport, StatusReply, WorkerHeartbeat
 from nokv.proto.ids import ClusterId, Incarnation, PeerId, RegionId, StoreId, Term, WorkerId
+from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region
-from nokv.proto.scheduling import RegionLoad
 from nokv.proto.stats import (
     PROBLEMS_MAX,
     ChildStatus,

@@ -48,7 +48,7 @@ Percolator and TiKV keep rollback records among the commit records. In the forma
 a commit can have the same key and must be merged, and a key whose transactions keep failing gets a run of rollback
 records that every reader steps over until collection: 10,000 of them cost a read about 10 ms. NoKV avoids both
 problems, because its rollback records are separate from the commit records. Separate records cost one more lookup for
-each write, which takes about a microsecond. `tests/mvcc/test_cost.py` counts the engine calls.
+each write, which takes about a microsecond. `tests/server/mvcc/test_cost.py` counts the engine calls.
 
 Example: a transaction in two phases
 ------------------------------------

@@ -10,22 +10,22 @@ The leader assigns commit_ts and ts_limit and checks requests before it proposes
 from typing import Final, assert_never
 
 from nokv.mvcc.atomic import atomic
-from nokv.mvcc.changes import changes
 from nokv.mvcc.delete_range import delete_range
 from nokv.mvcc.gc import gc
 from nokv.mvcc.limits import APPLY_LIMITS, LIMITS, ApplyLimits, Limits
 from nokv.mvcc.one_phase import one_phase
-from nokv.mvcc.range_index import RangeIndex
 from nokv.mvcc.reader import batch_get, get
-from nokv.mvcc.recent_changes import RecentChanges
 from nokv.mvcc.records import NO_TS
 from nokv.mvcc.scan import scan
+from nokv.mvcc.scan_index.range_index import RangeIndex
 from nokv.mvcc.two_phase.commit import commit
 from nokv.mvcc.two_phase.prewrite import prewrite
 from nokv.mvcc.two_phase.resolve import resolve
 from nokv.mvcc.two_phase.rollback import rollback
 from nokv.mvcc.two_phase.txn_status import check_txn_status, heartbeat
 from nokv.mvcc.validate import keys_of, observed_ts, range_of, validate
+from nokv.mvcc.watch.changes import changes
+from nokv.mvcc.watch.recent_changes import RecentChanges
 from nokv.proto.errors import ErrorDetail, SnapshotTooOld
 from nokv.proto.ids import Ts
 from nokv.proto.kv import (

@@ -15,9 +15,9 @@ from collections.abc import Generator, Iterator
 from typing import Final
 
 from nokv.mvcc.key_state import locked_error, newest_commit, newest_version, read_value
-from nokv.mvcc.range_index import RangeIndex
 from nokv.mvcc.reader import blocks
 from nokv.mvcc.records import CommitRecord, WriteKind, decode_commit, decode_lock
+from nokv.mvcc.scan_index.range_index import RangeIndex
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import ScanReply

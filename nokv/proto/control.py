@@ -10,8 +10,8 @@ from typing import Final
 from msgspec import Struct
 
 from nokv.proto.ids import ClusterId, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts, WorkerId
+from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region
-from nokv.proto.scheduling import RegionLoad
 from nokv.proto.stats import NodeStatus, NodeSummary, RouterStats, WorkerStats
 from nokv.proto.stores import ChangeStore, LogExtent, RegisterStore, StoreLocation, StoreStart
 from nokv.proto.stores import StoreInfo as StoreInfo

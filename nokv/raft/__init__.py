@@ -2,7 +2,7 @@
 
 The documentation assumes that you know the paper ("In Search of an Understandable Consensus Algorithm", extended
 version). "The thesis" is Diego Ongaro's dissertation about Raft. The package behaves like etcd/raft and passes the
-published test cases of etcd/raft byte for byte (tests/raft/conformance). The package knows nothing about regions, keys
+published test cases of etcd/raft byte for byte (tests/server/raft/conformance). The package knows nothing about regions, keys
 or transactions.
 
 Vocabulary

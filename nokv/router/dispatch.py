@@ -148,7 +148,7 @@ class Dispatcher:
         counters = self.counters
         counters.client_messages += 1
         if len(message) >= HEADER_BYTES:
-            # The common case comes first: a single frame for a region of this node (tests/router/bench.py).
+            # The common case comes first: a single frame for a region of this node (tests/server/router/bench.py).
             prefix, kind, body_bytes, _request_id, region_id = FIELDS.unpack_from(message, 0)
             if body_bytes + HEADER_BYTES == len(message) and prefix == PREFIX and FROM_CLIENTS[kind]:
                 queue = self._routes.get(region_id)

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from nokv.proto.control import RegionRoute, StatusReply, StoreHeartbeat, StoreInfo
 from nokv.proto.ids import ClusterId, StoreId
-from nokv.proto.scheduling import RegionLoad
+from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.stats import ChildStatus, NodeSummary, Problem
 
 CLUSTER_STATE_MS: Final = 500

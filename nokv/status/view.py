@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from nokv.proto.control import StatusReply, StoreInfo
 from nokv.proto.ids import StoreId
-from nokv.proto.scheduling import UNKNOWN_BYTES, RegionLoad
+from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.proto.stats import Histogram, NodeStatus, NodeSummary, RegionTraffic, WorkerSummary
 from nokv.status.buckets import merge, percentile_us
 from nokv.status.cluster_state import ClusterState

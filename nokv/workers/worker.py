@@ -41,7 +41,6 @@ from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.admission import Admission
-from nokv.workers.change_waits import ChangeWaits
 from nokv.workers.effects import Effects
 from nokv.workers.gc.collector import GarbageCollector
 from nokv.workers.gc.lock_age import LockWatch
@@ -50,13 +49,14 @@ from nokv.workers.metrics.load_watch import LoadWatch
 from nokv.workers.metrics.meter import LoopStatistics
 from nokv.workers.metrics.region_reports import RegionReports, status_of
 from nokv.workers.metrics.status_report import ReplicaTotals, log_figures, raft_figures
-from nokv.workers.moves.move_record import recover_moves
-from nokv.workers.moves.moves import WorkerMoves
 from nokv.workers.region_changes.membership import MembershipChanges
 from nokv.workers.region_changes.merges import Merges
+from nokv.workers.region_changes.moves.move_record import recover_moves
+from nokv.workers.region_changes.moves.moves import WorkerMoves
 from nokv.workers.region_changes.replica_removal import ReplicaRemovals
 from nokv.workers.region_changes.scheduler_steps import request_in, send_outcomes
 from nokv.workers.region_changes.splits import Splits
+from nokv.workers.replica.change_waits import ChangeWaits
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.startup import begin_log, make_replica, restore_all, start_replica
 from nokv.workers.replica.state_machine import RegionStateMachine

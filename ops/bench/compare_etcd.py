@@ -19,12 +19,13 @@ from pathlib import Path
 
 from nokv.cli.common.output import emit_json
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_USAGE
-from ops.bench import etcd_peer, results
+from ops.bench import etcd_peer
+from ops.bench.comparison import results
+from ops.bench.comparison.options import add_options, argument, finish
+from ops.bench.comparison.plot import plot
+from ops.bench.comparison.rounds import Peer, Period, measure_rounds
 from ops.bench.etcd_load import find_generator
 from ops.bench.nokv_peer import NokvPeer, Version, parse_version
-from ops.bench.options import add_options, argument, finish
-from ops.bench.plot import plot
-from ops.bench.rounds import Peer, Period, measure_rounds
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

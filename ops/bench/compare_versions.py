@@ -13,10 +13,10 @@ from collections.abc import Sequence
 
 from nokv.cli.common.output import emit_json
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
-from ops.bench import results
+from ops.bench.comparison import results
+from ops.bench.comparison.options import add_options, argument, finish
+from ops.bench.comparison.rounds import Period, measure_rounds
 from ops.bench.nokv_peer import NokvPeer, parse_version
-from ops.bench.options import add_options, argument, finish
-from ops.bench.rounds import Period, measure_rounds
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -14,7 +14,7 @@ from typing import Final, Protocol
 from msgspec import Struct
 
 from nokv.testing.lost_writes.writers import key_of
-from ops.bench.cases import Case, Layout
+from ops.bench.comparison.cases import Case, Layout
 from ops.bench.etcd_cluster import in_base64, post
 
 KEY_BYTES: Final = 16

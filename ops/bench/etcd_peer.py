@@ -5,11 +5,11 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from ops.bench.cases import Case, Layout
+from ops.bench.comparison.cases import Case, Layout
+from ops.bench.comparison.processor_time import CLIENT, processor_seconds
+from ops.bench.comparison.rounds import Period, Sample
 from ops.bench.etcd_cluster import EtcdCluster
 from ops.bench.etcd_load import Generator
-from ops.bench.processor_time import CLIENT, processor_seconds
-from ops.bench.rounds import Period, Sample
 
 NAME: Final = "etcd"
 

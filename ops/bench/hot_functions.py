@@ -24,11 +24,11 @@ from msgspec import Struct
 
 from nokv.cli.common.output import table
 from nokv.runtime.exit_codes import EXIT_FINE, EXIT_USAGE
-from ops.bench.cases import Case, choose
+from ops.bench.comparison.cases import Case, choose
+from ops.bench.comparison.options import argument
+from ops.bench.comparison.processor_time import CLIENT, processor_seconds
+from ops.bench.comparison.rounds import Period
 from ops.bench.nokv_peer import NokvPeer, Version, parse_version
-from ops.bench.options import argument
-from ops.bench.processor_time import CLIENT, processor_seconds
-from ops.bench.rounds import Period
 
 SAMPLES_PER_S: Final = 100
 BEFORE_END_S: Final = 0.1

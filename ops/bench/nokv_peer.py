@@ -13,9 +13,9 @@ from msgspec import Struct
 from nokv.cli.bench.clients import Launch, Watch, measure
 from nokv.cli.bench.command import BenchResult, summarise
 from nokv.cli.bench.load import LoadSpec
-from ops.bench.cases import Case, Layout
-from ops.bench.processor_time import ProcessorTime
-from ops.bench.rounds import Period, Sample
+from ops.bench.comparison.cases import Case, Layout
+from ops.bench.comparison.processor_time import ProcessorTime
+from ops.bench.comparison.rounds import Period, Sample
 from ops.bench.version_process import ClusterSpec, Serving
 
 PROGRAM: Final = Path(__file__).with_name("version_process.py")

@@ -15,7 +15,7 @@ from typing import Final
 from msgspec import Struct
 
 import nokv
-from nokv.proto.scheduling import OperationKind, OperationStatus
+from nokv.proto.placement.scheduling import OperationKind, OperationStatus
 from nokv.testing.cluster import LocalCluster
 from ops.cluster_tests.program import Log, Program
 

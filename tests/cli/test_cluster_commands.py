@@ -21,7 +21,7 @@ from nokv.node.admin import Address, AdminClient, AdminError, AdminRequest, stat
 from nokv.proto.control import HelloReply, RegionRoute, RegionStatus, StatusReply, StoreInfo
 from nokv.proto.frame import VERSION, Frame, Kind
 from nokv.proto.ids import ClusterId, LogIndex, PeerId, StoreId, Term, WorkerId
-from nokv.proto.moves import MoveWorkerReply
+from nokv.proto.placement.moves import MoveWorkerReply
 from nokv.proto.region import Peer, PeerRole, Region
 from nokv.proto.stats import NodeStatus, RouterStats, WorkerStats, WorkerStatus
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNREACHABLE

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 from random import Random
 
 from nokv.client.hooks import Hooks
-from nokv.gateway.commands import Commands
+from nokv.gateway.commands.table import Commands
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.resp import Reply, Requests

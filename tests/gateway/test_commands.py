@@ -8,12 +8,12 @@ from redis.lock import Lock
 
 import nokv
 from nokv.client.hooks import Hooks
-from nokv.gateway.command_info import COMMAND_INFO
-from nokv.gateway.commands import COMMANDS, Commands, can_repeat, error_reply
+from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.commands.scripts import SCRIPTS
+from nokv.gateway.commands.table import COMMANDS, Commands, can_repeat, error_reply
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.resp import OK, ClusterError, Reply
-from nokv.gateway.scripts import SCRIPTS
 from nokv.gateway.session import Session
 from tests.gateway.memory_gateway import MemoryGateway, answers
 

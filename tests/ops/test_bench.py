@@ -10,14 +10,14 @@ from xml.etree import ElementTree
 import pytest
 
 from ops.bench import compare_etcd, compare_versions
-from ops.bench.cases import CASES, Case, Layout, choose
+from ops.bench.comparison.cases import CASES, Case, Layout, choose
+from ops.bench.comparison.plot import plot
+from ops.bench.comparison.processor_time import ProcessorTime, processor_seconds
+from ops.bench.comparison.results import compare, median
+from ops.bench.comparison.rounds import Period, Sample, measure_rounds
 from ops.bench.etcd_load import Load, parse_report
 from ops.bench.hot_functions import Function, hottest
 from ops.bench.nokv_peer import parse_version
-from ops.bench.plot import plot
-from ops.bench.processor_time import ProcessorTime, processor_seconds
-from ops.bench.results import compare, median
-from ops.bench.rounds import Period, Sample, measure_rounds
 
 ROOT = Path(__file__).parents[2]
 

@@ -153,7 +153,7 @@ def test_the_simulator_gives_identical_runs_with_compiled_modules(unpacked: Path
 def test_the_tests_of_transactions_pass_with_compiled_modules(unpacked: Path) -> None:
     """They are run outside the project, so that Python finds the compiled modules first."""
     options = ("-q", "-p", "no:cacheprovider", f"--rootdir={ROOT}", "-c", str(ROOT / "pyproject.toml"))
-    run_in(unpacked, "-m", "pytest", *options, "-m", "not soak", str(ROOT / "tests/mvcc"))
+    run_in(unpacked, "-m", "pytest", *options, "-m", "not soak", str(ROOT / "tests/server/mvcc"))
 
 
 @pytest.mark.soak

@@ -9,7 +9,7 @@ from collections import Counter
 
 from nokv.runtime.variant import variant
 from tests.sim.faults import FAULTS, kinds_of
-from tests.sim.impairments import IMPAIRMENTS, impairments_of
+from tests.sim.impairments.kinds import IMPAIRMENTS, impairments_of
 from tests.sim.mutants import MUTANTS
 from tests.sim.options import SECONDS
 from tests.sim.runner import Job, hunt, many, one

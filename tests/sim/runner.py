@@ -20,9 +20,9 @@ from random import Random
 import msgspec
 from msgspec import Struct
 
-from tests.sim.availability import ImpairedWorld, draw_healthy
 from tests.sim.faults import kinds_of
-from tests.sim.impairments import impairments_of
+from tests.sim.impairments.availability import ImpairedWorld, draw_healthy
+from tests.sim.impairments.kinds import impairments_of
 from tests.sim.mutants import SEEDS_MAX, Mutant, applied
 from tests.sim.options import SECONDS, draw
 from tests.sim.trace import TraceLog

@@ -16,7 +16,7 @@ import pytest
 from nokv import NokvError
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, StoreId, WorkerId
-from nokv.proto.moves import MoveWorkerRequest
+from nokv.proto.placement.moves import MoveWorkerRequest
 from nokv.runtime.fault_sites import SITES
 from tests.sim.cluster import Cluster
 from tests.sim.faults.site import kill_action, power_off_action

@@ -1,4 +1,4 @@
-"""Features that only the store in memory has. tests/conformance has the tests for stores of all kinds."""
+"""Features that only the store in memory has. tests/client/conformance has the tests for stores of all kinds."""
 
 import asyncio
 import socket

@@ -13,7 +13,7 @@ from nokv.cli.cluster.regions import wait_until_listed
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import duration, emit_json, table
-from nokv.proto.scheduling import OperationStatus, SchedulerStatus
+from nokv.proto.placement.scheduling import OperationStatus, SchedulerStatus
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from nokv.cli.common.reach import Reach
 from nokv.cli.top.poll import take_sample
 from nokv.cli.top.rows import ClusterSample, region_rows
 from nokv.proto.control import StatusReply
-from nokv.proto.scheduling import OperationStatus, SchedulerStatus
+from nokv.proto.placement.scheduling import OperationStatus, SchedulerStatus
 from nokv.proto.stores import StoreState, StoreView
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 

@@ -16,7 +16,7 @@ import nokv
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import reach_options
 from nokv.config import is_loopback
-from nokv.gateway.commands import Commands
+from nokv.gateway.commands.table import Commands
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.server import Server
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_FINE, EXIT_PORT, EXIT_UNREACHABLE, EXIT_USAGE

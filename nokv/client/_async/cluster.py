@@ -22,14 +22,14 @@ from nokv.proto.control import RegionRoute, StatusReply, StatusRequest, StoreInf
 from nokv.proto.errors import decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, StoreId
-from nokv.proto.region import Region
-from nokv.proto.scheduling import (
+from nokv.proto.placement.scheduling import (
     OperationsReply,
     OperationsRequest,
     SchedulersReply,
     SchedulersRequest,
     SchedulerStatus,
 )
+from nokv.proto.region import Region
 from nokv.proto.stats import has_control_leader
 from nokv.proto.stores import (
     DecommissionReply,

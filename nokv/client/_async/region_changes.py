@@ -33,7 +33,7 @@ from nokv.proto.control import (
 from nokv.proto.errors import EpochNotMatch, ErrorDetail, InvalidArgument, ServerIsBusy, decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId, WorkerId
-from nokv.proto.moves import MoveWorkerReply, MoveWorkerRequest
+from nokv.proto.placement.moves import MoveWorkerReply, MoveWorkerRequest
 from nokv.proto.region import PeerRole, Region
 from nokv.proto.region_changes import (
     ChangePeersReply,

@@ -26,7 +26,7 @@ from nokv.proto.errors import decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, StoreId
 from nokv.proto.region import Region
-from nokv.proto.scheduling import (
+from nokv.proto.placement.scheduling import (
     OperationsReply,
     OperationsRequest,
     SchedulersReply,

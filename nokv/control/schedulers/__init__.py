@@ -9,7 +9,7 @@ scheduler is called as `scheduler(view, settings) -> plans`, and must keep to th
   is not worse off afterwards than the giver was before, and only if the difference is larger than measuring errors.
 - It returns at most BATCH plans. The next call is only a second later and has newer data.
 
-`tests/control/test_schedulers.py` runs the schedulers on model clusters and checks that they come to rest.
+`tests/server/control/test_schedulers.py` runs the schedulers on model clusters and checks that they come to rest.
 
 `repair` replaces replicas on stores that are gone or leaving, and `replica_count` adds replicas up to the configured
 number. `leader_balance`, `replica_balance` and `worker_balance` spread the load. `splits` and `merges` change regions.

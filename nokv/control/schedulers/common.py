@@ -7,7 +7,7 @@ from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, StoreView, after_copy
 from nokv.control.operations import TIMEOUT_MS
 from nokv.proto.ids import RegionId, StoreId
-from nokv.proto.scheduling import OperationKind
+from nokv.proto.placement.scheduling import OperationKind
 
 BATCH: Final = 8
 """Most plans that a scheduler returns at once: about as many as the queue starts in one or two ticks."""

@@ -26,7 +26,7 @@ from nokv.control.schedulers.common import (
 )
 from nokv.control.steps import TransferLeader
 from nokv.proto.ids import StoreId
-from nokv.proto.scheduling import OperationKind
+from nokv.proto.placement.scheduling import OperationKind
 
 
 def limit_leaders(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:

@@ -18,7 +18,7 @@ from nokv.control.cluster_view import ClusterView, RegionView
 from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.common import BATCH, is_fresh, settled_regions
 from nokv.control.steps import MergeInto, MoveToWorker, Step, worker_of
-from nokv.proto.scheduling import OperationKind
+from nokv.proto.placement.scheduling import OperationKind
 from nokv.region.merge import merge_fault
 
 

@@ -30,8 +30,8 @@ from nokv.control.schedulers.common import (
 )
 from nokv.control.steps import AddLearner, RemovePeer, Replace
 from nokv.proto.ids import StoreId
+from nokv.proto.placement.scheduling import OperationKind
 from nokv.proto.region import PeerRole
-from nokv.proto.scheduling import OperationKind
 
 ABANDONED_MS: Final = 10_000
 """If a voter is lost and the region has had a learner for this time without changes, a replacement was interrupted by a

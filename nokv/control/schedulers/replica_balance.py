@@ -14,7 +14,7 @@ from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.common import COPIES_MAX, accepts_replicas, has_room, pending_copies, settled_regions
 from nokv.control.steps import AddLearner, Replace
 from nokv.proto.ids import StoreId
-from nokv.proto.scheduling import OperationKind
+from nokv.proto.placement.scheduling import OperationKind
 
 SLACK: Final = 20
 """The slack is this fraction (1/20) of the data on the giver, because sizes are estimates."""

@@ -30,7 +30,7 @@ from nokv.control.schedulers.common import (
 )
 from nokv.control.steps import AddLearner, GiveVotes, Step
 from nokv.proto.ids import StoreId
-from nokv.proto.scheduling import UNKNOWN_BYTES, OperationKind
+from nokv.proto.placement.scheduling import UNKNOWN_BYTES, OperationKind
 
 COOLDOWNS: Final = 6
 """A region gets replicas only if it has not changed for this many times `schedule.cooldown_ms`: by default half a

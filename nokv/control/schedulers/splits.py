@@ -13,7 +13,7 @@ from nokv.control.cluster_view import ClusterView, RegionView
 from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.common import BATCH, settled_regions
 from nokv.control.steps import SplitAt
-from nokv.proto.scheduling import OperationKind
+from nokv.proto.placement.scheduling import OperationKind
 
 
 def split_by_size(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:

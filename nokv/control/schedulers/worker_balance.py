@@ -15,7 +15,7 @@ from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.common import MIN_GAIN, MIN_GAP, SETTLE_MS, US_PER_S, format_cores, is_fresh
 from nokv.control.steps import MoveToWorker
 from nokv.proto.ids import RegionId, WorkerId
-from nokv.proto.scheduling import OperationKind
+from nokv.proto.placement.scheduling import OperationKind
 
 
 def balance_workers(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:

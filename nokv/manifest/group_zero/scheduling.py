@@ -29,10 +29,8 @@ from nokv.proto import errors
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId, Term
 from nokv.proto.link import TO_OWN_STORE
-from nokv.proto.moves import MoveWorkerReply, MoveWorkerRequest
-from nokv.proto.region import Region, RegionEpoch
-from nokv.proto.region_changes import ChangeRefusalReason
-from nokv.proto.scheduling import (
+from nokv.proto.placement.moves import MoveWorkerReply, MoveWorkerRequest
+from nokv.proto.placement.scheduling import (
     OperationsReply,
     OperationsRequest,
     OperationState,
@@ -44,6 +42,8 @@ from nokv.proto.scheduling import (
     decode_outcome,
     decode_step,
 )
+from nokv.proto.region import Region, RegionEpoch
+from nokv.proto.region_changes import ChangeRefusalReason
 from nokv.proto.stores import StoreInfo, StoreState
 from nokv.workers.effects import Effects
 from nokv.workers.region_changes.scheduler_steps import outcome_frame

@@ -18,7 +18,7 @@ from nokv.config import NodeConfig
 from nokv.manifest.identity import IdentityError, StoreIdentity, read_identity, verify
 from nokv.manifest.moves.placement import Progress
 from nokv.manifest.moves.rehoming import Rehoming
-from nokv.mvcc.range_index import index_of
+from nokv.mvcc.scan_index.range_index import index_of
 from nokv.proto.ids import ClusterId, StoreId, WorkerId
 from nokv.runtime import exit_codes, process
 from nokv.runtime.fault_sites import site

@@ -2,7 +2,7 @@
 replica.
 
 Schedulers and operators move replicas to spread the load, and a merge needs both regions on the same worker. The source
-worker copies the replica to the target worker (`nokv.workers.moves`). When the copy is complete and the source has
+worker copies the replica to the target worker (`nokv.workers.region_changes.moves`). When the copy is complete and the source has
 stopped serving, the catalog names the target. The checkpoint with this entry is the decision, so a crash at any time
 leaves one replica.
 
@@ -24,7 +24,14 @@ from nokv.proto import errors
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, RegionId, WorkerId
 from nokv.proto.link import worker_address
-from nokv.proto.moves import MoveDecision, MoveProgress, MoveStage, MoveWorkerReply, MoveWorkerRequest, StartMove
+from nokv.proto.placement.moves import (
+    MoveDecision,
+    MoveProgress,
+    MoveStage,
+    MoveWorkerReply,
+    MoveWorkerRequest,
+    StartMove,
+)
 from nokv.runtime.fault_sites import site
 from nokv.workers.effects import Effects
 

@@ -115,7 +115,7 @@ def read_record(data: bytes, at: int, size: int) -> tuple[Head, bytes] | None:
     """The record at an offset of `size` bytes; None if it is incomplete or a checksum is wrong.
 
     It does the work of `decode_head` and `checked_payload` in one step, because a start reads hundreds of thousands of
-    records (tests/storage/bench.py).
+    records (tests/server/storage/bench.py).
     """
     start = at + HEAD_BYTES
     if start > size:

@@ -22,8 +22,8 @@ from nokv.mvcc.validate import keys_of, range_of
 from nokv.proto.frame import DECODE_ERRORS, Frame
 from nokv.proto.ids import LogIndex, RegionId, WorkerId
 from nokv.proto.kv import READ_KINDS, REQUEST_DECODERS
+from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.proto.region import Region, RegionEpoch, printable
-from nokv.proto.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.proto.stats import HotKey
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import TS_BYTES, decode_key, encode_bounds

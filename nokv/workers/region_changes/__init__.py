@@ -92,7 +92,7 @@ The end of a removed replica (`replica_removal`)
 The removed replica still votes until it receives PeerRemoved. If the remaining replicas lost the removal in a power
 failure, they would need this vote to commit the entry again. If PeerRemoved is lost, the store's manifest repeats the
 message according to the directory. If the store crashes during the removal, it continues with the tombstone and the
-move record of the range (nokv.workers.moves).
+move record of the range (nokv.workers.region_changes.moves).
 
 Leaderships (`leader_eviction`)
 -------------------------------

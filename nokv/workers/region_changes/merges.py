@@ -43,7 +43,7 @@ from nokv.proto import errors
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term, WorkerId
 from nokv.proto.link import TO_MANIFEST
-from nokv.proto.moves import MoveWorkerRequest
+from nokv.proto.placement.moves import MoveWorkerRequest
 from nokv.proto.raft import Message, MessageType
 from nokv.proto.region import Region
 from nokv.proto.region_changes import CancelMerge, CommitMerge, RollbackMerge
@@ -54,9 +54,9 @@ from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.effects import Effects
 from nokv.workers.metrics.region_reports import TOMBSTONES_MAX
-from nokv.workers.moves.move_record import delete_log
 from nokv.workers.region_changes.merge_entries import read_absorbed
 from nokv.workers.region_changes.merge_requests import MergeRequests, propose
+from nokv.workers.region_changes.moves.move_record import delete_log
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.stored_state import stored_region, stored_regions

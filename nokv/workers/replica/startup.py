@@ -23,9 +23,9 @@ from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.snapshot import SnapshotInstaller, Staged, read_staged
 from nokv.storage.wal.log import Wal
-from nokv.workers.moves.move_record import START_RECORDS, checkpoint_if_large
 from nokv.workers.region_changes.conf_changes import conf_state_at_start
 from nokv.workers.region_changes.merge_entries import absorbed_of, end_absorbed
+from nokv.workers.region_changes.moves.move_record import START_RECORDS, checkpoint_if_large
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import StateMachine
 from nokv.workers.replica.stored_state import (

@@ -15,8 +15,8 @@ import msgspec
 from nokv.mvcc.evaluate import evaluate, evaluate_read
 from nokv.mvcc.gc import read_gc_state, write_gc_state
 from nokv.mvcc.limits import Limits
-from nokv.mvcc.range_index import index_of
-from nokv.mvcc.recent_changes import RecentChanges
+from nokv.mvcc.scan_index.range_index import index_of
+from nokv.mvcc.watch.recent_changes import RecentChanges
 from nokv.proto.command import ADMIN, COMMANDS, ORIGIN_BYTES, EntryError, Origin, commands_of, decode_origin
 from nokv.proto.errors import REMEDY, EpochNotMatch, InvalidArgument, MalformedFrame, StaleCommand, UnknownKind
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode_body

@@ -14,9 +14,9 @@ from nokv.proto.control import ChaosReply, ChaosRequest, RegionRoute, StoreInfo
 from nokv.proto.errors import InvalidArgument
 from nokv.proto.frame import Frame, Kind
 from nokv.proto.ids import RegionId, StoreId
-from nokv.proto.scheduling import OperationKind, OperationState, OperationStatus
+from nokv.proto.placement.scheduling import OperationKind, OperationState, OperationStatus
 from tests.cli.fake_node import Answer, FakeNode
-from tests.control.builders import region
+from tests.server.control.builders import region
 
 PLAN = ("replica on store 4", "vote for store 4, none for store 2")
 

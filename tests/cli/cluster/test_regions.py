@@ -16,7 +16,7 @@ from nokv.proto.ids import StoreId
 from nokv.proto.region import printable
 from nokv.proto.stores import StoreState, StoreView
 from tests.cli.fake_node import FakeNode
-from tests.control.builders import region, store
+from tests.server.control.builders import region, store
 
 
 def client_with(**states: StoreState) -> Any:

@@ -10,7 +10,7 @@ from nokv.storage.datadir import DataDir, DirectoryKind
 from nokv.storage.disk import RealDisk
 from nokv.storage.lmdb_engine.engine import LmdbEngine
 from nokv.storage.wal.log import Wal
-from tests.control.builders import region, store
+from tests.server.control.builders import region, store
 
 
 @pytest.fixture

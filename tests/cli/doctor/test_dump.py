@@ -21,7 +21,7 @@ from nokv.proto.region import RegionEpoch
 from nokv.storage.disk import RealDisk
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
-from tests.storage.logs import entry, hard_state, save
+from tests.server.storage.logs import entry, hard_state, save
 
 EPOCH = RegionEpoch(1, 1)
 TS = ts_of(1_700_000_000_000)

@@ -8,7 +8,7 @@ import nokv
 from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Kind
 from nokv.proto.ids import RegionId, StoreId, WorkerId
-from nokv.proto.moves import MoveWorkerReply
+from nokv.proto.placement.moves import MoveWorkerReply
 from tests.client.fakes.fake_cluster import FakeCluster, Fault
 from tests.client.fakes.simulation import Simulation
 

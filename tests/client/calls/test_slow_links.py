@@ -8,9 +8,9 @@ import zmq
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.zmq_socket import STALL_MS, close_socket, open_socket
 from nokv.proto.frame import Kind, encode
-from tests.router.rig import Rig, receive_link
-from tests.router.slow_link import SlowLink
-from tests.router.wire import get
+from tests.server.router.rig import Rig, receive_link
+from tests.server.router.slow_link import SlowLink
+from tests.server.router.wire import get
 
 BYTES_PER_S = 1 << 18
 

@@ -43,7 +43,7 @@ from nokv.proto.errors import (
 )
 from nokv.proto.frame import VERSION, Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import LATEST, TS_STEP, ClusterId, PeerId, RegionId, StoreId, Ts
-from nokv.proto.moves import MoveWorkerReply
+from nokv.proto.placement.moves import MoveWorkerReply
 from nokv.proto.region import Peer, Region, RegionEpoch
 from nokv.proto.region_changes import SplitReply, SplitRequest
 from nokv.proto.stats import NodeStatus, RouterStats

@@ -12,7 +12,7 @@ from types import ModuleType
 import pytest
 
 import nokv
-from nokv.proto.scheduling import OperationKind
+from nokv.proto.placement.scheduling import OperationKind
 from nokv.testing.cluster import LocalCluster
 from tests.processes.waiting import wait_until
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, WorkerId
-from nokv.proto.moves import MoveWorkerRequest
+from nokv.proto.placement.moves import MoveWorkerRequest
 from tests.sim.faults.kinds import Undo, fault
 from tests.sim.options import MS
 

@@ -5,12 +5,12 @@ from typing import Any
 from unittest.mock import patch
 
 from nokv.manifest.moves import rehoming
-from nokv.proto.moves import CopyChunk
+from nokv.proto.placement.moves import CopyChunk
 from nokv.proto.raft import HardState
 from nokv.workers import worker
-from nokv.workers.moves import move_record
-from nokv.workers.moves.source import OutgoingCopy
-from nokv.workers.moves.target import IncomingCopy
+from nokv.workers.region_changes.moves import move_record
+from nokv.workers.region_changes.moves.source import OutgoingCopy
+from nokv.workers.region_changes.moves.target import IncomingCopy
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
 from tests.sim.mutants.kinds import Patches, mutant

@@ -9,11 +9,11 @@ from nokv.client.routing.key_range import KeyRange
 from nokv.client.watching.expiries import Expiries
 from nokv.client.watching.reader import RangeReader
 from nokv.client.watching.window import Window
-from nokv.mvcc import changes
 from nokv.mvcc.limits import Limits
-from nokv.mvcc.recent_changes import RecentChanges
 from nokv.mvcc.records import WriteKind, decode_lock
 from nokv.mvcc.scan import Locks
+from nokv.mvcc.watch import changes
+from nokv.mvcc.watch.recent_changes import RecentChanges
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import RegionId, Ts, ts_of
 from nokv.proto.kv import ChangesReply, ChangesRequest, KeyChange

@@ -1,0 +1,12 @@
+"""The Redis commands that the gateway supports. The table names the function of each command.
+
+    table        the table of commands, and their execution alone, in batches, or in a transaction
+    strings      commands on values, such as GET, SET and INCR
+    keys         expiry, deletion and listing of keys
+    connection   commands about the connection and the server
+    scripts      the scripts of libraries that are supported without Lua
+    lcs          the command LCS
+    info         the information that COMMAND returns
+
+The arguments of these functions are described in nokv.gateway.call.
+"""

@@ -1,0 +1,247 @@
+"""Commands about the connection and the server: client libraries send them when they connect, and monitoring tools use
+them."""
+
+import re
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Final
+
+import nokv
+from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, pattern_of
+from nokv.gateway.call import Call, Request
+from nokv.gateway.commands.info import COMMAND_INFO, Info
+from nokv.gateway.databases import DATABASES, database_of
+from nokv.gateway.resp import ARGUMENT_BYTES_MAX, OK, Reply, Status, Text
+from nokv.proto.kv import integer_of
+
+if TYPE_CHECKING:
+    from nokv.gateway.session import Session
+
+REDIS_VERSION: Final = "7.0.0"
+"""The version whose commands and replies the gateway follows. Client libraries choose their commands according to the
+version of Redis that a server reports."""
+SETTINGS: Final = {
+    b"appendonly": b"yes",
+    b"databases": b"%d" % DATABASES,
+    b"maxmemory": b"0",
+    b"maxmemory-policy": b"noeviction",
+    b"notify-keyspace-events": b"",
+    b"proto-max-bulk-len": b"%d" % ARGUMENT_BYTES_MAX,
+    b"requirepass": b"",
+    b"save": b"",
+    b"timeout": b"0",
+}
+"""Settings of Redis that describe the gateway, for CONFIG GET."""
+_NAME: Final = re.compile(rb"[!-~]*")
+
+
+async def ping(_call: Call, request: Request) -> Reply:
+    if len(request) > 2:
+        raise CommandError("ERR wrong number of arguments for 'ping' command")
+    return request[1] if len(request) == 2 else Status("PONG")
+
+
+async def echo(_call: Call, request: Request) -> Reply:
+    return request[1]
+
+
+async def time(call: Call, _request: Request) -> Reply:
+    """TIME: seconds since 1970, and microseconds."""
+    seconds, ms = divmod(call.now_ms, 1000)
+    return [b"%d" % seconds, b"%d" % (ms * 1000)]
+
+
+async def select(call: Call, request: Request) -> Reply:
+    call.session.database = database_of(request[1])
+    return OK
+
+
+async def unwatch(_call: Call, _request: Request) -> Reply:
+    """UNWATCH between MULTI and EXEC, where it has no effect. Otherwise the session executes it."""
+    return OK
+
+
+async def config(_call: Call, request: Request) -> Reply:
+    """CONFIG GET. CONFIG SET is refused."""
+    if request[1].upper() == b"HELP":
+        return _help(request)
+    if request[1].upper() != b"GET":
+        raise CommandError("ERR unknown command 'CONFIG' with these arguments: only CONFIG GET is supported")
+    if len(request) == 2:
+        raise _wrong_number(request)
+    patterns = [pattern_of(word.lower()) for word in request[2:]]
+    return {name: value for name, value in SETTINGS.items() if any(pattern.fullmatch(name) for pattern in patterns)}
+
+
+# ---- CLIENT ---------------------------------------------------------------------------------------------------------
+
+
+async def client(call: Call, request: Request) -> Reply:
+    """CLIENT: the name of a connection, and the list of connections."""
+    session = call.session
+    match request[1].upper(), request[2:]:
+        case b"ID", []:
+            return session.id
+        case b"GETNAME", []:
+            return session.name or None
+        case b"SETNAME", [name]:
+            session.name = checked_name(name, "Client names")
+        case b"SETINFO", [option, value]:
+            if option.upper() == b"LIB-NAME":
+                session.library = checked_name(value, "lib-name")
+            elif option.upper() == b"LIB-VER":
+                session.library_version = checked_name(value, "lib-ver")
+            else:
+                raise CommandError(f"ERR Unrecognized option '{option.decode('utf-8', 'replace')}'")
+        case b"INFO", []:
+            return Text(session.description(call.now_ms))
+        case b"LIST", options:
+            found = _listed(session.sessions, [word.upper() for word in options])
+            return Text(b"".join(other.description(call.now_ms) for other in found))
+        case b"NO-EVICT" | b"NO-TOUCH", [switch]:  # the store never evicts keys
+            if switch.upper() not in (b"ON", b"OFF"):
+                raise CommandError(SYNTAX_ERROR)
+        case b"REPLY", [switch] if switch.upper() == b"ON":
+            pass
+        case b"HELP", []:
+            return _help(request)
+        case b"ID" | b"GETNAME" | b"SETNAME" | b"SETINFO" | b"INFO" | b"NO-EVICT" | b"NO-TOUCH" | b"HELP", _:
+            raise _wrong_number(request)
+        case _:
+            raise _unknown_subcommand(request)
+    return OK
+
+
+def _listed(sessions: "Mapping[int, Session]", options: Request) -> "Collection[Session]":
+    """The connections that CLIENT LIST shows: all, those of a type, or those with the given ids."""
+    match options:
+        case []:
+            return sessions.values()
+        case [b"TYPE", kind]:
+            if kind not in (b"NORMAL", b"MASTER", b"REPLICA", b"SLAVE", b"PUBSUB"):
+                raise CommandError(f"ERR Unknown client type '{kind.decode('utf-8', 'replace').lower()}'")
+            return sessions.values() if kind == b"NORMAL" else ()
+        case [b"ID", _, *_]:
+            ids = [number for word in options[1:] if (number := integer_of(word)) is not None]
+            if len(ids) < len(options) - 1:
+                raise CommandError("ERR Invalid client ID")
+            return [sessions[number] for number in ids if number in sessions]
+    raise CommandError(SYNTAX_ERROR)
+
+
+def checked_name(name: bytes, what: str) -> bytes:
+    """A name without spaces, so that it fits into the list of connections.
+
+    Raises:
+        CommandError: the name has other characters.
+    """
+    if not _NAME.fullmatch(name):
+        raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
+    return name
+
+
+# ---- COMMAND and INFO -----------------------------------------------------------------------------------------------
+
+
+async def command(_call: Call, request: Request) -> Reply:
+    """COMMAND: information about the supported commands."""
+    if len(request) == 1:
+        return [entry.reply(name) for name, entry in COMMAND_INFO.items()]
+    subcommand, names = request[1].upper(), [word.upper() for word in request[2:]]
+    match subcommand, names:
+        case b"COUNT", []:
+            return len(COMMAND_INFO)
+        case b"LIST", []:
+            return [name.lower() for name in COMMAND_INFO]
+        case b"INFO", _:
+            return [COMMAND_INFO[name].reply(name) if name in COMMAND_INFO else None for name in names or COMMAND_INFO]
+        case b"LIST", [b"FILTERBY", kind, word]:
+            return [name.lower() for name, entry in COMMAND_INFO.items() if _matches(name, entry, kind, word)]
+        case b"LIST", _:
+            raise CommandError(SYNTAX_ERROR)
+        case b"HELP", []:
+            return _help(request)
+        case b"GETKEYS", [name, _, *_]:
+            entry = COMMAND_INFO.get(name)
+            if entry is None:
+                raise CommandError("ERR Invalid command specified")
+            if not entry.accepts(request[2:]):
+                raise CommandError("ERR Invalid number of arguments specified for command")
+            if not (found := request[2:][entry.key_words(request[2:])]) and "movablekeys" not in entry.flags:
+                raise CommandError("ERR The command has no key arguments")
+            return list(found)
+        case b"COUNT" | b"GETKEYS" | b"HELP", _:
+            raise _wrong_number(request)
+    raise _unknown_subcommand(request)
+
+
+def _matches(name: bytes, entry: Info, kind: bytes, word: bytes) -> bool:
+    """Whether COMMAND LIST FILTERBY shows a command."""
+    if kind == b"PATTERN":
+        return pattern_of(word).fullmatch(name) is not None
+    if kind == b"ACLCAT":
+        return word.decode("latin-1").lower() in entry.categories.split()
+    if kind != b"MODULE":
+        raise CommandError(SYNTAX_ERROR)
+    return False
+
+
+async def info(call: Call, request: Request) -> Reply:
+    """INFO: all sections, or the requested ones."""
+    session = call.session
+    metrics = session.metrics
+    uptime_s = (call.now_ms - session.commands.started_ms) // 1000
+    sections: dict[str, dict[str, object]] = {
+        "Server": {
+            "redis_version": REDIS_VERSION,
+            "redis_mode": "standalone",
+            "server_name": "nokv",
+            "nokv_version": nokv.__version__,
+            "arch_bits": 64,
+            "tcp_port": session.port,
+            "uptime_in_seconds": uptime_s,
+            "uptime_in_days": uptime_s // 86_400,
+        },
+        "Clients": {"connected_clients": metrics.active, "blocked_clients": 0},
+        "Memory": {"maxmemory": 0, "maxmemory_policy": "noeviction"},
+        "Persistence": {"loading": 0, "aof_enabled": 1},
+        "Stats": {
+            "total_connections_received": metrics.accepted,
+            "total_commands_processed": metrics.commands.total(),
+            "rejected_connections": metrics.refused,
+            "total_error_replies": metrics.errors,
+        },
+        "Replication": {"role": "master", "connected_slaves": 0},
+        "Cluster": {"cluster_enabled": 0},
+    }
+    wanted = {word.decode("latin-1").lower() for word in request[1:]}
+    if wanted and wanted.isdisjoint(("all", "default", "everything")):
+        sections = {name: fields for name, fields in sections.items() if name.lower() in wanted}
+    return Text(
+        "\r\n".join(
+            f"# {name}\r\n" + "".join(f"{field}:{value}\r\n" for field, value in fields.items())
+            for name, fields in sections.items()
+        ).encode()
+    )
+
+
+SUBCOMMANDS: Final = {
+    b"CLIENT": ("GETNAME", "ID", "INFO", "LIST [ID id ... | TYPE type]", "SETINFO option value", "SETNAME name"),
+    b"COMMAND": ("COUNT", "GETKEYS command ...", "INFO [command ...]", "LIST [FILTERBY ACLCAT | PATTERN word]"),
+    b"CONFIG": ("GET pattern ...",),
+}
+"""The subcommands that HELP names."""
+
+
+def _help(request: Request) -> Reply:
+    name = request[0].upper()
+    return [Status(f"{name.decode()} {subcommand}") for subcommand in SUBCOMMANDS[name]]
+
+
+def _wrong_number(request: Request) -> CommandError:
+    command, subcommand = (word.decode("latin-1").lower() for word in request[:2])
+    return CommandError(f"ERR wrong number of arguments for '{command}|{subcommand}' command")
+
+
+def _unknown_subcommand(request: Request) -> CommandError:
+    name, subcommand = request[0].decode("latin-1").upper(), request[1].decode("utf-8", "replace")
+    return CommandError(f"ERR unknown subcommand '{subcommand[:128]}'. Try {name} HELP.")

@@ -1,0 +1,1 @@
+"""The index of key ranges without values, which lets scans skip deleted and expired keys."""

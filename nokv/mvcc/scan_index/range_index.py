@@ -1,0 +1,347 @@
+"""An index of key ranges without values, which lets scans skip deleted and expired keys. Garbage collection removes a
+deleted key only after ten minutes. Without the index, a queue that deletes finished jobs would make each search for
+the next job slower than the last one.
+
+The range index is derived from the records of one engine, and other replicas may have another index. The range index is
+in no log, snapshot or hash, and commands give the same result with and without an index. The engine reports every
+change of a commit record to the range index:
+
+- A put of a value that does not expire removes its key from the range that contains it.
+- A deletion next to an empty range extends the range. Of all other deletions, one in `explore_every` reads its
+  neighbours. If `run_keys_min` keys in a row are dead, they become a range. Both ends of a range are keys with
+  a value, so later deletions next to the range are always found.
+- A value that expires counts as deleted from its expiry on. So a range has a timestamp `since`, which may be in
+  the future, from which on the range is empty.
+- If a scan still reads many dead keys one by one, the index explores them. For example, old ranges may have
+  been removed, or the data may come from a version without an index.
+
+Each checkpoint stores the index in the same transaction as the data, together with the transaction's number. So after a
+crash the index matches the data. If a program without the index, such as an older version, has changed the data, the
+numbers differ and the index is dropped.
+
+Invariant: every range is correct (see empty_ranges.py) after every single write in any order, also while a snapshot is
+installed or a replica is deleted.
+"""
+
+from typing import Final
+
+from msgspec import Struct
+
+from nokv.mvcc.key_state import newest_version
+from nokv.mvcc.records import NO_TS, WriteKind, decode_commit, is_deletion, is_lock, is_permanent_put
+from nokv.mvcc.scan_index.empty_ranges import PAGE_RANGES_MAX, RANGES_MAX, EmptyRange, EmptyRanges, Page, decode_page
+from nokv.proto.ids import LATEST, Ts, ts_of
+from nokv.storage.engine import ColumnFamily, Engine
+from nokv.storage.keys import (
+    EMPTY_RANGES_KEY,
+    TS_BYTES,
+    after_versions,
+    decode_empty_ranges_key,
+    decode_ts,
+    empty_ranges_key,
+    prefix_bounds,
+)
+
+
+class IndexLimits(Struct, frozen=True):
+    """Granularity and cost of the index."""
+
+    range_keys_max: int = 64
+    """Maximum number of dead keys in one range. A read below the range's `since` reads these keys one by one."""
+    run_keys_min: int = 4
+    """Minimum number of adjacent dead keys that form a range. For one or two keys, skipping is no cheaper than
+    reading."""
+    pending_max: int = 16
+    """Number of deletions that are processed together, unless a scan comes first."""
+    explore_every: int = 8
+    """Of this number of deletions that are not next to an empty range, one explores its neighbours."""
+    explore_keys_max: int = 512
+    """Maximum number of keys that one exploration reads in each direction. Reading the keys takes
+    about a millisecond."""
+    ranges_max: int = RANGES_MAX
+    page_ranges_max: int = PAGE_RANGES_MAX
+
+
+INDEX_LIMITS: Final = IndexLimits()
+
+BEGIN: Final = b"\0"
+"""A bound that is lower than every encoded key."""
+END: Final = b"\xff" * 452
+"""A bound that is higher than every encoded key."""
+
+_WRITE: Final = ColumnFamily.WRITE
+_META: Final = ColumnFamily.META
+_STAMP: Final = b"1 %d"
+"""Version of the index's format, and the transaction whose data it matches."""
+_DeadKey = tuple[bytes, Ts]
+"""An encoded key, and the timestamp from which on it has no value."""
+
+
+def index_of(engine: Engine) -> "RangeIndex":
+    """The index of an engine, which all its regions share. The first call of this function opens the index."""
+    watcher = engine.watcher(_WRITE)
+    return watcher if isinstance(watcher, RangeIndex) else RangeIndex(engine)
+
+
+class RangeIndex:
+    """The empty ranges of one engine. The engine reports every change of a commit record to this object."""
+
+    __slots__ = ("_engine", "_isolated", "_limits", "_pending", "_stored", "ranges")
+
+    def __init__(self, engine: Engine, limits: IndexLimits = INDEX_LIMITS) -> None:
+        self._engine: Final = engine
+        self._limits: Final = limits
+        self._pending: list[bytes] = []
+        """Keys that were deleted or got a value that expires, and are not yet processed."""
+        self._isolated = 0
+        self._stored = False
+        """Whether the open transaction contains an index."""
+        self.ranges = self._load()
+        engine.watch(_WRITE, self)
+
+    # ---- storage ---------------------------------------------------------------------------------------------------
+
+    def _load(self) -> EmptyRanges:
+        """The ranges of the last checkpoint if they match the data. If the ranges do not match the data, the result is
+        empty, and the stored index is deleted."""
+        engine = self._engine
+        records = list(engine.scan(_META, *prefix_bounds(EMPTY_RANGES_KEY)))
+        self._stored = bool(records)
+        if records and records[0] == (EMPTY_RANGES_KEY, _STAMP % (engine.transaction() - 1)):
+            return self._ranges([decode_page(decode_empty_ranges_key(key), raw) for key, raw in records[1:]])
+        for key, _raw in records:
+            engine.delete(_META, key)
+        return self._ranges([])
+
+    def _ranges(self, pages: list[Page]) -> EmptyRanges:
+        limits = self._limits
+        return EmptyRanges(pages, ranges_max=limits.ranges_max, page_ranges_max=limits.page_ranges_max)
+
+    def before_checkpoint(self) -> None:
+        """Store the changed pages, and the number of the transaction to which they belong."""
+        self.process_pending()
+        engine, ranges = self._engine, self.ranges
+        for number in ranges.dropped:
+            engine.delete(_META, empty_ranges_key(number))
+        ranges.dropped.clear()
+        for page in ranges.pages:
+            if page.changed:
+                engine.put(_META, empty_ranges_key(page.number), page.encode())
+                page.changed = False
+        if ranges.pages or self._stored:
+            self._stored = True
+            engine.put(_META, EMPTY_RANGES_KEY, _STAMP % engine.transaction())
+
+    # ---- updates ---------------------------------------------------------------------------------------------------
+
+    def written(self, stored: bytes, raw: bytes) -> None:
+        """Update the index after a commit record was written."""
+        if is_permanent_put(raw):
+            if self.ranges.pages and (found := self.ranges.covering(key := stored[:-TS_BYTES])) is not None:
+                if self._engine.seek_key(_WRITE, key) == stored:
+                    self._remove_key(found, key)
+                else:  # a snapshot is being installed: it writes the newest record of a key first
+                    self._update_range(found, key)
+            return
+        if is_lock(raw):
+            return  # a LOCK changes no value
+        key = stored[:-TS_BYTES]
+        if not is_deletion(raw) and (found := self.ranges.covering(key)) is not None:
+            self._add_expiring(found, stored)
+        else:
+            self._pending.append(key)
+            if len(self._pending) >= self._limits.pending_max:
+                self.process_pending()
+
+    def process_pending(self) -> None:
+        """Process the keys that were deleted or got a value that expires since the last call."""
+        died, self._pending = sorted(set(self._pending)), []
+        reached = b""
+        for key in died:
+            if key < reached:
+                continue
+            preceding, following = self.ranges.around(key)
+            if preceding is not None and key < preceding.end:
+                if self._is_new(key):
+                    self.ranges.replace(
+                        preceding, EmptyRange(preceding.start, preceding.end, preceding.since, preceding.keys + 1)
+                    )
+                continue
+            touches = preceding is not None and preceding.end == key
+            if not touches and (following is None or following.start != after_versions(key)):
+                self._isolated += 1
+                if self._isolated % self._limits.explore_every:
+                    continue
+            self.explore(key)
+            reached = self.ranges.skip_up(key, LATEST)
+
+    def removed(self, stored: bytes) -> None:
+        """Update the index after a commit record was removed. An older version of the key may have a value, and the
+        range may have no keys left."""
+        key = stored[:-TS_BYTES]
+        found = self.ranges.covering(key)
+        if found is None or self._update_range(found, key):
+            return
+        first = self._engine.seek_key(_WRITE, found.start)
+        if first is None or first >= found.end:
+            self.ranges.replace(found)
+
+    def _update_range(self, found: EmptyRange, key: bytes, *, new: bool = False) -> bool:
+        """Update the range after a record of a key in it was written or removed. `new`: the key was not counted
+        before. Returns False if the key has no records."""
+        newest = self._engine.seek(_WRITE, key)
+        if newest is None or not newest[0].startswith(key):
+            return False
+        since = self._dead_since(newest)
+        if since is None:
+            self._remove_key(found, key)
+        elif since > found.since or new:
+            self.ranges.replace(found, EmptyRange(found.start, found.end, max(since, found.since), found.keys + new))
+        return True
+
+    def _add_expiring(self, found: EmptyRange, stored: bytes) -> None:
+        """Update an empty range into which a value that expires was written. The range remains, with a later `since`.
+        But a full range is split, because new values could otherwise postpone its `since` for ever."""
+        key = stored[:-TS_BYTES]
+        if found.keys < self._limits.range_keys_max:
+            self._update_range(found, key, new=self._is_new(key))
+        elif self._engine.seek_key(_WRITE, key) == stored:
+            self._remove_key(found, key)
+            self._pending.append(key)
+        else:
+            self._update_range(found, key)
+
+    def _is_new(self, key: bytes) -> bool:
+        """Whether a key has only one record."""
+        newest = self._engine.seek_key(_WRITE, key)
+        older = None if newest is None else self._engine.seek_key(_WRITE, newest + b"\0")
+        return older is None or not older.startswith(key)
+
+    def _remove_key(self, found: EmptyRange, key: bytes) -> None:
+        """Remove a key that has a value from its range. The range is split at this key, and a part without keys is
+        dropped."""
+        above, keys = after_versions(key), found.keys
+        first, upper = self._engine.seek_key(_WRITE, found.start), self._engine.seek_key(_WRITE, above)
+        has_lower, has_upper = first is not None and first < key, upper is not None and upper < found.end
+        if has_lower and has_upper:
+            keys //= 2
+        parts = []
+        if has_lower:
+            parts.append(EmptyRange(found.start, key, found.since, keys))
+        if has_upper:
+            parts.append(EmptyRange(above, found.end, found.since, keys))
+        self.ranges.replace(found, *parts)
+
+    # ---- exploration -----------------------------------------------------------------------------------------------
+
+    def explore(self, key: bytes) -> int:
+        """Read the neighbours of a key, and add the run of dead keys around it. Returns the number of keys that were
+        read."""
+        ranges = self.ranges
+        ranges.thin_out()
+        preceding, following = ranges.around(key)
+        newest = self._engine.seek(_WRITE, key)
+        if newest is None or not newest[0].startswith(key) or (preceding is not None and key < preceding.end):
+            return 1
+        since = self._dead_since(newest)
+        if since is None:
+            return 1
+        start, below = self._explore_down(key, BEGIN if preceding is None else preceding.end)
+        end, above = self._explore_up(key, END if following is None else following.start)
+        if preceding is not None and preceding.end != start:
+            preceding = None
+        if following is not None and following.start != end:
+            following = None
+        if below or above:
+            dead = [*reversed(below), (key, since), *above]
+            if preceding is not None or following is not None or len(dead) >= self._limits.run_keys_min:
+                self._add_run(start, end, dead, preceding, following)
+            return len(dead) + 1
+        if preceding is not None or following is not None:
+            self._add_or_extend(start, end, since, 1, preceding, following)
+        return 2
+
+    def _explore_up(self, key: bytes, limit: bytes) -> tuple[bytes, list[_DeadKey]]:
+        """The dead keys above `key`, and the end of this run. The run ends at a key with a value, or at `limit`, which
+        is the start of a range."""
+        dead: list[_DeadKey] = []
+        while len(dead) < self._limits.explore_keys_max:
+            above = after_versions(key)
+            found = None if above == limit else self._engine.seek(_WRITE, above)
+            if found is None or found[0] >= limit:
+                return limit, dead
+            key = found[0][:-TS_BYTES]
+            since = self._dead_since(found)
+            if since is None:
+                return key, dead
+            dead.append((key, since))
+        return after_versions(key), dead
+
+    def _explore_down(self, key: bytes, limit: bytes) -> tuple[bytes, list[_DeadKey]]:
+        """The dead keys below `key` in descending order, and the start of this run. The run starts above a key with a
+        value, or at `limit`."""
+        dead: list[_DeadKey] = []
+        while len(dead) < self._limits.explore_keys_max and key != limit:
+            below = self._engine.seek_back(_WRITE, key)
+            if below is None or below[0] < limit:
+                return limit, dead
+            lower = below[0][:-TS_BYTES]
+            newest = self._engine.seek(_WRITE, lower)
+            assert newest is not None
+            since = self._dead_since(newest)
+            if since is None:
+                return after_versions(lower), dead
+            key = lower
+            dead.append((key, since))
+        return key, dead
+
+    def _dead_since(self, newest: tuple[bytes, bytes]) -> Ts | None:
+        """The timestamp from which on a key has no value, according to its newest record. None if the value does not
+        expire."""
+        stored, raw = newest
+        if is_permanent_put(raw):
+            return None
+        commit_ts = decode_ts(stored)
+        if is_deletion(raw):
+            return commit_ts
+        version = newest_version(self._engine, stored[:-TS_BYTES], (commit_ts, decode_commit(raw)))
+        if version is None:
+            return NO_TS
+        expires = version[1].expire_ms
+        if version[1].kind is WriteKind.PUT and not expires:
+            return None
+        return max(version[0], ts_of(expires))
+
+    def _add_run(
+        self, start: bytes, end: bytes, dead: list[_DeadKey], preceding: EmptyRange | None, following: EmptyRange | None
+    ) -> None:
+        """Add the run start <= key < end of dead keys, which may touch the ranges before and after it."""
+        most = self._limits.range_keys_max
+        for at in range(0, len(dead), most):
+            part = dead[at : at + most]
+            is_last = at + most >= len(dead)
+            part_end = end if is_last else dead[at + most][0]
+            since = max(since for _key, since in part)
+            preceding = self._add_or_extend(
+                start, part_end, since, len(part), preceding, following if is_last else None
+            )
+            start = part_end
+
+    def _add_or_extend(
+        self, start: bytes, end: bytes, since: Ts, keys: int, preceding: EmptyRange | None, following: EmptyRange | None
+    ) -> EmptyRange:
+        """Add a part of a run. The part is merged with a neighbouring range if both together are small enough.
+
+        Returns the range that contains the part.
+        """
+        ranges, most = self.ranges, self._limits.range_keys_max
+        if following is not None and following.keys + keys <= most:
+            end, since, keys = following.end, max(since, following.since), keys + following.keys
+            ranges.replace(following)
+        if preceding is not None and preceding.keys + keys <= most:
+            added = EmptyRange(preceding.start, end, max(since, preceding.since), keys + preceding.keys)
+            ranges.replace(preceding, added)
+            return added
+        added = EmptyRange(start, end, since, keys)
+        ranges.add(added)
+        return added

@@ -1,0 +1,164 @@
+"""Reads of changes: the puts and deletes of a range that were committed between two timestamps. Clients that watch a
+range are built on it.
+
+- Like a scan, it is a snapshot read at `ts`: a lock that may still commit at or below `ts` refuses the request. So the
+  reply has every change up to `ts`, and complete transactions.
+- A delete of a key without a value is no change, and neither is a committed LOCK.
+- A page ends at a number of changes, of bytes, or of records read, even between the changes of one key, and says where
+  the next page starts. Every page makes progress.
+- With a record of recent changes, only the keys in it are read. Without one, the search reads the newest commit of each
+  key in the range.
+
+evaluate.py clips the range to the region and refuses requests whose changes may have been collected.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from nokv.mvcc.key_state import newest_commit, newest_version, read_value
+from nokv.mvcc.limits import Limits
+from nokv.mvcc.records import NO_TS, CommitRecord, WriteKind, decode_commit
+from nokv.mvcc.scan import Locks
+from nokv.mvcc.watch.recent_changes import RecentChanges
+from nokv.proto.errors import KeyIsLocked
+from nokv.proto.ids import Ts
+from nokv.proto.kv import ChangesReply, ChangesRequest, KeyChange
+from nokv.storage.engine import ColumnFamily, Reader
+from nokv.storage.keys import TS_BYTES, after_versions, decode_key, decode_ts, encode_bounds, encode_key, encode_ts
+
+_WRITE: Final = ColumnFamily.WRITE
+_STEPS_MAX: Final = 8
+"""Number of commits of one key that the search steps over before a seek skips the remaining ones."""
+_SEARCHED_MAX: Final = 1024
+"""Number of records that the search reads before the page checks its limits."""
+
+
+def changes(
+    reader: Reader,
+    request: ChangesRequest,
+    start: bytes,
+    end: bytes,
+    *,
+    limits: Limits,
+    recent: RecentChanges | None = None,
+) -> ChangesReply | KeyIsLocked:
+    """A page of the changes of start <= key < end (b"" as end: unbounded) with after_ts < commit_ts <= ts.
+
+    `recent`: the record of recent changes of the region that contains the range. It affects only the cost.
+
+    REQUIRES: validate(request) found nothing.
+    """
+    low, high = encode_bounds(start, end)
+    after_ts, ts = request.after_ts, request.ts
+    keys = None if recent is None else recent.keys(low, high, after_ts)
+    candidates = _search(reader, low, high, after_ts) if keys is None else ((key, 1) for key in keys)
+    locks = Locks(reader, low, high, ts, reverse=False)
+    page = _Page(reader, limits, limit=request.limit, previous=request.previous)
+    continued = encode_key(request.start) if request.start_ts else b""
+    for encoded, cost in candidates:
+        if page.is_full():
+            return page.ended_before(locks.nearer(encoded))
+        while locks.reached(encoded):
+            if page.is_full():
+                return page.ended_before(locks.encoded)
+            if (blocked := locks.step()) is not None:
+                return blocked
+            page.visited += 1
+        first_ts = min(ts, request.start_ts) if encoded == continued else ts
+        rest_ts = page.add_key(encoded, first_ts, after_ts)
+        if rest_ts:
+            return page.ended_before(encoded, rest_ts)
+        page.visited += cost
+    while locks.encoded:
+        if page.is_full():
+            return page.ended_before(locks.encoded)
+        if (blocked := locks.step()) is not None:
+            return blocked
+        page.visited += 1
+    return ChangesReply(tuple(page.changes))
+
+
+class _Page:
+    """The changes of one reply."""
+
+    __slots__ = ("_limit", "_limits", "_previous", "_reader", "_size", "changes", "visited")
+
+    def __init__(self, reader: Reader, limits: Limits, *, limit: int, previous: bool) -> None:
+        self._reader: Final = reader
+        self._limits: Final = limits
+        self._limit: Final = min(limit, limits.scan_pairs_max)
+        self._previous: Final = previous
+
+        self.changes: list[KeyChange] = []
+        self._size = 0
+        self.visited = 0
+        """Number of records that were read."""
+
+    def is_full(self) -> bool:
+        """Whether a limit ends the page."""
+        limits = self._limits
+        return (
+            len(self.changes) >= self._limit
+            or self._size >= limits.scan_bytes_max
+            or self.visited >= limits.scan_visited_max
+        )
+
+    def ended_before(self, encoded: bytes, rest_ts: Ts = NO_TS) -> ChangesReply:
+        """The reply if the page ends before this key, or before the key's commit at `rest_ts`."""
+        return ChangesReply(tuple(self.changes), more=True, resume=decode_key(encoded), resume_ts=rest_ts)
+
+    def add_key(self, encoded: bytes, first_ts: Ts, after_ts: Ts) -> Ts:
+        """Add the changes of a key, the newest first. Returns the timestamp of the first commit that is left, or 0."""
+        key, is_first = b"", True
+        for commit_ts, record in _commits(self._reader, encoded, first_ts, after_ts):
+            if self.is_full() and not is_first:
+                return commit_ts
+            is_first = False
+            self.visited += 1
+            if record.kind is WriteKind.LOCK:
+                continue
+            is_delete = record.kind is WriteKind.DELETE
+            replaced = self._replaced(encoded, commit_ts) if is_delete or self._previous else None
+            if is_delete and replaced is None:
+                continue
+            key = key or decode_key(encoded)
+            value = read_value(self._reader, encoded, record)
+            previous = read_value(self._reader, encoded, replaced) if self._previous and replaced is not None else None
+            self.changes.append(KeyChange(key, commit_ts, value, record.expire_ms, previous))
+            self._size += len(key) + len(value or b"") + len(previous or b"")
+        return NO_TS
+
+    def _replaced(self, encoded: bytes, commit_ts: Ts) -> CommitRecord | None:
+        """The version whose value a commit has replaced, or None if the key had no value."""
+        self.visited += 1
+        version = newest_version(self._reader, encoded, newest_commit(self._reader, encoded, Ts(commit_ts - 1)))
+        return version[1] if version is not None and version[1].has_value_at(commit_ts) else None
+
+
+def _search(reader: Reader, low: bytes, high: bytes, after_ts: Ts) -> Iterator[tuple[bytes, int]]:
+    """The keys whose newest commit is above `after_ts`, each with the number of records that the search has read. After
+    _SEARCHED_MAX records without such a key, any other key is returned."""
+    after = encode_ts(after_ts)
+    position: bytes | None = low
+    cost = 0
+    while position is not None:
+        current, steps, start, position = b"", 0, position, None
+        for stored, _raw in reader.scan(_WRITE, start, high):
+            encoded = stored[:-TS_BYTES]
+            steps, cost = steps + 1, cost + 1
+            if encoded != current:
+                current, steps = encoded, 0
+                if stored[-TS_BYTES:] < after or cost >= _SEARCHED_MAX:  # later timestamps sort first
+                    yield encoded, cost
+                    cost = 0
+            elif steps >= _STEPS_MAX:
+                position = after_versions(current)
+                break
+        if position is not None and high and position >= high:
+            return
+
+
+def _commits(reader: Reader, encoded: bytes, first_ts: Ts, after_ts: Ts) -> Iterator[tuple[Ts, CommitRecord]]:
+    """The commits of a key at or below `first_ts` and above `after_ts`, the newest first."""
+    for stored, raw in reader.scan(_WRITE, encoded + encode_ts(first_ts), encoded + encode_ts(after_ts)):
+        yield decode_ts(stored), decode_commit(raw)

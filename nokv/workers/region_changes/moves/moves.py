@@ -1,0 +1,529 @@
+"""The steps of a worker in moves of replicas between the workers of its node. The package docstring has the protocol.
+
+- A worker copies one replica at a time to another worker.
+- A stopped replica, and a copy that is ready, wait for the manifest's decision as long as necessary, and
+  request it in every tick. In any other state, a failure ends the move.
+- The state of a move is stored only in engine and log. After a restart, `recover_moves` completes or undoes the
+  move.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from nokv.config import NodeConfig
+from nokv.mvcc.limits import Limits
+from nokv.proto import errors
+from nokv.proto.frame import Frame, Kind, encode, encode_body
+from nokv.proto.ids import RegionId, WorkerId
+from nokv.proto.link import TO_MANIFEST, worker_address
+from nokv.proto.placement.moves import (
+    CopyAck,
+    CopyChunk,
+    MoveDecision,
+    MoveMessage,
+    MoveProgress,
+    MoveStage,
+    StartMove,
+    decode_message,
+)
+from nokv.proto.region import Region
+from nokv.runtime.fault_sites import site
+from nokv.storage.engine import Engine
+from nokv.storage.wal.log import Wal
+from nokv.workers.effects import Effects
+from nokv.workers.region_changes.moves.move_record import (
+    MoveRecord,
+    RangeDeletion,
+    activate_copy,
+    delete_log,
+    is_log_empty,
+    retire_replica,
+    write_move_record,
+)
+from nokv.workers.region_changes.moves.source import WINDOW, MoveFailed, OutgoingCopy, move_fault
+from nokv.workers.region_changes.moves.target import IncomingCopy
+from nokv.workers.replica.replica import Replica
+from nokv.workers.replica_host import ReplicaHost
+
+REPORT_MS: Final = 1000
+"""Time between two progress reports while a copy continues."""
+DELETED_RECORDS_MAX: Final = 1000
+"""Maximum number of records that all deletions together delete in one pass of the loop. Deleting this number of
+records takes a few milliseconds. The maximum holds for all deletions together, because the next checkpoint needs
+space for each changed page."""
+RETRY_MS: Final = 20
+"""Time after which clients should repeat a request to a region whose replica is stopped for a move."""
+MOVING: Final = "the region is moving to another worker"
+STOPPING: Final = "the node is stopping"
+DISK_FULL: Final = "the disk is nearly full"
+BUSY: Final = "the region is being split or merged, or its members are being changed"
+
+NOT_LOGGED: Final = 1 << 62
+"""Value instead of a log position: the log will be deleted after the next checkpoint."""
+
+
+@dataclass
+class MoveStatistics:
+    """Counts since the start."""
+
+    left: int = 0
+    arrived: int = 0
+    failed: int = 0
+    bytes: int = 0
+
+
+@dataclass
+class _Deletion:
+    """The deletion of the data that a move record describes."""
+
+    record: MoveRecord
+    data: RangeDeletion
+    log_position: int
+    """Position of the deletion of the region's log in the worker's log."""
+
+
+class WorkerMoves:
+    """Moves of replicas to and from one worker. Times are monotonic milliseconds."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        limits: Limits,
+        engine: Engine,
+        wal: Wal,
+        host: ReplicaHost,
+        worker_id: WorkerId,
+        *,
+        is_busy: Callable[[Replica], bool],
+        on_stopped: Callable[[RegionId], object],
+        start_replica: Callable[[Region, int], object],
+    ) -> None:
+        """Create it.
+
+        Args:
+            is_busy: whether another change needs the replica in this worker.
+            on_stopped: called when this worker no longer serves a replica.
+            start_replica: serves a replica that the engine contains.
+        """
+        self._config: Final = config
+        self._limits: Final = limits
+        self._engine: Final = engine
+        self._wal: Final = wal
+        self._host: Final = host
+        self._worker_id: Final = worker_id
+        self._is_busy: Final = is_busy
+        self._on_stopped: Final = on_stopped
+        self._start_replica: Final = start_replica
+
+        self._outgoing: OutgoingCopy | None = None
+        self._for_merge = False
+        """Whether the outgoing replica moves because a merge needs it in the other worker."""
+        self._refusal: MoveFailed | None = None
+        """The reason for which the target has refused the copy."""
+        self._incoming: dict[RegionId, IncomingCopy] = {}
+        self._deletions: dict[RegionId, _Deletion] = {}
+
+        # a message that was received and is not processed yet
+        self._start_move: StartMove | None = None
+        self._chunks: list[tuple[bytes, CopyChunk]] = []
+        self._decisions: list[MoveDecision] = []
+
+        self._reported: dict[RegionId, tuple[MoveStage, int]] = {}
+        """The last progress report for each region, and when it was sent."""
+        self._durable = wal.durable_position
+        self._now_ms = 0
+        self.draining = False
+        self.disk_full = False
+        """Whether the disk is full. While the disk is full, no copy begins or grows, because the open transaction
+        could not be made durable and would only grow."""
+        self.statistics = MoveStatistics()
+
+    # ---- state for the owner ---------------------------------------------------------------------------------------
+
+    def busy(self, *, writable: bool) -> bool:
+        """Whether moves have work for the next pass. `writable`: no checkpoint is running."""
+        outgoing = self._outgoing
+        if outgoing is not None and outgoing.busy:
+            return True
+        received = self._chunks or self._decisions or self._start_move is not None
+        return writable and bool(received or self._can_delete)
+
+    @property
+    def _can_delete(self) -> bool:
+        deletions = self._deletions  # fast path: every pass reads this property, and the dict is nearly always empty
+        if not deletions or self._host.checkpoint_postponed:
+            return False
+        return any(deletion.log_position <= self._durable for deletion in deletions.values())
+
+    @property
+    def under_way(self) -> bool:
+        """Whether a replica is moving, or data of a former replica is left."""
+        return self._outgoing is not None or bool(self._incoming or self._deletions)
+
+    @property
+    def receiving(self) -> bool:
+        """Whether a copy is arriving."""
+        return bool(self._incoming)
+
+    @property
+    def wants_sync(self) -> bool:
+        """Whether the pause of a region lasts until the log is synced."""
+        return any(copy.wants_sync for copy in self._incoming.values())
+
+    @property
+    def wants_checkpoint(self) -> bool:
+        """Whether a move waits for a checkpoint."""
+        outgoing, incoming = self._outgoing, self._incoming
+        if outgoing is not None and outgoing.wants_checkpoint:
+            return True
+        return bool(incoming) and any(copy.wants_checkpoint for copy in incoming.values())
+
+    def occupies(self, region: Region) -> bool:
+        """Whether a copy or the data of a former replica prevents a new replica of a region here.
+
+        A copy does so if its range overlaps the region's range, or if it belongs to the same region, because records
+        are found by the region's id.
+        """
+        if region.id in self._deletions:
+            return True
+        copies = any(copy.region.overlaps(region) for copy in self._incoming.values())
+        stopped = self._outgoing is not None and self._outgoing.stopped and self._outgoing.region.overlaps(region)
+        return copies or stopped or any(deletion.record.overlaps(region) for deletion in self._deletions.values())
+
+    def is_leaving(self, region_id: RegionId) -> bool:
+        """Whether a replica is being moved to another worker."""
+        return self._outgoing is not None and self._outgoing.region_id == region_id
+
+    def refusal(self, region_id: RegionId) -> errors.ServerIsBusy | None:
+        """The refusal for clients of a region whose replica is stopped for a move. None if the region is served."""
+        if region_id in self._incoming or self.is_leaving(region_id):
+            return errors.ServerIsBusy(MOVING, RETRY_MS)
+        return None
+
+    # ---- input -----------------------------------------------------------------------------------------------------
+
+    def receive(self, address: bytes, frame: Frame, now_ms: int) -> bool:
+        """Handle a frame of the manifest or another worker. Returns False if the frame does not belong to a move.
+
+        Raises:
+            msgspec.DecodeError: the frame is malformed.
+        """
+        if frame.kind != Kind.MOVE:
+            return False
+        message = decode_message(frame.body)
+        match message:
+            case StartMove():
+                self._start_move = message
+            case MoveDecision():
+                self._decisions.append(message)
+            case CopyChunk():
+                if len(self._chunks) < 2 * WINDOW:
+                    self._chunks.append((address, message))
+            case CopyAck():
+                self._receive_ack(message, now_ms)
+            case MoveProgress():
+                return False
+        return True
+
+    def _receive_ack(self, message: CopyAck, now_ms: int) -> None:
+        outgoing = self._outgoing
+        if outgoing is None or (outgoing.id, outgoing.region_id) != (message.id, message.region_id):
+            return
+        if message.refused and not outgoing.stopped:
+            self._refusal = MoveFailed(message.refused, temporary=message.temporary)
+        else:
+            outgoing.acked(message.number, now_ms, durable=message.durable)
+
+    def synced(self, position: int, effects: Effects) -> None:
+        """Handle the end of a sync: the log is durable up to `position`."""
+        self._durable = position
+        for copy in self._incoming.values():
+            was_ready = copy.ready
+            copy.synced(position)
+            if copy.ready and not was_ready:
+                site("move.ready")
+                self._acknowledge(copy, effects, self._now_ms)
+
+    def checkpointed(self, effects: Effects) -> None:
+        """Handle a checkpoint that has become durable."""
+        if self._outgoing is not None:
+            self._outgoing.wants_checkpoint = False
+        for region_id, deletion in self._deletions.items():
+            if deletion.log_position == NOT_LOGGED and is_log_empty(self._wal, region_id):
+                deletion.log_position = self._wal.position
+        for copy in self._incoming.values():
+            was_durable = copy.durable
+            copy.checkpointed()
+            if copy.durable and not was_durable:
+                site("move.durable")
+                self._acknowledge(copy, effects, self._now_ms)
+
+    def tick(self, effects: Effects, now_ms: int) -> None:
+        """Send progress reports, and repeat acknowledgements that may have been lost."""
+        self._now_ms = now_ms
+        outgoing = self._outgoing
+        if outgoing is not None:
+            stage = MoveStage.STOPPED if outgoing.stopped else MoveStage.COPYING
+            self._report(outgoing.id, outgoing.region_id, stage, effects, now_ms, copied_bytes=outgoing.copied_bytes)
+        for copy in self._incoming.values():
+            self._acknowledge(copy, effects, now_ms)
+
+    # ---- first half of a pass: sending -----------------------------------------------------------------------------
+
+    def send(self, effects: Effects, now_ms: int) -> None:
+        """Send the next chunks of the outgoing copy."""
+        outgoing = self._outgoing
+        if outgoing is None:
+            return
+        try:
+            if self._refusal is not None:
+                raise self._refusal
+            if self.draining and not outgoing.stopped:
+                raise MoveFailed(STOPPING)
+            for chunk in outgoing.chunks(now_ms):
+                effects.local.append((worker_address(outgoing.target), _frame(chunk.region_id, chunk)))
+        except MoveFailed as failure:
+            self._fail(outgoing, failure, effects)
+
+    def _fail(self, outgoing: OutgoingCopy, failure: MoveFailed, effects: Effects) -> None:
+        """End the move, and continue to serve the replica."""
+        assert not outgoing.stopped, "a stopped replica waits for the decision"
+        self._end_outgoing(outgoing)
+        self.statistics.failed += 1
+        self._report_failure(outgoing.id, outgoing.region_id, failure, effects)
+
+    def _end_outgoing(self, outgoing: OutgoingCopy) -> None:
+        outgoing.end()
+        self._outgoing, self._refusal = None, None
+        self._reported.pop(outgoing.region_id, None)
+
+    # ---- second half of a pass: changes of engine and log ----------------------------------------------------------
+
+    def step(self, effects: Effects, now_ms: int) -> bool:
+        """Do all work that changes engine or log. Returns whether the log has new records. REQUIRES: no checkpoint is
+        running."""
+        logged = self._follow_decisions(effects, now_ms)
+        if self._start_move is not None:
+            message, self._start_move = self._start_move, None
+            self._begin(message, effects, now_ms)
+        outgoing = self._outgoing
+        if outgoing is not None and not outgoing.stopped:
+            self._advance(outgoing, effects, now_ms)
+        logged |= self._write_chunks(effects, now_ms)
+        if not self._host.checkpoint_postponed:
+            self._delete_data()
+        return logged
+
+    def _begin(self, message: StartMove, effects: Effects, now_ms: int) -> None:
+        """Begin to copy a replica to another worker, or report why this is impossible."""
+        outgoing = self._outgoing
+        if outgoing is not None and outgoing.id == message.id:
+            self._report(outgoing.id, outgoing.region_id, MoveStage.COPYING, effects, now_ms)
+            return
+        if outgoing is not None and outgoing.stopped:
+            return  # the region first waits for a decision about an earlier move
+        if outgoing is not None:
+            self._fail(outgoing, MoveFailed("another region is to be moved"), effects)
+        replica = self._host.replicas.get(message.region_id)
+        fault = (
+            "this worker has no replica of the region"
+            if replica is None
+            else move_fault(replica, for_merge=message.for_merge)
+        )
+        if replica is not None and not fault and not message.for_merge and self._is_busy(replica):
+            fault = BUSY
+        if replica is None or fault or self.draining:
+            failure = MoveFailed(STOPPING) if self.draining else MoveFailed(fault, temporary=True)
+            self._report_failure(message.id, message.region_id, failure, effects)
+            return
+        self._outgoing = OutgoingCopy(
+            self._config, self._engine, self._host, replica, id=message.id, target=message.target, now_ms=now_ms
+        )
+        self._for_merge = message.for_merge
+        self._report(message.id, message.region_id, MoveStage.COPYING, effects, now_ms)
+
+    def _advance(self, outgoing: OutgoingCopy, effects: Effects, now_ms: int) -> None:
+        """Open the checkpoint from which the replica is copied, or stop the replica, if its turn has come."""
+        try:
+            outgoing.check()
+            outgoing.open()
+            if not (outgoing.may_stop or outgoing.replica.leaving) or not outgoing.try_stop(now_ms):
+                return
+            if not self._for_merge and self._is_busy(outgoing.replica):
+                raise MoveFailed(BUSY, temporary=True)
+        except MoveFailed as failure:
+            self._fail(outgoing, failure, effects)
+            return
+        replica = self._host.remove(outgoing.region_id)
+        self._on_stopped(outgoing.region_id)
+        replica.refuse_waiting(errors.ServerIsBusy(MOVING, RETRY_MS), effects)
+        replica.abandon(effects)
+        replica.write_apply_state()
+        outgoing.stopped, outgoing.stop_position = True, self._wal.position
+        site("move.stopped")
+        self._report(
+            outgoing.id, outgoing.region_id, MoveStage.STOPPED, effects, now_ms, copied_bytes=outgoing.copied_bytes
+        )
+
+    def _write_chunks(self, effects: Effects, now_ms: int) -> bool:
+        """Write the received chunks, and acknowledge them. Returns whether the log has new records."""
+        chunks, self._chunks = self._chunks, []
+        logged, acknowledged = False, {}
+        for address, chunk in chunks:
+            copy = self._incoming.get(chunk.region_id)
+            if copy is None or copy.id != chunk.id:
+                if chunk.head is None:
+                    continue  # the chunk belongs to a copy that was dropped
+                fault = self._arrival_fault(chunk.head.region)
+                if fault is not None:
+                    ack = CopyAck(chunk.id, chunk.region_id, 0, refused=str(fault), temporary=fault.temporary)
+                    self._send_ack(address, ack, effects)
+                    continue
+                copy = IncomingCopy(self._engine, self._wal, self._limits, chunk.id, address, chunk.head)
+                self._incoming[chunk.region_id] = copy
+                logged = True
+                site("move.begin")
+            elif chunk.number == copy.next_chunk and (copy.durable or not self.disk_full):
+                # If the copy is durable, the source may have stopped the replica. After the stop, little data is left,
+                # and writing it ends the pause.
+                logged |= copy.write(chunk)
+            acknowledged[copy.region_id] = copy
+        for copy in acknowledged.values():
+            self._acknowledge(copy, effects, now_ms)
+        return logged
+
+    def _arrival_fault(self, region: Region) -> MoveFailed | None:
+        """The reason why this worker cannot receive a copy of a region. None if this worker can receive the copy."""
+        if self.draining:
+            return MoveFailed(STOPPING)
+        if self.disk_full:
+            return MoveFailed(DISK_FULL)
+        other = self._incoming.get(region.id)
+        if other is not None and not other.ready:
+            self._drop(other)
+        if self.occupies(region) or self._host.occupies(region):
+            return MoveFailed("the other worker still deletes old data in the region's range", temporary=True)
+        return None
+
+    # ---- decisions of the manifest ---------------------------------------------------------------------------------
+
+    def _follow_decisions(self, effects: Effects, now_ms: int) -> bool:
+        """Carry out the decisions of the manifest. Returns whether the log has new records."""
+        decisions, self._decisions = self._decisions, []
+        logged = False
+        for decision in decisions:
+            outgoing, copy = self._outgoing, self._incoming.get(decision.region_id)
+            if outgoing is not None and outgoing.id == decision.id:
+                logged |= self._decided_as_source(outgoing, decision, effects, now_ms)
+            elif copy is not None and copy.id == decision.id:
+                self._decided_as_target(copy, decision, now_ms)
+                logged = True
+        return logged
+
+    def _decided_as_source(self, outgoing: OutgoingCopy, decision: MoveDecision, effects: Effects, now_ms: int) -> bool:
+        if not outgoing.stopped:
+            if not decision.moved:
+                self._fail(outgoing, MoveFailed("the move was cancelled"), effects)
+            return False
+        if not decision.moved and self._durable < outgoing.stop_position:
+            return True  # the replica may start again after the next sync; the next report gets the same decision
+        self._end_outgoing(outgoing)
+        if not decision.moved:
+            self.statistics.failed += 1
+            self._start_replica(outgoing.region, now_ms)
+            return True
+        retire_replica(self._engine, self._wal, outgoing.region)
+        site("move.left")
+        self._begin_deletion(outgoing.region, self._wal.position)
+        self.statistics.left += 1
+        self.statistics.bytes += outgoing.copied_bytes
+        return True
+
+    def _decided_as_target(self, copy: IncomingCopy, decision: MoveDecision, now_ms: int) -> None:
+        if not decision.moved:
+            self._drop(copy)
+        elif copy.ready:
+            del self._incoming[copy.region_id]
+            self._reported.pop(copy.region_id, None)
+            region = activate_copy(self._engine, copy.region_id, copy.record)
+            site("move.arrived")
+            self._start_replica(region, now_ms)
+            self.statistics.arrived += 1
+
+    def _drop(self, copy: IncomingCopy) -> None:
+        """Delete a copy that is not needed."""
+        del self._incoming[copy.region_id]
+        self._reported.pop(copy.region_id, None)
+        delete_log(self._wal, copy.region_id)
+        write_move_record(self._engine, copy.region_id, MoveRecord(copy.region.start, copy.region.end))
+        site("move.dropped")
+        self._begin_deletion(copy.region, self._wal.position)
+
+    # ---- deletion of data ------------------------------------------------------------------------------------------
+
+    def delete_removed(self, region: Region) -> None:
+        """Delete the data of a replica that was removed from its region. The log of the replica is deleted after the
+        next checkpoint."""
+        write_move_record(self._engine, region.id, MoveRecord(region.start, region.end))
+        self._begin_deletion(region, NOT_LOGGED)
+
+    def _begin_deletion(self, region: Region, log_position: int) -> None:
+        """Begin to delete a range. REQUIRES: the open transaction contains the move record of the range."""
+        record = MoveRecord(region.start, region.end)
+        deletion = RangeDeletion(self._engine, region.id, record)
+        self._deletions[region.id] = _Deletion(record, deletion, log_position)
+
+    def _delete_data(self) -> None:
+        """Delete as many records as one pass may delete. A deletion that only waits for its log does not use up the
+        limit."""
+        records = DELETED_RECORDS_MAX
+        for region_id, deletion in tuple(self._deletions.items()):
+            if deletion.data.step(records, log_deleted=deletion.log_position <= self._durable):
+                del self._deletions[region_id]
+            elif deletion.data.step_records == records:
+                return
+            records -= deletion.data.step_records
+
+    # ---- output ----------------------------------------------------------------------------------------------------
+
+    def _acknowledge(self, copy: IncomingCopy, effects: Effects, now_ms: int) -> None:
+        """Tell the source and the manifest how far an incoming copy is."""
+        # a source that has stopped the replica ignores this refusal
+        refused = DISK_FULL if self.disk_full and not copy.ready else ""
+        self._send_ack(copy.source, CopyAck(copy.id, copy.region_id, copy.next_chunk, copy.durable, refused), effects)
+        stage = MoveStage.READY if copy.ready else MoveStage.COPYING
+        self._report(copy.id, copy.region_id, stage, effects, now_ms, is_target=True)
+
+    def _send_ack(self, address: bytes, ack: CopyAck, effects: Effects) -> None:
+        effects.local.append((address, _frame(ack.region_id, ack)))
+
+    def _report_failure(self, id: int, region_id: RegionId, failure: MoveFailed, effects: Effects) -> None:
+        report = MoveProgress(
+            id, region_id, self._worker_id, MoveStage.FAILED, reason=str(failure), temporary=failure.temporary
+        )
+        effects.local.append((TO_MANIFEST, _frame(region_id, report)))
+
+    def _report(
+        self,
+        id: int,
+        region_id: RegionId,
+        stage: MoveStage,
+        effects: Effects,
+        now_ms: int,
+        *,
+        is_target: bool = False,
+        copied_bytes: int = 0,
+    ) -> None:
+        """Report progress to the manifest. Changes are reported at once, and moves that wait for a decision in each
+        tick."""
+        last = self._reported.get(region_id)
+        if stage is MoveStage.COPYING and last is not None and last[0] is stage and now_ms - last[1] < REPORT_MS:
+            return
+        self._reported[region_id] = stage, now_ms
+        report = MoveProgress(id, region_id, self._worker_id, stage, is_target, bytes=copied_bytes)
+        effects.local.append((TO_MANIFEST, _frame(region_id, report)))
+
+
+def _frame(region_id: RegionId, message: MoveMessage) -> bytes:
+    return encode(Kind.MOVE, 0, region_id, encode_body(message))

@@ -1,0 +1,310 @@
+"""The source's part of a move: it copies a replica that still serves clients, then stops the replica and sends its last
+entries.
+
+The source sends the data in an order that keeps the pause short: first the records of the last checkpoint, then the log
+from its beginning, then new entries as they are applied. When the records and the log entries are durable at the
+target, this worker transfers the leadership, or waits for the last proposals if there is no other replica. After the
+transfer of the leadership, the source stops the replica and sends the last entries with term, vote and members. The
+source reads term and vote after the replica has stopped, so the copy contains every vote and acknowledgement that the
+replica has given.
+
+- Only the manifest's decision starts a stopped replica again, or deletes it.
+- Until the stop, entries are sent only after they are applied, and only while the region is unchanged.
+- The log is not truncated during the move.
+"""
+
+from collections import deque
+from typing import Final
+
+from nokv.config import NodeConfig
+from nokv.proto.ids import LogIndex, RegionId, WorkerId
+from nokv.proto.placement.moves import CopyChunk, CopyHeader, CopyTrailer
+from nokv.proto.region import RegionState
+from nokv.storage import keys
+from nokv.storage.engine import ColumnFamily, Engine, Reader, SnapshotExpiredError
+from nokv.storage.engine import Snapshot as View
+from nokv.storage.snapshot import BEGIN, END, extent_of, read_chunk
+from nokv.workers.region_changes.moves.move_record import log_base
+from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.stored_state import stored_applied, stored_region
+from nokv.workers.replica_host import ReplicaHost
+
+WINDOW: Final = 4
+"""Maximum number of chunks without an acknowledgement. The source keeps chunks in memory until they
+are acknowledged."""
+RESEND_MS: Final = 500
+"""Chunks are sent again after this time without an acknowledgement. The target acknowledges only after a checkpoint,
+which may take this long."""
+SILENCE_MS_MAX: Final = 20_000
+"""The move fails if the target does not reply for this time."""
+STOP_ENTRIES_MAX: Final = 64
+"""Maximum number of entries that the copy may lack when the replica is stopped."""
+STOP_MS_MAX: Final = 3000
+"""The move fails if the replica cannot be stopped within this time, because the leadership cannot be transferred or
+requests do not end. While the source stops the replica, requests may be refused."""
+
+TRANSFER_RETRY_MS: Final = 300
+"""Time between two attempts to transfer the leadership."""
+GREW: Final = "the engine had to grow during the copy"
+
+
+class MoveFailed(Exception):
+    """The move ends, and the source continues to serve the replica. The text of the exception has the reason.
+
+    `temporary`: the region is busy with something else, so another attempt may succeed soon.
+    """
+
+    def __init__(self, reason: str, *, temporary: bool = False) -> None:
+        super().__init__(reason)
+        self.temporary: Final = temporary
+
+
+class OutgoingCopy:
+    """The copy of a replica to another worker. Times are monotonic milliseconds."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        engine: Engine,
+        host: ReplicaHost,
+        replica: Replica,
+        *,
+        id: int,
+        target: WorkerId,
+        now_ms: int,
+    ) -> None:
+        self.id: Final = id
+        self.target: Final = target
+        self.replica: Final = replica
+        self.region: Final = replica.region
+        self._config: Final = config
+        self._engine: Final = engine
+        self._host: Final = host
+        self._view: View | None = None
+        self._initial_commit: Final = replica.commit
+        """Commit index when the move began. Entries that a crash has undone are below this index."""
+        self._extent: Final = extent_of(replica.region)
+
+        # position of the next chunk
+        self._position = BEGIN
+        self._next_entry = LogIndex(0)
+        self._next_number = 0
+        self._tail_made = False
+        self.copied_bytes = 0
+
+        # chunks without an acknowledgement
+        self._in_flight: Final[deque[CopyChunk]] = deque()
+        self._unsent = 0
+        """Number of the newest chunks in flight that have to be sent, perhaps again."""
+        self._acked_ms = now_ms
+        self._sent_ms = now_ms
+
+        self.durable = False
+        """Whether the target has all records in a checkpoint."""
+        self.wants_checkpoint = False
+        self._stop_until_ms = 0
+        self._next_transfer_ms = 0
+        self.stopped = False
+        self.stop_position = 0
+        """Position of the worker's log at the stop. The replica may start again in this worker when the log is durable
+        up to this position."""
+        replica.log_retention.paused = True
+
+    @property
+    def region_id(self) -> RegionId:
+        return self.region.id
+
+    @property
+    def busy(self) -> bool:
+        """Whether there is something to send now."""
+        return bool(self._unsent) or (len(self._in_flight) < WINDOW and self._has_more)
+
+    @property
+    def _has_more(self) -> bool:
+        if not self._next_number:
+            return self._view is not None
+        if self._position != END or self._next_entry <= self._last_sendable:
+            return True
+        return self.stopped and not self._tail_made
+
+    @property
+    def _last_sendable(self) -> LogIndex:
+        """The last entry that may be sent now."""
+        return self.replica.log.last_index() if self.stopped else self.replica.applied
+
+    # ---- copying ---------------------------------------------------------------------------------------------------
+
+    def open(self) -> None:
+        """Open the last checkpoint, if it contains the region as it is now. REQUIRES: no checkpoint is running.
+
+        Waits until the replica has applied the entries that were committed when the move began. The entries that were
+        committed before the move may include a split that a crash has undone. The log of the new region is in this
+        worker, so no other worker can repeat the split.
+        """
+        behind = self.replica.applied < self._initial_commit and self.replica.can_catch_up
+        if self._view is not None or self._next_number or behind:
+            return
+        view = self._engine.snapshot()
+        current = stored_region(view, self.region_id) == self.region
+        if not current or stored_applied(view, self.region_id)[0] < self.replica.log.first_index() - 1:
+            view.close()
+            self.wants_checkpoint = True
+            return
+        self._view = view
+
+    def chunks(self, now_ms: int) -> list[CopyChunk]:
+        """The chunks to send now: either the next chunk, or chunks that may have been lost.
+
+        Raises:
+            MoveFailed: the copy cannot be continued.
+        """
+        if now_ms - self._acked_ms >= SILENCE_MS_MAX and not self.stopped:
+            raise MoveFailed("the other worker does not answer")
+        if not self._unsent and self._in_flight and now_ms - max(self._sent_ms, self._acked_ms) >= RESEND_MS:
+            self._unsent = len(self._in_flight)
+        if not self._unsent and len(self._in_flight) < WINDOW and self._has_more:
+            self.check()
+            self._in_flight.append(self._make_chunk())
+            self._unsent = 1
+        if not self._unsent:
+            return []
+        self._sent_ms = now_ms
+        chunks = list(self._in_flight)[-self._unsent :]
+        self._unsent = 0
+        return chunks
+
+    def check(self) -> None:
+        """Check that the copy can still be used.
+
+        Raises:
+            MoveFailed: the replica has changed so that the copy is useless.
+        """
+        replica, raft = self.replica, self._config.raft
+        if not self.stopped and self._host.replicas.get(self.region_id) is not replica:
+            raise MoveFailed("this worker no longer has the replica", temporary=True)
+        if replica.region != self.region or replica.restoring is not None:
+            raise MoveFailed("the region has changed during the copy", temporary=True)
+        if self._next_entry and self._next_entry < replica.log.first_index():
+            raise MoveFailed("a snapshot has replaced the region's log during the copy", temporary=True)
+        if not self.stopped and replica.log.bytes_behind(replica.log.first_index()) > 2 * raft.log_lag_bytes_max:
+            raise MoveFailed("clients write to the region faster than it is copied")
+
+    def _make_chunk(self) -> CopyChunk:
+        number, self._next_number = self._next_number, self._next_number + 1
+        if not number:
+            return self._header_chunk()
+        if self._position != END:
+            return self._records_chunk(number)
+        log, end = self.replica.log, LogIndex(self._last_sendable + 1)
+        entries = log.entries(self._next_entry, end, self._chunk_bytes) if self._next_entry < end else []
+        self._next_entry = LogIndex(self._next_entry + len(entries))
+        tail = None
+        if self.stopped and self._next_entry == end:
+            self._tail_made, tail = True, CopyTrailer(*log.initial_state())
+        return CopyChunk(
+            self.id,
+            self.region_id,
+            number,
+            complete=True,
+            entries=tuple(entries),
+            committed=self.replica.applied,
+            tail=tail,
+        )
+
+    @property
+    def _chunk_bytes(self) -> int:
+        return self._config.raft.snapshot_piece_bytes
+
+    def _header_chunk(self) -> CopyChunk:
+        assert self._view is not None
+        base = log_base(self.replica.log)
+        try:
+            applied, term = stored_applied(self._view, self.region_id)
+            head = CopyHeader(self.region, applied, term, base, records_to_copy(self._view, self.region_id))
+        except SnapshotExpiredError:
+            raise MoveFailed(GREW, temporary=True) from None
+        self._next_entry = LogIndex(base.index + 1)
+        return CopyChunk(self.id, self.region_id, 0, head)
+
+    def _records_chunk(self, number: int) -> CopyChunk:
+        assert self._view is not None
+        try:
+            data, self._position = read_chunk(self._view, self._extent, self._position, self._chunk_bytes)
+        except SnapshotExpiredError:
+            raise MoveFailed(GREW, temporary=True) from None
+        self.copied_bytes += len(data)
+        if self._position == END:
+            self._view.close()
+            self._view = None
+        return CopyChunk(self.id, self.region_id, number, data=data, complete=self._position == END)
+
+    def acked(self, number: int, now_ms: int, *, durable: bool) -> None:
+        """Record that the target has written all chunks below `number`."""
+        self._acked_ms = now_ms
+        self.durable |= durable
+        while self._in_flight and self._in_flight[0].number < number:
+            self._in_flight.popleft()
+        self._unsent = min(self._unsent, len(self._in_flight))
+
+    # ---- stopping --------------------------------------------------------------------------------------------------
+
+    @property
+    def may_stop(self) -> bool:
+        """Whether little is left to send, so that the pause will be short."""
+        behind = self.replica.applied + 1 - self._next_entry
+        return self.durable and self._next_number > 1 and self._position == END and behind <= STOP_ENTRIES_MAX
+
+    def try_stop(self, now_ms: int) -> bool:
+        """Transfer the leadership, or let the last requests end. Returns True when the replica no longer serves
+        requests.
+
+        Raises:
+            MoveFailed: the replica could not be stopped in time.
+        """
+        replica = self.replica
+        self.check()
+        if not self._stop_until_ms:
+            self._stop_until_ms = now_ms + STOP_MS_MAX
+        elif now_ms >= self._stop_until_ms:
+            raise MoveFailed(
+                "the replica's leadership could not be transferred"
+                if replica.leads
+                else "the replica's requests do not end"
+            )
+        if not replica.leads:
+            return True
+        successor = replica.transfer_target()
+        if successor is not None:
+            if now_ms >= self._next_transfer_ms and replica.transfer_leader(successor) is None:
+                self._next_transfer_ms = now_ms + TRANSFER_RETRY_MS
+                self._host.touch(replica)
+            return False
+        replica.leaving = True  # the only replica accepts no new requests, and its pending proposals end
+        waiting = len(replica.pipeline) or len(replica.proposals) or bool(replica.reads)
+        return not waiting and replica.applied == replica.log.last_index()
+
+    def end(self) -> None:
+        """Release the resources of the copy after it has succeeded or failed."""
+        if self._view is not None:
+            self._view.close()
+            self._view = None
+        self.replica.leaving = False
+        self.replica.log_retention.paused = False
+
+
+def records_to_copy(reader: Reader, region_id: RegionId) -> tuple[tuple[bytes, bytes], ...]:
+    """The META records of a replica, without the chunks of an incoming snapshot. The sender of an incoming snapshot
+    will send it again to the other worker."""
+    bounds = keys.region_records_bounds(region_id)
+    staged = keys.staged_snapshot_key(region_id), keys.staged_chunk_key(region_id, 0)[:-8]
+    return tuple((key, value) for key, value in reader.scan(ColumnFamily.META, *bounds) if not key.startswith(staged))
+
+
+def move_fault(replica: Replica, *, for_merge: bool) -> str:
+    """The reason why a replica cannot be moved now, or "" if it can. `for_merge`: a merge needs the replica in the
+    other worker, so the replica may be frozen."""
+    if replica.region.state is not RegionState.RUNNING and not (for_merge and replica.frozen):
+        return f"the region is {replica.region.state.name.lower()}"
+    if replica.restoring is not None or not replica.durable:
+        return "the replica is being created"
+    return ""

@@ -1,0 +1,217 @@
+"""Requests of clients that wait for a change of a key range, and the records of recent changes that serve them.
+
+A client that watches a range asks the leader of the region to answer when a key of the range changes, and then reads
+the changes as a snapshot (nokv.mvcc.watch.changes). The leader knows nothing else about the client, so nothing has to be
+transferred to another leader.
+
+- The first request of a region begins a record of its recent changes. The record ends RECORD_IDLE_MS after the last
+  request, or when the replica loses the leadership or gets the data of another region.
+- If the leadership or the region changes, all waiting requests are answered. The clients find the new leaders when they
+  read.
+- Waiting requests do not keep a replica awake. They are not admitted requests, so they count in no latency.
+"""
+
+from bisect import bisect_left
+from collections.abc import Mapping
+from typing import Final
+
+from nokv.mvcc.validate import bounds_fault
+from nokv.mvcc.watch.recent_changes import RecentChanges
+from nokv.proto import errors
+from nokv.proto.changes import AwaitChangeReply, AwaitChangeRequest, decode_await
+from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
+from nokv.proto.ids import Incarnation, RegionId, Term
+from nokv.proto.region import RegionEpoch
+from nokv.storage.engine import Engine
+from nokv.storage.keys import encode_bounds
+from nokv.workers.effects import Effects
+from nokv.workers.region_changes.requests import arrival_fault, refuse
+from nokv.workers.replica.replica import FROZEN, FROZEN_RETRY_MS, Replica
+from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.snapshots.rate_limit import NOTHING_DUE_MS
+
+ENTRIES_MAX: Final = 131_072
+"""Entries of all records of a worker, at about 200 bytes and the length of a key each. The records get equal shares."""
+ENTRIES_MIN: Final = 256
+"""The smallest share of a record."""
+WAITING_MAX: Final = 16_384
+"""Waiting requests of one worker, at about 500 bytes each."""
+RECORD_IDLE_MS: Final = 30_000
+"""How long a record is kept without requests. A client that needs longer to process changes pays for a search."""
+
+
+class _Waiting:
+    """A request that waits for a change of low <= encoded key < high (b"": no bound)."""
+
+    __slots__ = ("address", "due_ms", "high", "low", "request_id")
+
+    def __init__(self, address: bytes, request_id: int, low: bytes, high: bytes, due_ms: int) -> None:
+        self.address: Final = address
+        self.request_id: Final = request_id
+        self.low: Final = low
+        self.high: Final = high
+        self.due_ms: Final = due_ms
+
+
+class _WatchedRegion:
+    """A region whose leader is in this worker, and whose recent changes are recorded."""
+
+    __slots__ = ("epoch", "machine", "record", "replica", "term", "used_ms", "waiting")
+
+    def __init__(self, replica: Replica, machine: RegionStateMachine, record: RecentChanges) -> None:
+        self.replica: Final = replica
+        self.machine: Final = machine
+        self.record: Final = record
+        self.term: Final[Term] = replica.term
+        self.epoch: Final[RegionEpoch] = replica.region.epoch
+        self.used_ms = 0
+        self.waiting: list[_Waiting] = []
+
+    def is_current(self, replica: Replica | None) -> bool:
+        """Whether `replica`, which the worker has now, still leads the same region in the same term."""
+        return (
+            replica is self.replica
+            and replica.leads
+            and replica.term == self.term
+            and replica.region.epoch == self.epoch
+            and not replica.leaving
+            and self.machine.recent is self.record
+        )
+
+
+class ChangeWaits:
+    """The waiting requests of one worker. Times are monotonic milliseconds."""
+
+    def __init__(self, engine: Engine, replicas: Mapping[RegionId, Replica], incarnation: Incarnation) -> None:
+        self._engine: Final = engine
+        self._replicas: Final = replicas
+        self._last_id: int = incarnation
+        """Id of the newest record. The first one is random, so that no leader takes another one's id for its own."""
+        self._regions: Final[dict[RegionId, _WatchedRegion]] = {}
+        self._count = 0
+        self._due_ms = NOTHING_DUE_MS
+
+    def __len__(self) -> int:
+        """Number of waiting requests."""
+        return self._count
+
+    def request(self, address: bytes, frame: Frame, effects: Effects, now_ms: int) -> None:
+        """Handle a request of a client."""
+        try:
+            request = decode_await(frame.body)
+        except DECODE_ERRORS as error:
+            refuse(address, frame, errors.MalformedFrame(str(error)), effects)
+            return
+        replica = self._replicas.get(RegionId(frame.region_id))
+        refusal = arrival_fault(address, frame, effects) or self._refusal(frame, request, replica)
+        if refusal is not None:
+            refuse(address, frame, refusal, effects)
+            return
+        assert replica is not None
+        region = self._watched(replica, effects)
+        region.used_ms = now_ms
+        low, high = encode_bounds(request.start, request.end)
+        due_ms = now_ms + min(request.wait_ms, frame.deadline_ms)
+        waiting = _Waiting(address, frame.request_id, low, high, due_ms)
+        if region.record.keys(low, high, request.after_ts) != []:  # None: the record does not go back this far
+            _answer(region, waiting, effects, changed=True)
+            return
+        region.waiting.append(waiting)
+        self._count += 1
+        self._due_ms = min(self._due_ms, due_ms)
+
+    def _refusal(self, frame: Frame, request: AwaitChangeRequest, replica: Replica | None) -> errors.ErrorDetail | None:
+        if replica is None:
+            return errors.EpochNotMatch(RegionId(frame.region_id))
+        region, start, end = replica.region, request.start, request.end
+        inside = region.start <= start and (not region.end or (start < region.end and end <= region.end))
+        if request.epoch != region.epoch or not inside:
+            return errors.EpochNotMatch(region.id, (region,))
+        if not replica.leads:
+            return replica.not_leader()
+        if replica.frozen or replica.leaving or replica.region_without_self is not None:
+            return errors.ServerIsBusy(FROZEN, FROZEN_RETRY_MS)
+        if self._count >= WAITING_MAX:
+            return errors.ServerIsBusy("requests that wait for changes", 1000)
+        return bounds_fault(start, end)
+
+    def _watched(self, replica: Replica, effects: Effects) -> _WatchedRegion:
+        """The region of a replica that leads. Begins to record its changes if that was not done before."""
+        known = self._regions.get(replica.region_id)
+        if known is not None:
+            if known.is_current(replica):
+                return known
+            self._end(known, effects)
+        machine = replica.machine
+        assert isinstance(machine, RegionStateMachine)
+        self._last_id += 1
+        record = RecentChanges(self._last_id, self._engine)
+        machine.record_changes(record)
+        region = self._regions[replica.region_id] = _WatchedRegion(replica, machine, record)
+        self._share_entries()
+        return region
+
+    def _share_entries(self) -> None:
+        share = max(ENTRIES_MIN, ENTRIES_MAX // max(1, len(self._regions)))
+        for region in self._regions.values():
+            region.record.entries_max = share
+
+    # ---- each pass ---------------------------------------------------------------------------------------------------
+
+    def step(self, effects: Effects, now_ms: int) -> None:
+        """Answer the requests whose range has changed, and those whose time has passed."""
+        if not self._regions:
+            return
+        for region in tuple(self._regions.values()):
+            if region.record.has_new:
+                self._answer_changed(region, effects)
+            idle = not region.waiting and now_ms >= region.used_ms + RECORD_IDLE_MS
+            if idle or not region.is_current(self._replicas.get(region.replica.region_id)):
+                self._end(region, effects)
+        if now_ms >= self._due_ms:
+            self._expire(effects, now_ms)
+
+    def _answer_changed(self, region: _WatchedRegion, effects: Effects) -> None:
+        keys = region.record.take_new()
+        if not region.waiting:
+            return
+        keys.sort()
+        left = []
+        for waiting in region.waiting:
+            at = bisect_left(keys, waiting.low)
+            if at < len(keys) and (not waiting.high or keys[at] < waiting.high):
+                _answer(region, waiting, effects, changed=True)
+            else:
+                left.append(waiting)
+        self._count -= len(region.waiting) - len(left)
+        region.waiting = left
+
+    def _expire(self, effects: Effects, now_ms: int) -> None:
+        due_ms = NOTHING_DUE_MS
+        for region in self._regions.values():
+            left = []
+            for waiting in region.waiting:
+                if waiting.due_ms <= now_ms:
+                    region.used_ms = now_ms
+                    _answer(region, waiting, effects, changed=False)
+                else:
+                    left.append(waiting)
+                    due_ms = min(due_ms, waiting.due_ms)
+            self._count -= len(region.waiting) - len(left)
+            region.waiting = left
+        self._due_ms = due_ms
+
+    def _end(self, region: _WatchedRegion, effects: Effects) -> None:
+        """End the record of a region, and answer the requests that wait."""
+        del self._regions[region.replica.region_id]
+        if region.machine.recent is region.record:
+            region.machine.record_changes(None)
+        for waiting in region.waiting:
+            _answer(region, waiting, effects, changed=True)
+        self._count -= len(region.waiting)
+        self._share_entries()
+
+
+def _answer(region: _WatchedRegion, waiting: _Waiting, effects: Effects, *, changed: bool) -> None:
+    body = encode_body(AwaitChangeReply(changed, region.record.id))
+    effects.refuse(waiting.address, encode(Kind.OK, waiting.request_id, region.replica.region_id, body))

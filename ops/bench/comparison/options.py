@@ -1,0 +1,76 @@
+"""The command-line options that the comparisons have in common."""
+
+import argparse
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, TypeVar
+
+from msgspec import structs
+
+from ops.bench.comparison.cases import CASES, LARGE, QUICK, Case, choose
+
+T = TypeVar("T")
+
+QUICK_DEFAULTS: Final = {"cases": choose(QUICK), "rounds": 2, "seconds": 2.0, "warmup": 0.5}
+DEFAULTS: Final = {"cases": CASES, "rounds": 3, "seconds": 3.0, "warmup": 1.0}
+
+
+def argument(parse: Callable[[str], T]) -> Callable[[str], T]:
+    """A type for argparse that reports the text of a ValueError."""
+
+    def convert(text: str) -> T:
+        try:
+            return parse(text)
+        except ValueError as error:
+            raise argparse.ArgumentTypeError(str(error)) from None
+
+    return convert
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Add the common options."""
+    parser.add_argument(
+        "--cases",
+        type=argument(lambda text: choose(text.split(","))),
+        metavar="PATTERN,...",
+        help="for example 'put-*,txn-8c-8r'. Cases: "
+        + ", ".join(case.name for case in CASES)
+        + "; only if named in full: "
+        + ", ".join(case.name for case in LARGE),
+    )
+    parser.add_argument("--quick", action="store_true", help="few cases and short rounds: about two minutes")
+    parser.add_argument("--rounds", type=int, help="default 3, with --quick 2")
+    parser.add_argument("--seconds", type=float, help="of each case in each round: default 3, with --quick 2")
+    parser.add_argument("--warmup", type=float, help="seconds before each of them: default 1, with --quick 0.5")
+    for name, what in {
+        "in-flight": "requests in flight in total",
+        "procs": "client processes",
+        "keys": "keys in the store",
+        "value": "bytes of each value",
+    }.items():
+        parser.add_argument(f"--{name}", type=int, metavar="N", help=f"{what}, instead of the number of each case")
+    parser.add_argument("--dir", type=Path, default=Path.cwd(), help="all data are below this folder until the end")
+    parser.add_argument("--json", dest="as_json", action="store_true", help="print one JSON object with all rounds")
+
+
+def finish(parser: argparse.ArgumentParser, options: argparse.Namespace) -> argparse.Namespace:
+    """Check the common options and set those that were not given."""
+    for name, value in (QUICK_DEFAULTS if options.quick else DEFAULTS).items():
+        if getattr(options, name) is None:
+            setattr(options, name, value)
+    if options.rounds < 1 or options.seconds <= 0 or options.warmup < 0:
+        parser.error("--rounds and --seconds must be above 0, and --warmup not below")
+    if min(value for value in (options.in_flight, options.procs, options.keys, 1) if value is not None) < 1:
+        parser.error("--in-flight, --procs and --keys must be above 0")
+    options.cases = tuple(changed(case, options) for case in options.cases)
+    if not options.dir.is_dir():
+        parser.error(f"--dir {options.dir}: there is no such folder")
+    return options
+
+
+def changed(case: Case, options: argparse.Namespace) -> Case:
+    """A case with the numbers that the options replace."""
+    data = {"keys": options.keys, "value_bytes": options.value}
+    layout = structs.replace(case.layout, **{name: value for name, value in data.items() if value is not None})
+    load = {"in_flight": options.in_flight, "processes": options.procs}
+    return structs.replace(case, layout=layout, **{name: value for name, value in load.items() if value is not None})

@@ -1,0 +1,141 @@
+"""The client on Windows and macOS, where packages and modules that only nodes need are missing."""
+
+import asyncio
+import runpy
+import subprocess
+import sys
+import tomllib
+from email import message_from_bytes
+from pathlib import Path
+from zipfile import ZipFile
+
+import pytest
+from packaging.requirements import Requirement
+
+import nokv
+from tests.client.fakes.fake_nodes import FakeNodes
+
+ROOT = Path(__file__).parents[3]
+
+CLIENT = """
+import asyncio, os, socket, subprocess, sys, threading
+
+missing = set(sys.argv[2].split(","))
+for name in missing:
+    sys.modules.pop(name, None)
+for name in ("fork", "register_at_fork", "getuid", "geteuid", "sched_getaffinity", "eventfd", "uname"):
+    delattr(os, name)
+del socket.AF_UNIX
+
+
+class Missing:
+    def find_spec(self, name, path=None, target=None):
+        if name.partition(".")[0] in missing:
+            raise ModuleNotFoundError(name)
+
+
+sys.meta_path.insert(0, Missing())
+import nokv
+
+for name in dir(nokv):
+    getattr(nokv, name)
+with nokv.Client(sys.argv[1]) as db:
+    db.put_many({b"a": b"1", b"z": b"1"})
+    print(db.run(lambda tx: tx.get(b"a")))
+
+from nokv.testing import MemoryClient
+
+with MemoryClient() as db:
+    db.put(b"a", b"2")
+    print(db.get(b"a"))
+"""
+UNIX_ONLY = ("fcntl", "grp", "posix", "pty", "pwd", "resource", "syslog", "termios", "tty")
+
+
+def packages(system: str) -> set[str]:
+    """The packages that NoKV requires on a system."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    required = [Requirement(text) for text in project["dependencies"]]
+    return {one.name for one in required if one.marker is None or one.marker.evaluate({"sys_platform": system})}
+
+
+@pytest.mark.parametrize("system", ["win32", "darwin"])
+def test_the_client_needs_only_the_packages_that_its_system_has(nodes: FakeNodes, system: str) -> None:
+    missing = {name.replace("-", "_") for name in packages("linux") - packages(system)}
+    assert {"google_crc32c", "lmdb", "uvloop"} <= missing
+    command = [sys.executable, "-c", CLIENT, nodes.url, ",".join((*missing, *UNIX_ONLY))]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    assert (done.stdout, done.stderr) == ("b'1'\nb'2'\n", "")
+
+
+# ---- wheels ---------------------------------------------------------------------------------------------------------
+
+
+def test_the_wheel_for_windows_and_macos_requires_the_packages_of_the_client(tmp_path: Path) -> None:
+    dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    wheel = tmp_path / "nokv-1-py3-none-any.whl"
+    with ZipFile(wheel, "w") as file:
+        lines = [f"Requires-Dist: {Requirement(text)}\n" for text in dependencies]
+        file.writestr("nokv-1.dist-info/METADATA", "".join(["Name: nokv\n", *lines, "\nRequires-Dist: no\n"]))
+        file.writestr("nokv-1.dist-info/WHEEL", "Wheel-Version: 1.0\nTag: py3-none-any\n")
+        file.writestr("nokv-1.dist-info/RECORD", "")
+    path = runpy.run_path(str(ROOT / "ops/wheel/release.py"))["client_wheel"](wheel)
+    with ZipFile(path) as file:
+        metadata = message_from_bytes(file.read("nokv-1.dist-info/METADATA"))
+        tags = message_from_bytes(file.read("nokv-1.dist-info/WHEEL")).get_all("Tag")
+    assert path.name == f"nokv-1-py3-none-{'.'.join(tag.removeprefix('py3-none-') for tag in tags)}.whl"
+    assert {Requirement(text).name for text in metadata.get_all("Requires-Dist")} == packages("win32")
+    assert packages("win32") == packages("darwin")
+
+
+@pytest.fixture(scope="module")
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder with the wheels of a release."""
+    folder = tmp_path_factory.mktemp("wheels")
+    done = subprocess.run(
+        [sys.executable, ROOT / "ops/wheel/release.py", folder], capture_output=True, text=True, check=False
+    )
+    if done.returncode and "No matching distribution found for hatchling" in done.stderr:
+        pytest.skip("no package index can be reached")
+    assert done.returncode == 0, done.stderr
+    return folder
+
+
+@pytest.mark.xdist_group("wheels")
+@pytest.mark.parametrize(
+    "platform",
+    [
+        "win_amd64",
+        pytest.param("macosx_11_0_arm64", marks=pytest.mark.soak),
+        pytest.param("macosx_11_0_x86_64", marks=pytest.mark.soak),
+    ],
+)
+def test_pip_on_linux_downloads_the_client_for_other_systems(wheels: Path, tmp_path: Path, platform: str) -> None:
+    command = [sys.executable, "-m", "pip", "download", "--quiet", "--find-links", wheels, "--dest", tmp_path]
+    options = ["--platform", platform, "--python-version", "3.12", "--only-binary=:all:", "nokv"]
+    done = subprocess.run([*command, *options], capture_output=True, text=True, check=False, timeout=120)
+    assert done.returncode == 0, done.stderr
+    names = {path.name.partition("-")[0] for path in tmp_path.iterdir()}
+    assert names == {"nokv", *packages("win32")}
+
+
+def test_nokv_node_names_the_alternatives_where_it_cannot_run() -> None:
+    code = "import sys; sys.platform = 'darwin'; from nokv.cli.linux_only import main; main()"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, timeout=60)
+    assert done.returncode == 2
+    assert "needs Linux" in done.stderr and "container" in done.stderr
+
+
+def test_a_loop_that_cannot_watch_sockets_is_a_clear_error(nodes: FakeNodes) -> None:
+    """The default event loop of Windows cannot watch sockets."""
+
+    class ProactorLoop(asyncio.SelectorEventLoop):
+        def add_reader(self, *_arguments: object) -> None:
+            raise NotImplementedError
+
+    async def use() -> None:
+        async with nokv.AsyncClient(nodes.url) as db:
+            await db.get(b"a")
+
+    with asyncio.Runner(loop_factory=ProactorLoop) as runner, pytest.raises(nokv.UsageError, match="SelectorEventLoop"):
+        runner.run(use())

@@ -1,0 +1,251 @@
+"""A model cluster for schedulers: tables of regions, leaders, sizes and loads. Requests of schedulers change the model
+at once.
+
+Keys have eight bytes. Data is spread evenly over the key space, and `spots` says where the requests are.
+"""
+
+from collections.abc import Sequence
+from copy import deepcopy
+from random import Random
+
+import msgspec
+
+from nokv.config import ScheduleSection
+from nokv.control.cluster_view import INFINITE_MS, ClusterView, RegionView, StoreView
+from nokv.control.operations import Operation, OperationQueue
+from nokv.control.schedulers import SCHEDULERS
+from nokv.control.steps import StepRequest
+from nokv.proto.control import TransferLeaderRequest
+from nokv.proto.frame import Kind
+from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
+from nokv.proto.placement.moves import MoveWorkerRequest
+from nokv.proto.placement.scheduling import RegionLoad
+from nokv.proto.region import Peer, PeerRole, Region, RegionEpoch
+from nokv.proto.region_changes import (
+    PeerChange,
+    PeerChangeKind,
+    decode_change_request,
+    decode_merge_request,
+    decode_split_request,
+)
+from nokv.region.split import ids_needed, split
+
+KEY_BYTES = 8
+TICK_MS = 1000
+
+
+def key_at(share: float) -> bytes:
+    """The key that has this share of the key space below it."""
+    return int(share * (1 << 8 * KEY_BYTES - 1)).to_bytes(KEY_BYTES, "big")
+
+
+def place_of(key: bytes) -> float:
+    return int.from_bytes(key.ljust(KEY_BYTES, b"\0")[:KEY_BYTES], "big") / (1 << 8 * KEY_BYTES - 1)
+
+
+class Model:
+    """A cluster whose regions, replicas and leaders are placed at random."""
+
+    def __init__(self, seed: int, *, stores: int, regions: int, replicas: int, workers: int = 1) -> None:
+        self.rng = Random(seed)
+        self.now_ms = 1_000
+        self.stores = {StoreId(id_): StoreView(StoreId(id_), age_ms=0, workers=workers) for id_ in range(1, stores + 1)}
+        self.regions: dict[RegionId, Region] = {}
+        self.leaders: dict[RegionId, StoreId] = {}
+        self.workers: dict[tuple[RegionId, StoreId], WorkerId] = {}
+        self.next_id = 1000
+        self.replicas = replicas
+        self.bytes_total = 0.0
+        self.spots: list[tuple[float, float, float]] = []
+        """Ranges of the key space with their requests: (from, to, requests a second)."""
+        self._seen: tuple[object, ClusterView] | None = None
+        borders = [b"", *(key_at(number / regions) for number in range(1, regions)), b""]
+        for number in range(regions):
+            members = self.rng.sample(sorted(self.stores), replicas)
+            id_ = RegionId(number + 1)
+            peers = tuple(Peer(PeerId(id_ * 100 + store), store) for store in members)
+            self.regions[id_] = Region(id_, borders[number], borders[number + 1], RegionEpoch(1, 1), peers)
+            self.leaders[id_] = self.rng.choice(members)
+            for store in members:
+                self.workers[id_, store] = WorkerId(0)
+
+    # ---- what is measured -------------------------------------------------------------------------------------------
+
+    def bounds(self, region: Region) -> tuple[float, float]:
+        return place_of(region.start), place_of(region.end) if region.end else 1.0
+
+    def requests(self, low: float, high: float) -> float:
+        return sum(
+            rate * max(0.0, min(high, until) - max(low, since)) / (until - since) for since, until, rate in self.spots
+        )
+
+    def load(self, region: Region, store_id: StoreId) -> RegionLoad:
+        low, high = self.bounds(region)
+        rate = self.requests(low, high)
+        size = round(self.bytes_total * (high - low))
+        leads = self.leaders[region.id] == store_id
+        return RegionLoad(
+            region.id,
+            self.workers.get((region.id, store_id), WorkerId(0)),
+            cost_us_per_s=rate * (100 if leads else 40),
+            leads=leads,
+            reads_per_s=rate / 2,
+            writes_per_s=rate / 2,
+            size_bytes=size,
+            keys=size // 100,
+            middle_key=key_at((low + high) / 2) if size > 1000 else b"",
+            load_key=self._load_key(low, high, rate) if leads else b"",
+        )
+
+    def _load_key(self, low: float, high: float, rate: float) -> bytes:
+        """A key with about half of the requests on each side; b"" if one side would have less than a quarter."""
+        since, until = low, high
+        for _ in range(24):
+            middle = (since + until) / 2
+            if self.requests(low, middle) < rate / 2:
+                since = middle
+            else:
+                until = middle
+        share = self.requests(low, key_place := place_of(key_at(since))) / rate if rate else 0.0
+        return key_at(since) if 0.25 <= share <= 0.75 and low < key_place < high else b""
+
+    def view(self) -> ClusterView:
+        """The cluster as group 0's leader sees it. Computed again only after changes."""
+        state = (self.regions, self.leaders, self.workers, self.stores, self.bytes_total, self.spots)
+        if self._seen is None or self._seen[0] != state:
+            self._seen = (deepcopy(state), self._view())
+        return self._seen[1]
+
+    def _view(self) -> ClusterView:
+        ordered = sorted(self.regions.values(), key=lambda region: region.start)
+        stores = {
+            id_: msgspec.structs.replace(
+                store,
+                loads={region.id: self.load(region, id_) for region in ordered if region.peer_on(id_)},
+            )
+            for id_, store in self.stores.items()
+        }
+        regions = {
+            region.id: RegionView(
+                region,
+                self.leaders[region.id],
+                load=stores[self.leaders[region.id]].loads[region.id] if self.leaders[region.id] else None,
+            )
+            for region in ordered
+        }
+        return ClusterView(stores, regions)
+
+    # ---- what is done -----------------------------------------------------------------------------------------------
+
+    def do(self, request: StepRequest) -> None:
+        """Carry out a request, as a store does."""
+        if request.kind == Kind.MOVE_WORKER:
+            self._move(request.store_id, request.body)
+            return
+        region = self.regions.get(request.region_id)
+        if region is None or self.leaders[region.id] != request.store_id:
+            return
+        match request.kind:
+            case Kind.TRANSFER_LEADER:
+                target = msgspec.msgpack.decode(request.body, type=TransferLeaderRequest).to_store
+                assert region.peer_on(target) is not None
+                self.leaders[region.id] = target
+            case Kind.SPLIT_REGION:
+                self._split(region, request.body)
+            case Kind.CHANGE_PEERS:
+                self._change(region, request.body)
+            case Kind.MERGE_REGION:
+                self._merge(region, request.body)
+            case _:
+                raise AssertionError(request)
+
+    def _move(self, store_id: StoreId, body: bytes) -> None:
+        wanted = msgspec.msgpack.decode(body, type=MoveWorkerRequest)
+        assert 0 <= wanted.worker_id < self.stores[store_id].workers
+        assert (wanted.region_id, store_id) in self.workers
+        self.workers[wanted.region_id, store_id] = wanted.worker_id
+        self.stores[store_id] = msgspec.structs.replace(self.stores[store_id], last_move_age_ms=0)
+
+    def _change(self, region: Region, body: bytes) -> None:
+        wanted = decode_change_request(body)
+        if wanted.epoch != region.epoch or not wanted.changes:
+            return
+        peers = {peer.store_id: peer for peer in region.peers}
+        # A leader transfers its leadership to another voter before it is removed.
+        heirs = [
+            peer.store_id
+            for peer in region.peers
+            if peer.role is PeerRole.VOTER and peer.store_id != self.leaders[region.id]
+        ]
+        if not heirs and PeerChange(PeerChangeKind.REMOVE, self.leaders[region.id]) in wanted.changes:
+            return
+        for change in wanted.changes:
+            match change.kind:
+                case PeerChangeKind.ADD_LEARNER:
+                    assert change.store_id not in peers
+                    self.next_id += 1
+                    peers[change.store_id] = Peer(PeerId(self.next_id), change.store_id, PeerRole.LEARNER)
+                    self.workers[region.id, change.store_id] = WorkerId(0)
+                case PeerChangeKind.PROMOTE:
+                    peers[change.store_id] = msgspec.structs.replace(peers[change.store_id], role=PeerRole.VOTER)
+                case _:
+                    del peers[change.store_id]
+                    if self.leaders[region.id] == change.store_id:
+                        self.leaders[region.id] = next(id_ for id_ in heirs if self.stores[id_].age_ms == 0)
+        epoch = RegionEpoch(region.epoch.version, region.epoch.conf_ver + len(wanted.changes))
+        self.regions[region.id] = msgspec.structs.replace(region, peers=tuple(peers.values()), epoch=epoch)
+        voters = sum(peer.role is PeerRole.VOTER for peer in peers.values())
+        assert voters >= self.replicas, "a region never has fewer replicas than it had"
+
+    def _merge(self, source: Region, body: bytes) -> None:
+        wanted = decode_merge_request(body)
+        target = self.regions.get(wanted.target)
+        if target is None or (wanted.epoch, wanted.target_epoch) != (source.epoch, target.epoch):
+            return
+        for peer in source.peers:
+            assert self.workers[source.id, peer.store_id] == self.workers[target.id, peer.store_id]
+        start, end = (source.start, target.end) if source.end == target.start else (target.start, source.end)
+        epoch = RegionEpoch(max(source.epoch.version, target.epoch.version) + 1, target.epoch.conf_ver)
+        self.regions[target.id] = msgspec.structs.replace(target, start=start, end=end, epoch=epoch)
+        del self.regions[source.id], self.leaders[source.id]
+
+    def _split(self, region: Region, body: bytes) -> None:
+        wanted = decode_split_request(body)
+        if wanted.epoch != region.epoch:
+            return
+        parts = split(region, wanted.keys, self.next_id)
+        self.next_id += ids_needed(region, len(wanted.keys))
+        for part in parts:
+            self.regions[part.id] = part
+            self.leaders[part.id] = self.leaders[region.id]
+            for peer in part.peers:
+                self.workers[part.id, peer.store_id] = self.workers[region.id, peer.store_id]
+
+    # ---- time -------------------------------------------------------------------------------------------------------
+
+    def run(
+        self, names: Sequence[str], settings: ScheduleSection, *, ticks: int, lost: float = 0.0
+    ) -> tuple[list[Operation], int]:
+        """Run schedulers. Returns the operations that ended, and the last tick with a plan.
+
+        `lost`: the share of requests that never arrive.
+        """
+        queue = OperationQueue(queue_max=settings.queue_max, burst=settings.burst, cooldown_ms=settings.cooldown_ms)
+        ended: list[Operation] = []
+        queue.observers.append(ended.append)
+        last = 0
+        for tick in range(1, ticks + 1):
+            self.now_ms += TICK_MS
+            for id_, store in self.stores.items():
+                if store.last_move_age_ms < INFINITE_MS:
+                    self.stores[id_] = msgspec.structs.replace(store, last_move_age_ms=store.last_move_age_ms + TICK_MS)
+            view = self.view()
+            for name in names:
+                for wanted in SCHEDULERS[name](queue.expected_view(view), settings):
+                    assert queue.offer(wanted, self.now_ms) is not None or queue.queue_status(self.now_ms).dropped
+                    last = tick
+            for _operation, request in queue.tick(view, self.now_ms):
+                if self.rng.random() >= lost:
+                    self.do(request)
+        assert queue.pending() == ()
+        return ended, last

@@ -1,0 +1,84 @@
+"""Requests of region leaders to group 0 that are relayed by other stores, because the direct connection is broken."""
+
+import msgspec
+import pytest
+
+from nokv.manifest.group_zero.grants import RELAYED, WAITING_MAX, Relays
+from nokv.proto import region_changes
+from nokv.proto.control import PeerTsoGrant, PeerTsoRequest, PeerTxnStatusReply, PeerTxnStatusRequest
+from nokv.proto.frame import Frame, Kind, encode, encode_body, split
+from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId, StoreId, Term, Ts
+from nokv.workers.effects import Effects
+from tests.server.manifest.cores import Cores
+
+REGION = RegionId(7)
+
+
+class RecordingCores(Cores):
+    """Records the messages between the manifests."""
+
+    def __init__(self) -> None:
+        self.seen: list[tuple[int, int, Frame]] = []
+        super().__init__(3)
+        self.control = self.leader()
+        self.asker, self.relay = (at for at in self.nodes if at != self.control)
+        self.blocked |= {(self.asker, self.control), (self.control, self.asker)}
+        self.seen.clear()
+
+    def _send(self, at: int, effects: Effects) -> None:
+        self.seen += [(at, target, one) for target, sent in effects.peers.items() for one in split(b"".join(sent))]
+        super()._send(at, effects)
+
+    def ask_relay(self, kind: Kind, body: msgspec.Struct, *, request_id: int = 0) -> list[Frame]:
+        """The answers that the asker gets through the store that relays its request."""
+        self.nodes[self.relay].inbox.append((b"P", encode(kind, request_id, GROUP_ZERO, encode_body(body))))
+        self.run(300)
+        return [frame for at, to, frame in self.seen if (at, to) == (self.relay, self.asker) and frame.region_id]
+
+
+def test_a_region_leader_gets_its_timestamp_through_another_store() -> None:
+    cores = RecordingCores()
+    request = PeerTsoRequest(StoreId(cores.asker), REGION, Term(3), 2)
+    (frame,) = cores.ask_relay(Kind.PEER_TSO, request)
+    assert (frame.kind, frame.region_id) == (Kind.PEER_TSO_GRANT, REGION)
+    grant = msgspec.msgpack.decode(frame.body, type=PeerTsoGrant)
+    assert (grant.term, grant.version) == (3, 2)
+    assert grant.ts > 0
+
+
+def test_a_split_gets_its_ids_through_another_store() -> None:
+    cores = RecordingCores()
+    (frame,) = cores.ask_relay(Kind.PEER_IDS, region_changes.PeerIdsRequest(StoreId(cores.asker), REGION, Term(3), 4))
+    assert (frame.kind, frame.region_id) == (Kind.PEER_IDS_GRANT, REGION)
+    grant = region_changes.decode_ids_grant(frame.body)
+    assert (grant.term, grant.count) == (3, 4)
+
+
+def test_a_request_is_relayed_only_once() -> None:
+    """Two manifests may take each other for the leader. If a request could be relayed twice, they would send it back
+    and forth."""
+    cores = RecordingCores()
+    request = PeerTsoRequest(StoreId(cores.asker), REGION, Term(3), 2)
+    assert cores.ask_relay(Kind.PEER_TSO, request, request_id=RELAYED) == []
+    assert not any(frame.kind == Kind.PEER_TSO for _at, _to, frame in cores.seen)
+
+
+def test_every_asker_gets_one_answer_about_a_transaction() -> None:
+    relays = Relays(StoreId(9), Incarnation(1))
+    for store_id in (1, 2, 1):
+        relayed = relays.relay_status(PeerTxnStatusRequest(StoreId(store_id), REGION, b"k", Ts(5), Ts(6)))
+        assert (relayed.store_id, relayed.region_id, relayed.start_ts) == (9, GROUP_ZERO, 5)
+    (answer,) = split(encode(Kind.PEER_TXN_STATUS_REPLY, 0, GROUP_ZERO, encode_body(PeerTxnStatusReply(Ts(5), Ts(8)))))
+    assert sorted(store_id for store_id, _frame in relays.answered(answer)) == [1, 2]
+    assert relays.answered(answer) == []
+
+
+@pytest.mark.parametrize("later", [0, 1])
+def test_the_number_of_relayed_requests_is_limited(later: int) -> None:
+    relays = Relays(StoreId(9), Incarnation(1))
+    first = relays.relay(PeerTsoRequest(StoreId(1), REGION, Term(3)))
+    for _ in range(WAITING_MAX - 1 + later):
+        relays.relay(PeerTsoRequest(StoreId(1), REGION, Term(3)))
+    assert isinstance(first, PeerTsoRequest)
+    (answer,) = split(encode(Kind.PEER_TSO_GRANT, 0, GROUP_ZERO, encode_body(PeerTsoGrant(Ts(5), first.term))))
+    assert len(relays.answered(answer)) == 1 - later

@@ -1,0 +1,80 @@
+"""The oracle follows the median clock of the voters, not that of its leader."""
+
+from itertools import product
+
+import pytest
+
+from nokv.manifest.group_zero.oracle import median_clock_ms
+from nokv.proto.control import TransferLeaderReply, TransferLeaderRequest, TsoReply, TsoRequest
+from nokv.proto.frame import Kind
+from nokv.proto.ids import StoreId, physical_ms
+from tests.server.manifest.cores import WALL_MS, Cores
+
+HOUR_MS = 3_600_000
+MONTH_MS = 30 * 24 * HOUR_MS
+WINDOW_MS = 3_000
+
+
+def ahead_ms(cores: Cores) -> int:
+    """How far the oracle is ahead of the right time."""
+    return physical_ms(cores.ask(Kind.TSO, TsoRequest(1), TsoReply).first) - (WALL_MS + cores.now_ms)
+
+
+@pytest.mark.parametrize("off_ms", [2 * HOUR_MS, -2 * HOUR_MS])
+def test_a_leader_with_a_wrong_clock_does_not_change_the_time(off_ms: int) -> None:
+    """If the time went two hours ahead, the values of the next two hours would expire at once."""
+    cores = Cores(3)
+    assert abs(ahead_ms(cores)) < 1_000
+    cores.run(2_000)
+    wrong = next(at for at in cores.nodes if at != cores.leader())
+    cores.wall_off_ms[wrong] = off_ms
+    cores.ask(Kind.TRANSFER_LEADER, TransferLeaderRequest(StoreId(wrong)), TransferLeaderReply)
+    cores.until(lambda: cores.leader() == wrong)
+    for _ in range(7):
+        assert -1_000 < ahead_ms(cores) <= WINDOW_MS
+        cores.run(1_000)
+    assert abs(ahead_ms(cores)) < 1_000, "the window that was skipped is made up for"
+    off = {at: cores.core(at).node_status(cores.now_ms).oracle.wall_off_ms for at in cores.nodes}
+    assert abs(off.pop(wrong) - off_ms) < 1_000
+    assert all(abs(other_ms) < 1_000 for other_ms in off.values())
+
+
+@pytest.mark.parametrize("seed", [3, 6])
+def test_after_a_month_without_power_the_first_timestamp_is_current(seed: int) -> None:
+    """With these seeds the leader is elected before it knows another clock. A transaction that began with the old time
+    would be too old as soon as the oracle follows the clocks."""
+    cores = Cores(3, seed=seed, heartbeat_ms=1500)
+    ahead_ms(cores)
+    for at in cores.nodes:
+        cores.stop(at)
+    cores.wall_off_ms = dict.fromkeys(cores.nodes, MONTH_MS)
+    for at in (1, 2):
+        cores.start(at)
+        cores.run(200)
+    assert abs(ahead_ms(cores) - MONTH_MS) < 1_000
+
+
+def test_two_wrong_clocks_of_five_change_nothing_while_two_others_are_unknown() -> None:
+    """The two wrong clocks are a majority of the clocks that the new leader knows at first."""
+    cores = Cores(5)
+    ahead_ms(cores)
+    for at in cores.nodes:
+        cores.stop(at)
+    cores.wall_off_ms = dict.fromkeys((1, 2), 2 * HOUR_MS)
+    for at in (1, 2, 3):
+        cores.start(at)
+    assert ahead_ms(cores) <= WINDOW_MS
+
+
+@pytest.mark.parametrize("voters", range(1, 8))
+def test_a_minority_of_wrong_clocks_cannot_advance_the_time(voters: int) -> None:
+    """If all clocks are known, a wrong clock cannot set the time back either. The correct time is 0."""
+    for known in range(voters + 1):
+        for clocks in product((-1, 0, 1), repeat=known):
+            if 2 * sum(clock != 0 for clock in clocks) >= voters:
+                continue
+            agreed = median_clock_ms(clocks, voters)
+            if 2 * known <= voters:
+                assert agreed is None
+            else:
+                assert agreed == 0 or (agreed == -1 and known < voters)

@@ -1,0 +1,44 @@
+"""A supervisor with small child processes, which test_supervisor runs as a process of its own.
+
+`python -m tests.server.node.supervised SPEC`, with SPEC as JSON: {"children": [[kind, name, python code], ...], "ready_file":
+path or null, "as_text": bool, "drain_timeout_s": number, "python": path, "data": path}. The node is ready when
+ready_file exists. Optional: "python" runs the children, and no child is started while "data" does not exist.
+"""
+
+import json
+import sys
+from pathlib import Path
+from random import Random
+
+from nokv.node.supervision.children import ChildSpec
+from nokv.node.supervision.console import Console
+from nokv.node.supervision.supervisor import Supervisor
+
+console = Console(lambda lines: f"[node] warning: {lines} lines are missing\n")
+
+
+def log(level: str, message: str) -> None:
+    console.write(f"[node] {level}: {message}\n")
+
+
+def main() -> int:
+    spec = json.loads(sys.argv[1])
+    ready_file = Path(spec["ready_file"]) if spec["ready_file"] else None
+    python = spec.get("python", sys.executable)
+    data = Path(spec["data"]) if "data" in spec else None
+    return Supervisor(
+        [ChildSpec(kind, name, (python, "-u", "-c", code)) for kind, name, code in spec["children"]],
+        why_not_ready=lambda: None if ready_file is None or ready_file.exists() else "the ready file",
+        on_ready=lambda took_ms: log("info", f"ready after {took_ms} ms"),
+        on_reload=lambda: log("info", "reloaded"),
+        log=log,
+        write=console.write,
+        as_text=spec["as_text"],
+        drain_timeout_s=spec["drain_timeout_s"],
+        random=Random(1),
+        missing_data=lambda _spec: "" if data is None or data.exists() else f"{data} is missing",
+    ).run()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,127 @@
+"""The health of a cluster with reported problems: each one has a cause and a remedy, and appears once."""
+
+import msgspec
+import pytest
+
+from nokv.proto.control import RegionRoute, StatusReply
+from nokv.proto.ids import StoreId, WorkerId
+from nokv.proto.stats import ChildStatus, NodeSummary, Problem, WorkerStats, WorkerStatus
+from nokv.status.health import (
+    NODE_DOWN,
+    REPORTS_MAX,
+    SETTLED_MS,
+    ClusterHealth,
+    HealthState,
+    assess_health,
+    problem_lines,
+)
+from nokv.status.problems import LAGGING, REFUSES, UNHEARD, UNREACHABLE
+from tests.server.status.node_maker import S3, node_status, region, store
+
+STORES = (store(1), store(2), store(3))
+ROUTES = (RegionRoute(region(1), StoreId(1)),)
+
+
+def problem(kind: str, store_id: int, cause: str = "cause") -> Problem:
+    return Problem(kind, cause, f"mend {kind}", StoreId(store_id))
+
+
+def health(
+    told: dict[int, tuple[Problem, ...]], *, down: tuple[int, ...] = (), shown: int = 3, up_ms: int = SETTLED_MS
+) -> ClusterHealth:
+    """Create it.
+
+    Args:
+        told: what each store reports.
+        shown: the number of stores whose health is assessed. Regions are included only with all of them.
+    """
+    answers: dict[str, StatusReply | str] = {}
+    for one in STORES:
+        node = msgspec.structs.replace(node_status(one.id), problems=told.get(one.id, ()), uptime_ms=up_ms)
+        answers[one.client_addr] = "no answer" if one.id in down else StatusReply(node)
+    return assess_health(STORES[:shown], answers, ROUTES if shown == len(STORES) else ())
+
+
+def test_with_a_reported_problem_the_cluster_is_degraded() -> None:
+    found = health({2: (problem("disk-set-back", 3, "store 3 has forgotten what it voted"),)})
+    assert (found.state, found.ready) == (HealthState.DEGRADED, True)
+    assert found.sentence == "store 3 has forgotten what it voted; writes OK"
+    assert problem_lines(found) == [
+        "problem: store 3 has forgotten what it voted (reported by store 2)",
+        "  remedy: mend disk-set-back",
+    ]
+
+
+def test_a_problem_that_several_nodes_report_is_shown_once() -> None:
+    seen = problem(UNREACHABLE, 2, "connection refused")
+    (row,) = health({1: (seen,), 3: (seen,)}).problems
+    assert (row.cause, row.told_by) == ("connection refused", (1, 3))
+    assert row.sentence == "connection refused (reported by stores 1, 3)"
+
+
+def test_a_node_does_not_report_itself_if_only_nodes_that_are_down_are_silent() -> None:
+    told = {1: (msgspec.structs.replace(problem(UNHEARD, 1), others=(S3,)),)}
+    assert [row.kind for row in health(told).problems] == [UNHEARD], "others receive its messages"
+    assert [row.kind for row in health(told, down=(3,)).problems] == [NODE_DOWN]
+    assert next(row.kind for row in health(told, down=(2, 3)).problems) == UNHEARD, "it may be isolated itself"
+
+
+def test_a_store_is_down_if_another_one_answers_at_its_address() -> None:
+    moved = msgspec.structs.replace(STORES[2], client_addr=STORES[1].client_addr)
+    answers = {STORES[0].client_addr: StatusReply(node_status(1)), moved.client_addr: StatusReply(node_status(3))}
+    found = assess_health((STORES[0], STORES[1], moved), answers, ROUTES)
+    assert {row.store_id: row.state for row in found.nodes} == {1: "up", 2: "DOWN", 3: "up"}
+
+
+def test_the_reports_of_others_explain_why_a_store_receives_nothing() -> None:
+    unheard = msgspec.structs.replace(problem(UNHEARD, 2), others=(StoreId(1),))
+    assert [row.kind for row in health({1: (problem(UNREACHABLE, 2),), 2: (unheard,)}).problems] == [UNREACHABLE]
+
+
+def test_a_node_that_refuses_connections_is_not_reported_as_down() -> None:
+    """A store with other encryption settings does not answer the others, but it runs."""
+    assert [row.kind for row in health({1: (problem(REFUSES, 3),)}, down=(3,)).problems] == [REFUSES]
+
+
+def test_a_node_that_has_just_started_is_not_reported_as_unreachable_or_lagging() -> None:
+    told = {1: (problem(UNREACHABLE, 3), problem(LAGGING, 3))}
+    assert health(told, up_ms=SETTLED_MS - 1).state is HealthState.HEALTHY
+    assert [row.kind for row in health(told).problems] == [UNREACHABLE, LAGGING]
+
+
+def test_consequences_of_a_node_that_is_down_are_not_reported() -> None:
+    told = {1: (problem(UNREACHABLE, 3), problem("disk-set-back", 3))}
+    assert [row.kind for row in health(told, down=(3,)).problems] == ["disk-set-back", NODE_DOWN]
+    assert "nokv-node decommission 3" in health(told, down=(3,)).problems[1].remedy
+
+
+def test_the_status_of_one_node_omits_its_reports_about_others() -> None:
+    told = {1: (problem(UNREACHABLE, 3), problem("clock", 1), problem("licence", 0))}
+    assert [row.kind for row in health(told, shown=1).problems] == ["clock", "licence"]
+
+
+def test_the_sentence_is_short_and_the_list_of_problems_is_complete() -> None:
+    found = health({1: tuple(problem(f"kind-{at}", 0, f"cause {at}") for at in range(5))})
+    assert len(found.problems) == 5
+    assert found.sentence.count("cause") == REPORTS_MAX
+    assert f"{5 - REPORTS_MAX} further problems" in found.sentence
+
+
+@pytest.mark.parametrize("down", [(1,), (1, 2), (1, 2, 3)])
+def test_for_every_node_that_does_not_answer_there_is_a_remedy(down: tuple[int, ...]) -> None:
+    found = health({}, down=down)
+    silent = [row for row in found.problems if row.kind == NODE_DOWN]
+    assert [row.store_id for row in silent] == list(down)
+    assert all("nokv-node start" in row.remedy and "no answer" in row.cause for row in silent)
+
+
+@pytest.mark.parametrize("last_end", ["code 6", "SIGBUS"])
+def test_a_worker_that_stopped_because_of_damaged_data_is_named_with_its_remedy(last_end: str) -> None:
+    worker = WorkerStatus(WorkerId(0), 0, "down", 5000, 3, WorkerStats())
+    node = msgspec.structs.replace(node_status(StoreId(1)), workers=(worker,), uptime_ms=SETTLED_MS)
+    children = (ChildStatus("worker 0", "waiting", 0, 3, 0, last_end), ChildStatus("router", "running", 7))
+    reply = StatusReply(node, summary=NodeSummary(0, children=children))
+    found = assess_health(STORES[:1], {STORES[0].client_addr: reply}, ())
+    (row,) = found.problems
+    assert row.cause == "node 1: the data of worker 0 are damaged, so it is stopped"
+    assert "nokv-node decommission 1 --force" in row.remedy

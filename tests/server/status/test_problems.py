@@ -1,0 +1,139 @@
+"""Problems that a node detects in the status files of its processes: they are reported once they have lasted for a
+while."""
+
+import msgspec
+import pytest
+
+from nokv.proto.stats import Problem
+from nokv.status.cluster_state import ClusterState
+from nokv.status.node_monitor import NodeMonitor
+from nokv.status.problems import (
+    LAGGING,
+    MISSING,
+    REFUSES,
+    SETTLE_MS,
+    SILENT_MS,
+    UNHEARD,
+    UNREACHABLE,
+    ProblemDetector,
+)
+from nokv.status.process_status import DialFault, DialFigures, LagFigures, ProcessStatus
+from tests.server.status.node_maker import (
+    S2,
+    S3,
+    cluster_state,
+    manifest_status,
+    store,
+    supervisor_status,
+    update,
+    worker_status,
+)
+
+SECOND_MS = 1_000
+NO_CONNECTIONS = DialFigures()
+BOTH = DialFigures(connected=(S2, S3))
+
+
+def manifest(at_ms: int, dials: DialFigures) -> ProcessStatus:
+    return msgspec.structs.replace(manifest_status(at_ms), dials=dials)
+
+
+class Node:
+    """Store 1 of three, observed once a second."""
+
+    def __init__(self) -> None:
+        self.monitor = NodeMonitor(1)
+        self.watch = ProblemDetector()
+        self.now_ms = 0
+
+    def second(
+        self,
+        *,
+        worker: DialFigures = BOTH,
+        own: DialFigures = BOTH,
+        heard: tuple[int, ...] = (2, 3),
+        stores: int = 3,
+        replicas: int = 3,
+    ) -> tuple[Problem, ...]:
+        """One second passes.
+
+        Args:
+            worker: the connections that the worker reports.
+            own: the connections that the manifest reports.
+            heard: the stores that send heartbeats.
+        """
+        self.now_ms += SECOND_MS
+        statuses = msgspec.structs.replace(worker_status(0, self.now_ms), dials=worker), manifest(self.now_ms, own)
+        update(self.monitor, self.now_ms, supervisor_status(self.now_ms), *statuses)
+        return self.watch.detect(self.monitor, drawn(self.now_ms, heard, stores), replicas)
+
+    def until(self, seconds: int, **said: object) -> list[tuple[str, ...]]:
+        """The kinds of problems that are reported in each second."""
+        return [tuple(problem.kind for problem in self.second(**said)) for _ in range(seconds)]  # type: ignore[arg-type]
+
+
+def drawn(now_ms: int, heard: tuple[int, ...] = (2, 3), stores: int = 3) -> ClusterState:
+    made = cluster_state(now_ms, heard=dict.fromkeys(heard, now_ms))
+    return msgspec.structs.replace(made, stores=tuple(map(store, range(1, stores + 1))))
+
+
+def test_a_healthy_node_reports_no_problem() -> None:
+    assert set(Node().until(200)) == {()}
+
+
+@pytest.mark.parametrize("fault", DialFault)
+def test_an_unreachable_store_is_reported_with_address_cause_and_remedy(fault: DialFault) -> None:
+    node, settle_s = Node(), SETTLE_MS[UNREACHABLE] // SECOND_MS
+    failing = DialFigures(reasons={S2: fault}, connected=(S3,))
+    assert node.until(settle_s, worker=failing) == [()] * settle_s, "a restart can take as long"
+    (problem,) = node.second(worker=failing)
+    assert (problem.kind in (UNREACHABLE, REFUSES), problem.store_id) == (True, 2)
+    assert problem.cause == f"store 2 cannot be reached at 10.0.0.2:6659: {fault.value}"
+    assert problem.remedy and "{" not in problem.remedy
+    assert node.second() == ()
+
+
+def test_a_problem_that_comes_and_goes_is_not_reported() -> None:
+    node, failing = Node(), DialFigures(reasons={S2: DialFault.NO_ANSWER})
+    assert {node.second(worker=failing if at % 3 else BOTH) for at in range(60)} == {()}
+
+
+def test_a_node_that_reaches_others_but_receives_nothing_reports_its_own_address() -> None:
+    node, silent_s = Node(), (SILENT_MS + SETTLE_MS[UNHEARD]) // SECOND_MS
+    assert set(node.until(silent_s, heard=())) == {()}
+    (problem,) = node.second(heard=())
+    assert (problem.kind, problem.store_id, problem.others) == (UNHEARD, 1, (2, 3))
+    assert "nothing arrives at store 1 from store 2, 3" in problem.cause
+    assert "--peer-advertise" in problem.remedy
+
+
+def test_silence_of_a_store_without_a_connection_is_not_reported() -> None:
+    assert set(Node().until(60, own=NO_CONNECTIONS, heard=())) == {()}
+
+
+def test_lagging_replicas_are_counted_over_all_processes() -> None:
+    worker = DialFigures(lags=(LagFigures(S3, 4, 932),), connected=(S2, S3))
+    own = DialFigures(lags=(LagFigures(S3, 1, 20),), connected=(S2, S3))
+    (problem,) = Node().second(worker=worker, own=own)
+    assert (problem.kind, problem.store_id) == (LAGGING, 3)
+    wanted = "store 3 has not kept up with the writes of 5 regions: up to 932 log entries are missing"
+    assert problem.cause == wanted
+
+
+def test_missing_replicas_are_reported_if_the_cluster_does_not_add_them() -> None:
+    node, settle_s = Node(), SETTLE_MS[MISSING] // SECOND_MS
+    assert set(node.until(settle_s, replicas=5, stores=4)) == {()}, "there are too few stores"
+    assert set(node.until(settle_s, replicas=5, stores=5)) == {()}
+    (problem,) = node.second(replicas=5, stores=5)
+    assert (problem.kind, problem.store_id) == (MISSING, 0)
+    assert problem.cause == "2 regions have fewer than 5 replicas"
+
+
+def test_the_last_status_of_a_dead_worker_does_not_count() -> None:
+    node = Node()
+    failing = DialFigures(reasons={S2: DialFault.NO_ANSWER})
+    node.until(10, worker=failing)
+    assert node.second(worker=failing)
+    node.now_ms += SECOND_MS
+    update(node.monitor, node.now_ms, supervisor_status(node.now_ms, "worker 0"), manifest(node.now_ms, BOTH))
+    assert node.watch.detect(node.monitor, drawn(node.now_ms), 3) == ()

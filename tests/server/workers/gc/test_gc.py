@@ -1,0 +1,504 @@
+"""Garbage collection by region leaders, on virtual time: old locks are resolved, and old versions are removed."""
+
+from typing import TypeVar
+
+import msgspec
+import pytest
+
+from nokv.config import GcSection, NodeConfig, RaftSection
+from nokv.mvcc.gc import GcState
+from nokv.proto import errors, kv
+from nokv.proto.control import PeerTxnStatusReply, PeerTxnStatusRequest
+from nokv.proto.frame import Kind, encode
+from nokv.proto.ids import LATEST, RegionId, StoreId, Ts, physical_ms, ts_of
+from nokv.proto.region import FIRST_EPOCH
+from nokv.proto.region_changes import SplitRequest
+from nokv.storage.engine import ColumnFamily
+from nokv.workers.gc import collector
+from nokv.workers.gc.lock_cleanup import EXPIRED_SCAN_MS, GRACE_MS
+from nokv.workers.replica.state_machine import RegionStateMachine
+from tests.server.workers.cluster import WALL_MS, Cluster, region
+
+CONFIG = NodeConfig(
+    raft=RaftSection(log_retain_entries=16), gc=GcSection(turn_ms=100, keys_per_turn=2, locks_per_turn=3)
+)
+FAR_MS = 3_600_000
+"""A time by which all locks of these tests have expired."""
+
+Reply = TypeVar("Reply", bound=msgspec.Struct)
+
+
+def make_cluster(**arguments: int) -> Cluster:
+    """A cluster with two regions. Region 1 has the keys below m, and region 2 the keys from m on."""
+    return Cluster(region(1, b"", b"m"), region(2, b"m", b""), config=CONFIG, **arguments)
+
+
+def at(key: bytes) -> int:
+    return 1 if key < b"m" else 2
+
+
+def ask(cluster: Cluster, kind: Kind, request: msgspec.Struct, key: bytes) -> msgspec.Struct | errors.ErrorDetail:
+    region_id = at(key)
+    answer = cluster.answer(cluster.send(cluster.leader(region_id), kind, request, region_id=region_id))
+    return answer.detail if answer.refused else kv.REPLY_DECODERS[kind].decode(answer.frame.body)
+
+
+def put(cluster: Cluster, key: bytes, value: bytes) -> None:
+    mutation = kv.Mutation(kv.MutationOp.PUT, key, value)
+    request = kv.OnePhaseRequest(FIRST_EPOCH, (mutation,), cluster.timestamp(), True)
+    assert isinstance(ask(cluster, Kind.KV_ONE_PHASE, request, key), kv.OnePhaseReply)
+
+
+def get(cluster: Cluster, key: bytes, ts: Ts = LATEST) -> object:
+    reply = ask(cluster, Kind.KV_GET, kv.GetRequest(FIRST_EPOCH, key, ts), key)
+    return reply.value if isinstance(reply, kv.GetReply) else reply
+
+
+def lock(
+    cluster: Cluster, key: bytes, primary: bytes, start_ts: Ts, *, ttl_ms: int = 3000, min_commit: int = 0
+) -> None:
+    mutation = kv.Mutation(kv.MutationOp.PUT, key, b"locked")
+    request = kv.PrewriteRequest(FIRST_EPOCH, (mutation,), primary, start_ts, ttl_ms, Ts(min_commit))
+    assert ask(cluster, Kind.KV_PREWRITE, request, key) == kv.PrewriteReply()
+
+
+def commit(cluster: Cluster, key: bytes, start_ts: Ts) -> Ts:
+    commit_ts = cluster.timestamp()
+    request = kv.CommitRequest(FIRST_EPOCH, (key,), start_ts, commit_ts)
+    assert ask(cluster, Kind.KV_COMMIT, request, key) == kv.CommitReply(commit_ts)
+    return commit_ts
+
+
+def machine(cluster: Cluster, store_id: int, region_id: int) -> RegionStateMachine:
+    found = cluster.core(store_id).host.replicas[RegionId(region_id)].machine
+    assert isinstance(found, RegionStateMachine)
+    return found
+
+
+def count(cluster: Cluster, store_id: int, family: ColumnFamily) -> int:
+    return sum(1 for _ in cluster.core(store_id).engine.scan(family, b"", b""))
+
+
+def cleared(cluster: Cluster, region_id: int) -> Ts:
+    leader = cluster.core(cluster.leader(region_id))
+    return leader.gc.lock_cleanup.cleared_ts(leader.host.replicas[RegionId(region_id)].region)
+
+
+def wait_cleared(cluster: Cluster, safe_point: Ts) -> None:
+    cluster.until(lambda: min(cleared(cluster, 1), cleared(cluster, 2)) == safe_point, within_ms=30_000)
+
+
+def wait_collected(cluster: Cluster, collect_ts: Ts) -> None:
+    done = GcState(collect_ts, collect_ts, None)
+    stores = [int(store_id) for store_id, store in cluster.stores.items() if store.core is not None]
+    cluster.until(
+        lambda: all(machine(cluster, store, one).gc_state == done for store in stores for one in (1, 2)),
+        within_ms=60_000,
+    )
+
+
+def later(cluster: Cluster) -> Ts:
+    """A safe point at which all locks of these tests have expired."""
+    return ts_of(physical_ms(cluster.timestamp()) + FAR_MS)
+
+
+# ---- versions -------------------------------------------------------------------------------------------------------
+
+
+def test_collection_removes_only_versions_that_no_read_can_see() -> None:
+    cluster = make_cluster()
+    keys = [b"a", b"b", b"c", b"x", b"y"]
+    for version in range(4):
+        for key in keys:
+            put(cluster, key, b"%d" % version)
+    middle = cluster.timestamp()
+    for key in keys:
+        put(cluster, key, b"new")
+    assert count(cluster, 1, ColumnFamily.WRITE) == 25
+    cluster.push_safe_points(middle)
+    wait_cleared(cluster, middle)
+    cluster.run(1000)
+    assert count(cluster, 1, ColumnFamily.WRITE) == 25, "nothing is removed before group 0 allows it"
+    cluster.push_safe_points(middle, middle)
+    wait_collected(cluster, middle)
+    for store in (1, 2, 3):
+        assert count(cluster, store, ColumnFamily.WRITE) == 10
+    for key in keys:
+        assert get(cluster, key, middle) == b"3"
+        assert get(cluster, key) == b"new"
+    assert get(cluster, b"a", Ts(middle - 1)) == errors.SnapshotTooOld(Ts(middle - 1), middle)
+
+
+def test_transactions_that_begin_below_the_safe_point_are_refused() -> None:
+    cluster = make_cluster()
+    old = cluster.timestamp()
+    safe_point = cluster.timestamp()
+    cluster.push_safe_points(safe_point)
+    wait_cleared(cluster, safe_point)
+    mutation = kv.Mutation(kv.MutationOp.PUT, b"k", b"v")
+    refusal = errors.SnapshotTooOld(old, safe_point)
+    prewrite = kv.PrewriteRequest(FIRST_EPOCH, (mutation,), b"k", old, 3000)
+    assert ask(cluster, Kind.KV_PREWRITE, prewrite, b"k") == refusal
+    assert ask(cluster, Kind.KV_ONE_PHASE, kv.OnePhaseRequest(FIRST_EPOCH, (mutation,), old), b"k") == refusal
+
+
+def test_the_next_leader_continues_the_collection() -> None:
+    cluster = make_cluster()
+    for number in range(30):
+        for value in (b"1", b"2"):
+            put(cluster, b"k%02d" % number, value)
+    safe_point = cluster.timestamp()
+    cluster.push_safe_points(safe_point, safe_point)
+    first = cluster.leader(1)
+    cluster.until(lambda: (machine(cluster, first, 1).gc_state.cursor or b"") > b"k10", within_ms=30_000)
+    cluster.crash(first)
+    others = [store for store in (1, 2, 3) if store != first]
+    cluster.until(lambda: any(cluster.core(store).host.replicas[RegionId(1)].serves_reads for store in others))
+    seen = max(machine(cluster, store, 1).gc_state.cursor or b"" for store in others)
+    assert seen > b"k10", "the new leader knows the progress of the old one"
+    cluster.push_safe_points(safe_point, safe_point)
+    wait_collected(cluster, safe_point)
+    for store in others:
+        assert count(cluster, store, ColumnFamily.WRITE) == 30
+
+
+def test_collection_survives_a_crash_of_all_stores() -> None:
+    cluster = make_cluster()
+    put(cluster, b"a", b"1")
+    put(cluster, b"a", b"2")
+    safe_point = cluster.timestamp()
+    cluster.push_safe_points(safe_point, safe_point)
+    wait_collected(cluster, safe_point)
+    for store in (1, 2, 3):
+        if store == 2:
+            cluster.checkpoint(store)
+        cluster.crash(store)
+    for store in (1, 2, 3):
+        cluster.restart(store)
+    cluster.until(lambda: all(len(cluster.core(store).host.replicas) == 2 for store in (1, 2, 3)))
+    wait_collected(cluster, safe_point)
+    tables = [
+        [
+            list(cluster.core(store).engine.scan(family, b"", b""))
+            for family in (ColumnFamily.WRITE, ColumnFamily.DEFAULT)
+        ]
+        for store in (1, 2, 3)
+    ]
+    assert tables[0] == tables[1] == tables[2]
+    assert get(cluster, b"a", Ts(safe_point - 1)) == errors.SnapshotTooOld(Ts(safe_point - 1), safe_point)
+
+
+def test_followers_propose_no_collection_steps() -> None:
+    cluster = make_cluster()
+    leaders = {cluster.leader(1), cluster.leader(2)}
+    safe_point = cluster.timestamp()
+    cluster.push_safe_points(safe_point)
+    wait_cleared(cluster, safe_point)
+    for store in {1, 2, 3} - leaders:
+        assert cluster.core(store).gc.steps == 0
+
+
+# ---- old locks ------------------------------------------------------------------------------------------------------
+
+
+def test_an_old_lock_of_a_committed_transaction_is_committed() -> None:
+    """The commit record of the primary key is the only proof of the commit, and this key is in another region."""
+    cluster = make_cluster()
+    start = cluster.timestamp()
+    lock(cluster, b"a", b"a", start)
+    lock(cluster, b"x", b"a", start)
+    commit(cluster, b"a", start)
+    put(cluster, b"a", b"over it")  # reads no longer need the old commit record
+    safe_point = cluster.timestamp()
+    cluster.push_safe_points(safe_point)
+    wait_cleared(cluster, safe_point)
+    assert get(cluster, b"x") == b"locked"
+    cluster.push_safe_points(safe_point, safe_point)
+    wait_collected(cluster, safe_point)
+    assert get(cluster, b"x", safe_point) == b"locked"
+    assert count(cluster, 1, ColumnFamily.LOCK) == 0
+
+
+@pytest.mark.parametrize("with_primary", [True, False])
+def test_old_locks_of_a_failed_transaction_are_rolled_back(with_primary: bool) -> None:
+    """The lock of the primary key has expired, or was never written. A late commit of the transaction is refused."""
+    cluster = make_cluster()
+    start = cluster.timestamp()
+    if with_primary:
+        lock(cluster, b"a", b"a", start)
+    for key in (b"x", b"y", b"z", b"zz"):
+        lock(cluster, key, b"a", start)
+    safe_point = later(cluster)
+    cluster.push_safe_points(safe_point)
+    wait_cleared(cluster, safe_point)
+    assert count(cluster, 1, ColumnFamily.LOCK) == 0
+    assert get(cluster, b"x") is None
+    request = kv.CommitRequest(FIRST_EPOCH, (b"a",), start, cluster.timestamp())
+    assert ask(cluster, Kind.KV_COMMIT, request, b"a") == errors.RolledBack(b"a", start)
+
+
+def test_collection_waits_for_a_live_transaction() -> None:
+    """The client of the transaction still sends heartbeats. No region in the cluster collects anything until the
+    transaction ends."""
+    cluster = make_cluster()
+    start = cluster.timestamp()
+    lock(cluster, b"a", b"a", start, ttl_ms=30_000)
+    lock(cluster, b"x", b"a", start, ttl_ms=30_000)
+    safe_point = cluster.timestamp()
+    cluster.push_safe_points(safe_point)
+    cluster.run(10_000)
+    assert cleared(cluster, 1) == cleared(cluster, 2) == Ts(0)
+    assert count(cluster, cluster.leader(1), ColumnFamily.LOCK) == 2
+    commit(cluster, b"a", start)
+    wait_cleared(cluster, safe_point)
+    assert get(cluster, b"x") == b"locked"
+
+
+def test_locks_above_the_safe_point_do_not_delay_collection() -> None:
+    cluster = make_cluster()
+    safe_point = cluster.timestamp()
+    lock(cluster, b"a", b"a", cluster.timestamp(), ttl_ms=0)
+    cluster.push_safe_points(safe_point)
+    wait_cleared(cluster, safe_point)
+    assert count(cluster, cluster.leader(1), ColumnFamily.LOCK) == 1
+
+
+def test_a_lost_inquiry_about_a_transaction_is_repeated() -> None:
+    cluster = make_cluster()
+    start = cluster.timestamp()
+    lock(cluster, b"x", b"a", start)
+    safe_point = later(cluster)
+    cluster.directory_answers = False
+    cluster.push_safe_points(safe_point)
+    cluster.run(5000)
+    assert cleared(cluster, 2) == Ts(0)
+    assert cleared(cluster, 1) == safe_point
+    cluster.directory_answers = True
+    wait_cleared(cluster, safe_point)
+
+
+def test_a_lock_that_a_split_has_moved_is_not_resolved_in_the_old_region() -> None:
+    """The log of the old region must not change keys of the new region. The leader of the new region finds the lock."""
+    cluster = make_cluster()
+    start = cluster.timestamp()
+    lock(cluster, b"x", b"a", start)
+    leader = cluster.leader(2)
+    core = cluster.core(leader)
+    cluster.directory_answers = False
+    cluster.push_safe_points(later(cluster))
+    cluster.until(lambda: core.gc.lock_cleanup.queries_sent > 0)
+    split = cluster.answer(cluster.send(leader, Kind.SPLIT_REGION, SplitRequest(FIRST_EPOCH, (b"t",)), region_id=2))
+    assert not split.refused, split.detail
+    verdict = msgspec.msgpack.encode(PeerTxnStatusReply(start, Ts(0)))
+    core.receive(b"P", encode(Kind.PEER_TXN_STATUS_REPLY, 0, 2, verdict), cluster.now_ms)
+    cluster.run(1000)
+    assert [count(cluster, store_id, ColumnFamily.LOCK) for store_id in cluster.stores] == [1, 1, 1]
+
+
+def test_two_locks_that_name_each_other_as_primary_are_rolled_back() -> None:
+    """No NoKV client leaves locks that name each other as primary. Such locks must not stop garbage collection in the
+    whole cluster."""
+    cluster = make_cluster()
+    start = cluster.timestamp()
+    lock(cluster, b"a", b"x", start)
+    lock(cluster, b"x", b"a", start)
+    safe_point = later(cluster)
+    cluster.push_safe_points(safe_point)
+    wait_cleared(cluster, safe_point)
+    assert get(cluster, b"a") is None
+    assert get(cluster, b"x") is None
+
+
+def test_a_lock_whose_min_commit_ts_is_above_the_commit_timestamp_is_committed() -> None:
+    """No NoKV client leaves such a lock."""
+    cluster = make_cluster()
+    start = cluster.timestamp()
+    lock(cluster, b"a", b"a", start)
+    lock(cluster, b"x", b"a", start, min_commit=ts_of(WALL_MS + 20_000))
+    commit(cluster, b"a", start)
+    safe_point = later(cluster)
+    cluster.push_safe_points(safe_point)
+    wait_cleared(cluster, safe_point)
+    assert count(cluster, 1, ColumnFamily.LOCK) == 0
+    assert get(cluster, b"x") == b"locked"
+
+
+def test_more_old_locks_than_one_scan_reads_are_all_resolved() -> None:
+    cluster = make_cluster()
+    for number in range(20):
+        start = cluster.timestamp()
+        lock(cluster, b"a%02d" % number, b"x%02d" % number, start)
+        lock(cluster, b"x%02d" % number, b"x%02d" % number, start)
+        if number % 2:
+            commit(cluster, b"x%02d" % number, start)
+    safe_point = later(cluster)
+    cluster.push_safe_points(safe_point)
+    wait_cleared(cluster, safe_point)
+    for number in range(20):
+        for key in (b"a%02d" % number, b"x%02d" % number):
+            assert get(cluster, key) == (b"locked" if number % 2 else None)
+
+
+# ---- locks whose owners are gone, without any safe point ------------------------------------------------------------
+
+GONE_MS = 3000 + GRACE_MS + 2 * EXPIRED_SCAN_MS + 500
+"""Time within which an expired lock is resolved: its time to live, the grace period, two scans (the first one requests
+the current time), and the inquiry about the transaction."""
+
+
+def locks_left(cluster: Cluster) -> int:
+    """The locks of both regions, which share one engine."""
+    return count(cluster, cluster.leader(1), ColumnFamily.LOCK)
+
+
+@pytest.mark.parametrize("committed", [True, False])
+def test_expired_locks_are_resolved_without_a_reader_or_a_safe_point(committed: bool) -> None:
+    cluster = make_cluster()
+    start = cluster.timestamp()
+    for key in (b"a", b"b", b"x", b"y", b"z", b"zz"):
+        lock(cluster, key, b"a", start)
+    if committed:
+        commit(cluster, b"a", start)
+    cluster.run(2000)
+    assert locks_left(cluster) > 0, "the locks must stay while their client may be alive"
+    cluster.run(GONE_MS - 2000)
+    assert locks_left(cluster) == 0
+    for key in (b"a", b"b", b"x", b"zz"):
+        assert get(cluster, key) == (b"locked" if committed else None)
+
+
+def test_locks_of_a_transaction_with_heartbeats_are_kept() -> None:
+    """A heartbeat extends the time to live of the primary lock only.
+
+    The other locks expire, but an inquiry shows that the transaction is alive.
+    """
+    cluster = make_cluster()
+    start = cluster.timestamp()
+    lock(cluster, b"a", b"a", start)
+    lock(cluster, b"x", b"a", start)
+    beat = kv.TxnHeartbeatRequest(FIRST_EPOCH, b"a", start, 30_000)
+    assert isinstance(ask(cluster, Kind.KV_TXN_HEARTBEAT, beat, b"a"), kv.TxnHeartbeatReply)
+    cluster.run(2 * GONE_MS)
+    assert locks_left(cluster) == 2
+    commit(cluster, b"a", start)
+    cluster.run(GONE_MS)
+    assert get(cluster, b"x") == b"locked"
+    assert locks_left(cluster) == 0
+
+
+def test_expired_locks_wait_for_the_oracle_and_for_the_status_of_the_transaction() -> None:
+    cluster = make_cluster()
+    start = cluster.timestamp()
+    lock(cluster, b"x", b"a", start)
+    cluster.oracle_answers = False
+    cluster.run(2 * GONE_MS)
+    assert locks_left(cluster) == 1, "only the oracle's clock shows that a lock has expired"
+    cluster.oracle_answers, cluster.directory_answers = True, False
+    cluster.run(2 * GONE_MS)
+    assert locks_left(cluster) == 1
+    cluster.directory_answers = True
+    cluster.run(GONE_MS)
+    assert locks_left(cluster) == 0
+
+
+def test_more_expired_locks_than_one_scan_reads_are_all_resolved() -> None:
+    cluster = make_cluster()
+    for number in range(40):
+        lock(cluster, b"x%02d" % number, b"a%02d" % number, cluster.timestamp())
+    cluster.run(GONE_MS + 40 * 100)
+    assert locks_left(cluster) == 0
+
+
+def test_a_region_without_locks_requests_no_timestamps() -> None:
+    cluster = make_cluster()
+    put(cluster, b"a", b"1")
+    asked = cluster.oracle_ms
+    cluster.run(10 * EXPIRED_SCAN_MS)
+    assert cluster.oracle_ms == asked
+
+
+def test_malformed_inquiries_are_refused_and_counted() -> None:
+    cluster = make_cluster()
+    leader = cluster.core(cluster.leader(1))
+    before = leader.host.statistics.peer_frames_refused
+    outside = PeerTxnStatusRequest(StoreId(1), RegionId(2), b"zzz", Ts(5), Ts(9))
+    nobody = PeerTxnStatusRequest(StoreId(1), RegionId(2), b"", Ts(5), Ts(9))
+    for kind, region_id, body in (
+        (Kind.PEER_TXN_STATUS, 99, msgspec.msgpack.encode(outside)),
+        (Kind.PEER_TXN_STATUS, 1, msgspec.msgpack.encode(outside)),
+        (Kind.PEER_TXN_STATUS, 1, msgspec.msgpack.encode(nobody)),
+        (Kind.PEER_TXN_STATUS, 1, b"\xc1"),
+        (Kind.PEER_TXN_STATUS_REPLY, 1, b"\xc1"),
+    ):
+        leader.receive(b"P", encode(kind, 0, region_id, body), cluster.now_ms)
+    leader.receive(
+        b"P", encode(Kind.PEER_TXN_STATUS_REPLY, 0, 1, msgspec.msgpack.encode(PeerTxnStatusReply(Ts(5), Ts(6)))), 1
+    )
+    cluster.run(500)
+    assert leader.host.statistics.peer_frames_refused == before + 5
+    put(cluster, b"a", b"1")
+
+
+def test_collection_waits_for_outgoing_snapshots_for_a_limited_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(collector, "SNAPSHOT_PAUSE_MS_MAX", 10_000)
+    parts = (region(1, end=b"m", stores=1), region(2, start=b"m", stores=1))
+    cluster = Cluster(*parts, stores=1, config=CONFIG)
+    put(cluster, b"a", b"v")
+    safe_point = cluster.timestamp()
+    cluster.push_safe_points(safe_point)
+    wait_cleared(cluster, safe_point)
+    garbage = cluster.core(1).gc
+    steps, sending = garbage.steps, [True]
+    garbage.sending_snapshots = lambda: sending[0]
+    cluster.push_safe_points(safe_point, safe_point)
+    cluster.run(5000)
+    assert garbage.steps == steps
+    sending[0] = False
+    wait_collected(cluster, safe_point)
+
+    sending[0], later_point = True, cluster.timestamp()
+    cluster.push_safe_points(later_point, later_point)
+    cluster.run(5000)
+    assert machine(cluster, 1, 1).gc_state.collected == safe_point
+    cluster.run(5000)
+    for key in (b"a", b"x"):
+        put(cluster, key, b"wakes its region")
+    wait_collected(cluster, later_point)
+
+
+def test_a_collection_that_is_far_behind_takes_larger_steps() -> None:
+    """With small steps, versions would become obsolete faster than they are removed."""
+    cluster = Cluster(region(1, stores=1), stores=1, config=CONFIG)
+    for number in range(40):
+        put(cluster, b"%02d" % number, b"v")
+    safe_point = cluster.timestamp()
+    cluster.push_safe_points(safe_point, safe_point)
+    cluster.until(lambda: cleared(cluster, 1) == safe_point)
+    cluster.until(lambda: machine(cluster, 1, 1).gc_state.cursor is not None)
+    cluster.push_safe_points(safe_point, ts_of(physical_ms(safe_point) + 100 * CONFIG.gc.lifetime_ms))
+    began_ms = cluster.now_ms
+    cluster.until(lambda: machine(cluster, 1, 1).gc_state.cursor is None)
+    assert cluster.now_ms - began_ms < 600, (
+        "the collection must take three steps of 16 keys instead of twenty steps of 2"
+    )
+
+
+def test_only_one_region_at_a_time_scans_its_keys() -> None:
+    """With this limit, the load of garbage collection does not grow with the number of regions."""
+    parts = (region(1, end=b"m", stores=1), region(2, start=b"m", stores=1))
+    cluster = Cluster(*parts, stores=1, config=CONFIG)
+    for key in (b"a", b"b", b"c", b"d", b"x", b"y", b"z"):
+        put(cluster, key, b"v")
+    safe_point = cluster.timestamp()
+    cluster.push_safe_points(safe_point)
+    wait_cleared(cluster, safe_point)
+    garbage = cluster.core(1).gc
+    cluster.push_safe_points(safe_point, safe_point)
+    seen, counts = garbage.steps, []
+    while any(machine(cluster, 1, one).gc_state != GcState(safe_point, safe_point, None) for one in (1, 2)):
+        cluster.run(100)
+        counts.append(garbage.steps - seen)
+        seen = garbage.steps
+    assert max(counts) == 1 and sum(counts) == 4, (
+        "each of the two regions needs two steps, and only one region may take a step at a time"
+    )

@@ -1,0 +1,278 @@
+"""The figures that a worker measures for the schedulers: rates, costs, sizes, and keys that halve a region by size or
+load."""
+
+from collections.abc import Iterator
+from random import Random
+
+import pytest
+
+from nokv.config import NodeConfig, RaftSection
+from nokv.proto.frame import Kind, encode, encode_body, split
+from nokv.proto.ids import LATEST, RegionId, Ts, WorkerId
+from nokv.proto.kv import GetRequest, Mutation, MutationOp, OnePhaseRequest
+from nokv.proto.placement.scheduling import UNKNOWN_BYTES
+from nokv.proto.region import FIRST_EPOCH
+from nokv.storage.engine import ColumnFamily, Engine
+from nokv.storage.keys import versioned_key
+from nokv.workers.metrics.load_watch import COUNT_INTERVAL_MS, PART_MIN, SAMPLES_MIN, LoadWatch, halving_key
+from nokv.workers.metrics.meter import LoopStatistics
+from tests.server.storage.read_engine import ReadEngine
+from tests.server.workers.cluster import Cluster, region
+from tests.server.workers.region_changes.members import ADD, MemberCluster
+
+ONE = RegionId(1)
+
+
+def watch_of(cluster: Cluster, store_id: int, figures: LoopStatistics | None = None) -> LoadWatch:
+    core = cluster.core(store_id)
+    return LoadWatch(WorkerId(0), core.host, core.engine, figures or LoopStatistics(), Random(1))
+
+
+def written(values: dict[bytes, bytes]) -> tuple[Cluster, int]:
+    cluster = Cluster(region())
+    leader = cluster.leader()
+    for key, value in values.items():
+        assert not cluster.answer(cluster.put(leader, key, value)).refused
+    return cluster, leader
+
+
+def counted(watch: LoadWatch, now_ms: int) -> None:
+    for _ in range(20):
+        watch.tick(now_ms)
+
+
+def test_a_leader_counts_the_size_and_the_middle_of_its_region() -> None:
+    cluster, leader = written({b"k%02d" % number: b"v" * 100 for number in range(40)})
+    watch = watch_of(cluster, leader)
+    assert watch.loads(1000)[0].size_bytes == UNKNOWN_BYTES
+    counted(watch, 1000)
+    (load,) = watch.loads(3000)
+    assert 40 * 100 < load.size_bytes < 40 * 200
+    assert load.keys == 40
+    assert b"k18" <= load.middle_key <= b"k22"
+
+
+def test_long_values_count_at_their_keys() -> None:
+    values = {b"a%02d" % number: b"v" for number in range(20)} | {b"z%02d" % n: b"v" * 5000 for n in range(8)}
+    cluster, leader = written(values)
+    watch = watch_of(cluster, leader)
+    watch.loads(1000)
+    counted(watch, 1000)
+    (load,) = watch.loads(3000)
+    assert load.size_bytes > 8 * 5000
+    assert b"z02" <= load.middle_key <= b"z05"
+
+
+def test_followers_count_no_sizes_and_cost_what_they_apply() -> None:
+    cluster, leader = written({b"a": b"1"})
+    follower = next(store for store in cluster.stores if store != leader)
+    figures = LoopStatistics()
+    watch = watch_of(cluster, follower, figures)
+    watch.loads(1000)
+    counted(watch, 1000)
+    for number in range(10):
+        cluster.answer(cluster.put(leader, b"k%d" % number, b"v"))
+    cluster.run(500)
+    figures.cpu_us_total = 500_000
+    (load,) = watch.loads(3000)
+    assert (load.leads, load.size_bytes, load.writes_per_s) == (False, UNKNOWN_BYTES, 0.0)
+    assert load.cost_us_per_s > 0
+
+
+class Scanned:
+    """An engine that counts its scans."""
+
+    def __init__(self, engine: Engine) -> None:
+        self.engine = engine
+        self.scans = 0
+
+    def scan(self, cf: ColumnFamily, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        self.scans += 1
+        return self.engine.scan(cf, start, end)
+
+
+def test_a_replica_without_data_is_reported() -> None:
+    """The scheduler cancels a new replica that its store does not report, and a snapshot can take hours."""
+    cluster = MemberCluster(region(), stores=4)
+    leader = cluster.leader()
+    cluster.blocked = {(store, 4) for store in (1, 2, 3)}
+    cluster.request_change(leader, (ADD, 4))
+    cluster.until(lambda: cluster.replica(4) is not None)
+    cluster.run(1000)
+    assert cluster.replica(4).applied == 0  # type: ignore[union-attr]
+    assert [load.region_id for load in watch_of(cluster, 4).loads(1000)] == [ONE]
+
+
+def test_unchanged_regions_are_not_counted_again() -> None:
+    cluster, leader = written({b"a": b"1"})
+    core = cluster.core(leader)
+    cluster.run(500)
+    engine = Scanned(core.engine)
+    watch = LoadWatch(WorkerId(0), core.host, engine, LoopStatistics(), Random(1))  # type: ignore[arg-type]
+    watch.loads(1000)
+    counted(watch, 1000)
+    before, scans = watch.loads(3000)[0].size_bytes, engine.scans
+    assert scans == 2, "one scan counts the write records, and another one the long values"
+    cluster.answer(cluster.put(leader, b"b", b"v" * 300))
+    cluster.run(500)
+    counted(watch, 1000 + COUNT_INTERVAL_MS - 1)
+    assert engine.scans == scans, "a region must not be counted again within the interval"
+    counted(watch, 1000 + 2 * COUNT_INTERVAL_MS)
+    assert engine.scans == 2 * scans
+    assert watch.loads(1000 + 3 * COUNT_INTERVAL_MS)[0].size_bytes > before + 300
+    counted(watch, 1000 + 4 * COUNT_INTERVAL_MS)
+    assert engine.scans == 2 * scans, "an unchanged region must not be counted again"
+
+
+def test_one_tick_reads_few_long_values() -> None:
+    """Reading 256 values of 1 MiB takes half a second. A worker that is busy for so long would lose its leases."""
+    cluster, leader = written({b"a": b"1"})
+    engine, value = ReadEngine(), bytes(300 << 10)
+    for number in range(20):
+        engine.put(ColumnFamily.DEFAULT, versioned_key(b"%02d" % number, Ts(1)), value)
+    watch = LoadWatch(WorkerId(0), cluster.core(leader).host, engine, LoopStatistics(), Random(1))
+    watch.loads(1000)
+    most = 0
+    while not engine.read_bytes or watch.counting:
+        before = engine.read_bytes
+        watch.tick(1000)
+        most = max(most, engine.read_bytes - before)
+    assert most <= (1 << 20) + len(value)
+    (load,) = watch.loads(3000)
+    assert 20 * len(value) <= load.size_bytes < 21 * len(value)
+
+
+def test_several_small_regions_are_counted_in_one_tick() -> None:
+    """Counting a thousand small regions must not take minutes."""
+    keys = [b"%02d" % number for number in range(20)]
+    bounds = [b"", *keys[1:], b""]
+    regions = [region(number + 1, bounds[number], bounds[number + 1], stores=1) for number in range(len(keys))]
+    cluster = Cluster(*regions, stores=1)
+    for number, key in enumerate(keys):
+        assert cluster.leader(number + 1) == 1
+        assert not cluster.answer(cluster.put(1, key, b"v", region_id=number + 1)).refused
+    watch = watch_of(cluster, 1)
+    watch.loads(1000)
+    ticks = 0
+    while not ticks or watch.counting:
+        watch.tick(1000)
+        ticks += 1
+    assert [load.keys for load in watch.loads(3000)] == [1] * len(keys)
+    assert ticks <= 4
+
+
+def test_rates_and_costs_follow_the_load() -> None:
+    cluster, leader = written({b"a": b"1"})
+    figures = LoopStatistics()
+    watch = watch_of(cluster, leader, figures)
+    watch.loads(0)
+    for second in range(1, 11):
+        for _ in range(20):
+            cluster.answer(cluster.get(leader, b"a"))
+        figures.cpu_us_total += 300_000
+        (load,) = watch.loads(second * 1000)
+    assert load.reads_per_s == pytest.approx(20, rel=0.1)
+    assert load.cost_us_per_s == pytest.approx(300_000, rel=0.1)
+    for second in range(11, 40):
+        (load,) = watch.loads(second * 1000)
+    assert load.reads_per_s < 1
+
+
+def test_the_split_key_halves_the_sampled_requests() -> None:
+    cluster, leader = written({b"a": b"1"})
+    watch = watch_of(cluster, leader)
+    watch.loads(0)
+    rng = Random(2)
+    for _ in range(400):
+        body = encode_body(GetRequest(FIRST_EPOCH, b"k%03d" % rng.randrange(200), LATEST))
+        watch.sample(next(split(encode(Kind.KV_GET, 1, 1, body, deadline_ms=100))))
+        assert watch.countdown > 0
+    (load,) = watch.loads(1000)
+    assert b"k060" < load.load_key < b"k140"
+
+
+def test_the_busiest_keys_are_reported() -> None:
+    """A key is hot if its share of the samples is high and the region is under load."""
+    cluster, leader = written({b"a": b"1"})
+    watch = watch_of(cluster, leader)
+    watch.loads(0)
+    for number in range(100):
+        key = b"hot" if number % 2 else b"k%03d" % number
+        body = encode_body(GetRequest(FIRST_EPOCH, key, LATEST))
+        watch.sample(next(split(encode(Kind.KV_GET, 1, 1, body, deadline_ms=100))))
+        if number % 10 == 0:
+            put = (Mutation(MutationOp.PUT, b"busy", b"v"),)
+            write = encode_body(OnePhaseRequest(FIRST_EPOCH, put, Ts(5), blind=True))
+            watch.sample(next(split(encode(Kind.KV_ONE_PHASE, 1, 1, write, deadline_ms=100))))
+    assert watch.hot() == (), "keys of refused requests must not be reported"
+    for second in range(1, 20):
+        for _ in range(22):
+            cluster.answer(cluster.get(leader, b"a"))
+        watch.loads(second * 1000)
+    hot, *rest = watch.hot()
+    assert (hot.key, hot.region_id, hot.writes_per_s) == ('"hot"', ONE, 0.0)
+    assert hot.reads_per_s == pytest.approx(10, rel=0.1)
+    assert rest == [], "a key is reported only if it gets a tenth of the requests"
+    for _ in range(5):
+        watch.sample(next(split(encode(Kind.KV_ONE_PHASE, 1, 1, write, deadline_ms=100))))
+    assert [one.key for one in watch.hot()] == ['"hot"', '"busy"']
+    assert watch.hot()[1].writes_per_s > 0 and not watch.hot()[1].reads_per_s
+
+
+def test_undecodable_requests_are_not_sampled() -> None:
+    cluster, leader = written({b"a": b"1"})
+    watch = watch_of(cluster, leader)
+    watch.loads(0)
+    for kind, region_id in ((Kind.KV_GET, 1), (Kind.STATUS, 1), (Kind.KV_GET, 9)):
+        watch.sample(next(split(encode(kind, 1, region_id, b"\xc1", deadline_ms=100))))
+    assert watch.loads(1000)[0].load_key == b""
+
+
+def test_a_split_key_needs_enough_samples_and_two_parts() -> None:
+    assert halving_key([b"k%d" % number for number in range(SAMPLES_MIN - 1)], region()) == b""
+    assert halving_key([b"hot"] * 100, region()) == b""
+    assert halving_key([b"hot"] * 90 + [b"warm"] * 10, region()) == b""
+    assert halving_key([b"a"] * 50 + [b"b"] * 50, region()) == b"b"
+    inside = region(1, b"b", b"")
+    assert halving_key([b"a"] * 50 + [b"b"] * 100, inside) == b"", "keys outside the region do not count"
+
+
+def test_each_part_gets_a_quarter_of_the_samples_or_more() -> None:
+    rng = Random(3)
+    for _ in range(500):
+        samples = [b"%02d" % min(99, int(rng.expovariate(rng.choice((0.01, 0.1, 1.0))))) for _ in range(100)]
+        key = halving_key(samples, region())
+        below = sum(sample < key for sample in samples)
+        assert not key or PART_MIN * 100 <= below <= (1 - PART_MIN) * 100
+
+
+def test_a_heartbeat_contains_changed_loads() -> None:
+    cluster, leader = written({b"a": b"1"})
+    watch = watch_of(cluster, leader)
+    assert len(watch.changed_loads(1000, full=True)) == 1
+    counted(watch, 1000)
+    (load,) = watch.changed_loads(3000, full=False)
+    assert load.keys == 1
+    assert watch.changed_loads(5000, full=False) == ()
+    assert watch.changed_loads(7000, full=True) == watch.loads(7000) == (load,)
+
+
+def test_hibernating_replicas_are_measured_once() -> None:
+    """Writes after the hibernation are counted as before."""
+    cluster = Cluster(region(), config=NodeConfig(raft=RaftSection(hibernate_ticks=5)))
+    leader = cluster.leader()
+    core, figures = cluster.core(leader), LoopStatistics()
+    watch = LoadWatch(WorkerId(0), core.host, core.engine, figures, Random(1))
+    cluster.until(lambda: not core.hibernation.awake)
+    for second in range(1, 4):
+        counted(watch, second * 1000)
+        watch.loads(second * 1000)
+    rested = watch.loads(5000)
+    assert watch.loads(7000) is rested
+    cluster.answer(cluster.put(leader, b"k", b"v" * 100))
+    cluster.until(lambda: not core.hibernation.awake)
+    (load,) = watch.loads(9000)
+    assert load.writes_per_s > 0
+    counted(watch, 9000)
+    (load,) = watch.loads(11_000)
+    assert load.keys == 1 and load.size_bytes > 100

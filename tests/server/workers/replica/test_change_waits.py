@@ -1,0 +1,126 @@
+"""Leaders answer clients that wait for changes, and record recent changes only while there are such clients."""
+
+from nokv.proto import errors, kv
+from nokv.proto.changes import AwaitChangeReply, AwaitChangeRequest, decode_await_reply
+from nokv.proto.frame import Kind
+from nokv.proto.ids import Ts
+from nokv.proto.region import FIRST_EPOCH, RegionEpoch
+from nokv.workers.replica.state_machine import RegionStateMachine
+from tests.server.workers.cluster import NEVER, Cluster
+from tests.server.workers.regions import replica_on, request_split, split_regions, transfer_leadership
+
+Token = tuple[bytes, int]
+
+
+def wait(cluster: Cluster, start: bytes = b"", end: bytes = b"", *, after: Ts = NEVER, ms: int = 1000) -> Token:
+    request = AwaitChangeRequest(FIRST_EPOCH, start, end, after, ms)
+    return cluster.send(cluster.leader(), Kind.KV_AWAIT_CHANGE, request)
+
+
+def reply(cluster: Cluster, token: Token) -> AwaitChangeReply:
+    answer = cluster.answer(token)
+    assert not answer.refused, answer.detail
+    return decode_await_reply(answer.frame.body)
+
+
+def changes(cluster: Cluster, after: Ts, until: Ts, recorder: int = 0) -> list[bytes]:
+    request = kv.ChangesRequest(FIRST_EPOCH, b"", b"", after, until, 100, recorder=recorder)
+    answer = cluster.answer(cluster.send(cluster.leader(), Kind.KV_CHANGES, request))
+    assert not answer.refused, answer.detail
+    found = kv.REPLY_DECODERS[Kind.KV_CHANGES].decode(answer.frame.body)
+    assert isinstance(found, kv.ChangesReply)
+    return [change.key for change in found.changes]
+
+
+def machine(cluster: Cluster) -> RegionStateMachine:
+    replica = replica_on(cluster, cluster.leader(), 1)
+    assert replica is not None
+    assert isinstance(replica.machine, RegionStateMachine)
+    return replica.machine
+
+
+def watch(cluster: Cluster) -> Ts:
+    """Do what a client does at first. Returns the timestamp up to which it knows all changes."""
+    recorder = reply(cluster, wait(cluster)).recorder
+    now = cluster.timestamp()
+    changes(cluster, Ts(0), now, recorder)
+    return now
+
+
+def test_a_change_in_the_range_answers_a_waiting_request_and_other_changes_do_not() -> None:
+    cluster = Cluster()
+    now = watch(cluster)
+    near, far = wait(cluster, b"k", b"l", after=now), wait(cluster, b"x", after=now, ms=900)
+    cluster.run(100)
+    assert near not in cluster.answers
+    assert cluster.core(cluster.leader()).stats().watches == 2
+    cluster.answer(cluster.put(cluster.leader(), b"k1", b"v"))
+    assert reply(cluster, near).changed
+    assert far not in cluster.answers
+    assert not reply(cluster, far).changed, "without a change, the answer comes when the time has passed"
+
+
+def test_a_change_between_a_read_and_the_next_request_is_not_missed() -> None:
+    cluster = Cluster()
+    now = watch(cluster)
+    cluster.answer(cluster.put(cluster.leader(), b"k", b"v"))
+    assert reply(cluster, wait(cluster, after=now, ms=60_000)).changed
+    assert changes(cluster, now, cluster.timestamp()) == [b"k"]
+
+
+def test_the_first_request_is_answered_at_once_because_earlier_changes_are_not_recorded() -> None:
+    cluster = Cluster()
+    cluster.answer(cluster.put(cluster.leader(), b"k", b"v"))
+    assert reply(cluster, wait(cluster, after=cluster.timestamp(), ms=60_000)).changed
+
+
+def test_a_new_leader_answers_with_all_changes_of_the_old_one() -> None:
+    cluster = Cluster()
+    now, old = watch(cluster), cluster.leader()
+    token = wait(cluster, after=now, ms=60_000)
+    cluster.answer(cluster.put(old, b"a", b"v"))
+    assert reply(cluster, token).changed
+    token = wait(cluster, after=cluster.timestamp(), ms=60_000)
+    transfer_leadership(cluster, 1, 1 if old != 1 else 2)
+    assert reply(cluster, token).changed, "a client must look for the new leader"
+    cluster.answer(cluster.put(cluster.leader(), b"b", b"v"))
+    assert changes(cluster, now, cluster.timestamp()) == [b"a", b"b"]
+
+
+def test_a_split_answers_waiting_requests_and_refuses_those_with_the_old_epoch() -> None:
+    cluster = Cluster()
+    token = wait(cluster, after=watch(cluster), ms=60_000)
+    left, _right = split_regions(cluster.answer(request_split(cluster, cluster.leader(), b"m")))
+    assert reply(cluster, token).changed
+    assert left.epoch == RegionEpoch(FIRST_EPOCH.version + 1, FIRST_EPOCH.conf_ver)
+    assert isinstance(cluster.answer(wait(cluster)).detail, errors.EpochNotMatch)
+
+
+def test_nothing_is_recorded_without_clients_that_wait() -> None:
+    cluster = Cluster()
+    cluster.leader()
+    assert machine(cluster).recent is None
+    watch(cluster)
+    assert machine(cluster).recent is not None
+    cluster.run(40_000)
+    assert machine(cluster).recent is None
+
+
+def test_a_waiting_request_does_not_keep_a_region_awake() -> None:
+    cluster = Cluster()
+    token = wait(cluster, after=watch(cluster), ms=20_000)
+    cluster.run(3000)
+    replica = replica_on(cluster, cluster.leader(), 1)
+    assert replica is not None
+    assert replica.hibernating
+    assert token not in cluster.answers
+    cluster.answer(cluster.put(cluster.leader(), b"k", b"v"))
+    assert reply(cluster, token).changed
+
+
+def test_requests_outside_the_region_and_to_followers_are_refused() -> None:
+    cluster = Cluster()
+    follower = next(int(store_id) for store_id in cluster.stores if store_id != cluster.leader())
+    request = AwaitChangeRequest(FIRST_EPOCH, b"", b"", Ts(0), 1000)
+    assert isinstance(cluster.answer(cluster.send(follower, Kind.KV_AWAIT_CHANGE, request)).detail, errors.NotLeader)
+    assert isinstance(cluster.answer(wait(cluster, b"k" * 500)).detail, errors.LimitExceeded)

@@ -1,0 +1,45 @@
+"""The limit for writes of the same key."""
+
+from nokv.config import LimitsSection, NodeConfig
+from nokv.proto import errors, kv
+from nokv.proto.frame import Kind
+from nokv.proto.region import FIRST_EPOCH
+from nokv.workers.admission import KeyThrottle
+from tests.server.workers.cluster import Answer, Cluster
+
+
+def busy(wait_ms: int) -> errors.ServerIsBusy:
+    return errors.ServerIsBusy("limits.key_writes_per_s_max", wait_ms, b"k")
+
+
+def test_the_writes_of_a_key_per_second_are_limited() -> None:
+    throttle = KeyThrottle(3)
+    refusals = [throttle.refusal((b"k",), 1000 + at) for at in range(5)]
+    assert refusals == [None, None, None, busy(997), busy(996)]
+    assert throttle.refusal((b"other", b"k"), 1500) == busy(500), "the refusal must name the key with too many writes"
+    assert throttle.refusal((b"other",), 1500) is None, "refused writes must not count"
+    assert throttle.refusal((b"k",), 2000) is None
+
+
+def test_a_throttled_key_refuses_new_writes_but_not_the_end_of_transactions() -> None:
+    """A client must be able to commit a transaction whose keys are throttled. A refused commit would leave a lock."""
+    cluster = Cluster(config=NodeConfig(limits=LimitsSection(key_writes_per_s_max=2)))
+    leader = cluster.leader()
+
+    def ask(kind: Kind, request: kv.WriteRequest) -> Answer:
+        return cluster.answer(cluster.send(leader, kind, request))
+
+    start_ts = cluster.timestamp()
+    mutation = kv.Mutation(kv.MutationOp.PUT, b"k", b"v")
+    locked = ask(Kind.KV_PREWRITE, kv.PrewriteRequest(FIRST_EPOCH, (mutation,), b"k", start_ts, 3000))
+    assert not locked.refused, locked.detail
+    committed = ask(Kind.KV_COMMIT, kv.CommitRequest(FIRST_EPOCH, (b"k",), start_ts, cluster.timestamp()))
+    assert not committed.refused, committed.detail
+    answers = [
+        ask(Kind.KV_ONE_PHASE, kv.OnePhaseRequest(FIRST_EPOCH, (mutation,), cluster.timestamp(), True))
+        for _ in range(4)
+    ]
+    refused = [answer.detail for answer in answers if answer.refused]
+    assert 2 <= len(refused) <= 3, "one of four writes may pass the limit, because a new second may have begun"
+    assert all(isinstance(detail, errors.ServerIsBusy) and detail.retry_after_ms > 0 for detail in refused)
+    assert cluster.core(leader).stats().throttled == len(refused)

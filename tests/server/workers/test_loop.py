@@ -1,0 +1,230 @@
+"""The loop of a worker on a simulated machine: checkpoints, full disks, log collection, ticks and
+replies to clients."""
+
+import select
+from collections.abc import Sequence
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from nokv.config import NodeConfig, StorageSection
+from nokv.proto.control import Stores
+from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term
+from nokv.proto.raft import HardState
+from nokv.status.process_status import DialFigures
+from nokv.storage.disk import MemoryDisk
+from nokv.storage.engine import ColumnFamily
+from nokv.storage.raft_log import RaftLog
+from nokv.storage.wal.collector import Collector
+from nokv.storage.wal.log import SEGMENT_BYTES_MIN, Wal
+from nokv.workers.environment import LogSyncer
+from nokv.workers.loop import DISK_CHECK_MS, SMALL_CHECKPOINT_DIVISOR, Loop, TickTimer, join_frames
+from tests.server.storage.logs import entries, region, small_wal
+from tests.server.workers.cluster import Cluster
+
+CONFIG = NodeConfig(storage=StorageSection(checkpoint_bytes=80_000, segment_bytes=SEGMENT_BYTES_MIN))
+
+
+class Still:
+    """A machine on which nothing happens by itself. The class replaces the environment, wake-up, syncer, link and
+    transport of a loop."""
+
+    fd = -1
+    behind = busy = False
+    durable = sent = dropped = 0
+
+    def __init__(self) -> None:
+        self.now_ms = 1000
+
+    def boot_ms(self) -> int:
+        return self.now_ms
+
+    wall_ms = boot_ms
+
+    def stopwatch_ns(self) -> int:
+        return self.now_ms * 1_000_000
+
+    def used(self) -> tuple[int, int]:
+        return 0, 0
+
+    def wake_up(self) -> "Still":
+        return self
+
+    def syncer(self, wal: Wal, *, sync: bool) -> "Still":
+        return self
+
+    def request(self, position: int) -> None: ...
+    def finished(self) -> None: ...
+    def stop(self) -> None: ...
+    def set(self) -> None: ...
+    def clear(self) -> None: ...
+    def close(self) -> None: ...
+    def set_stores(self, stores: Stores) -> None: ...
+
+    def update(self) -> DialFigures:
+        return DialFigures()
+
+    def receive(self, most: int) -> list[list[bytes]]:
+        return []
+
+    def send(self, *message: StoreId | Sequence[bytes]) -> bool:
+        return True
+
+
+@pytest.mark.pure_python
+def test_on_a_full_disk_checkpoints_are_small() -> None:
+    """The data file already has the size that large checkpoints need. So with small checkpoints, deletes and garbage
+    collection need no more space."""
+    core, here, free_bytes = Cluster(stores=1, config=CONFIG).core(1), Still(), 1 << 40
+    loop = Loop(core, CONFIG, here, here, lambda: free_bytes, here)  # type: ignore[arg-type]
+    core.engine.put(ColumnFamily.WRITE, b"k", b"v" * (CONFIG.storage.checkpoint_bytes // SMALL_CHECKPOINT_DIVISOR))
+    loop.run_once(())
+    assert not core.host.checkpointing
+    free_bytes = CONFIG.storage.free_bytes_min - 1
+    here.now_ms += DISK_CHECK_MS
+    loop.run_once(())
+    assert core.host.checkpointing
+
+
+@pytest.mark.pure_python
+def test_the_core_knows_while_its_log_cannot_be_written() -> None:
+    """A core that is told to stop transfers its leaderships. Each pass tries again to write the log."""
+    cluster, here = Cluster(stores=1, config=CONFIG), Still()
+    core, disk = cluster.core(1), cluster.stores[StoreId(1)].disk
+    loop = Loop(core, CONFIG, here, here, lambda: 1 << 40, here)  # type: ignore[arg-type]
+    disk.capacity_bytes = sum(map(disk.size, disk.names()))
+    RaftLog(core.wal, RegionId(1)).set_hard_state(HardState(Term(1), PeerId(0), LogIndex(0)))
+    loop._flush()
+    loop.run_once(())
+    assert core.host.log_full
+    disk.capacity_bytes = None
+    loop.run_once(())
+    assert not core.host.log_full
+
+
+@pytest.mark.pure_python
+def test_old_log_files_are_removed_by_the_ticks_after_a_checkpoint() -> None:
+    """An idle store takes no further checkpoint, and may have a long log."""
+    core, here = Cluster(stores=1, config=CONFIG).core(1), Still()
+    loop = Loop(core, CONFIG, here, here, lambda: 1 << 40, here)  # type: ignore[arg-type]
+    log = RaftLog(core.wal, RegionId(9))
+    log.append(entries(1, 200, size=3000))
+    log.compact(LogIndex(199))
+    core.wal.flush()
+    loop._collect()
+    assert core.wal.statistics().segments >= 10
+    for _ in range(20):
+        core.wal.sync()
+        here.now_ms += CONFIG.raft.tick_ms
+        loop.run_once(())
+    assert core.wal.statistics().segments <= 2
+
+
+@pytest.mark.pure_python
+def test_an_unneeded_log_file_is_removed_if_the_log_cannot_be_written() -> None:
+    """No checkpoint can free space on a full disk, so the file is removed without one."""
+    cluster, here = Cluster(stores=1, config=CONFIG), Still()
+    core, disk = cluster.core(1), cluster.stores[StoreId(1)].disk
+    loop = Loop(core, CONFIG, here, here, lambda: 1 << 40, here)  # type: ignore[arg-type]
+    log = RaftLog(core.wal, RegionId(9))
+    log.append(entries(1, 30, size=3000))
+    log.compact(LogIndex(29))
+    core.wal.flush()
+    loop._collect()
+    core.wal.sync()
+    disk.capacity_bytes = sum(map(disk.size, disk.names()))
+    log.append(entries(31, 32, size=3000))
+    loop._flush()
+    assert core.host.log_full
+    loop.run_once(())
+    assert not core.host.log_full
+
+
+@pytest.mark.parametrize(
+    ("sizes", "expected"),
+    [([3, 4], [7]), ([10], [10]), ([4, 6], [10]), ([4, 6, 1], [10, 1]), ([9, 9, 9], [9, 9, 9]), ([30, 2, 2], [30, 4])],
+)
+def test_long_answers_are_split_between_frames(sizes: list[int], expected: list[int]) -> None:
+    frames = [bytes([at]) * size for at, size in enumerate(sizes)]
+    messages = join_frames(frames, 10)
+    assert b"".join(messages) == b"".join(frames)
+    assert [len(message) for message in messages] == expected
+
+
+TICK_MS = 100
+
+
+def test_short_ticks_have_the_configured_length() -> None:
+    """Ticks are short while any replica is awake."""
+    ticking = TickTimer(TICK_MS)
+    ticking.restart(1003, 1)
+    assert (ticking.due_ms, ticking.ticks) == (1103, 1)
+
+
+def test_long_ticks_end_at_multiples_of_their_length() -> None:
+    """The first long tick is shorter than the following ones, and counts for fewer ticks."""
+    ticking = TickTimer(TICK_MS)
+    for began_ms, ticks in ((1003, 2), (1150, 1), (1200, 4), (1599, 1)):
+        ticking.restart(began_ms, 4)
+        assert (ticking.due_ms % 400, ticking.ticks) == (0, ticks)
+        assert 0 < ticking.due_ms - began_ms <= 400
+
+
+def test_a_long_tick_can_be_shortened() -> None:
+    """When a replica wakes up, the next tick is short and comes no later than the end of the long tick."""
+    ticking = TickTimer(TICK_MS)
+    ticking.restart(1200, 4)
+    ticking.shorten(1250)
+    assert (ticking.due_ms, ticking.ticks) == (1350, 1)
+    ticking.shorten(1300)
+    assert ticking.due_ms == 1350
+    ticking.restart(1200, 4)
+    ticking.shorten(1570)
+    assert (ticking.due_ms, ticking.ticks) == (1600, 1)
+
+
+@given(
+    st.integers(0, 1000),
+    st.lists(st.tuples(st.integers(1, 5), st.integers(0, 700), st.integers(0, 500)), min_size=1, max_size=40),
+)
+def test_no_period_has_more_ticks_than_fit_into_it(start_ms: int, steps: list[tuple[int, int, int]]) -> None:
+    """At most one tick more than fit into a period may be counted. Each step is (ticks that may pass at once, delay of
+    the next tick, time until a replica wakes up)."""
+    ticking, now_ms = TickTimer(TICK_MS), start_ms
+    ticking.restart(now_ms, 1)
+    counted = [(now_ms, 0)]
+    for rest_ticks, late_ms, woken_ms in steps:
+        if now_ms + woken_ms < ticking.due_ms:
+            ticking.shorten(now_ms + woken_ms)
+        now_ms = ticking.due_ms + late_ms
+        counted.append((now_ms, counted[-1][1] + ticking.ticks))
+        ticking.restart(now_ms, rest_ticks)
+    for at, (began_ms, before) in enumerate(counted):
+        for ended_ms, after in counted[at:]:
+            assert after - before <= (ended_ms - began_ms) // TICK_MS + 1
+
+
+DEADLINE_S = 20.0
+
+
+@pytest.mark.parametrize("sync", [True, False])
+def test_old_segments_are_removed_whether_the_log_is_synced_or_not(sync: bool) -> None:
+    """With `storage.sync` off, the positions for which the collector waits still advance."""
+    disk = MemoryDisk()
+    wal = small_wal(disk)
+    log, collector, syncer = RaftLog(wal, region(1)), Collector(wal), LogSyncer(wal, sync=sync)
+    log.append(entries(1, 100, size=3000))
+    log.compact(LogIndex(99))
+    wal.flush()
+    segments, syncs = len(disk.names()), disk.syncs
+    for _ in range(segments):
+        collector.step()
+        position = wal.flush()
+        if position > syncer.durable:
+            syncer.request(position)
+            assert select.select([syncer.fd], [], [], DEADLINE_S)[0]
+            assert syncer.finished() is not None
+    syncer.stop()
+    assert len(disk.names()) == 1 < segments
+    assert (disk.syncs > syncs) is sync

@@ -1,0 +1,42 @@
+"""Every region continues to accept writes while one store or one link is impaired.
+
+`./run sim --impair all --seeds A:B` runs more seeds than these tests.
+"""
+
+import pytest
+
+from tests.sim.__main__ import replay
+from tests.sim.impairments.kinds import IMPAIRMENTS, impairments_of
+from tests.sim.runner import Job, one
+
+SEEDS = 1
+"""Seeds for each impairment."""
+FOUND = (723,)
+"""Further seeds that have found a bug. 723: schedulers transferred leaderships to a store with a slow
+disk repeatedly."""
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("impairment", IMPAIRMENTS)
+def test_regions_accept_writes_during_an_impairment(impairment: str) -> None:
+    job = Job(impaired=impairment)
+    for seed in range(SEEDS):
+        report = one(seed, job)
+        assert not report.failure, f"{replay(seed, job)}\n{report.failure}"
+        assert report.faults == {impairment: 1}
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("seed", FOUND)
+def test_seeds_that_have_found_a_bug_pass(seed: int) -> None:
+    job = Job(impaired="all")
+    report = one(seed, job)
+    assert not report.failure, f"{replay(seed, job)}\n{report.failure}"
+
+
+def test_impairments_are_chosen_by_name() -> None:
+    assert impairments_of("all") == tuple(IMPAIRMENTS)
+    assert impairments_of("disk-slow,link-cut") == ("disk-slow", "link-cut")
+    assert impairments_of("") == ()
+    with pytest.raises(ValueError, match="nonsense"):
+        impairments_of("nonsense")

@@ -32,7 +32,7 @@ LONG_FIRST: Final = (
     "sim/test_seeds",
     ".ci/test_checks",
     "mutants/test_mutants",
-    "sim/test_availability",
+    "impairments/test_availability",
     "processes/test_essentials",
     "node/test_real_node",
 )

@@ -1,14 +1,12 @@
 """The Redis gateway: it accepts Redis commands and executes them on a NoKV cluster through the SDK.
 
-    redis-cli, redis-py ... --RESP--> server.py -- resp.py: requests --> session.py --> commands.py --SDK--> nodes
+    redis-cli, redis-py ... --RESP--> server.py -- resp.py: requests --> session.py --> commands/ --SDK--> nodes
                                           | <-------------- replies in order ------------- |
 
     server                one connection: bytes, limits, keepalive
     session               state of a connection: database, name, protocol version, MULTI and WATCH
-    commands              the table of commands, and their execution alone, in batches, or in a transaction
-    *_commands            the functions of the commands
+    commands/             the table of commands, their execution, and the function of each command
     outcomes              finds out whether a write without an answer was applied
-    scripts               the scripts of libraries that are supported without Lua
     transaction           the keys that the commands of one transaction see
     request_timer         one deadline for requests that arrive together
 

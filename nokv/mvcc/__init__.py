@@ -140,11 +140,10 @@ Files
     records        bytes of locks, commit records and transaction records
     key_state      state of one key: lock, newest commit, outcome of a transaction
     reader, scan   reads of single keys and of ranges
-    changes        reads of the changes between two timestamps
-    recent_changes                                     lets these reads skip keys without changes
+    scan_index     lets scans skip deleted and expired keys
+    watch          reads of the changes between two timestamps
     two_phase      the steps of two-phase commit: prewrite, commit, rollback, resolve, txn_status
     one_phase, atomic, delete_range                    writes that are committed by one log entry
     gc             garbage collection, and a region's safe point
-    range_index, empty_ranges                          let scans skip deleted and expired keys
     history        all records of one key, for diagnosis
 """

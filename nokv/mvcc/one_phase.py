@@ -7,8 +7,8 @@ transactions write to one region only, and need neither locks nor a second round
   rollback record, because the conflict alone would not refuse a repeated request.
 - Puts of short values to keys without conflicts take a shorter path: three lookups and one write for each key.
   Every replica applies every write, so the cost of applying writes matters most. The path for short puts writes
-  the same bytes as the general path, which tests/server/mvcc/writes/test_short_puts.py checks. `nokv-node bench` shows the
-  difference in writes per second.
+  the same bytes as the general path, which tests/server/mvcc/writes/test_short_puts.py checks. `nokv-node bench` shows
+  the difference in writes per second.
 
 nokv.workers.replica.proposals chooses commit_ts and ts_limit on the leader. The documentation of the package
 `nokv.mvcc` explains why the region's leader may choose the commit timestamp.

@@ -13,8 +13,7 @@ log. This package imports msgspec, but no other package of the project.
 - `control`           the control plane: routes, timestamps, ids, safe point, heartbeats, and messages within a
   node
 - `stores`            addresses, states, joining and leaving of stores
-- `scheduling`        scheduler operations on regions, and the measured load of regions
-- `moves`             moving a replica between the workers of a node
+- `placement`         scheduler operations and the load of regions; moves of replicas between the workers of a node
 - `stats`             counters and gauges of processes
 
 Rules for schemas: bodies are msgpack arrays of msgspec Structs. A field is never removed, moved or given another

@@ -2,8 +2,8 @@
 
 The documentation assumes that you know the paper ("In Search of an Understandable Consensus Algorithm", extended
 version). "The thesis" is Diego Ongaro's dissertation about Raft. The package behaves like etcd/raft and passes the
-published test cases of etcd/raft byte for byte (tests/server/raft/conformance). The package knows nothing about regions, keys
-or transactions.
+published test cases of etcd/raft byte for byte (tests/server/raft/conformance). The package knows nothing about
+regions, keys or transactions.
 
 Vocabulary
     owner           the code that drives a node: it stores, sends and applies what the node returns

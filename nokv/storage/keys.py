@@ -22,7 +22,7 @@ Grammar (column family: key):
               "S" u64(region_id)        a region's safe point and progress of garbage collection
               "S" u64(region_id) "m"    a frozen region: the target of its merge
               "S" u64(region_id) "a"    ids of regions that were merged into it
-              "V" u64(region_id)        a replica that is moving between workers (nokv.workers.region_changes.moves.move_record)
+              "V" u64(region_id)        a replica that is moving between workers (MoveRecord)
               "E"                       the transaction that the range index matches (nokv.mvcc.scan_index.range_index)
               "E" u32(number)           a page of that index
               "L" u64(region_id) 0      hard state      \\

@@ -41,9 +41,8 @@ The sub-packages:
     replica/         proposals, reads, leases, state machine and stored state of one replica
     transport/       which Raft messages leave when, and the connections to other stores
     hibernation/     idle replicas get no ticks and send nothing; one heartbeat for all groups replaces theirs
-    region_changes/  splits, merges and changes of members
+    region_changes/  splits, merges, changes of members, and moves of replicas between the workers of a store
     snapshots/       snapshots for replicas whose log entries are already truncated
-    moves/           moves of replicas between the workers of a store
     gc/              garbage collection of old versions and abandoned locks
     metrics/         counters, loads and reports
 

@@ -102,7 +102,7 @@ class World:
         self.healed_in_us = 0
         self.outage_us = 0
         """The longest time without an accepted write to some region. Only runs with an impairment measure it
-        (availability.py)."""
+        (impairments/availability.py)."""
         self._waits_for = "nothing"
 
     def run(self) -> Report:

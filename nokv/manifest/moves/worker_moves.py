@@ -2,9 +2,9 @@
 replica.
 
 Schedulers and operators move replicas to spread the load, and a merge needs both regions on the same worker. The source
-worker copies the replica to the target worker (`nokv.workers.region_changes.moves`). When the copy is complete and the source has
-stopped serving, the catalog names the target. The checkpoint with this entry is the decision, so a crash at any time
-leaves one replica.
+worker copies the replica to the target worker (`nokv.workers.region_changes.moves`). When the copy is complete and the
+source has stopped serving, the catalog names the target. The checkpoint with this entry is the decision, so a crash at
+any time leaves one replica.
 
 - Workers learn the decision only from the durable catalog. During that checkpoint they get neither a decision nor an
   assignment for the region.

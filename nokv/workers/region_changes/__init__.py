@@ -1,6 +1,6 @@
 """Changes of regions: splits, merges, changes of members, and the end of replicas that were removed.
 
-Every change is decided by an entry in the log of the region. All replicas apply the same entry and get the same result.
+Each of these changes is decided by an entry in the log of the region. All replicas apply it and get the same result.
 The region's description and the applied index are written in one transaction of the engine. So after a crash, both the
 description and the applied index are from before the entry, or both are from after the entry. If the description and
 the applied index are from before the entry, the replica applies the entry again.
@@ -93,6 +93,10 @@ The removed replica still votes until it receives PeerRemoved. If the remaining 
 failure, they would need this vote to commit the entry again. If PeerRemoved is lost, the store's manifest repeats the
 message according to the directory. If the store crashes during the removal, it continues with the tombstone and the
 move record of the range (nokv.workers.region_changes.moves).
+
+Moves between workers (`moves`)
+-------------------------------
+A replica can move to another worker of its store. A move changes only one store, so it needs no entry in the log.
 
 Leaderships (`leader_eviction`)
 -------------------------------

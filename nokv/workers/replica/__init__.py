@@ -1,1 +1,1 @@
-"""One replica: proposals, reads, leases, its state machine and its stored state."""
+"""One replica: proposals, reads, leases, waits for changes, its state machine and its stored state."""

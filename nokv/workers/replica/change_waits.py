@@ -1,8 +1,8 @@
 """Requests of clients that wait for a change of a key range, and the records of recent changes that serve them.
 
 A client that watches a range asks the leader of the region to answer when a key of the range changes, and then reads
-the changes as a snapshot (nokv.mvcc.watch.changes). The leader knows nothing else about the client, so nothing has to be
-transferred to another leader.
+the changes as a snapshot (nokv.mvcc.watch.changes). The leader knows nothing else about the client, so nothing has to
+be transferred to another leader.
 
 - The first request of a region begins a record of its recent changes. The record ends RECORD_IDLE_MS after the last
   request, or when the replica loses the leadership or gets the data of another region.

@@ -135,14 +135,8 @@ def test_both_watches_have_the_same_methods() -> None:
 
 
 def test_type_checkers_see_exact_types() -> None:
-    command = [
-        sys.executable,
-        "-m",
-        "mypy",
-        "--strict",
-        "--warn-unused-ignores",
-        "tests/client/package/typed_surface.py",
-    ]
+    file = "tests/client/package/typed_surface.py"
+    command = [sys.executable, "-m", "mypy", "--strict", "--warn-unused-ignores", file]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout
 

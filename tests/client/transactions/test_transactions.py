@@ -1,4 +1,4 @@
-"""Transactions on virtual time: their requests, faults, locks and outcomes. tests/client/conformance checks isolation."""
+"""Transactions on virtual time: requests, faults, locks and outcomes. tests/client/conformance checks isolation."""
 
 import asyncio
 import pickle

@@ -24,7 +24,8 @@ CHECKPOINT_SITES = [name for name in SITES if name.startswith("checkpoint.")]
 SPLIT_SITES = [name for name in SITES if name.startswith("split.")]
 SNAPSHOT_SITES = [name for name in SITES if name.startswith(("snapshot.", "log.snapshot"))]
 MERGE_SITES = ["merge.prepare", "merge.frozen", "merge.commit", "merge.absorbed", "merge.log"]
-"""The other sites need a lagging replica or a failed merge: see tests/server/workers/region_changes/test_merge_crashes.py."""
+"""The other sites need a lagging replica or a failed merge: see
+tests/server/workers/region_changes/test_merge_crashes.py."""
 KEYS = 40
 """More than the logs are kept for with the settings below."""
 VALUE = b"v" * 2000

@@ -1,8 +1,8 @@
 """A supervisor with small child processes, which test_supervisor runs as a process of its own.
 
-`python -m tests.server.node.supervised SPEC`, with SPEC as JSON: {"children": [[kind, name, python code], ...], "ready_file":
-path or null, "as_text": bool, "drain_timeout_s": number, "python": path, "data": path}. The node is ready when
-ready_file exists. Optional: "python" runs the children, and no child is started while "data" does not exist.
+`python -m tests.server.node.supervised SPEC`, with SPEC as JSON: {"children": [[kind, name, python code], ...],
+"ready_file": path or null, "as_text": bool, "drain_timeout_s": number, "python": path, "data": path}. The node is ready
+when ready_file exists. Optional: "python" runs the children, and no child is started while "data" does not exist.
 """
 
 import json

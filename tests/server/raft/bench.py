@@ -1,5 +1,5 @@
-"""Measures how much CPU time the Raft core needs: `python -m tests.server.raft.bench`. Every proposal and every tick of every
-region passes through the core, so its cost has a budget.
+"""Measures how much CPU time the Raft core needs: `python -m tests.server.raft.bench`. Every proposal and every tick of
+every region passes through the core, so its cost has a budget.
 
 The benchmark runs a group of three voters in memory, with asynchronous writes as in a worker, but without sockets,
 disks and a state machine. The benchmark counts only the CPU time of this process, and each figure is the median of many

@@ -14,7 +14,7 @@ from tests.server.raft.conformance.__main__ import area_of, differences, main, r
 from tests.server.raft.conformance.script import ScriptCrashed, ScriptError, parse, rewritten, run
 
 GOLDEN = Path(__file__).parent / "golden"
-PUBLISHED = Path(__file__).parents[3] / "shared" / "raft-testdata"
+PUBLISHED = Path(__file__).parents[4] / "shared" / "raft-testdata"
 
 OWN_SCRIPTS = scripts_below(GOLDEN)
 PUBLISHED_SCRIPTS = scripts_below(PUBLISHED)
@@ -35,7 +35,7 @@ VoteLost
 
 
 def name_of(path: Path) -> str:
-    """Area and name of a script."""
+    """Folder and name of a script."""
     return f"{path.parent.name}/{path.stem}"
 
 
@@ -88,7 +88,7 @@ def test_two_runs_of_a_script_give_the_same_output(path: Path) -> None:
 
 
 def test_own_scripts_cover_every_area() -> None:
-    areas = [path.parent.name for path in OWN_SCRIPTS]
+    areas = [path.relative_to(GOLDEN.resolve()).parts[0] for path in OWN_SCRIPTS]
     assert areas.count("quorum") >= 8 and areas.count("confchange") >= 10 and areas.count("interaction") >= 50
 
 

@@ -1,4 +1,5 @@
-"""Measures the CPU cost of the router, for the dispatcher alone and with real sockets: `python -m tests.server.router.bench`.
+"""Measures the CPU cost of the router, for the dispatcher alone and with real sockets:
+`python -m tests.server.router.bench`.
 
 The benchmark with real sockets starts a router process, echo workers and one process that sends requests. On a machine
 with few cores they compete for CPU time. So compare the router's CPU time, which is printed for its main thread and in

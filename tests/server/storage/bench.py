@@ -1,5 +1,5 @@
-"""Measures the cost of the storage layer on this machine: `python -m tests.server.storage.bench [directory]`. CPU costs are
-per operation on one core, and the duration of syncs is measured in real time."""
+"""Measures the cost of the storage layer on this machine: `python -m tests.server.storage.bench [directory]`. CPU costs
+are per operation on one core, and the duration of syncs is measured in real time."""
 
 import random
 import sys

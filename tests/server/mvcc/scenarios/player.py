@@ -4,9 +4,9 @@ real cluster.
 A file is {"suite", "cases"}, a case {"name", "why", "steps"}, and a step {"op", arguments, "expect"} and optionally
 "as". `play` resolves keys, values, timestamps and names, passes each step to the backend, and compares the outcome.
 
-`python -m tests.server.mvcc.scenarios.player [--in-process] FILE...` plays the files on a real cluster with one node and one
-region, which the program starts. By default it plays all files of the project. The program prints "N passed, N failed"
-and exits with 3 if a case failed.
+`python -m tests.server.mvcc.scenarios.player [--in-process] FILE...` plays the files on a real cluster with one node
+and one region, which the program starts. By default it plays all files of the project. The program prints "N passed, N
+failed" and exits with 3 if a case failed.
 """
 
 import argparse

@@ -1,4 +1,5 @@
-"""Runs Raft scenarios that are written as scripts, and compares their output: `python -m tests.server.raft.conformance DIR`.
+"""Runs Raft scenarios that are written as scripts, and compares their output:
+`python -m tests.server.raft.conformance DIR`.
 
 The program prints a unified diff for each directive with unexpected output, and finally the number of scripts that
 passed and failed. A script passes if all its directives have the expected output. The exit status is 1 if a script

@@ -25,7 +25,6 @@ from nokv.proto.control import RegionRoute, StatusReply, StatusRequest, StoreInf
 from nokv.proto.errors import decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, StoreId
-from nokv.proto.region import Region
 from nokv.proto.placement.scheduling import (
     OperationsReply,
     OperationsRequest,
@@ -33,6 +32,7 @@ from nokv.proto.placement.scheduling import (
     SchedulersRequest,
     SchedulerStatus,
 )
+from nokv.proto.region import Region
 from nokv.proto.stats import has_control_leader
 from nokv.proto.stores import (
     DecommissionReply,

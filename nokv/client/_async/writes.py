@@ -122,7 +122,7 @@ class Writes:
         self._resolver = resolver
         self._commits = commits
         self._protected = protected
-        self._coalescer = AsyncCoalescer(net, cache, self._write_batch, writes=True)
+        self._coalescer = AsyncCoalescer(net, cache, self._write_batch, self._write_one, writes=True)
 
     async def write(self, ctx: CallContext, mutation: Mutation) -> None:
         """Commit a put or delete of one key, whatever the key held before.
@@ -131,11 +131,11 @@ class Writes:
             NokvError: see RequestSender.call.
         """
         pending = PendingWrite(mutation)
-        is_short = len(mutation.value) <= BATCHED_VALUE_BYTES_MAX
         try:
-            if is_short and await self._coalescer.submit(ctx, mutation.key, pending) is not None:
-                return
-            await self._one_phase(ctx, lambda: (pending,))
+            if len(mutation.value) <= BATCHED_VALUE_BYTES_MAX:
+                await self._coalescer.submit(ctx, mutation.key, pending)
+            else:
+                await self._write_one(ctx, pending)
         except NokvError as error:
             pending.identify(error)
             raise
@@ -156,7 +156,7 @@ class Writes:
         if len(groups) == 1:
             pending = PendingWrite(*mutations)
             try:
-                await self._one_phase(ctx, lambda: (pending,))
+                await self._write_one(ctx, pending)
                 return
             except ManyRegionsError:
                 ctx.maybe_applied = False  # the region was split, and nothing was written before
@@ -296,6 +296,10 @@ class Writes:
                 await self._pause_before_retry(ctx, conflict)
             else:
                 return reply.commit_ts
+
+    async def _write_one(self, ctx: CallContext, pending: PendingWrite) -> Ts:
+        """Commit the mutations of one call in one region."""
+        return await self._one_phase(ctx, lambda: (pending,))
 
     async def _write_batch(
         self, ctx: CallContext, pending_writes: Callable[[], tuple[PendingWrite, ...]], on_refusal: OnRefusal

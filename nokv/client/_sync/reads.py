@@ -68,7 +68,7 @@ class Reads:
         self._session = session
         self._oracle = oracle
         self._resolver = resolver
-        self._coalescer = BlockingCoalescer(net, cache, self._read_batch, writes=False)
+        self._coalescer = BlockingCoalescer(net, cache, self._read_batch, self._read_one, writes=False)
 
     def get_newest(self, ctx: CallContext, key: bytes, mode: ReadMode = ReadMode.LEASE) -> bytes | None:
         """The newest committed value of a key, or None. Linearizable.
@@ -80,8 +80,10 @@ class Reads:
         Raises:
             NokvError: see RequestSender.call.
         """
-        found = None if mode else self._coalescer.submit(ctx, key, key)
-        found = found or self.read_version(ctx, key, LATEST, mode)
+        if mode:
+            found = self.read_version(ctx, key, LATEST, mode)
+        else:
+            found = self._coalescer.submit(ctx, key, key)
         if not found.expire_ms:
             return found.value
         ts = self._oracle.get_timestamp(ctx)
@@ -208,6 +210,10 @@ class Reads:
                 groups.append((route, store_id, chunk))
                 requests.append((endpoint, Kind.KV_BATCH_GET, route.region.id, body, due, ctx.trace))
         return list(zip(groups, self._net.request_many(requests), strict=True))
+
+    def _read_one(self, ctx: CallContext, key: bytes) -> GetReply:
+        """The newest version of a key, read by a separate request."""
+        return self.read_version(ctx, key, LATEST)
 
     def _read_batch(
         self, ctx: CallContext, pending_keys: Callable[[], tuple[bytes, ...]], on_refusal: OnRefusal

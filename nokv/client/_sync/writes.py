@@ -125,7 +125,7 @@ class Writes:
         self._resolver = resolver
         self._commits = commits
         self._protected = protected
-        self._coalescer = BlockingCoalescer(net, cache, self._write_batch, writes=True)
+        self._coalescer = BlockingCoalescer(net, cache, self._write_batch, self._write_one, writes=True)
 
     def write(self, ctx: CallContext, mutation: Mutation) -> None:
         """Commit a put or delete of one key, whatever the key held before.
@@ -134,11 +134,11 @@ class Writes:
             NokvError: see RequestSender.call.
         """
         pending = PendingWrite(mutation)
-        is_short = len(mutation.value) <= BATCHED_VALUE_BYTES_MAX
         try:
-            if is_short and self._coalescer.submit(ctx, mutation.key, pending) is not None:
-                return
-            self._one_phase(ctx, lambda: (pending,))
+            if len(mutation.value) <= BATCHED_VALUE_BYTES_MAX:
+                self._coalescer.submit(ctx, mutation.key, pending)
+            else:
+                self._write_one(ctx, pending)
         except NokvError as error:
             pending.identify(error)
             raise
@@ -159,7 +159,7 @@ class Writes:
         if len(groups) == 1:
             pending = PendingWrite(*mutations)
             try:
-                self._one_phase(ctx, lambda: (pending,))
+                self._write_one(ctx, pending)
                 return
             except ManyRegionsError:
                 ctx.maybe_applied = False  # the region was split, and nothing was written before
@@ -299,6 +299,10 @@ class Writes:
                 self._pause_before_retry(ctx, conflict)
             else:
                 return reply.commit_ts
+
+    def _write_one(self, ctx: CallContext, pending: PendingWrite) -> Ts:
+        """Commit the mutations of one call in one region."""
+        return self._one_phase(ctx, lambda: (pending,))
 
     def _write_batch(
         self, ctx: CallContext, pending_writes: Callable[[], tuple[PendingWrite, ...]], on_refusal: OnRefusal

@@ -4,10 +4,13 @@ Most of the cost of a small read or write is the request around it: in the clien
 node, in the log and at every replica. Calls that start in one iteration of the event loop are concurrent, so they may
 take effect in any order, and also at the same moment.
 
-While 8 or more calls are in flight, new calls wait up to 10 ms for the next batch. Without this wait, the answers of
-the regions arrive at different times and split the calls into ever smaller batches: with four regions, a cluster does
-twice as many writes with it.
+While 8 or more calls are in progress, they are sent in rounds: new calls wait until the last round is answered. Without
+this wait, the answers of the regions arrive at different times and split the calls into ever smaller batches. The calls
+of a round also share one request for timestamps and one message to each node (`./run bench --compare versions`, cases
+`put-1c-8r` and `put-8c-8r`).
 
+- A call waits at most as long as the last call took, within WAIT_S_MAX and SLOW_WAIT_S_MAX. A call without an answer
+  delays only the next round.
 - A call that is alone for its region is sent separately, and so is one whose deadline is near.
 - If the key of a call is locked, conflicts or is throttled, the call leaves the batch and is retried separately. After
   a refusal that concerns the whole batch, such as a full disk, all calls are retried separately.
@@ -36,9 +39,11 @@ from nokv.proto.ids import RegionId
 BATCH_CALLS_MAX: Final = 256
 """Calls in one request. A region evaluates them in about a millisecond."""
 WAIT_CALLS_MIN: Final = 8
-"""While this many calls are in flight, new ones wait for the next batch."""
+"""While this many calls are in progress, new ones wait for the next round."""
 WAIT_S_MAX: Final = 0.01
-"""Longest wait for the next batch: twice the time that a busy region takes for a write."""
+"""Longest wait for the next round while calls are fast: twice the time that a busy region takes for a write."""
+SLOW_WAIT_S_MAX: Final = 0.1
+"""Longest wait while calls are slow. An overloaded cluster needs large batches most."""
 TIME_LEFT_S_MIN: Final = 2 * ATTEMPT_S
 """Calls with less time before their deadline are sent separately, because they need an earlier second attempt."""
 
@@ -86,16 +91,27 @@ class _SharedHooks:
         """See Hooks."""
 
 
+class _Round:
+    """The calls that were sent at the same time."""
+
+    __slots__ = ("began_s", "unfinished")
+
+    def __init__(self, began_s: float, unfinished: int) -> None:
+        self.began_s = began_s
+        self.unfinished = unfinished
+
+
 class _Call(Generic[T, R]):
     """A call that waits for its result."""
 
-    __slots__ = ("ctx", "item", "key", "waiter")
+    __slots__ = ("ctx", "item", "key", "round", "waiter")
 
     def __init__(self, ctx: CallContext, key: bytes, item: T, waiter: "asyncio.Future[R | _NoResult]") -> None:
         self.ctx = ctx
         self.key = key
         self.item = item
         self.waiter = waiter
+        self.round: _Round | None = None
 
 
 class _Batch(Generic[T, R]):
@@ -165,15 +181,26 @@ PendingItems = Callable[[], tuple[T, ...]]
 """Returns the items to send, which have distinct keys. A later call may return fewer items, but never new ones."""
 SendBatch = Callable[[CallContext, PendingItems[T], OnRefusal], Awaitable[Mapping[bytes, R]]]
 """Sends items of one region as one request. Returns a result for each key."""
+SendOne = Callable[[CallContext, T], Awaitable[R]]
+"""Sends one item as a separate request."""
 
 
 class AsyncCoalescer(Generic[T, R]):
     """Batches the calls of one client that are of one kind: reads or writes."""
 
-    def __init__(self, net: AsyncNet, cache: RegionCache, send: "SendBatch[T, R]", *, writes: bool) -> None:
+    def __init__(
+        self,
+        net: AsyncNet,
+        cache: RegionCache,
+        send_batch: "SendBatch[T, R]",
+        send_one: "SendOne[T, R]",
+        *,
+        writes: bool,
+    ) -> None:
         self._net = net
         self._cache = cache
-        self._send_batch = send
+        self._send_batch = send_batch
+        self._send_one = send_one
         self._writes = writes
         self.begin_anew()
         restart_after_fork(self)
@@ -182,42 +209,68 @@ class AsyncCoalescer(Generic[T, R]):
     def begin_anew(self) -> None:
         """See Forkable. The parent sends the calls that have begun there."""
         self._waiting: list[_Call[T, R]] = []
-        self._calls_in_flight = 0
-        self._flush_timer: asyncio.Handle | None = None
+        self._calls_in_progress = 0
+        self._round = _Round(0.0, 0)
+        self._last_call_s = 0.0
+        self._flush_scheduled = False
+        self._wait_timer: asyncio.TimerHandle | None = None
         self._in_flight: dict[_Batch[T, R], None] = {}
 
-    async def submit(self, ctx: CallContext, key: bytes, item: T) -> R | None:
-        """The result of the call in a batch. None if the caller has to send it separately; it has had no effect.
+    async def submit(self, ctx: CallContext, key: bytes, item: T) -> R:
+        """Send a call, in a batch if possible, and return its result.
 
         Raises:
-            NokvError: the deadline has passed, or the client was closed.
+            NokvError: the request has failed, the deadline has passed, or the client was closed.
         """
-        net = self._net
-        if ctx.deadline - net.now() < TIME_LEFT_S_MIN:
-            return None
-        waiter: asyncio.Future[R | _NoResult] = net.loop.create_future()
-        self._waiting.append(_Call(ctx, key, item, waiter))
-        if self._flush_timer is None:
-            waits = self._calls_in_flight >= WAIT_CALLS_MIN
-            self._flush_timer = net.loop.call_later(WAIT_S_MAX, self._flush) if waits else self._flush_soon()
+        loop = self._net.loop
+        if ctx.deadline - ctx.started < TIME_LEFT_S_MIN:
+            return await self._send_one(ctx, item)
+        call: _Call[T, R] = _Call(ctx, key, item, loop.create_future())
+        self._waiting.append(call)
+        self._calls_in_progress += 1
+        if not self._flush_scheduled:
+            self._schedule_flush()
         try:
-            result = await waiter
+            result = await call.waiter
+            if not isinstance(result, _NoResult):
+                return result
+            if result is _NoResult.EXPIRED:
+                raise ctx.expired()
+            return await self._send_one(ctx, item)
         except asyncio.CancelledError:
             for batch in self._in_flight:
                 self._cancel_if_abandoned(batch)
             raise
-        if result is _NoResult.EXPIRED:
-            raise ctx.expired()
-        return None if isinstance(result, _NoResult) else result
+        finally:
+            self._calls_in_progress -= 1
+            if call.round is self._round:
+                self._round.unfinished -= 1
+                self._last_call_s = loop.time() - self._round.began_s
+                if not self._round.unfinished and self._wait_timer is not None:
+                    self._schedule_flush()
 
-    def _flush_soon(self) -> asyncio.Handle:
-        return self._net.loop.call_soon(self._flush)
+    def _schedule_flush(self) -> None:
+        """Send the waiting calls at the end of this iteration of the loop, unless they wait for the last round."""
+        loop = self._net.loop
+        if self._round.unfinished and self._calls_in_progress >= WAIT_CALLS_MIN:
+            if self._wait_timer is None:
+                wait_s = min(max(self._last_call_s, WAIT_S_MAX), SLOW_WAIT_S_MAX)
+                self._wait_timer = loop.call_later(wait_s, self._flush)
+            return
+        if self._wait_timer is not None:
+            self._wait_timer.cancel()
+            self._wait_timer = None
+        self._flush_scheduled = True
+        loop.call_soon(self._flush)
 
     def _flush(self) -> None:
         """Send the waiting calls, grouped by region."""
         calls = [call for call in self._waiting if not call.waiter.done()]  # without cancelled ones
         self._waiting.clear()
-        self._flush_timer = None
+        self._flush_scheduled, self._wait_timer = False, None
+        self._round = _Round(self._net.now(), len(calls))
+        for call in calls:
+            call.round = self._round
         groups: dict[RegionId | None, list[_Call[T, R]]] = {}
         lookup = self._cache.lookup
         if len(calls) == 1:
@@ -237,11 +290,10 @@ class AsyncCoalescer(Generic[T, R]):
             return
         net = self._net
         batch = _Batch(calls, net.now())
-        self._calls_in_flight += len(calls)
         self._in_flight[batch] = None
         net.wake_at(min(call.ctx.deadline for call in calls))
         batch.task = net.loop.create_task(self._run(batch))
-        batch.task.add_done_callback(lambda _task: self._finish(batch, len(calls)))
+        batch.task.add_done_callback(lambda _task: self._finish(batch))
         net.keep_task(batch.task)
 
     def _cancel_if_abandoned(self, batch: "_Batch[T, R]") -> None:
@@ -270,14 +322,10 @@ class AsyncCoalescer(Generic[T, R]):
             if error.outcome == "unknown":
                 batch.fail(error)
 
-    def _finish(self, batch: "_Batch[T, R]", size: int) -> None:
+    def _finish(self, batch: "_Batch[T, R]") -> None:
         """Handle the end of a batch's task. It may have been cancelled before it started."""
         del self._in_flight[batch]
         _send_separately(batch.calls)
-        self._calls_in_flight -= size
-        if self._flush_timer is not None and self._calls_in_flight < WAIT_CALLS_MIN:
-            self._flush_timer.cancel()
-            self._flush_timer = self._flush_soon()
 
     def _expire(self, now: float) -> float:
         """End calls whose deadline has passed. Returns the next deadline."""

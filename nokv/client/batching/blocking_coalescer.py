@@ -15,14 +15,23 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 SendBatch = Callable[[CallContext, Callable[[], tuple[T, ...]], OnRefusal], Mapping[bytes, R]]
+SendOne = Callable[[CallContext, T], R]
 
 
 class BlockingCoalescer(Generic[T, R]):
     """Has the interface of `AsyncCoalescer`."""
 
-    def __init__(self, net: BlockingNet, cache: SharedRegionCache, send: "SendBatch[T, R]", *, writes: bool) -> None:
-        """Nothing to prepare."""
+    def __init__(
+        self,
+        net: BlockingNet,
+        cache: SharedRegionCache,
+        send_batch: "SendBatch[T, R]",
+        send_one: "SendOne[T, R]",
+        *,
+        writes: bool,
+    ) -> None:
+        self._send_one = send_one
 
-    def submit(self, ctx: CallContext, key: bytes, item: T) -> R | None:
-        """None: the caller sends the call separately."""
-        return None
+    def submit(self, ctx: CallContext, key: bytes, item: T) -> R:
+        """Send the call as a separate request."""
+        return self._send_one(ctx, item)

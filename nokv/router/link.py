@@ -24,7 +24,8 @@ import socket
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
-from struct import Struct, pack, unpack_from
+from functools import lru_cache
+from struct import Struct
 from sys import maxsize
 from typing import Final
 
@@ -52,9 +53,15 @@ class LinkClosedError(Exception):
     """The other process has closed the connection."""
 
 
+@lru_cache(maxsize=256)
+def _header(parts: int) -> Struct:
+    """The layout of the header of a message with this number of parts."""
+    return Struct(f"<{parts + 1}I")
+
+
 def encode_message(parts: Sequence[bytes]) -> bytes:
     """The encoded message."""
-    return b"".join((pack(f"<{len(parts) + 1}I", len(parts), *map(len, parts)), *parts))
+    return b"".join((_header(len(parts)).pack(len(parts), *map(len, parts)), *parts))
 
 
 class _Connection:
@@ -115,14 +122,22 @@ class _Connection:
             return []
         data = self._chunks[0] if len(self._chunks) == 1 else b"".join(self._chunks)
         messages: list[list[bytes]] = []
-        at = 0
-        self._wanted = _wanted(data, at)
-        while at + self._wanted <= len(data) and len(messages) < most:
-            messages.append(_parts(data, at))
-            at += self._wanted
-            self._wanted = _wanted(data, at)
-        self._chunks = [data[at:]] if at < len(data) else []
-        self.behind = at + self._wanted <= len(data)
+        at, size = 0, len(data)
+        self.behind = False
+        while True:
+            end, sizes = _measure(data, at) if at < size else (at + _COUNT.size, ())
+            if end > size:
+                break
+            if len(messages) >= most:
+                self.behind = True
+                break
+            at += _COUNT.size * (len(sizes) + 1)
+            parts = []
+            for part_bytes in sizes:
+                parts.append(data[at : at + part_bytes])
+                at += part_bytes
+            messages.append(parts)
+        self._chunks, self._wanted = [data[at:]] if at < size else [], end - at
         return messages
 
     def _read(self) -> bool:
@@ -150,31 +165,22 @@ class _Connection:
             self.waiting.popleft()
 
 
-def _wanted(data: bytes, at: int) -> int:
-    """Length of the message at `at`, or a lower bound if its header is incomplete."""
+def _measure(data: bytes, at: int) -> tuple[int, tuple[int, ...]]:
+    """The end of the message at `at`, and the sizes of its parts. If its header is incomplete, the end is a lower bound
+    that lies behind the data."""
     if len(data) - at < _COUNT.size:
-        return _COUNT.size
+        return at + _COUNT.size, ()
     count: int = _COUNT.unpack_from(data, at)[0]
-    head = _COUNT.size * (count + 1)
     if count > PARTS_MAX:
         raise LinkClosedError(f"a message of {count} parts")
-    if len(data) - at < head:
-        return head
-    size: int = sum(unpack_from(f"<{count}I", data, at + _COUNT.size))
+    begin = at + _COUNT.size * (count + 1)
+    if begin > len(data):
+        return begin, ()
+    sizes: tuple[int, ...] = _header(count).unpack_from(data, at)[1:]
+    size = sum(sizes)
     if size > MESSAGE_BYTES_MAX:
         raise LinkClosedError(f"a message of {size} bytes")
-    return head + size
-
-
-def _parts(data: bytes, at: int) -> list[bytes]:
-    """The parts of the complete message at `at`."""
-    count = _COUNT.unpack_from(data, at)[0]
-    begin = at + _COUNT.size * (count + 1)
-    parts = []
-    for size in unpack_from(f"<{count}I", data, at + _COUNT.size):
-        parts.append(data[begin : begin + size])
-        begin += size
-    return parts
+    return begin + size, sizes
 
 
 class LinkEnd:

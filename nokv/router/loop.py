@@ -6,11 +6,15 @@ all code that uses a socket or a clock, and dispatch.py makes all decisions.
   no message after `frames_per_turn_max` frames.
 - All frames for one receiver are sent as one message.
 - Replies are read before requests, so that a flood of requests does not delay them.
+- The loop polls the descriptors of the ZeroMQ sockets itself, because zmq_poll makes two system calls for each socket
+  in each pass. Such a descriptor signals only changes. So a socket is read again in the next pass unless it was found
+  empty after its last use.
 """
 
 import logging
 import os
 import resource
+import select
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -25,7 +29,7 @@ from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW, KeyFileError, allow_st
 from nokv.router.dispatch import Dispatcher
 from nokv.router.link import LinkClosedError
 from nokv.router.refusals import RefusalLog
-from nokv.router.sockets import Socket, Sockets
+from nokv.router.sockets import Socket, Sockets, has_message
 from nokv.status.process_status import ProcessStatus
 from nokv.status.status_file import StatusFileWriter
 
@@ -70,7 +74,7 @@ class Loop:
         self._wake_fd: Final = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._statm_fd: Final = os.open("/proc/self/statm", os.O_RDONLY | os.O_CLOEXEC)
         """The file is kept open, because clients may take all free descriptors."""
-        self._poller: Final = zmq.Poller()
+        self._poller: Final = select.poll()
 
         self._stopping = False
         self._busy_ns = 0
@@ -82,18 +86,21 @@ class Loop:
         """The valid entries of the allow files, by the name of the file."""
         self._pushed_keys: Routing | None = None
 
-        # Handle replies first and requests last.
-        self._handlers: Final[dict[Socket | int, Callable[[int], None]]] = {
-            sockets.zap: self._drain_zap,
-            sockets.client_events: self._drain_client_events,
-            sockets.peer_events: self._drain_peer_events,
+        self._client_fd: Final = sockets.client.fileno()
+        self._readers: Final[dict[int, Callable[[int], bool]]] = {
+            sockets.zap.fileno(): self._drain_zap,
+            sockets.client_events.fileno(): self._drain_client_events,
+            sockets.peer_events.fileno(): self._drain_peer_events,
             sockets.link.fd: self._drain_link,
-            sockets.peer: self._drain_peer,
-            sockets.client: self._drain_client,
+            sockets.peer.fileno(): self._drain_peer,
+            self._client_fd: self._drain_client,
         }
-        for source in self._handlers:
-            self._poller.register(source, zmq.POLLIN)
-        self._poller.register(self._wake_fd, zmq.POLLIN)
+        """Descriptor -> function that reads it and returns whether messages may be left. Replies come first and
+        requests last."""
+        self._unread = set(self._readers)
+        """Descriptors that the next pass reads without waiting for a signal."""
+        for descriptor in (*self._readers, self._wake_fd):
+            self._poller.register(descriptor, select.POLLIN)
         self._read_allow_files()
 
     def stop(self) -> None:
@@ -111,47 +118,46 @@ class Loop:
 
     def run_pass(self, timeout_ms: int) -> None:
         """Wait for messages for at most `timeout_ms`, and run one pass."""
-        ready = self._poller.poll(timeout_ms)
+        readable, self._unread = self._unread, set()
+        for descriptor, _events in self._poller.poll(0 if readable else timeout_ms):
+            readable.add(descriptor)
         began_ns = time.monotonic_ns()
         now_ms = began_ns // 1_000_000
-        if ready:
-            readable = {found for found, _events in ready}
-            for source, drain in self._handlers.items():
-                if source in readable:
-                    drain(now_ms)
+        for descriptor, read in self._readers.items():
+            if descriptor in readable and read(now_ms):
+                self._unread.add(descriptor)
         self._flush_links(now_ms)
         self._flush_replies(now_ms)
         self._busy_ns += time.monotonic_ns() - began_ns
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 
-    def _drain_client(self, _now_ms: int) -> None:
-        recv, dispatcher = self._sockets.client.recv, self._dispatcher
-        counters, from_client = dispatcher.counters, dispatcher.from_client
+    def _drain_client(self, _now_ms: int) -> bool:
+        socket, dispatcher = self._sockets.client, self._dispatcher
+        recv, counters = socket.recv, dispatcher.counters
         frames_end = counters.client_frames + self._limits.frames_per_turn_max
         for _ in range(self._limits.messages_per_turn_max):
-            try:
-                identity = recv(NOBLOCK)
-            except zmq.Again:
-                return
+            if not has_message(socket):
+                return False
+            identity = recv(NOBLOCK)
             part = recv(NOBLOCK, copy=False)
             if part.more:
                 _skip(recv, part)
                 dispatcher.from_client_in_parts(identity)
             else:
-                from_client(identity, part.bytes)
+                dispatcher.from_client(identity, part.bytes)
             if counters.client_frames >= frames_end:
-                return
+                break
+        return True
 
-    def _drain_peer(self, now_ms: int) -> None:
-        recv, dispatcher, gate = self._sockets.peer.recv, self._dispatcher, self._gate
-        counters = dispatcher.counters
+    def _drain_peer(self, now_ms: int) -> bool:
+        socket, dispatcher, gate = self._sockets.peer, self._dispatcher, self._gate
+        recv, counters = socket.recv, dispatcher.counters
         frames_end = counters.peer_frames + self._limits.frames_per_turn_max
         for _ in range(self._limits.messages_per_turn_max):
-            try:
-                recv(NOBLOCK)  # the routing id, which is not needed because peers get no replies
-            except zmq.Again:
-                return
+            if not has_message(socket):
+                return False
+            recv(NOBLOCK)  # the routing id, which is not needed because peers get no replies
             part = recv(NOBLOCK, copy=False)
             source = part
             if part.more:
@@ -163,34 +169,38 @@ class Loop:
             if refusal:
                 self._log_refusal("peer plane", _address_of(source), refusal, now_ms)
             if counters.peer_frames >= frames_end:
-                return
+                break
+        return True
 
-    def _drain_link(self, _now_ms: int) -> None:
+    def _drain_link(self, _now_ms: int) -> bool:
         from_link = self._dispatcher.from_link
         for message in self._sockets.link.receive():
             from_link(message)
+        return False  # this descriptor stays readable while data is left
 
-    def _drain_zap(self, now_ms: int) -> None:
+    def _drain_zap(self, now_ms: int) -> bool:
         zap, gate = self._sockets.zap, self._gate
         now_s = int(time.time())
         for _ in range(EVENTS_PER_TURN_MAX):
-            try:
-                asker, empty, *request = zap.recv_multipart(NOBLOCK)
-            except zmq.Again:
-                return
+            if not has_message(zap):
+                return False
+            asker, empty, *request = zap.recv_multipart(NOBLOCK)
             decision = gate.decide(request, now_s)
             if decision.refusal:
                 self._dispatcher.counters.auth_refused += 1
                 self._log_refusal("connection", decision.source, decision.refusal, now_ms)
             zap.send_multipart([asker, empty, *decision.reply], NOBLOCK)
+        return True
 
-    def _drain_client_events(self, now_ms: int) -> None:
+    def _drain_client_events(self, now_ms: int) -> bool:
         self._connections += self._drain_events(self._sockets.client_events, "client plane", now_ms)
         assert self._connections >= 0, "more connections were closed than opened"
         self._dispatcher.counters.clients = self._connections
+        return has_message(self._sockets.client_events)
 
-    def _drain_peer_events(self, now_ms: int) -> None:
+    def _drain_peer_events(self, now_ms: int) -> bool:
         self._drain_events(self._sockets.peer_events, "peer plane", now_ms)
+        return has_message(self._sockets.peer_events)
 
     def _drain_events(self, events: Socket, plane: str, now_ms: int) -> int:
         """Count failed handshakes. Returns the change of the number of connections."""
@@ -231,7 +241,8 @@ class Loop:
 
     def _flush_replies(self, now_ms: int) -> None:
         dispatcher, send = self._dispatcher, self._sockets.client.send
-        for identity, message in dispatcher.take_replies(now_ms):
+        replies = dispatcher.take_replies(now_ms)
+        for identity, message in replies:
             try:
                 send(identity, MORE)
                 send(message, NOBLOCK)
@@ -241,6 +252,8 @@ class Loop:
                 if error.errno != zmq.EHOSTUNREACH:
                     raise
                 dispatcher.client_gone(identity, message)
+        if replies and has_message(self._sockets.client):  # sending may have consumed the signal
+            self._unread.add(self._client_fd)
 
     # ---- periodic tasks ---------------------------------------------------------------------------------------------
 

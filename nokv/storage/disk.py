@@ -138,13 +138,15 @@ def replace_file(path: Path, data: bytes) -> None:
 class RealDisk:
     """`Disk` on a directory of the file system, which must exist."""
 
-    __slots__ = ("_handles", "_lock", "path")
+    __slots__ = ("_handles", "_lock", "_released", "_syncing", "path")
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path: Final = Path(path)
-        # Handles of files that are appended to. The lock prevents that a handle is closed, and its number reused for
-        # another file, between its lookup and its duplication in `sync`.
+        # Handles of files that are appended to. A handle that another thread syncs is closed after the sync, so that
+        # its number is not reused for another file. The lock protects all three fields.
         self._handles: dict[str, int] = {}
+        self._syncing: list[int] = []
+        self._released: set[int] = set()
         self._lock = threading.Lock()
 
     def names(self) -> list[str]:
@@ -222,11 +224,15 @@ class RealDisk:
         """Make everything appended to a file before this call durable."""
         try:
             with self._lock:
-                handle = os.dup(self._handle(name))
+                handle = self._handle(name)
+                self._syncing.append(handle)
             try:
                 os.fdatasync(handle)
             finally:
-                os.close(handle)
+                with self._lock:
+                    self._syncing.remove(handle)
+                    if handle in self._released:
+                        self._close_unless_syncing(handle)
         except OSError as error:
             # Not OutOfSpaceError, even if the errno says so: the data are lost, and the sync cannot be repeated.
             raise StorageError(f"syncing {self.path / name}: {error.strerror}") from error
@@ -256,6 +262,9 @@ class RealDisk:
             raise_os_error(error, f"removing {self.path / name}")
         with self._lock:
             del self._handles[name]
+            if handle in self._syncing:
+                self._released.add(handle)
+                return
         threading.Thread(target=os.close, args=(handle,), name="free", daemon=True).start()
 
     def sync_directory(self) -> None:
@@ -285,7 +294,14 @@ class RealDisk:
         with self._lock:
             handle = self._handles.pop(name, None)
             if handle is not None:
-                os.close(handle)
+                self._close_unless_syncing(handle)
+
+    def _close_unless_syncing(self, handle: int) -> None:
+        if handle in self._syncing:
+            self._released.add(handle)
+        else:
+            self._released.discard(handle)
+            os.close(handle)
 
 
 def _read_fully(handle: int, offset: int, length: int) -> bytes:

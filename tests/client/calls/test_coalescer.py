@@ -81,6 +81,43 @@ def test_calls_wait_for_the_next_batch_while_many_are_in_flight() -> None:
     assert [len(keys) for keys in written(sim)] == [WAIT_CALLS_MIN, 2, 2]
 
 
+def test_calls_that_are_alone_for_their_regions_form_rounds_too() -> None:
+    """A call that starts while a round is in flight is sent with the next calls of that round's tasks."""
+    keys = [b"%c" % letter for letter in b"abcdefghijklmnopqrstuvwxyz"[: WAIT_CALLS_MIN + 1]]
+    sim = Simulation(FakeCluster(cuts=tuple(keys[1:])))
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+
+            async def put_twice(key: bytes) -> None:
+                await db.put(key, b"1")
+                await db.put(key, b"2")
+
+            await db.connect()
+            await asyncio.gather(*map(put_twice, keys[1:]), put_after(db, LATENCY_S / 10, keys[0]))
+
+    sim.run(scenario())
+    assert sim.cluster.tso_batches == [WAIT_CALLS_MIN, WAIT_CALLS_MIN + 1]
+
+
+def test_calls_without_an_answer_delay_only_the_next_round() -> None:
+    sim = Simulation()
+    sim.cluster.rule(lambda received: Fault.LOSE_REQUEST if b"stalled" in received.body else None)
+
+    async def scenario() -> float:
+        async with sim.client(timeout=3.0) as db:
+            await db.connect()
+            stalled = [asyncio.create_task(db.put(b"%d" % number, b"stalled")) for number in range(WAIT_CALLS_MIN)]
+            await put_after(db, LATENCY_S, b"a")
+            began = sim.now()
+            await db.put(b"a", b"again")
+            took_s = sim.now() - began
+            await asyncio.gather(*stalled, return_exceptions=True)
+            return took_s
+
+    assert sim.run(scenario()) < WAIT_S_MAX
+
+
 def test_a_batch_without_an_answer_delays_new_calls_only_briefly() -> None:
     sim = Simulation()
 

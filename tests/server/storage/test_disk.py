@@ -151,6 +151,29 @@ def test_other_failures_are_not_a_full_disk(tmp_path: Path, monkeypatch: pytest.
         assert not isinstance(caught.value, OutOfSpaceError)
 
 
+@pytest.mark.parametrize("change", [("remove", "a"), ("rename", "a", "b"), ("close",)], ids=lambda change: change[0])
+def test_a_handle_stays_open_until_its_sync_has_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: tuple[str, ...]
+) -> None:
+    """The loop may give a file up while the sync thread uses its handle."""
+    disk = RealDisk(tmp_path)
+    disk.create("a")
+    disk.append("a", b"123")
+    synced: list[tuple[int, int]] = []
+
+    def sync_during_the_change(handle: int) -> None:
+        getattr(disk, change[0])(*change[1:])
+        synced.append((handle, os.fstat(handle).st_size))
+
+    monkeypatch.setattr("os.fdatasync", sync_during_the_change)
+    disk.sync("a")
+
+    [(handle, size)] = synced
+    assert size == 3
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(handle)
+
+
 FULL_FILE = """
 import resource, signal, sys
 from nokv.storage.disk import RealDisk

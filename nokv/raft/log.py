@@ -203,7 +203,10 @@ class Log:
         Raises:
             StorageReadError: the entry was compacted or does not exist yet.
         """
-        known = self.unstable.term(index)
+        unstable = self.unstable
+        if index < unstable.offset and unstable.snapshot is None:
+            return self._storage.term(LogIndex(index))
+        known = unstable.term(index)
         if known is not None:
             return known
         if index + 1 < self.first_index():
@@ -330,7 +333,7 @@ class Log:
         """Whether `next_committed` returns any entries."""
         if self._applying_paused or self.unstable.snapshot is not None:
             return False
-        return self.applying < self._appliable(allow_unstable)
+        return self.applying < self.committed and self.applying < self._appliable(allow_unstable)
 
     def next_committed(self, allow_unstable: bool) -> list[Entry]:
         """Entries to hand out to be applied, within the limit of bytes. If no entry is being applied, at least one is

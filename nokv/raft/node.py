@@ -197,7 +197,7 @@ class RawNode:
             or raft.lead != self._last_soft_state.lead
             or raft.role is not self._last_soft_state.role
             or self._new_hard_state() is not None
-            or unstable.next_snapshot() is not None
+            or (unstable.snapshot is not None and not unstable.snapshot_in_progress)
         )
 
     def ready(self) -> Ready:
@@ -211,11 +211,11 @@ class RawNode:
         """Return the work for the owner, but keep it for the next call."""
         raft = self._raft
         log = raft.log
-        soft_state = SoftState(raft.lead, raft.role)
+        known = self._last_soft_state
         hard_state, last = self._new_hard_state(), self._last_hard_state
         entries = log.unstable.next_entries()
         ready = Ready(
-            soft_state=None if soft_state == self._last_soft_state else soft_state,
+            soft_state=None if raft.lead == known.lead and raft.role is known.role else SoftState(raft.lead, raft.role),
             hard_state=hard_state,
             read_states=list(raft.read_states),
             entries=entries,

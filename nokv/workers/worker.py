@@ -65,6 +65,9 @@ from nokv.workers.replica_host import ReplicaHost
 from nokv.workers.snapshots.replica_hash import answer_replica_hash
 from nokv.workers.snapshots.service import Snapshots
 
+NOT_SAMPLED: Final = frozenset({Kind.SPLIT_REGION, Kind.MERGE_REGION, Kind.REPLICA_HASH})
+"""Requests that do not count as load of a region."""
+
 _assign_decoder: Final = msgspec.msgpack.Decoder(Assign)
 _stores_decoder: Final = msgspec.msgpack.Decoder(Stores)
 _safe_points_decoder: Final = msgspec.msgpack.Decoder(SafePoints)
@@ -141,6 +144,7 @@ class Worker:
         self.hibernation.blockers.extend((self.splits.is_busy, self.merges.is_busy, self.membership.is_busy))
         self.change_waits: Final = ChangeWaits(engine, self.host.replicas, incarnation)
         self.cluster_id, self._nonce, self._node_run = ClusterId(0), b"", StoreStart()
+        self._hellos: Final[dict[StoreId, bytes]] = {}
         self._gc_due = self._drained = self.assigned = self.stopped = False
         self.stores: Stores = Stores(())
         self.stores_changed = False
@@ -168,8 +172,11 @@ class Worker:
 
     def hello_to(self, store_id: StoreId) -> bytes:
         """The first frame of each message to another store. The frame identifies the sending store."""
-        body = encode_body(PeerHello(VERSION, self.cluster_id, self.store_id, store_id, self._nonce, self._node_run))
-        return encode(Kind.HELLO, 0, 0, body)
+        frame = self._hellos.get(store_id)
+        if frame is None:
+            hello = PeerHello(VERSION, self.cluster_id, self.store_id, store_id, self._nonce, self._node_run)
+            frame = self._hellos[store_id] = encode(Kind.HELLO, 0, 0, encode_body(hello))
+        return frame
 
     @property
     def wants_checkpoint(self) -> bool:
@@ -289,7 +296,7 @@ class Worker:
 
     def _client_frame(self, address: bytes, frame: Frame, now_ms: int) -> None:
         host, kind = self.host, frame.kind
-        if kind not in (Kind.SPLIT_REGION, Kind.MERGE_REGION, Kind.REPLICA_HASH):
+        if kind not in NOT_SAMPLED:
             self._loads.countdown -= 1
             if not self._loads.countdown:
                 self._loads.sample(frame)
@@ -316,6 +323,9 @@ class Worker:
         return None
 
     def _peer_frame(self, frame: Frame, now_ms: int) -> None:
+        if frame.kind == Kind.RAFT:
+            self.host.receive(frame, now_ms)  # counts refusals itself
+            return
         if frame.kind in (Kind.PEER_TXN_STATUS, Kind.PEER_TXN_STATUS_REPLY):
             taken = self.gc.lock_cleanup.receive(frame, now_ms)
         elif frame.kind == Kind.PEER_MERGE:
@@ -375,6 +385,7 @@ class Worker:
             return
         assert assign.store_id == self.store_id and assign.worker_id == self._worker_id
         self.cluster_id, self._nonce, self._node_run = assign.cluster_id, assign.nonce, assign.start
+        self._hellos.clear()
         self._claim(assign.cluster_id, assign.store_id)
         self.stores, self.stores_changed = Stores(assign.stores), True
         recover_moves(

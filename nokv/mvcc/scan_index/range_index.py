@@ -23,9 +23,7 @@ Invariant: every range is correct (see empty_ranges.py) after every single write
 installed or a replica is deleted.
 """
 
-from typing import Final
-
-from msgspec import Struct
+from typing import Final, NamedTuple
 
 from nokv.mvcc.key_state import newest_version
 from nokv.mvcc.records import NO_TS, WriteKind, decode_commit, is_deletion, is_lock, is_permanent_put
@@ -43,7 +41,7 @@ from nokv.storage.keys import (
 )
 
 
-class IndexLimits(Struct, frozen=True):
+class IndexLimits(NamedTuple):
     """Granularity and cost of the index."""
 
     range_keys_max: int = 64

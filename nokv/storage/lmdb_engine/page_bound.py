@@ -18,9 +18,7 @@ Reasoning, for each tree of depth d with P pages before the transaction and n ch
 """
 
 from collections.abc import Sequence
-from typing import Final
-
-from msgspec import Struct
+from typing import Final, NamedTuple
 
 NODE_OVERHEAD_BYTES: Final = 8 + 2 + 4 + 2
 """Node header, slot in the page's index, our checksum, padding to an even size."""
@@ -31,7 +29,7 @@ SLACK_PAGES: Final = 32
 """Roots, meta pages, and the upper levels of the free list."""
 
 
-class TreeShape(Struct, frozen=True):
+class TreeShape(NamedTuple):
     """The size of a tree when the transaction began."""
 
     depth: int
@@ -42,7 +40,7 @@ class TreeShape(Struct, frozen=True):
 class PageBound:
     """Counts the changes of a transaction and bounds the pages that they need."""
 
-    __slots__ = ("_bytes", "_changes", "_file_pages", "_large_pages", "_page_bytes", "_shapes")
+    __slots__ = ("_bytes", "_changes", "_estimate", "_file_pages", "_large_pages", "_page_bytes", "_shapes")
 
     def __init__(self, shapes: Sequence[TreeShape], *, page_bytes: int, file_pages: int) -> None:
         # Constant.
@@ -53,10 +51,13 @@ class PageBound:
         self._changes = [0] * len(self._shapes)
         self._bytes = [0] * len(self._shapes)
         self._large_pages = 0
+        self._estimate: int | None = None
+        """The result of `estimate` until the next change. Each pass of the loop asks for it several times."""
 
     def note(self, tree: int, pair_bytes: int) -> None:
         """Count one change that puts `pair_bytes` of key and value (0: a deletion)."""
         self._changes[tree] += 1
+        self._estimate = None
         if pair_bytes > self._page_bytes // 2 - PAGE_HEADER_BYTES - NODE_OVERHEAD_BYTES:
             # At least what the value needs, and what its node needs, in which only the key remains.
             self._large_pages += (pair_bytes + PAGE_HEADER_BYTES) // self._page_bytes + 1
@@ -75,9 +76,12 @@ class PageBound:
 
     def estimate(self) -> int:
         """Pages that a commit writes for random keys: one leaf for each change, shared branches, new leaves."""
+        if self._estimate is not None:
+            return self._estimate
         pages = self._large_pages
         for shape, changes, changed_bytes in zip(self._shapes, self._changes, self._bytes, strict=True):
             if changes:
                 pages += min(changes, shape.leaf_pages) + min(changes * max(shape.depth - 1, 0), shape.branch_pages)
                 pages += 3 * changed_bytes // (2 * self._page_bytes) + 1
+        self._estimate = pages
         return pages

@@ -122,6 +122,8 @@ class MergeRequests:
     def propose(self, effects: Effects) -> None:
         """Freeze the sources that have nothing left to wait for, and send questions and replies. Called in the first
         half of a pass."""
+        if not self.pending and not self._outbox:
+            return
         for region_id, pending in tuple(self.pending.items()):
             if not pending.proposed:
                 self._prepare(region_id, pending, effects)

@@ -84,6 +84,8 @@ class ReplicaRemovals:
     def step(self, effects: Effects) -> bool:
         """End the replicas for which notices were received. Returns whether the log has new records. REQUIRES: no
         checkpoint is running."""
+        if not self._notices:
+            return False
         notices, self._notices = self._notices, {}
         removed = False
         for region_id, notice in notices.items():

@@ -33,6 +33,7 @@ class PendingSync:
         self._after_restore: list[Message] = []
         self._new: list[Message] = []  # messages whose records are not flushed yet
         self._waiting: list[tuple[int, Message]] = []  # (log position that must be synced, message)
+        self._for_others = 0  # number of messages in `_waiting` for other replicas
 
     def __bool__(self) -> bool:
         return bool(self._waiting or self._new or (self.restoring is not None and not self.restore_durable))
@@ -40,8 +41,7 @@ class PendingSync:
     @property
     def only_own_ack(self) -> bool:
         """Whether all waiting messages are acknowledgements of this replica to itself."""
-        own_id = self._own_id
-        return all(message.to == own_id for _position, message in self._waiting)
+        return not self._for_others
 
     def append(self, message: Message) -> bool:
         """Write the entries and the hard state of a STORAGE_APPEND. The responses of the STORAGE_APPEND wait for the
@@ -95,7 +95,9 @@ class PendingSync:
         """Record that all records so far were flushed. The flushed records are durable once the log is synced up to
         `position`."""
         if self._new:
-            self._waiting.extend((position, message) for message in self._new)
+            for message in self._new:
+                self._waiting.append((position, message))
+                self._for_others += message.to != self._own_id
             self._new.clear()
         if self.restoring is not None and not self._restore_position:
             self._restore_position = position
@@ -103,12 +105,11 @@ class PendingSync:
     def synced(self, position: int) -> list[Message]:
         """Return the messages that may be sent when the log is durable up to `position`, in order."""
         self.restore_durable |= 0 < self._restore_position <= position
-        waiting = self._waiting
-        count = 0
-        for at, _message in waiting:
+        due: list[Message] = []
+        for at, message in self._waiting:
             if at > position:
                 break
-            count += 1
-        due = [message for _position, message in waiting[:count]]
-        del waiting[:count]
+            due.append(message)
+            self._for_others -= message.to != self._own_id
+        del self._waiting[: len(due)]
         return due

@@ -165,9 +165,9 @@ class Transport:
         if store_id in self._blocked:
             self.dropped += len(frames)
             return False
-        large = [frame for frame in frames if type(frame) is LargeFrame]
-        if not large:
+        if LargeFrame not in map(type, frames):
             return self._send(self._normal, store_id, frames)
+        large = [frame for frame in frames if type(frame) is LargeFrame]
         normal = [frame for frame in frames if type(frame) is not LargeFrame]
         complete = not normal or self._send(self._normal, store_id, normal)
         return self._send(self._large, store_id, large) and complete

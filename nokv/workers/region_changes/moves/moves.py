@@ -169,7 +169,7 @@ class WorkerMoves:
     @property
     def wants_sync(self) -> bool:
         """Whether the pause of a region lasts until the log is synced."""
-        return any(copy.wants_sync for copy in self._incoming.values())
+        return bool(self._incoming) and any(copy.wants_sync for copy in self._incoming.values())
 
     @property
     def wants_checkpoint(self) -> bool:
@@ -303,6 +303,8 @@ class WorkerMoves:
     def step(self, effects: Effects, now_ms: int) -> bool:
         """Do all work that changes engine or log. Returns whether the log has new records. REQUIRES: no checkpoint is
         running."""
+        if not (self.under_way or self._chunks or self._decisions or self._start_move):
+            return False
         logged = self._follow_decisions(effects, now_ms)
         if self._start_move is not None:
             message, self._start_move = self._start_move, None

@@ -13,7 +13,7 @@ from typing import Final, Literal
 from msgspec import Struct
 
 from nokv.client.errors import LimitError, UsageError
-from nokv.proto.kv import ReadMode
+from nokv.proto.kv import STALENESS_MS_MAX, ReadMode
 from nokv.proto.region import KEY_BYTES_MAX
 
 BytesLike = bytes | bytearray | memoryview
@@ -181,13 +181,29 @@ def checked_page(page: int, limit: int | None, limits: Limits) -> int:
     return min(page, limits.scan_page_keys_max)
 
 
-def checked_read_mode(name: str) -> ReadMode:
-    """The read mode with this name.
+def checked_read_mode(name: str | None) -> ReadMode:
+    """The read mode with this name. None is the default mode.
 
     Raises:
         UsageError: there is no such mode.
     """
+    if name is None:
+        return ReadMode.LEASE
     mode = _READ_MODES.get(name) if isinstance(name, str) else None
     if mode is None:
         raise UsageError(f"read_mode must be one of {', '.join(_READ_MODES)}, not {name!r}")
     return mode
+
+
+def checked_staleness(seconds: float, read_mode: str | None) -> int:
+    """`max_staleness` as whole milliseconds. Rounding down and limiting it only make the result of a read newer.
+
+    Raises:
+        TypeError: not a number.
+        UsageError: below 0, or the read mode is not "follower".
+    """
+    if read_mode is not None and checked_read_mode(read_mode) is not ReadMode.FOLLOWER:
+        raise UsageError(f"max_staleness needs read_mode='follower' or no read_mode, not {read_mode!r}")
+    if not checked_seconds("max_staleness", seconds) >= 0:
+        raise UsageError(f"max_staleness must be 0 seconds or more, not {seconds!r}")
+    return int(min(seconds * 1000, STALENESS_MS_MAX))

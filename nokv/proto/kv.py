@@ -9,10 +9,10 @@
 
 import re
 from enum import IntEnum
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from nokv.proto.errors import AlreadyExists, InvalidArgument, KeyIsLocked, LimitExceeded, WriteConflict
 from nokv.proto.frame import Kind
@@ -35,14 +35,23 @@ class ReadMode(IntEnum):
     applied all entries that the leader had committed."""
 
 
+STALENESS_MS_MAX: Final = (1 << 31) - 1
+"""The highest `max_staleness_ms`, about 25 days."""
+
+
 class GetRequest(Struct, array_like=True, frozen=True, gc=False):
-    """Read one key at `ts` At LATEST, the read returns the newest committed version and is linearizable. `mode` has an
-    effect only at LATEST."""
+    """Read one key at `ts`. At LATEST, the read returns the newest committed version and is linearizable. `mode` has
+    an effect only at LATEST.
+
+    `max_staleness_ms` above 0, with FOLLOWER at LATEST: the reply may lack writes that were acknowledged at most this
+    long before the request was sent. Nodes of older versions ignore the field, so their reply lacks none.
+    """
 
     epoch: RegionEpoch
     key: bytes
     ts: Ts
     mode: ReadMode = ReadMode.LEASE
+    max_staleness_ms: Annotated[int, Meta(ge=0, le=STALENESS_MS_MAX)] = 0
 
 
 class GetReply(Struct, array_like=True, frozen=True, gc=False):

@@ -48,7 +48,7 @@ from nokv.proto.region import Region
 from nokv.workers.effects import Effects
 from nokv.workers.metrics.meter import Meter
 from nokv.workers.replica.proposals import PendingWrite
-from nokv.workers.replica.reads import PendingRead
+from nokv.workers.replica.reads import PendingRead, StaleRead
 from nokv.workers.replica.replica import Replica
 
 ORACLE_WAIT_MS: Final = 50
@@ -189,6 +189,8 @@ class Admission:
             return detail
         deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.read_timeout_ms)
         mode = read.mode if type(read) is GetRequest else ReadMode.LEASE
+        if type(read) is GetRequest and read.max_staleness_ms and mode is ReadMode.FOLLOWER and read.ts == LATEST:
+            return replica.offer_stale_read(StaleRead(address, frame.request_id, read, deadline_ms), now_ms)
         return replica.offer_read(PendingRead(address, frame.request_id, frame.kind, read, deadline_ms, mode), read.ts)
 
     def _offer_write(

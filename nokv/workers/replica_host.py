@@ -365,7 +365,7 @@ class ReplicaHost:
 
         A follower whose acknowledgement waits for the disk applies entries after the sync. The leader's clients wait
         for the acknowledgement, but not until a follower has applied the entries. A follower with more entries than one
-        pass may apply does not wait.
+        pass may apply does not wait, and neither does one with stale reads.
         """
         effects = self.effects
         if self.snapshots is not None:
@@ -376,7 +376,8 @@ class ReplicaHost:
         for replica in touched.values():
             if self.replicas.get(replica.region_id) is not replica:
                 continue  # the replica has ended because another replica has just installed a snapshot
-            if not sync_ended and not replica.leads and replica.pending_sync and not replica.has_backlog:
+            syncing = not sync_ended and not replica.leads and replica.pending_sync
+            if syncing and not replica.has_backlog and not replica.reads.has_stale:
                 continue
             while not self._transaction_full and replica.apply(effects):
                 replica.propose(effects, now_ms)  # applying entries has made room for gathered writes

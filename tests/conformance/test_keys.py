@@ -29,6 +29,17 @@ def test_regions_tile_the_key_space(db: Backend) -> None:
     assert db.wait(db.client.cluster.status()).state == "healthy"
 
 
+def test_a_read_with_max_staleness_returns_a_value_or_the_default(db: Backend) -> None:
+    """The only replica of a region has all writes."""
+    numbers = db.client.space(b"n/", key=nokv.Utf8(), value=nokv.Int())
+    db.put(b"k", b"v", ttl=600)
+    db.wait(numbers.put("one", 1))
+    assert db.get(b"k", max_staleness=5) == db.get(b"k", read_mode="follower", max_staleness=0) == b"v"
+    assert db.get(b"missing", 7, max_staleness=float("inf")) == 7
+    assert db.wait(numbers.get("one", max_staleness=0.5)) == db.wait(numbers.get("one", read_mode="read-index")) == 1
+    assert db.wait(numbers.get("two", 2, max_staleness=0.5)) == 2
+
+
 def test_a_single_key_can_be_written_read_and_deleted(db: Backend) -> None:
     for key in KEYS:
         assert db.get(key) is None

@@ -219,6 +219,7 @@ def make_workload(options: Options) -> Workload:
     small: dict[str, Callable[[], Workload]] = {
         "registers": lambda: Registers(registers=8, sums=2),
         "hot": lambda: Registers(registers=2, sums=0),
+        "stale": lambda: Registers(registers=3, sums=0, stale_readers=3),
         "lists": lambda: Lists(keys=6, length=20),
         "bank": lambda: Bank(accounts=8),
         "counter": lambda: Counter(counters=2),

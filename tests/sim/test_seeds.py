@@ -72,6 +72,13 @@ def test_watches_return_each_change_once_under_random_faults() -> None:
     assert not report.failure, report.failure
 
 
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_reads_are_at_most_as_stale_as_allowed_under_random_faults() -> None:
+    failed = [report.describe() for report in many(range(BATCH), Job("stale"), jobs=1) if report.failure]
+    assert not failed, "\n".join(failed)
+
+
 def test_no_run_starts_after_the_time_limit() -> None:
     """The option `./run sim --minutes` limits the time of a run. The first seeds run in any case."""
     reports = list(many(range(1000), Job(workload="registers", faults="", seconds=1), jobs=1, minutes=1e-6))

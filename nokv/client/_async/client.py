@@ -40,6 +40,7 @@ from nokv.client.limits import (
     checked_page,
     checked_read_mode,
     checked_seconds,
+    checked_staleness,
     checked_ttl,
     checked_value,
 )
@@ -50,7 +51,7 @@ from nokv.client.spaces.async_space import AsyncSpace
 from nokv.client.spaces.codecs import Codec
 from nokv.client.watching.async_watch import AsyncWatch, AsyncWatches
 from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.kv import AtomicOp, Mutation, MutationOp
+from nokv.proto.kv import AtomicOp, Mutation, MutationOp, ReadMode
 
 D = TypeVar("D")
 K = TypeVar("K")
@@ -227,25 +228,42 @@ class AsyncClient:
     # ---- reads ------------------------------------------------------------------------------------------------------
 
     @overload
-    async def get(self, key: BytesLike, *, read_mode: ReadModeName = "lease") -> bytes | None: ...
-    @overload
-    async def get(self, key: BytesLike, default: D, *, read_mode: ReadModeName = "lease") -> bytes | D: ...
     async def get(
-        self, key: BytesLike, default: D | None = None, *, read_mode: ReadModeName = "lease"
+        self, key: BytesLike, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+    ) -> bytes | None: ...
+    @overload
+    async def get(
+        self, key: BytesLike, default: D, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+    ) -> bytes | D: ...
+    async def get(
+        self,
+        key: BytesLike,
+        default: D | None = None,
+        *,
+        read_mode: ReadModeName | None = None,
+        max_staleness: float | None = None,
     ) -> bytes | D | None:
-        """The newest committed value of a key, or `default`. Linearizable with every `read_mode`.
+        """The newest committed value of a key, or `default`. Linearizable in every mode, without `max_staleness`.
 
         Args:
-            read_mode: "lease": the region's leader answers at once while it holds its lease. "read-index": a quorum
-                confirms the leader first, so no clock is trusted. "follower": another replica answers, once the leader
-                is confirmed and the replica has caught up. This costs a round trip and takes load off the leader.
+            read_mode: "lease" (the default): the region's leader answers at once while it holds its lease.
+                "read-index": a quorum confirms the leader first, so no clock is trusted. "follower": another replica
+                answers, once the leader is confirmed and the replica has caught up. This costs a round trip and takes
+                load off the leader.
+            max_staleness: the result may lack writes that were acknowledged at most this many seconds before the
+                call. Implies "follower". A replica that is known to be recent enough answers without the leader.
 
         Raises:
+            UsageError: `max_staleness` is negative, or given with another mode than "follower".
             NokvError: the request has failed.
         """
-        key, mode = checked_key(key), checked_read_mode(read_mode)
+        key = checked_key(key)
+        if max_staleness is None:
+            mode, staleness_ms = checked_read_mode(read_mode), 0
+        else:
+            mode, staleness_ms = ReadMode.FOLLOWER, checked_staleness(max_staleness, read_mode)
         with self._begin("get") as ctx:
-            value = await self._reads.get_newest(ctx, key, mode)
+            value = await self._reads.get_newest(ctx, key, mode, staleness_ms)
         return default if value is None else value
 
     async def exists(self, key: BytesLike) -> bool:

@@ -10,7 +10,7 @@ from typing import Generic, Literal, Protocol, Self, TypeVar, cast, overload
 
 from nokv.client._async.loader import AsyncLoader
 from nokv.client.errors import CodecError, UsageError
-from nokv.client.limits import BytesLike, as_bytes
+from nokv.client.limits import BytesLike, ReadModeName, as_bytes
 from nokv.client.results import KV, CasResult, Change, SpaceCas
 from nokv.client.routing.scan_range import scan_range
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
@@ -53,6 +53,9 @@ class AsyncWritable(AsyncReadable, Protocol):
 class AsyncStore(AsyncWritable, Protocol):
     """The further operations of a client."""
 
+    async def get(
+        self, key: bytes, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+    ) -> bytes | None: ...
     async def delete_range(self, start: bytes, end: bytes | None) -> int: ...
     async def cas(
         self, key: bytes, expect: bytes | None, new: bytes | None, *, ttl: float | None = None
@@ -145,18 +148,34 @@ class AsyncSpaceCalls(Generic[K, V]):
     # ---- reads ------------------------------------------------------------------------------------------------------
 
     @overload
-    async def get(self, key: K) -> V | None: ...
+    async def get(
+        self, key: K, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+    ) -> V | None: ...
     @overload
-    async def get(self, key: K, default: V | D) -> V | D: ...
-    async def get(self, key: K, default: V | D | None = None) -> V | D | None:
-        """The value of a key, or `default`.
+    async def get(
+        self, key: K, default: V | D, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+    ) -> V | D: ...
+    async def get(
+        self,
+        key: K,
+        default: V | D | None = None,
+        *,
+        read_mode: ReadModeName | None = None,
+        max_staleness: float | None = None,
+    ) -> V | D | None:
+        """The value of a key, or `default`. `read_mode` and `max_staleness` are those of the client's `get`.
 
         Raises:
+            UsageError: one of the two is given in a transaction or snapshot.
             CodecError: the stored bytes cannot be decoded.
             NokvError: as the client's `get`.
         """
         raw = self.raw_key(key)
-        found = await self._target.get(raw)
+        if read_mode is None and max_staleness is None:
+            found = await self._target.get(raw)
+        else:
+            store = self._store("read_mode and max_staleness")
+            found = await store.get(raw, read_mode=read_mode, max_staleness=max_staleness)
         return default if found is None else self.decoded_value(raw, found)
 
     async def exists(self, key: K) -> bool:
@@ -508,7 +527,7 @@ class AsyncSpaceCalls(Generic[K, V]):
             raise UsageError("a snapshot cannot be written")
         return cast("AsyncWritable", self._target)
 
-    def _store(self) -> AsyncStore:
+    def _store(self, wanted: str = "this operation") -> AsyncStore:
         if not hasattr(self._target, "delete_range"):
-            raise UsageError("transactions and snapshots do not support this operation: use the client's space")
+            raise UsageError(f"transactions and snapshots do not support {wanted}: use the client's space")
         return cast("AsyncStore", self._target)

@@ -70,8 +70,10 @@ class Reads:
         self._resolver = resolver
         self._coalescer = BlockingCoalescer(net, cache, self._read_batch, writes=False)
 
-    def get_newest(self, ctx: CallContext, key: bytes, mode: ReadMode = ReadMode.LEASE) -> bytes | None:
-        """The newest committed value of a key, or None. Linearizable.
+    def get_newest(
+        self, ctx: CallContext, key: bytes, mode: ReadMode = ReadMode.LEASE, staleness_ms: int = 0
+    ) -> bytes | None:
+        """The newest committed value of a key, or None. Linearizable unless a follower read allows `staleness_ms`.
 
         A leader does not know the oracle's time, so it returns the newest version and its expiry. If a timestamp taken
         after that is below the expiry, the value was valid when the leader read it. Otherwise the key may have been
@@ -81,7 +83,7 @@ class Reads:
             NokvError: see RequestSender.call.
         """
         found = None if mode else self._coalescer.submit(ctx, key, key)
-        found = found or self.read_version(ctx, key, LATEST, mode)
+        found = found or self.read_version(ctx, key, LATEST, mode, staleness_ms)
         if not found.expire_ms:
             return found.value
         ts = self._oracle.get_timestamp(ctx)
@@ -96,7 +98,9 @@ class Reads:
         assert ts != LATEST
         return (self.read_version(ctx, key, ts)).value
 
-    def read_version(self, ctx: CallContext, key: bytes, ts: Ts, mode: ReadMode = ReadMode.LEASE) -> GetReply:
+    def read_version(
+        self, ctx: CallContext, key: bytes, ts: Ts, mode: ReadMode = ReadMode.LEASE, staleness_ms: int = 0
+    ) -> GetReply:
         """The version of a key at a timestamp. At LATEST it may have expired.
 
         Raises:
@@ -104,7 +108,7 @@ class Reads:
         """
 
         def build(region: Region) -> bytes:
-            return encode_body(GetRequest(region.epoch, key, ts, mode))
+            return encode_body(GetRequest(region.epoch, key, ts, mode, staleness_ms))
 
         if ts != LATEST:
             ctx.read_ts = ts

@@ -13,7 +13,7 @@ from typing import Generic, Literal, Protocol, Self, TypeVar, cast, overload
 
 from nokv.client._sync.loader import Loader
 from nokv.client.errors import CodecError, UsageError
-from nokv.client.limits import BytesLike, as_bytes
+from nokv.client.limits import BytesLike, ReadModeName, as_bytes
 from nokv.client.results import KV, CasResult, Change, SpaceCas
 from nokv.client.routing.scan_range import scan_range
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
@@ -56,6 +56,9 @@ class Writable(Readable, Protocol):
 class Store(Writable, Protocol):
     """The further operations of a client."""
 
+    def get(
+        self, key: bytes, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+    ) -> bytes | None: ...
     def delete_range(self, start: bytes, end: bytes | None) -> int: ...
     def cas(
         self, key: bytes, expect: bytes | None, new: bytes | None, *, ttl: float | None = None
@@ -148,18 +151,34 @@ class SpaceCalls(Generic[K, V]):
     # ---- reads ------------------------------------------------------------------------------------------------------
 
     @overload
-    def get(self, key: K) -> V | None: ...
+    def get(
+        self, key: K, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+    ) -> V | None: ...
     @overload
-    def get(self, key: K, default: V | D) -> V | D: ...
-    def get(self, key: K, default: V | D | None = None) -> V | D | None:
-        """The value of a key, or `default`.
+    def get(
+        self, key: K, default: V | D, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+    ) -> V | D: ...
+    def get(
+        self,
+        key: K,
+        default: V | D | None = None,
+        *,
+        read_mode: ReadModeName | None = None,
+        max_staleness: float | None = None,
+    ) -> V | D | None:
+        """The value of a key, or `default`. `read_mode` and `max_staleness` are those of the client's `get`.
 
         Raises:
+            UsageError: one of the two is given in a transaction or snapshot.
             CodecError: the stored bytes cannot be decoded.
             NokvError: as the client's `get`.
         """
         raw = self.raw_key(key)
-        found = self._target.get(raw)
+        if read_mode is None and max_staleness is None:
+            found = self._target.get(raw)
+        else:
+            store = self._store("read_mode and max_staleness")
+            found = store.get(raw, read_mode=read_mode, max_staleness=max_staleness)
         return default if found is None else self.decoded_value(raw, found)
 
     def exists(self, key: K) -> bool:
@@ -511,7 +530,7 @@ class SpaceCalls(Generic[K, V]):
             raise UsageError("a snapshot cannot be written")
         return cast("Writable", self._target)
 
-    def _store(self) -> Store:
+    def _store(self, wanted: str = "this operation") -> Store:
         if not hasattr(self._target, "delete_range"):
-            raise UsageError("transactions and snapshots do not support this operation: use the client's space")
+            raise UsageError(f"transactions and snapshots do not support {wanted}: use the client's space")
         return cast("Store", self._target)

@@ -26,6 +26,8 @@ ABREAST_SHARE: Final = 0.15
 READ_MODES: Final[tuple[ReadModeName, ...]] = ("lease", "follower", "lease", "read-index", "follower")
 """The read modes that a client uses in turn. After one replica has returned a value, no other replica may return an
 older one."""
+STALENESS_S: Final = (0.05, 0.3, 1.0, 2.5)
+"""The values of `max_staleness`: from shorter than a lease to longer than an election."""
 
 
 class Registers:
@@ -33,7 +35,9 @@ class Registers:
 
     name: ClassVar[str] = "registers"
 
-    def __init__(self, registers: int = 20, sums: int = 5) -> None:
+    def __init__(self, registers: int = 20, sums: int = 5, stale_readers: int = 0) -> None:
+        """`stale_readers`: further tasks of each client, which read with `max_staleness`."""
+        self._stale_readers = stale_readers
         self._registers = [f"r{at}" for at in range(registers)]
         self._sums = [f"s{at}" for at in range(sums)]
 
@@ -43,6 +47,22 @@ class Registers:
     async def work(self, site: Site, operations: int) -> None:
         """Run random operations, half of which are reads. Some operations begin at the same time, so that the client
         batches them."""
+        readers = [asyncio.create_task(self._read_stale(site)) for _ in range(self._stale_readers)]
+        try:
+            await self._operate(site, operations)
+        finally:
+            for reader in readers:
+                reader.cancel()
+        for ended in await asyncio.gather(*readers, return_exceptions=True):
+            if isinstance(ended, Exception):
+                raise ended
+
+    async def _read_stale(self, site: Site) -> None:
+        actor = Actor(site)
+        while not site.stopping():
+            await actor.perform(Get(site.random.choice(self._registers)), partial(_read_late, site))
+
+    async def _operate(self, site: Site, operations: int) -> None:
         values = Actor(site).new_value
         clients = [_Client(site, self._registers, self._sums, values) for _ in range(ABREAST)]
         for _ in range(operations):
@@ -120,6 +140,14 @@ class _Client:
 async def read(site: Site, asked: Get, *, read_mode: ReadModeName = "lease") -> Get:
     """Read the register."""
     return Get(asked.key, of_value(await site.db.get(key_of(asked.key), read_mode=read_mode)))
+
+
+async def _read_late(site: Site, asked: Get) -> Get:
+    """Wait for some time, and read with this `max_staleness`. The result must have been the register's value at some
+    moment since the wait began. So the whole operation is linearizable."""
+    seconds = site.random.choice(STALENESS_S)
+    await asyncio.sleep(seconds)
+    return Get(asked.key, of_value(await site.db.get(key_of(asked.key), max_staleness=seconds)))
 
 
 async def _put(site: Site, asked: Put) -> Put:

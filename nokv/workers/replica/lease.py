@@ -49,6 +49,13 @@ class Lease:
         self._renew_ms = 0
         self._under_way: list[Round] = []  # pending rounds of this term, the oldest first
         self._rounds = 0
+        self.confirmed_from_ms = 0
+        """When the newest confirmed round began."""
+
+    @property
+    def trusts_clock(self) -> bool:
+        """Whether leases are enabled. If not, the clock may stop, and no read must depend on it."""
+        return self._length_ms > 0
 
     def begin_round(self, term: Term, now_ms: int, *, asker: bytes = b"") -> bytes | None:
         """Return the context for a new ReadIndex round, or None while the responses to another round are probably still
@@ -77,6 +84,7 @@ class Lease:
         for at, one in enumerate(self._under_way):
             if one.context == context:
                 del self._under_way[: at + 1]  # older rounds prove nothing more
+                self.confirmed_from_ms = one.started_ms
                 if one.renews:
                     self._extend(one.started_ms, self._length_ms // 2)
                 return one.number

@@ -9,6 +9,9 @@ same rounds. A follower has no lease; it asks the leader for rounds (Raft thesis
   that state.
 - After a read was evaluated under the lease, the lease is checked again with a fresh clock value
   (`lease_held`). The process may have been suspended between reading the clock and reading the data.
+- A `StaleRead` is also proven by a round that began shortly before its arrival (freshness.py). The age of the
+  round is measured with a clock value from after the arrival. A later suspension does no harm, because the
+  allowed age counts from the beginning of the client's call.
 - A read waits at most until its deadline.
 """
 
@@ -18,7 +21,8 @@ from typing import Final
 from nokv.proto.errors import REMEDY
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import LogIndex, RegionId, Term
-from nokv.proto.kv import ReadMode
+from nokv.proto.kv import GetRequest, ReadMode
+from nokv.workers.replica.freshness import Freshness, age_limit_ms
 from nokv.workers.replica.lease import Lease
 from nokv.workers.replica.state_machine import StateMachine
 
@@ -52,6 +56,17 @@ class PendingRead:
         do not raise the `wait_index` of a read, because a replica that lags might never reach a rising index."""
 
 
+class StaleRead(PendingRead):
+    """A follower read that may lack the newest writes."""
+
+    __slots__ = ("age_limit_ms",)
+
+    def __init__(self, address: bytes, request_id: int, request: GetRequest, deadline_ms: int) -> None:
+        super().__init__(address, request_id, Kind.KV_GET, request, deadline_ms, ReadMode.FOLLOWER)
+        self.age_limit_ms: Final = age_limit_ms(request.max_staleness_ms)
+        """How long ago a round that proves this read may have begun."""
+
+
 class ReadQueue:
     """Reads that wait for a proof or for entries to be applied, in order of arrival."""
 
@@ -59,6 +74,9 @@ class ReadQueue:
         self._lease: Final = lease
 
         self._waiting: list[PendingRead] = []
+        self._freshness: Final = Freshness()
+        self.has_stale = False
+        """Whether a `StaleRead` may wait for its proof."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -72,9 +90,39 @@ class ReadQueue:
         """Handle a successful ReadIndex round. All writes that were acknowledged before the round began are at or
         below `index`."""
         number = self._lease.confirmed(context)
-        for read in self._waiting if number else ():
+        if not number:
+            return
+        if self._lease.trusts_clock:
+            self._freshness.confirm(self._lease.confirmed_from_ms, index)
+        for read in self._waiting:
             if read.proven_at is None and read.round <= number:
                 read.proven_at = index
+
+    def add_stale(self, read: StaleRead) -> None:
+        """Queue a read that an earlier round may prove. REQUIRES: the caller has checked epoch and range."""
+        self.add(read, LogIndex(0))
+        self.has_stale = True
+
+    def is_fresh_for(self, read: StaleRead, applied: LogIndex, now_ms: int) -> bool:
+        """Whether the state at `applied` is recent enough for a read that has arrived by `now_ms`."""
+        return now_ms - self._freshness.complete_until_ms(applied) <= read.age_limit_ms
+
+    def prove_stale(self, applied: LogIndex, now_ms: int) -> bool:
+        """Prove the stale reads for which the state at `applied` is recent enough. The others wait for a round.
+
+        Returns whether a round should begin so that the next reads need not wait: half of the allowed age is used.
+        REQUIRES: the clock was read after all waiting reads had arrived, unlike the time at which the pass began.
+        """
+        self.has_stale = wants_round = False
+        for read in self._waiting:
+            if read.proven_at is not None or not isinstance(read, StaleRead):
+                continue
+            if self.is_fresh_for(read, applied, now_ms):
+                read.proven_at = applied
+                wants_round |= now_ms - self._freshness.confirmed_ms > read.age_limit_ms // 2
+            else:
+                self.has_stale = True
+        return wants_round
 
     def take(self, term: Term, applied: LogIndex, now_ms: int) -> tuple[list[PendingRead], list[PendingRead]]:
         """Remove and return the reads that can be evaluated: (proven by the lease, proven by a round)."""
@@ -130,11 +178,12 @@ class ReadQueue:
         expired = [read for read in self._waiting if read.deadline_ms <= now_ms]
         if expired:
             self._waiting = [read for read in self._waiting if read.deadline_ms > now_ms]
+            self.has_stale &= bool(self._waiting)
         return expired
 
     def abandon(self) -> list[PendingRead]:
         """Remove and return all reads."""
-        left, self._waiting = self._waiting, []
+        left, self._waiting, self.has_stale = self._waiting, [], False
         return left
 
 

@@ -42,7 +42,7 @@ from nokv.workers.replica.lease import Lease
 from nokv.workers.replica.log_retention import LogRetention
 from nokv.workers.replica.pending_sync import PendingSync
 from nokv.workers.replica.proposals import PendingWrite, Proposals, Waiter
-from nokv.workers.replica.reads import PendingRead, ReadQueue, evaluate_reads
+from nokv.workers.replica.reads import PendingRead, ReadQueue, StaleRead, evaluate_reads
 from nokv.workers.replica.state_machine import Result, StateMachine
 from nokv.workers.replica.stored_state import commit_up_to, write_applied
 from nokv.workers.replica.timestamp_floor import TimestampFloor
@@ -294,6 +294,15 @@ class Replica:
         self.reads.add(read, wait_index)
         return None
 
+    def offer_stale_read(self, read: StaleRead, now_ms: int) -> errors.ErrorDetail | None:
+        """As `offer_read`. A replica whose state is recent enough for the read needs no leader."""
+        if not self.leader and not self.reads.is_fresh_for(read, self.applied, now_ms):
+            return self.not_leader()
+        if self.frozen or self.leaving or self.region_without_self is not None:
+            return errors.ServerIsBusy(FROZEN, FROZEN_RETRY_MS)
+        self.reads.add_stale(read)
+        return None
+
     def receive_timestamp(self, ts: Ts, term: Term, now_ms: int, version: int = 0) -> None:
         """Handle a timestamp that this leader requested in `term`, at `version` of the region's epoch."""
         if self.leads and term == self.term:
@@ -479,6 +488,8 @@ class Replica:
         Returns whether proven reads are left because `until_ms` has passed.
         """
         reads, more = self.reads, False
+        if reads.has_stale and reads.prove_stale(self.applied, clock_ms()) and self.leader:
+            self._begin_round(now_ms)
         if self.serves_reads or (not self.leads and self.restoring is None):
             leased, indexed = reads.take(self.term, self.applied, now_ms)
             if indexed:

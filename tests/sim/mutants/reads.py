@@ -9,6 +9,7 @@ from nokv.proto.ids import LogIndex
 from nokv.proto.kv import ReadMode
 from nokv.proto.raft import Message
 from nokv.workers.effects import Effects
+from nokv.workers.replica.freshness import Freshness
 from nokv.workers.replica.lease import Lease
 from nokv.workers.replica.reads import PendingRead, ReadQueue
 from nokv.workers.replica.replica import Replica
@@ -99,3 +100,10 @@ def followers_answer_unproven() -> Patches:
             read.round = 0
 
     return [patch.object(ReadQueue, "add", patched)]
+
+
+@mutant(faults="isolate,partial,slow-link", workload="stale", seed=1)
+def stale_reads_of_any_age() -> Patches:
+    """A follower that has once caught up answers reads with `max_staleness`, however long ago that was."""
+    confirm = Freshness.confirm
+    return [patch.object(Freshness, "confirm", lambda self, _started_ms, index: confirm(self, LONG_AGO_MS, index))]

@@ -146,6 +146,11 @@ class SafePointSchedule:
         self._uncleared = 0
         self._cleared_ts = Ts(0)
 
+    @property
+    def lifetime_ms(self) -> int:
+        """How far the safe point follows behind the clock. 0: it does not advance."""
+        return self._lifetime_ms if self._interval_ms else 0
+
     def set_intervals(self, *, lifetime_ms: int, interval_ms: int) -> None:
         """Change the settings while the node runs. The new values apply at once."""
         self._lifetime_ms, self._interval_ms = lifetime_ms, interval_ms

@@ -64,6 +64,10 @@ class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
     """Whether log syncs hang, or take much longer than at the stores that replicate the same regions."""
     watches: int = 0
     """Requests of clients that wait for a change."""
+    watchers: int = 0
+    """Client connections that have read changes in the last 10 s."""
+    watch_lag_ms: int = 0
+    """The highest age of a watch's position when it read changes, in the last 30 to 60 s."""
 
 
 class Histogram(Struct, array_like=True, frozen=True, gc=False):
@@ -157,7 +161,8 @@ class GcStats(Struct, array_like=True, frozen=True, gc=False):
 
     No read uses a timestamp below `safe_point`. Old versions below `collect_ts` may be removed. `holders`: clients that
     hold the safe point; `held_ts`: the lowest of their timestamps. `behind`: regions that still have locks below the
-    safe point, as far as group 0's leader knows.
+    safe point, as far as group 0's leader knows. `lifetime_ms`: the node's `gc.lifetime_ms`; 0 if the node does not
+    advance the safe point, or has an older version.
     """
 
     safe_point: Ts = Ts(0)
@@ -165,6 +170,7 @@ class GcStats(Struct, array_like=True, frozen=True, gc=False):
     holders: int = 0
     held_ts: Ts = Ts(0)
     behind: int = 0
+    lifetime_ms: int = 0
 
 
 class Problem(Struct, array_like=True, frozen=True):

@@ -201,8 +201,19 @@ class NodeCollector(Collector):
         watches = GaugeMetricFamily(
             "nokv_watches_waiting", "Requests of clients that wait for a change of a key range.", labels=["worker"]
         )
+        watchers = GaugeMetricFamily(
+            "nokv_watch_clients", "Client connections that have read changes in the last 10 s.", labels=["worker"]
+        )
+        watch_lag = GaugeMetricFamily(
+            "nokv_watch_lag_seconds",
+            "Highest age of a watch's position when it read changes, in the last 30 to 60 s.",
+            labels=["worker"],
+        )
         for worker in self._workers:
-            watches.add_metric([worker], self._workers[worker].stats.watches)
+            stats = self._workers[worker].stats
+            watches.add_metric([worker], stats.watches)
+            watchers.add_metric([worker], stats.watchers)
+            watch_lag.add_metric([worker], stats.watch_lag_ms / 1000)
             index, name = int(worker), worker_name(int(worker))
             status = self._statuses[name]
             busy.add_metric([worker], self._monitor.busy(name))
@@ -211,7 +222,7 @@ class NodeCollector(Collector):
         for child in self._monitor.children():
             if child.name.startswith("worker "):
                 restarts.add_metric([child.name.removeprefix("worker ")], child.restarts)
-        yield from (busy, depth, watches, restarts, age)
+        yield from (busy, depth, watches, watchers, watch_lag, restarts, age)
 
     def _raft(self) -> Iterator[Metric]:
         proposals = CounterMetricFamily(

@@ -30,6 +30,7 @@ from nokv.proto.kv import (
     AtomicRequest,
     BatchGetRequest,
     BatchRollbackRequest,
+    ChangesRequest,
     CheckTxnStatusRequest,
     CommitRequest,
     DeleteRangeRequest,
@@ -47,6 +48,7 @@ from nokv.proto.kv import (
 from nokv.proto.region import Region
 from nokv.workers.effects import Effects
 from nokv.workers.metrics.meter import Meter
+from nokv.workers.metrics.watchers import Watchers
 from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.reads import PendingRead, StaleRead
 from nokv.workers.replica.replica import Replica
@@ -123,6 +125,7 @@ class Admission:
         self.wall_ms = 0
 
         self.statistics = AdmissionStatistics()
+        self.watchers: Final = Watchers()
 
     def admit(self, address: bytes, frame: Frame, effects: Effects, now_ms: int) -> Replica | None:
         """Give a read or write to its region's replica. Returns the replica, or None if the request was refused."""
@@ -185,8 +188,11 @@ class Admission:
     def _offer_read(
         self, address: bytes, frame: Frame, read: ReadRequest, replica: Replica, effects: Effects, now_ms: int
     ) -> errors.ErrorDetail | None:
-        if read.ts != LATEST and (detail := self._unissued("ts", read.ts, replica, effects, now_ms)):
-            return detail
+        if read.ts != LATEST:
+            if detail := self._unissued("ts", read.ts, replica, effects, now_ms):
+                return detail
+            if type(read) is ChangesRequest and replica.leads:
+                self.watchers.note(address, read, now_ms)
         deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.read_timeout_ms)
         mode = read.mode if type(read) is GetRequest else ReadMode.LEASE
         if type(read) is GetRequest and read.max_staleness_ms and mode is ReadMode.FOLLOWER and read.ts == LATEST:

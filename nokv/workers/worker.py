@@ -494,6 +494,7 @@ class Worker:
     def _heartbeat(self, now_ms: int) -> None:
         """Report this worker and its replicas to the manifest."""
         self._next_heartbeat_ms = now_ms + self._config.manifest.heartbeat_ms
+        self.admission.watchers.expire(now_ms)
         replicas, tombstones, full = self._reports.take(now_ms)
         heartbeat = WorkerHeartbeat(
             self._worker_id,
@@ -565,6 +566,8 @@ class Worker:
             wal_position=self.wal.durable_position,
             slow_disk=self.host.leader_eviction.declines,
             watches=len(self.change_waits),
+            watchers=len(self.admission.watchers),
+            watch_lag_ms=self.admission.watchers.lag_ms,
         )
 
     def process_figures(self) -> WorkerFigures:

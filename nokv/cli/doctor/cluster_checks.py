@@ -25,6 +25,8 @@ HEARD_MS: Final = 5_000
 LAG_ENTRIES: Final = 4_096
 """Entries that every log keeps anyway (raft.log_retain_entries). If a replica lacks more, the logs of
 the others grow."""
+WATCH_LAG_SHARE: Final = 0.5
+"""Share of gc.lifetime_ms from which the lag of a watch is reported."""
 
 
 START_IT: Final = "nokv-node start   # on its machine, with the flags that it had; if it runs, its log says more"
@@ -41,7 +43,8 @@ def check_cluster(facts: ClusterFacts) -> list[Finding]:
         *_indexes(facts),
         *_lag(facts),
     ]
-    return [*found, *_reported(facts), *_workers(facts), *_clock(facts), *_node_clocks(facts), *_replicas(facts)]
+    found += [*_reported(facts), *_workers(facts), *_watches(facts)]
+    return [*found, *_clock(facts), *_node_clocks(facts), *_replicas(facts)]
 
 
 def _answering(facts: ClusterFacts) -> list[Finding]:
@@ -228,6 +231,28 @@ def _workers(facts: ClusterFacts) -> list[Finding]:
                 text = f"{name}: its log has {size}, because replicas are behind or very many regions are busy"
                 found.append(warn("log-size", text, "nokv-node scheduler   # lag; then the store that is behind"))
     return found or [ok("workers", "all workers are up, report in time and have room in their maps")]
+
+
+def _watches(facts: ClusterFacts) -> list[Finding]:
+    """Watches that are so far behind that garbage collection may remove their changes. One watch can read from all
+    workers, so only the highest lag is reported."""
+    nodes = [answer.node for _address, answer in sorted(facts.answers.items()) if isinstance(answer, StatusReply)]
+    workers = [(node, worker) for node in nodes for worker in node.workers if worker.state in SERVING]
+    if not any(worker.stats.watchers or worker.stats.watch_lag_ms for _node, worker in workers):
+        return [ok("watches", "no client has read changes lately")]
+    node, worker = max(workers, key=lambda pair: pair[1].stats.watch_lag_ms)
+    lag_ms = worker.stats.watch_lag_ms
+    lifetime_ms = min((one.gc.lifetime_ms for one in nodes if one.gc.lifetime_ms), default=0)
+    if not lifetime_ms or lag_ms < WATCH_LAG_SHARE * lifetime_ms:
+        most = max(one.stats.watchers for _node, one in workers)
+        return [ok("watches", f"watching clients: up to {most:,} for a worker, at most {lag_ms / 1000:.1f} s behind")]
+    text = (
+        f"a watch at worker {worker.worker_id} of store {node.store_id} was {lag_ms / 1000:.0f} s behind, because its "
+        f"program takes changes too slowly or has continued at an old position; from {lifetime_ms / 1000:.0f} s "
+        "(gc.lifetime_ms) on, a watch ends with WatchCompactedError"
+    )
+    fix = f"nokv-node config set gc.lifetime_ms {2 * lifetime_ms}   # or let the program take its changes faster"
+    return [warn("watches", text, fix)]
 
 
 def _clock(facts: ClusterFacts) -> list[Finding]:

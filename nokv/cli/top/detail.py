@@ -37,6 +37,8 @@ def _worker(row: WorkerRow, board: Board) -> str:
     lines.append(
         f"  {sync}   checkpoint worst {row.checkpoint_us_max / 1000:.1f} ms   free {row.free_bytes >> 20:,} MiB"
     )
+    if row.watchers or row.watch_lag_ms:
+        lines.append(f"  watching clients: {row.watchers:,}, lately up to {row.watch_lag_ms / 1000:.1f} s behind")
     return "\n".join(lines)
 
 

@@ -111,6 +111,8 @@ class WorkerRow(Struct, frozen=True):
     """The remark of the worker's node, for example that the process is stopped, or how it has ended."""
     cause: str = ""
     """The reason why the worker is slow, in one sentence, or "". nokv.cli.top.causes finds it."""
+    watchers: int = 0
+    watch_lag_ms: int = 0
 
 
 class RegionRow(Struct, frozen=True):
@@ -309,6 +311,8 @@ def _worker_row(store_id: int, worker: WorkerStatus, old: WorkerStats, seconds: 
         expired_per_s=rate("expired"),
         lease_reads_per_s=rate("lease_reads"),
         index_reads_per_s=rate("index_reads"),
+        watchers=new.watchers,
+        watch_lag_ms=new.watch_lag_ms,
     )
 
 

@@ -120,6 +120,8 @@ WORKERS: Final = View(
         Column("map", "MAP%", lambda row: 100 * row.map_used_bytes / row.map_bytes if row.map_bytes else 0.0),
         Column("log", "LOGMiB", lambda row: row.wal_bytes / MIB),
         Column("rss", "RSSMiB", lambda row: row.rss_bytes / MIB),
+        Column("watch", "WATCH", lambda row: row.watchers, 0, big=True),
+        Column("wlag", "WLAGs", lambda row: row.watch_lag_ms / 1000, 1),
     ),
     "node",
     lambda board: board.workers,

@@ -105,4 +105,5 @@ class SafePointDriver:
         """Values for the status."""
         safe_point = self._state.safe_point
         behind = self.schedule.uncleared_regions(safe_point, self._state.directory) if self._oracle.leading else 0
-        return GcStats(safe_point.ts, safe_point.collect_ts, len(safe_point.holders), safe_point.held_ts, behind)
+        holders, lifetime_ms = len(safe_point.holders), self.schedule.lifetime_ms
+        return GcStats(safe_point.ts, safe_point.collect_ts, holders, safe_point.held_ts, behind, lifetime_ms)

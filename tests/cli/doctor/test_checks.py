@@ -24,7 +24,7 @@ from nokv.cli.doctor.host_checks import check_host
 from nokv.cli.inspect.doctor import script
 from nokv.proto.control import RegionRoute, RoutesReply, StatusReply
 from nokv.proto.ids import ClusterId, LogIndex, StoreId
-from nokv.proto.stats import OracleStats
+from nokv.proto.stats import GcStats, OracleStats
 from nokv.storage.lmdb_engine.reader import ReaderSlot, parse_reader_table
 from tests.cli.top.sample_maker import REGIONS, STORES, node, replica, worker
 
@@ -154,6 +154,25 @@ def test_a_replica_far_behind_its_leader_is_reported() -> None:
     assert fine.level is Level.OK
     finding = found(check_cluster(cluster(node(1, regions=(leads,)), node(2, regions=(far,)), node(3))), "lag")
     assert finding.level is Level.WARN and "on store 2 is 4,097 entries behind" in finding.text
+
+
+@pytest.mark.parametrize(
+    ("lag_ms", "lifetime_ms", "level", "words"),
+    [
+        (299_000, 600_000, Level.OK, "up to 3 for a worker, at most 299.0 s behind"),
+        (300_000, 600_000, Level.WARN, "worker 1 of store 2 was 300 s behind"),
+        (300_000, 0, Level.OK, "at most 300.0 s behind"),
+    ],
+)
+def test_a_watch_is_reported_when_half_the_lifetime_of_its_changes_has_passed(
+    lag_ms: int, lifetime_ms: int, level: Level, words: str
+) -> None:
+    workers = worker(0, watchers=3, watch_lag_ms=20), worker(1, watchers=1, watch_lag_ms=lag_ms)
+    facts = cluster(node(1), node(2, *workers, gc=GcStats(lifetime_ms=lifetime_ms)), node(3))
+    finding = found(check_cluster(facts), "watches")
+    assert finding.level is level
+    assert words in finding.text
+    assert ("config set gc.lifetime_ms 1200000" in script([finding])) == (level is Level.WARN)
 
 
 def test_log_indexes_in_the_wrong_order_are_reported() -> None:

@@ -112,6 +112,14 @@ def test_the_oldest_lock_is_shown_with_its_age() -> None:
     assert rows[0].oldest_lock_ms == 1200
 
 
+def test_watching_clients_are_shown_with_their_lag() -> None:
+    answer = node(1, worker(watchers=3, watch_lag_ms=42_500))
+    board = compare(sample(0.0, answer), sample(1.0, answer))
+    (row,) = board.workers
+    assert [column.show(row) for column in WORKERS.fields("watch,wlag")] == ["3", "42.5"]
+    assert "watching clients: 3, lately up to 42.5 s behind" in describe(row, board)
+
+
 def test_the_summary_of_a_node_adds_latencies_outcomes_and_stopped_processes() -> None:
     worker_now = WorkerSummary(WorkerId(0), "stalled", p99_us=9_700.0, locks=3, note="stopped by a signal for 2.1 s")
     writes = Histogram(50_000, (0,) * 40 + (10,))

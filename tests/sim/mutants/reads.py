@@ -102,7 +102,7 @@ def followers_answer_unproven() -> Patches:
     return [patch.object(ReadQueue, "add", patched)]
 
 
-@mutant(faults="isolate,partial,slow-link", workload="stale", seed=1)
+@mutant(faults="isolate,partial,slow-link", workload="stale", seed=1, seconds=4)
 def stale_reads_of_any_age() -> Patches:
     """A follower that has once caught up answers reads with `max_staleness`, however long ago that was."""
     confirm = Freshness.confirm

@@ -1,0 +1,45 @@
+"""Counts the clients that watch keys of a worker's regions, and measures how far they are behind.
+
+A worker keeps no state of a watch. But each read of changes names the position of its watch and a new timestamp, and
+the time between them is the lag. A watch that does not read is not noticed.
+"""
+
+from typing import Final
+
+from nokv.proto.ids import physical_ms
+from nokv.proto.kv import ChangesRequest
+
+CLIENT_KEPT_MS: Final = 10_000
+"""How long a client counts after its last read. A watch that waits for changes reads at least every 5 s."""
+LAG_KEPT_MS: Final = 30_000
+"""A lag is reported for one to two of these periods, because a slow watch reads seldom."""
+
+
+class Watchers:
+    """The recent reads of changes in one worker. Times are monotonic milliseconds."""
+
+    def __init__(self) -> None:
+        self._read_ms: dict[bytes, int] = {}  # by the address of the client
+        self._lag_ms = self._earlier_lag_ms = 0  # the highest lags of this period and of the one before
+        self._period_ends_ms = 0
+
+    def __len__(self) -> int:
+        """Number of client connections that have read changes lately."""
+        return len(self._read_ms)
+
+    @property
+    def lag_ms(self) -> int:
+        """The highest lag of the recent reads."""
+        return max(self._lag_ms, self._earlier_lag_ms)
+
+    def note(self, address: bytes, request: ChangesRequest, now_ms: int) -> None:
+        """Count a read of changes."""
+        self._read_ms[address] = now_ms
+        if position_ms := physical_ms(request.after_ts):  # a watch from the very beginning has no position yet
+            self._lag_ms = max(self._lag_ms, physical_ms(request.ts) - position_ms)
+
+    def expire(self, now_ms: int) -> None:
+        """Forget old reads. Called about once a second."""
+        self._read_ms = {address: at_ms for address, at_ms in self._read_ms.items() if now_ms - at_ms < CLIENT_KEPT_MS}
+        if now_ms >= self._period_ends_ms:
+            self._earlier_lag_ms, self._lag_ms, self._period_ends_ms = self._lag_ms, 0, now_ms + LAG_KEPT_MS

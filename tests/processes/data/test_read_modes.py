@@ -101,3 +101,15 @@ def test_an_isolated_replica_refuses_reads(cluster: LocalCluster) -> None:
             refusal = ask(cluster, leader, ReadMode.READ_INDEX, deadline_ms=1500)
             assert isinstance(refusal, errors.DeadlineExceeded | errors.NotLeader)
         cluster.wait_ready()
+
+
+def test_followers_answer_reads_with_max_staleness_while_all_nodes_are_isolated(cluster: LocalCluster) -> None:
+    with nokv.Client(cluster.url, timeout=30.0) as db:
+        retry(lambda: db.put(KEY, b"recent"))
+        _leader, followers = leader_and_followers(cluster)
+        assert [ask(cluster, node, ReadMode.FOLLOWER) for node in followers] == [b"recent"] * 2
+        with isolated(cluster, followers[0]), isolated(cluster, followers[1]):
+            assert [db.get(KEY, max_staleness=100) for _ in range(4)] == [b"recent"] * 4
+            with pytest.raises((nokv.TimeoutError, nokv.UnavailableError)), nokv.deadline(1.0):
+                db.get(KEY, max_staleness=0.001)
+        cluster.wait_ready()

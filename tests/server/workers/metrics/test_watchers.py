@@ -5,7 +5,7 @@ from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.proto.region import FIRST_EPOCH
 from nokv.workers.metrics.watchers import CLIENT_KEPT_MS, LAG_KEPT_MS, Watchers
-from tests.workers.cluster import WALL_MS, Cluster
+from tests.server.workers.cluster import WALL_MS, Cluster
 
 
 def request(until: Ts, lag_ms: int) -> kv.ChangesRequest:

@@ -11,8 +11,8 @@ from nokv.proto.raft import MessageType, decode_message
 from nokv.proto.region import FIRST_EPOCH, RegionEpoch
 from nokv.workers.replica.lease import Lease
 from nokv.workers.replica.reads import ReadQueue, StaleRead
-from tests.workers.cluster import Answer, Cluster
-from tests.workers.regions import (
+from tests.server.workers.cluster import Answer, Cluster
+from tests.server.workers.regions import (
     ONE,
     freeze_source,
     is_frozen,

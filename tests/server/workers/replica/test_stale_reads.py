@@ -92,7 +92,12 @@ def test_a_read_that_allows_less_than_the_age_waits_for_the_newest_write() -> No
 def test_steady_reads_never_wait_need_few_rounds_and_let_the_follower_hibernate() -> None:
     cluster = after_first_read()
     rounds: list[bool] = []
-    cluster.loses = lambda _source, _target, frame: bool(rounds.append(is_raft(frame, MessageType.READ_INDEX)))
+
+    def count(_source: int, _target: int, frame: Frame) -> bool:
+        rounds.append(is_raft(frame, MessageType.READ_INDEX))
+        return False
+
+    cluster.loses = count
     for _ in range(20):
         cluster.run(49)
         assert at_once(cluster, 400) == b"old"

@@ -154,6 +154,7 @@ PURE = [
     "workers.region_changes.requests",
     "workers.region_changes.scheduler_steps",
     "workers.region_changes.splits",
+    "workers.replica.freshness",
     "workers.replica.lease",
     "workers.replica.log_retention",
     "workers.replica.pending_sync",

@@ -13,7 +13,7 @@ import nokv
 from nokv.proto.control import Hello, HoldSafePointRequest
 from nokv.proto.errors import ClusterMismatch, MalformedFrame, ProtocolMismatch, UnknownKind, decode_error
 from nokv.proto.frame import Kind, encode, encode_body, split
-from nokv.proto.ids import ClusterId, Ts, physical_ms
+from nokv.proto.ids import TS_STEP, ClusterId, Ts, physical_ms
 from nokv.proto.kv import CommitRequest, Mutation, MutationOp, PrewriteRequest
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient, MemoryStore
 
@@ -237,3 +237,16 @@ def test_importing_nokv_testing_loads_no_module_for_clusters() -> None:
     done = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True, timeout=60)
     loaded = set(done.stdout.split())
     assert not loaded & {"psutil", "lmdb", "uvloop", "click", "nokv.testing.cluster", "nokv.workers", "pytest"}
+
+
+def test_no_commit_gets_a_timestamp_that_the_oracle_issues_next() -> None:
+    """A program may read at the last number before the oracle's next timestamp."""
+    with MemoryClient(MemoryStore(clock=ManualClock())) as db, db.begin() as tx:
+        with db.snapshot(db.now() + TS_STEP - 1) as snapshot:
+            assert snapshot.get(b"other") is None
+        tx.put(b"k", b"v")
+        tx.commit()
+
+        assert tx.commit_ts > snapshot.ts
+        assert tx.commit_ts % TS_STEP
+        assert db.now() > tx.commit_ts

@@ -5,6 +5,8 @@ commit timestamp above every timestamp at which a read was answered, and below e
 issue.
 """
 
+from collections.abc import Callable
+
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS, evaluate, evaluate_read
 from nokv.mvcc.limits import LIMITS
 from nokv.mvcc.records import NO_TS
@@ -19,12 +21,14 @@ from nokv.storage.engine import Engine
 class Leader:
     """One region. All regions share an engine, because a split moves no data."""
 
-    def __init__(self, region: Region, engine: Engine, *, read_ts_max: Ts = NO_TS) -> None:
+    def __init__(self, region: Region, engine: Engine, new_ts: Callable[[], Ts], *, read_ts_max: Ts = NO_TS) -> None:
+        """`new_ts` takes a timestamp from the oracle."""
         self.region = region
         self.read_ts_max = read_ts_max
         self.written_ts = NO_TS
         """All commits so far are at or below this timestamp."""
         self._engine = engine
+        self._new_ts = new_ts
 
     def serve(self, request: KvRequest) -> KvReply | ErrorDetail:
         """Answer one request."""
@@ -36,6 +40,8 @@ class Leader:
         if isinstance(request, ReadRequest):
             return evaluate_read(self._engine, request, region_start=region.start, region_end=region.end, limits=LIMITS)
         assigned = type(request) in NEEDS_COMMIT_TS
+        if self.read_ts_max % TS_STEP == TS_STEP - 1:  # the next number may be a timestamp of the oracle
+            self.read_ts_max = max(self.read_ts_max, self._new_ts())
         # As on a node, a leader only knows the timestamps that have reached its own region.
         ts_limit = Ts(self.read_ts_max - self.read_ts_max % TS_STEP + TS_STEP - 1)
         self.written_ts = max(self.written_ts, ts_limit, requested_commit_ts(request))

@@ -26,6 +26,7 @@ from nokv.proto.control import (
     RoutesRequest,
     StatusReply,
     StoreInfo,
+    TsoReply,
     TsoRequest,
 )
 from nokv.proto.errors import (
@@ -93,7 +94,7 @@ class MemoryStore:
         self._oracle.lead(Ts(TS_STEP))  # a clock may begin at 0, which is not a timestamp
         self._leaders: dict[RegionId, Leader] = {}
         for at, (start, end) in enumerate(pairwise(borders), start=1):
-            self._leaders[RegionId(at)] = Leader(_region(at, start, end, FIRST_EPOCH), self._engine)
+            self._leaders[RegionId(at)] = Leader(_region(at, start, end, FIRST_EPOCH), self._engine, self._new_ts)
 
     # ---- what tests do ----------------------------------------------------------------------------------------------
 
@@ -118,7 +119,7 @@ class MemoryStore:
             new_id = RegionId(max(self._leaders) + 1)
             left.region = _region(old.id, old.start, key, epoch)
             right = _region(new_id, key, old.end, epoch)
-            self._leaders[new_id] = Leader(right, self._engine, read_ts_max=left.read_ts_max)
+            self._leaders[new_id] = Leader(right, self._engine, self._new_ts, read_ts_max=left.read_ts_max)
             self._leaders[new_id].written_ts = left.written_ts
 
     def unreachable(self) -> AbstractContextManager[None]:
@@ -219,6 +220,11 @@ class MemoryStore:
         return reply
 
     # ---- what nodes say about themselves ----------------------------------------------------------------------------
+
+    def _new_ts(self) -> Ts:
+        reply = self._timestamps(TsoRequest(1))
+        assert isinstance(reply, TsoReply)
+        return reply.first
 
     def _greet(self, hello: Hello) -> HelloReply | ClusterMismatch | ProtocolMismatch:
         if hello.protocol != VERSION:

@@ -6,8 +6,8 @@ range are built on it.
 - A delete of a key without a value is no change, and neither is a committed LOCK.
 - A page ends at a number of changes, of bytes, or of records read, even between the changes of one key, and says where
   the next page starts. Every page makes progress.
-- With a record of recent changes, only the keys in it are read. Without one, the search reads the newest commit of each
-  key in the range.
+- With a record of recent changes, only the commits in it are read. Without one, the search reads the newest commit of
+  each key in the range.
 
 evaluate.py clips the range to the region and refuses requests whose changes may have been collected.
 """
@@ -17,14 +17,23 @@ from typing import Final
 
 from nokv.mvcc.key_state import newest_commit, newest_version, read_value
 from nokv.mvcc.limits import Limits
-from nokv.mvcc.recent_changes import RecentChanges
-from nokv.mvcc.records import NO_TS, CommitRecord, WriteKind, decode_commit
+from nokv.mvcc.recent_changes import Entry, RecentChanges
+from nokv.mvcc.records import NO_TS, CommitRecord, WriteKind, decode_commit, permanent_short_value
 from nokv.mvcc.scan import Locks
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import Ts
 from nokv.proto.kv import ChangesReply, ChangesRequest, KeyChange
 from nokv.storage.engine import ColumnFamily, Reader
-from nokv.storage.keys import TS_BYTES, after_versions, decode_key, decode_ts, encode_bounds, encode_key, encode_ts
+from nokv.storage.keys import (
+    TS_BYTES,
+    after_versions,
+    decode_key,
+    decode_own_key,
+    decode_ts,
+    encode_bounds,
+    encode_key,
+    encode_ts,
+)
 
 _WRITE: Final = ColumnFamily.WRITE
 _STEPS_MAX: Final = 8
@@ -50,10 +59,15 @@ def changes(
     """
     low, high = encode_bounds(start, end)
     after_ts, ts = request.after_ts, request.ts
-    keys = None if recent is None else recent.keys(low, high, after_ts)
-    candidates = _search(reader, low, high, after_ts) if keys is None else ((key, 1) for key in keys)
+    recorded = None if recent is None else recent.commits(low, high, after_ts)
     locks = Locks(reader, low, high, ts, reverse=False)
     page = _Page(reader, limits, limit=request.limit, previous=request.previous)
+    if recorded is None:
+        candidates = _search(reader, low, high, after_ts)
+    elif locks.encoded or request.start_ts:
+        candidates = ((key, 1) for key in dict.fromkeys([entry[1][:-TS_BYTES] for entry in recorded]))
+    else:
+        return page.of_recorded(recorded, ts)
     continued = encode_key(request.start) if request.start_ts else b""
     for encoded, cost in candidates:
         if page.is_full():
@@ -107,26 +121,49 @@ class _Page:
         """The reply if the page ends before this key, or before the key's commit at `rest_ts`."""
         return ChangesReply(tuple(self.changes), more=True, resume=decode_key(encoded), resume_ts=rest_ts)
 
+    def of_recorded(self, recorded: list[Entry], ts: Ts) -> ChangesReply:
+        """The reply for a range without locks. Most changes need no read of the engine.
+
+        This is the usual case of a watch that keeps up. `python -m ops.cluster_tests watch-cost` measures it.
+        """
+        found = self.changes
+        for commit_ts, stored, raw in recorded:
+            if commit_ts > ts:
+                continue
+            encoded = stored[:-TS_BYTES]
+            if self.is_full():
+                return self.ended_before(encoded, commit_ts)
+            value = None if self._previous else permanent_short_value(raw)
+            if value is None:
+                self._add_commit(encoded, commit_ts, decode_commit(raw))
+            else:
+                found.append(KeyChange(decode_own_key(encoded), commit_ts, value))
+                self._size += len(encoded) + len(value)
+        return ChangesReply(tuple(found))
+
     def add_key(self, encoded: bytes, first_ts: Ts, after_ts: Ts) -> Ts:
         """Add the changes of a key, the newest first. Returns the timestamp of the first commit that is left, or 0."""
-        key, is_first = b"", True
+        is_first = True
         for commit_ts, record in _commits(self._reader, encoded, first_ts, after_ts):
             if self.is_full() and not is_first:
                 return commit_ts
             is_first = False
-            self.visited += 1
-            if record.kind is WriteKind.LOCK:
-                continue
-            is_delete = record.kind is WriteKind.DELETE
-            replaced = self._replaced(encoded, commit_ts) if is_delete or self._previous else None
-            if is_delete and replaced is None:
-                continue
-            key = key or decode_key(encoded)
-            value = read_value(self._reader, encoded, record)
-            previous = read_value(self._reader, encoded, replaced) if self._previous and replaced is not None else None
-            self.changes.append(KeyChange(key, commit_ts, value, record.expire_ms, previous))
-            self._size += len(key) + len(value or b"") + len(previous or b"")
+            self._add_commit(encoded, commit_ts, record)
         return NO_TS
+
+    def _add_commit(self, encoded: bytes, commit_ts: Ts, record: CommitRecord) -> None:
+        """Add a commit if it is a change."""
+        self.visited += 1
+        if record.kind is WriteKind.LOCK:
+            return
+        is_delete = record.kind is WriteKind.DELETE
+        replaced = self._replaced(encoded, commit_ts) if is_delete or self._previous else None
+        if is_delete and replaced is None:
+            return
+        key, value = decode_key(encoded), read_value(self._reader, encoded, record)
+        previous = read_value(self._reader, encoded, replaced) if self._previous and replaced is not None else None
+        self.changes.append(KeyChange(key, commit_ts, value, record.expire_ms, previous))
+        self._size += len(key) + len(value or b"") + len(previous or b"")
 
     def _replaced(self, encoded: bytes, commit_ts: Ts) -> CommitRecord | None:
         """The version whose value a commit has replaced, or None if the key had no value."""

@@ -8,19 +8,25 @@ writes cost what they cost before.
   have been applied with any timestamp that the oracle has issued. A client proves later with the id of the record that
   it requested a timestamp after the record began (`known_at`). All earlier commits are at or below this timestamp.
 - A record has at most `entries_max` entries. It then forgets the older half, and `since` rises.
-- A record says only where to look. The changes themselves are read from the engine.
+- An entry is a commit record as it is stored. A commit record never changes, so reads need not fetch it again.
 """
 
 from bisect import bisect_right
 from collections.abc import Callable
+from operator import itemgetter
 from typing import Final, cast
 
 from nokv.mvcc.records import NO_TS, is_lock
 from nokv.proto.ids import LATEST, Ts
 from nokv.storage.engine import ColumnFamily, Engine
-from nokv.storage.keys import TS_BYTES, decode_ts
+from nokv.storage.keys import decode_ts
 
 _WRITE: Final = ColumnFamily.WRITE
+
+Entry = tuple[Ts, bytes, bytes]
+"""The timestamp of a commit, and its key and value in the column family WRITE."""
+_commit_ts: Final = itemgetter(0)
+_stored_key: Final = itemgetter(1)
 
 
 class RecentChanges:
@@ -31,12 +37,12 @@ class RecentChanges:
     def __init__(self, record_id: int, engine: Engine, *, entries_max: int = 1024) -> None:
         self.id: Final = record_id
         self.entries_max = entries_max
-        self._entries: list[tuple[Ts, bytes]] = []
-        """(commit_ts, encoded key) in ascending order."""
-        self._added: list[bytes] = []
-        """Stored keys of commit records that are not in `_entries` yet."""
-        self._unseen: list[bytes] = []
-        """Encoded keys of the commits since the last call of `take_new`."""
+        self._entries: list[Entry] = []
+        """In the order of their timestamps."""
+        self._added: list[Entry] = []
+        """Commits that are not in `_entries` yet."""
+        self._unseen: list[Entry] = []
+        """The commits since the last call of `take_new`."""
         self._known_ts: Ts = LATEST
         self._forgotten_ts: Ts = NO_TS
         self.writer: Final = cast("Engine", _RecordingEngine(engine, self._added.append))
@@ -56,51 +62,50 @@ class RecentChanges:
         """Whether there were commits since the last call of `take_new`."""
         return bool(self._added or self._unseen)
 
-    def take_new(self) -> list[bytes]:
-        """The encoded keys of the commits since the last call, in any order."""
+    def take_new(self) -> list[Entry]:
+        """The commits since the last call, in any order."""
         self._process_added()
         new, self._unseen = self._unseen, []
         return new
 
-    def keys(self, low: bytes, high: bytes, after_ts: Ts) -> list[bytes] | None:
-        """The encoded keys of `low <= key < high` (b"" as high: no bound) with commits above `after_ts`, in order. None
-        if the record does not go back this far."""
+    def commits(self, low: bytes, high: bytes, after_ts: Ts) -> list[Entry] | None:
+        """The commits above `after_ts` of `low <= encoded key < high` (b"" as high: no bound), in the order of their
+        keys, and the newest of each key first. None if the record does not go back this far."""
         self._process_added()
         if after_ts < self.since:
             return None
-        entries = self._entries
-        first = bisect_right(entries, after_ts, key=_commit_ts)
-        found = {entries[at][1] for at in range(first, len(entries))}
-        return sorted(key for key in found if low <= key and (not high or key < high))
+        found = self._entries[bisect_right(self._entries, after_ts, key=_commit_ts) :]
+        found = [entry for entry in found if low <= entry[1] and (not high or entry[1] < high)]
+        found.sort(key=_stored_key)
+        return found
 
     def _process_added(self) -> None:
-        if not self._added:
+        added, entries = self._added, self._entries
+        if not added:
             return
-        new = sorted((decode_ts(stored), stored[:-TS_BYTES]) for stored in self._added)
-        self._added.clear()
-        self._unseen += [key for _ts, key in new]
-        entries = self._entries
-        in_order = not entries or entries[-1] <= new[0]
-        entries += new
-        if not in_order:  # a commit in two phases may be applied after commits with higher timestamps
-            entries.sort()
+        self._unseen += added
+        added.sort(key=_commit_ts)
+        if (
+            entries and added[0][0] < entries[-1][0]
+        ):  # commits are applied only roughly in the order of their timestamps
+            first = bisect_right(entries, added[0][0], key=_commit_ts)
+            entries[first:] = sorted(entries[first:] + added, key=_commit_ts)
+        else:
+            entries += added
+        added.clear()
         if len(entries) > self.entries_max:
             forgotten = len(entries) - self.entries_max // 2
             self._forgotten_ts = max(self._forgotten_ts, entries[forgotten - 1][0])
             del entries[:forgotten]
 
 
-def _commit_ts(entry: tuple[Ts, bytes]) -> Ts:
-    return entry[0]
-
-
 class _RecordingEngine:
-    """The calls of an engine that commands use. It also reports the stored key of each commit record that is written
-    through it. A committed LOCK changes no value and is not reported."""
+    """The calls of an engine that commands use. It also reports each commit record that is written through it.
+    A committed LOCK changes no value and is not reported."""
 
     __slots__ = ("_put", "_record", "delete", "get", "scan", "seek", "seek_back", "seek_key")
 
-    def __init__(self, engine: Engine, record: Callable[[bytes], None]) -> None:
+    def __init__(self, engine: Engine, record: Callable[[Entry], None]) -> None:
         self._put: Final = engine.put
         self._record: Final = record
         self.delete: Final = engine.delete
@@ -114,4 +119,4 @@ class _RecordingEngine:
         """See Engine."""
         self._put(cf, key, value)
         if cf is _WRITE and not is_lock(value):
-            self._record(key)
+            self._record((decode_ts(key), key, value))

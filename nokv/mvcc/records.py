@@ -240,6 +240,11 @@ def is_permanent_put(raw: bytes) -> bool:
     return not raw[0] & (_KIND_MASK | _EXPIRES)
 
 
+def permanent_short_value(raw: bytes) -> bytes | None:
+    """The value of a commit record that contains it and does not expire. None for any other commit record."""
+    return raw[_COMMIT.size :] if raw[0] & ~_RAISED == _INLINE else None
+
+
 def is_deletion(raw: bytes) -> bool:
     """Whether a commit record is a DELETE."""
     return raw[0] & _KIND_MASK == WriteKind.DELETE

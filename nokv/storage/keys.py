@@ -94,11 +94,16 @@ def decode_key(encoded: bytes) -> bytes:
     markers = encoded[_GROUP :: _GROUP + 1]
     if not 1 <= padding <= _GROUP or markers[:-1].count(0xFF) != len(markers) - 1:
         raise CorruptionError(f"stored key {encoded.hex()} has a wrong marker")
-    groups = [encoded[at : at + _GROUP] for at in range(0, len(encoded), _GROUP + 1)]
-    padded = b"".join(groups)
-    if padded[-padding:].count(0) != padding:
+    if encoded[-1 - padding : -1].count(0) != padding:
         raise CorruptionError(f"stored key {encoded.hex()} has bytes in its padding")
-    return padded[:-padding]
+    return decode_own_key(encoded)
+
+
+def decode_own_key(encoded: bytes) -> bytes:
+    """`decode_key` without checks. REQUIRES: `encode_key` has returned these bytes; they were not read from a disk."""
+    key = bytearray(encoded[: encoded[-1] - 0x100])  # without the padding and the last marker
+    del key[_GROUP :: _GROUP + 1]
+    return bytes(key)
 
 
 def successor(user_key: bytes) -> bytes:

@@ -30,8 +30,8 @@ from nokv.workers.replica.replica import FROZEN, FROZEN_RETRY_MS, Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.snapshots.rate_limit import NOTHING_DUE_MS
 
-ENTRIES_MAX: Final = 131_072
-"""Entries of all records of a worker, at about 200 bytes and the length of a key each. The records get equal shares."""
+ENTRIES_MAX: Final = 65_536
+"""Entries of all records of a worker, at 200 to 450 bytes and the length of a key each. Records get equal shares."""
 ENTRIES_MIN: Final = 256
 """The smallest share of a record."""
 WAITING_MAX: Final = 16_384
@@ -113,7 +113,7 @@ class ChangeWaits:
         low, high = encode_bounds(request.start, request.end)
         due_ms = now_ms + min(request.wait_ms, frame.deadline_ms)
         waiting = _Waiting(address, frame.request_id, low, high, due_ms)
-        if region.record.keys(low, high, request.after_ts) != []:  # None: the record does not go back this far
+        if region.record.commits(low, high, request.after_ts) != []:  # None: the record does not go back this far
             _answer(region, waiting, effects, changed=True)
             return
         region.waiting.append(waiting)
@@ -172,10 +172,10 @@ class ChangeWaits:
             self._expire(effects, now_ms)
 
     def _answer_changed(self, region: _WatchedRegion, effects: Effects) -> None:
-        keys = region.record.take_new()
+        new = region.record.take_new()
         if not region.waiting:
             return
-        keys.sort()
+        keys = sorted([stored for _ts, stored, _raw in new])
         left = []
         for waiting in region.waiting:
             at = bisect_left(keys, waiting.low)

@@ -84,12 +84,12 @@ def committed(recent: RecentChanges, key: bytes, at: int) -> None:
 def test_a_record_is_used_only_from_the_first_timestamp_after_its_beginning() -> None:
     recent = RecentChanges(1, MemoryEngine())
     committed(recent, b"k", 10)
-    assert recent.keys(b"", b"", ms(5)) is None
+    assert recent.commits(b"", b"", ms(5)) is None
     recent.known_at(ms(7))
     recent.known_at(ms(9))
-    assert recent.keys(b"", b"", ms(6)) is None
-    assert len(recent.keys(b"", b"", ms(7)) or ()) == 1
-    assert recent.keys(b"", b"", ms(10)) == []
+    assert recent.commits(b"", b"", ms(6)) is None
+    assert len(recent.commits(b"", b"", ms(7)) or ()) == 1
+    assert recent.commits(b"", b"", ms(10)) == []
 
 
 def test_a_full_record_forgets_its_older_half() -> None:
@@ -97,8 +97,17 @@ def test_a_full_record_forgets_its_older_half() -> None:
     recent.known_at(Ts(0))
     for at in (20, 10, 30, 40, 50):  # a commit in two phases may be applied after a later one
         committed(recent, b"%d" % at, at)
-    assert recent.keys(b"", b"", ms(20)) is None
-    assert len(recent.keys(b"", b"", ms(31)) or ()) == 2
+    assert recent.commits(b"", b"", ms(20)) is None
+    assert len(recent.commits(b"", b"", ms(31)) or ()) == 2
+
+
+def test_a_record_finds_commits_that_were_applied_after_later_ones() -> None:
+    recent = RecentChanges(1, MemoryEngine())
+    recent.known_at(Ts(0))
+    for at in (10, 30, 50, 20, 40):
+        committed(recent, b"k", at)
+        recent.take_new()
+    assert [entry[0] for entry in recent.commits(b"", b"", ms(20)) or ()] == [ms(50), ms(40), ms(30)]
 
 
 def test_with_a_record_the_cost_does_not_depend_on_the_size_of_the_range(store: Store) -> None:

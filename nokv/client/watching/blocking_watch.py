@@ -67,7 +67,8 @@ class Watch(Iterator[T]):
         """
         if self._source is None or not self._source.has_begun:
             raise UsageError("the watch begins when its with block is entered, or with the first change")
-        return self._delivery.position(self._begun().position())
+        source = self._begun()
+        return self._delivery.position(source.position() if self._delivery.is_empty else 0)  # asks the other thread
 
     def __enter__(self) -> Self:
         """Begin the watch. It returns every change that is committed after this, or after `since`.

@@ -5,14 +5,16 @@ Both clients use it: the asynchronous one in its event loop, the blocking one in
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Final, Generic, TypeVar
+
+from msgspec import Struct
 
 from nokv.client.results import Change
 
 T = TypeVar("T")
 
 
-class Commit(NamedTuple):
+class Commit(Struct, frozen=True, gc=False):
     """All changes of a range with the same commit timestamp. `size_bytes`: the memory that they need."""
 
     ts: int
@@ -24,11 +26,6 @@ Decode = Callable[[Change[bytes, bytes]], Change[Any, Any] | None]
 """Decodes a change for a space. None leaves it out. May raise CodecError."""
 
 
-def unchanged(change: Change[bytes, bytes]) -> Change[Any, Any] | None:
-    """The change as it is stored."""
-    return change
-
-
 def position_before(commits: Sequence[Commit], read_ts: int) -> int:
     """The highest timestamp below all commits that were not returned yet."""
     return commits[0].ts - 1 if commits else read_ts
@@ -37,7 +34,7 @@ def position_before(commits: Sequence[Commit], read_ts: int) -> int:
 class Delivery(Generic[T]):
     """T is the type of the results: Change, or a tuple of them with `batches`."""
 
-    def __init__(self, *, batches: bool, decode: Decode = unchanged) -> None:
+    def __init__(self, *, batches: bool, decode: Decode | None = None) -> None:
         self._batches: Final = batches
         self._decode: Final = decode
         self._commits: deque[Commit] = deque()
@@ -48,6 +45,11 @@ class Delivery(Generic[T]):
         """The same for a space."""
         assert not self._commits, "nothing was read yet"
         return Delivery(batches=self._batches, decode=decode)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether everything that was added was returned."""
+        return not self._commits
 
     def position(self, read_ts: int) -> int:
         """The timestamp up to which every change was returned, if all changes up to `read_ts` were added."""
@@ -63,20 +65,22 @@ class Delivery(Generic[T]):
         Raises:
             CodecError: a change cannot be decoded. The next call continues after it.
         """
-        while self._commits:
-            changes = self._commits[0].changes
+        commits, decode = self._commits, self._decode
+        while commits:
+            changes = commits[0].changes
+            found: Any
             if self._batches:
-                self._commits.popleft()
-                decoded = tuple(found for change in changes if (found := self._decode(change)) is not None)
-                if decoded:
-                    return cast("T", decoded)
-                continue
-            change = changes[self._returned]
-            self._returned += 1
-            if self._returned == len(changes):
-                self._commits.popleft()
-                self._returned = 0
-            found = self._decode(change)
-            if found is not None:
-                return cast("T", found)
+                commits.popleft()
+                found = changes if decode is None else tuple(filter(None, map(decode, changes)))
+            else:
+                found = changes[self._returned]
+                self._returned += 1
+                if self._returned == len(changes):
+                    commits.popleft()
+                    self._returned = 0
+                if decode is not None:
+                    found = decode(found)
+            if found:
+                result: T = found
+                return result
         return None

@@ -15,8 +15,9 @@ import asyncio
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable
 from contextvars import Context
-from itertools import groupby
-from typing import Final, Literal, Protocol, TypeVar
+from itertools import accumulate, groupby
+from operator import attrgetter
+from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
 from nokv.client.connections.forks import restart_after_fork
@@ -37,17 +38,24 @@ WINDOW_BYTES_MAX: Final = 4 << 20
 """Changes that are read together, or one transaction if it is larger."""
 TAKEN_MAX: Final = 512
 """Commits that a watch takes at once."""
+TAKEN_BYTES_MAX: Final = 128 << 10
+"""Their size, or that of one transaction if it is larger. A watch that stops reading keeps them in memory."""
 IDLE_S: Final = 5.0
 """How long a feed waits for a change before it reads the range nevertheless. Then its position does not become old."""
 LINGER_S: Final = 1.0
 """How long a feed stays ready while its watches process changes. Most of them wait again soon."""
 PERIOD_S: Final = 0.005
 """Shortest time between two reads. While there are many changes, each read so returns several."""
-WAIT_AGAIN_S: Final = 0.1
-"""While each read returns changes, a feed does not ask for the next change first, except after this time: a new leader
-records recent changes only after such a request."""
+WAIT_AGAIN_S: Final = 1.0
+"""While each read returns several commits, a feed does not ask for the next change first, except after this time or if
+a region has a new leader. A leader records recent changes only while it gets such requests."""
 
 R = TypeVar("R")
+
+_ts: Final = attrgetter("ts")
+_size_bytes: Final = attrgetter("size_bytes")
+_new_change: Final[Callable[[type[Change[Any, Any]], tuple[object, ...]], Change[bytes, bytes]]] = tuple.__new__
+"""Takes half the time of calling the class."""
 
 
 class Reader(Protocol):
@@ -82,7 +90,7 @@ class Feed:
         self._is_behind = False
         """Whether there are more changes than the last read has returned."""
         self._is_busy = False
-        """Whether the last read has returned changes."""
+        """Whether the last read has returned several commits. Then the next one probably finds some, too."""
         self._waited_at = 0.0
         """When the feed last waited for a change."""
         self.watches: WeakSet[Reader] = WeakSet()
@@ -104,7 +112,9 @@ class Feed:
         """The next commits after a position, and the position behind them. REQUIRES: `has(position)`."""
         first = bisect_right(self._times, position)
         commits = self._commits[first : first + TAKEN_MAX]
-        return commits, max(position, self.end if first + TAKEN_MAX >= len(self._commits) else commits[-1].ts)
+        if sum(map(_size_bytes, commits)) > TAKEN_BYTES_MAX:
+            del commits[max(1, bisect_right(list(accumulate(map(_size_bytes, commits))), TAKEN_BYTES_MAX)) :]
+        return commits, max(position, self.end if first + len(commits) == len(self._commits) else commits[-1].ts)
 
     async def wait(self, idle_s: float) -> None:
         """Wait until `end` has advanced. That happens with the next change, or after about `idle_s`.
@@ -180,15 +190,16 @@ class Feed:
             self._expiries = Expiries(await self._persist(lambda: reader.expiring(end)), end)
         if not self._is_behind:
             await self._net.sleep(max(0.0, self._read_at + PERIOD_S - self._net.now()))
-            if not self._is_busy or self._net.now() >= self._waited_at + WAIT_AGAIN_S:
+            if not self._is_busy or reader.has_new_leader or self._net.now() >= self._waited_at + WAIT_AGAIN_S:
                 await self._persist(lambda: reader.wait_for_change(end, self._pause_s()))
                 self._waited_at = self._net.now()
         began = self._net.now()
         window = await self._persist(lambda: reader.window(end, bytes_max=WINDOW_BYTES_MAX))
         changes, expired = self._in_order(window)
         values = await self._values_of(expired) if self._previous else {}
-        self._add(_commits(changes, expired, values), window)
-        self._read_at, self._is_busy = began, bool(changes)
+        commits = _commits(changes, expired, values)
+        self._add(commits, window)
+        self._read_at, self._is_busy = began, len(commits) > 1
         waiting, self._waiting = self._waiting, {}
         for waiter in waiting:
             if not waiter.done():
@@ -222,13 +233,12 @@ class Feed:
 
     def _in_order(self, window: Window) -> tuple[list[KeyChange], list[Expiry]]:
         """The changes of a window in commit order, and the values that have expired in its time."""
-        expiries, expired, changes = self._expiries, list[Expiry](), list[KeyChange]()
+        expiries, expired, changes = self._expiries, list[Expiry](), window.in_order()
         assert expiries is not None
-        for commit in window.commits():
-            expired += expiries.take(commit[0].commit_ts)
-            for change in commit:
+        for change in changes:
+            if change.expire_ms or expiries.next_ms is not None:
+                expired += expiries.take(change.commit_ts)
                 expiries.changed(change)
-            changes += commit
         expired += expiries.take(window.until)
         return changes, expired
 
@@ -253,12 +263,12 @@ class Feed:
     def _add(self, commits: list[Commit], window: Window) -> None:
         """Add what was read, and drop what all watches have taken or what is too much."""
         self._commits += commits
-        self._times += (commit.ts for commit in commits)
-        self._size_bytes += sum(commit.size_bytes for commit in commits)
+        self._times += map(_ts, commits)
+        self._size_bytes += sum(map(_size_bytes, commits))
         self.end, self._is_behind = window.until, window.is_shortened
         taken = min((watch.position for watch in self.watches), default=self.end)
         drop = bisect_right(self._times, taken)
-        size_bytes = self._size_bytes - sum(commit.size_bytes for commit in self._commits[:drop])
+        size_bytes = self._size_bytes - sum(map(_size_bytes, self._commits[:drop]))
         while size_bytes > BUFFER_BYTES_MAX and drop < len(self._commits) - len(commits):
             size_bytes -= self._commits[drop].size_bytes
             drop += 1
@@ -304,21 +314,30 @@ def _compacted(error: SnapshotTooOldError, position: int) -> WatchCompactedError
 
 def _commits(changes: list[KeyChange], expired: list[Expiry], values: dict[Expiry, bytes]) -> list[Commit]:
     """The changes and expiries together, by their timestamps. Values expire before changes at the same timestamp."""
-    found: list[tuple[int, Change[bytes, bytes], int]] = [
-        (expiry.ts, Change("expire", expiry.key, None, expiry.ts, values.get(expiry)), _size_of_expiry(expiry, values))
-        for expiry in expired
+    single = [
+        Commit(
+            one.commit_ts,
+            (
+                _new_change(
+                    Change, ("delete" if one.value is None else "put", one.key, one.value, one.commit_ts, one.previous)
+                ),
+            ),
+            size_of(one),
+        )
+        for one in changes
     ]
-    for change in changes:
-        kind: Literal["put", "delete"] = "delete" if change.value is None else "put"
-        shown = Change[bytes, bytes](kind, change.key, change.value, change.commit_ts, change.previous)
-        found.append((change.commit_ts, shown, size_of(change)))
-    found.sort(key=lambda entry: entry[0])
+    if expired:
+        single = sorted([*(_expiry_commit(expiry, values.get(expiry)) for expiry in expired), *single], key=_ts)
     commits = []
-    for ts, group in groupby(found, lambda entry: entry[0]):
-        entries = list(group)
-        commits.append(Commit(ts, tuple(entry[1] for entry in entries), sum(entry[2] for entry in entries)))
+    for ts, group in groupby(single, _ts):
+        commit, *others = group
+        if others:
+            together = (*commit.changes, *[other.changes[0] for other in others])
+            commit = Commit(ts, together, commit.size_bytes + sum(map(_size_bytes, others)))
+        commits.append(commit)
     return commits
 
 
-def _size_of_expiry(expiry: Expiry, values: dict[Expiry, bytes]) -> int:
-    return CHANGE_BYTES + len(expiry.key) + len(values.get(expiry, b""))
+def _expiry_commit(expiry: Expiry, previous: bytes | None) -> Commit:
+    change = Change[bytes, bytes]("expire", expiry.key, None, expiry.ts, previous)
+    return Commit(expiry.ts, (change,), CHANGE_BYTES + len(expiry.key) + len(previous or b""))

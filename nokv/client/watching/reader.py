@@ -35,8 +35,8 @@ from nokv.proto.region import Region, RegionEpoch
 PAGE: Final = 4096
 """Changes in one reply."""
 REGIONS_ABREAST: Final = 6
-"""Regions that are read at the same time. Each reply has up to 1 MiB, and the router drops replies to a client that has
-8 MiB of them unread."""
+"""Regions of one node that are read at the same time. Each reply has up to 1 MiB, and a router drops replies to a
+client that has 8 MiB of them unread."""
 LOCK_PAUSE_S: Final = 0.002
 """The first pause when a read meets a lock. Most transactions end in this time. Asking for the outcome of a live one
 would delay its commit."""
@@ -78,8 +78,13 @@ class RangeReader:
         self._previous = previous
 
         # Volatile
-        self._parts: list[KeyRange] = [wanted]
-        """The range, divided at the borders of the regions as the cache knew them last."""
+        self._lanes: list[list[KeyRange]] = [[wanted]]
+        """The range, divided at the borders of the regions as the cache knew them last. The parts in one lane are read
+        one after the other."""
+        self._asked: set[_WaitKey] = set()
+        """The leaders that the last `wait_for_change` has asked."""
+        self.has_new_leader = False
+        """Whether another leader has answered a read since then. It records no recent changes before it is asked."""
         self._recorders: dict[RegionId, int] = {}
         """The record of recent changes that the leader of each region keeps (proto.changes.AwaitChangeReply)."""
         self._waits: dict[_WaitKey, asyncio.Task[bool]] = {}
@@ -122,14 +127,14 @@ class RangeReader:
         """Send a request to each region that has none."""
         client, ctx = self._client, self.context()
         start, end = self._wanted.start, self._wanted.end
-        parts: list[KeyRange] = []
+        parts: dict[StoreId, list[KeyRange]] = {}
         keys: set[_WaitKey] = set()
         while True:
             route, store_id, endpoint = await client.sender.find_leader(ctx, client.cache.lookup, start)
             region = route.region
             is_last = not region.end or (bool(end) and end <= region.end)
             part = KeyRange(start, end if is_last else region.end)
-            parts.append(part)
+            parts.setdefault(store_id, []).append(part)
             key = region.id, region.epoch, store_id
             keys.add(key)
             if key not in self._waits:
@@ -138,7 +143,10 @@ class RangeReader:
             if is_last:
                 break
             start = region.end
-        self._parts = parts
+        self._lanes = [
+            led[at::REGIONS_ABREAST] for led in parts.values() for at in range(min(REGIONS_ABREAST, len(led)))
+        ]
+        self._asked, self.has_new_leader = keys, False
         for key in self._waits.keys() - keys:
             self._waits.pop(key).cancel()
 
@@ -180,8 +188,7 @@ class RangeReader:
         until = await self._client.oracle.get_timestamp(self.context())
         window = Window(after, until, bytes_max=bytes_max)
         if after < until:
-            groups = [self._parts[at::REGIONS_ABREAST] for at in range(min(REGIONS_ABREAST, len(self._parts)))]
-            await _together([self._read_parts(group, window, recorders) for group in groups])
+            await _together([self._read_parts(lane, window, recorders) for lane in self._lanes])
         return window
 
     async def _read_parts(self, parts: Sequence[KeyRange], window: Window, recorders: Mapping[RegionId, int]) -> None:
@@ -209,6 +216,9 @@ class RangeReader:
                 ctx, Kind.KV_CHANGES, client.cache.lookup, start, build, _decode_changes, resolve_lock=self._resolve
             )
             window.add(reply.changes)
+            route = client.cache.lookup(start)
+            if route is None or (route.region.id, route.region.epoch, route.leader_store) not in self._asked:
+                self.has_new_leader = True
             if reply.more:
                 start, start_ts = reply.resume, reply.resume_ts
             elif page_end == part.end:

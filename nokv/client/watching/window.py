@@ -6,7 +6,6 @@ becomes shorter: it drops the latest changes, which the next window reads again.
 """
 
 from collections.abc import Iterable
-from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
@@ -36,10 +35,10 @@ class Window:
 
     def add(self, changes: Iterable[KeyChange]) -> None:
         """Add changes of a page that was read up to `until`, or further."""
-        for change in changes:
-            if change.commit_ts <= self.until:
-                self._changes.append(change)
-                self._size_bytes += size_of(change)
+        until = self.until
+        added = [change for change in changes if change.commit_ts <= until]
+        self._changes += added
+        self._size_bytes += sum(map(size_of, added))
         if self._size_bytes > self._bytes_max:
             self._shorten()
 
@@ -55,10 +54,12 @@ class Window:
                 return
             size_bytes += size_of(change)
 
-    def commits(self) -> list[list[KeyChange]]:
-        """The changes in commit order. Those of one commit are together, in the order of their keys."""
-        ordered = sorted(self._changes, key=attrgetter("commit_ts", "key"))
-        return [list(group) for _ts, group in groupby(ordered, _commit_ts)]
+    def in_order(self) -> list[KeyChange]:
+        """The changes in commit order, and those of one commit in the order of their keys."""
+        self._changes.sort(key=_key)
+        self._changes.sort(key=_commit_ts)
+        return self._changes
 
 
+_key: Final = attrgetter("key")
 _commit_ts: Final = attrgetter("commit_ts")

@@ -30,7 +30,7 @@ def test_consecutive_windows_return_each_change_once_in_order_however_small_they
             size = rng.randint(1, 9)
             page, by_key = by_key[:size], by_key[size:]
             window.add(one for one in page if after < one.commit_ts <= window.until)
-        found += [one for commit in window.commits() for one in commit]
+        found += window.in_order()
         assert window.until > after
         assert window.is_shortened == (window.until < 60)
         after = window.until
@@ -40,7 +40,7 @@ def test_consecutive_windows_return_each_change_once_in_order_however_small_they
 def test_a_commit_is_never_divided_between_windows() -> None:
     window = Window(Ts(0), Ts(9), bytes_max=CHANGE_BYTES)
     window.add(change(b"%d" % number, 5) for number in range(10))
-    assert [len(commit) for commit in window.commits()] == [10]
+    assert len(window.in_order()) == 10
     assert window.until == 9
 
 

@@ -307,6 +307,15 @@ async def test_a_watch_that_does_not_read_causes_no_requests_and_misses_nothing(
         assert [(await anext(idle)).value for _ in range(20)] == [b"%d" % number for number in range(20)]
 
 
+async def test_a_watch_takes_few_bytes_at_once_so_it_keeps_little_when_it_stops_reading() -> None:
+    async with AsyncMemoryClient() as db, db.watch() as changes:
+        for number in range(4):
+            await db.put(b"%d" % number, bytes(feed.TAKEN_BYTES_MAX // 2))
+        assert (await anext(changes)).key == b"0"
+        assert changes._delivery.is_empty
+        assert [(await anext(changes)).key for _ in range(3)] == [b"1", b"2", b"3"]
+
+
 # ---- garbage collection ---------------------------------------------------------------------------------------------
 
 

@@ -4,7 +4,7 @@ import sys
 from importlib import import_module
 from typing import Final
 
-from ops.cluster_tests.program import execute
+from ops.cluster_tests.program import Program, execute
 
 PROGRAMS: Final = {
     "transactions": "transactions whose histories are checked, while processes are killed (./run chaos)",
@@ -17,16 +17,25 @@ PROGRAMS: Final = {
     "idle-cost": "measure processor time and memory of an idle cluster",
     "hot-region": "one region gets nearly all requests, and the schedulers distribute them",
     "worker-counts": "restart a node with other numbers of workers, and measure how long it takes",
+    "watches": "watchers get every change once and in order, while regions change and leaders are killed",
+    "cached-space": "a CachedSpace equals the store after each of many faults",
+    "watch-cost": "measure how soon changes reach watchers, and what watchers cost",
 }
-"""The programs and what each does. The module has the same name."""
+"""The programs and what each does. The module has the same name, unless it is in MODULES."""
+MODULES: Final = {"watches": "watching.changes", "cached-space": "watching.cached_space", "watch-cost": "watching.cost"}
+
+
+def program_of(name: str) -> Program:
+    """Load one of the PROGRAMS."""
+    program: Program = import_module(f"ops.cluster_tests.{MODULES.get(name, name.replace('-', '_'))}").PROGRAM
+    return program
 
 
 def main(arguments: list[str]) -> int:
     """Run the command. Returns the exit code."""
     if arguments and arguments[0] in PROGRAMS:
         name = arguments[0]
-        module = import_module(f"ops.cluster_tests.{name.replace('-', '_')}")
-        return execute(f"python -m ops.cluster_tests {name}", module.PROGRAM, arguments[1:])
+        return execute(f"python -m ops.cluster_tests {name}", program_of(name), arguments[1:])
     asked = arguments[:1] in (["-h"], ["--help"])
     lines = [f"  {name:<16}{text}" for name, text in PROGRAMS.items()]
     usage = [

@@ -78,42 +78,45 @@ class Report(Struct):
 class Operators:
     """Changes regions at random."""
 
-    def __init__(self, db: "nokv.AsyncClient", options: Options, log: Log) -> None:
+    def __init__(self, db: "nokv.AsyncClient", options: Options, log: Log, *, prefix: bytes = b"") -> None:
+        """`prefix`: regions are split at keys that begin with it."""
         self._db: Final = db
+        self._prefix: Final = prefix
         self._options: Final = options
         self._log: Final = log
         self._rng: Final = Random(options.seed)
         self.done: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
+        self._changes: Final[dict[str, Callable[[tuple[RegionRoute, ...]], Awaitable[object]]]] = {
+            "split": self._split,
+            "merge": self._merge,
+            "transfer": self._transfer,
+            "move": self._move,
+        }
+        if options.nodes > 3:
+            self._changes["replace"] = self._replace
 
     async def work(self, until: float) -> None:
         """One operator. It works until enough operations are done, or until this monotonic time."""
-        choices: list[tuple[str, Callable[[tuple[RegionRoute, ...]], Awaitable[object]]]] = [
-            ("split", self._split),
-            ("merge", self._merge),
-            ("transfer", self._transfer),
-            ("move", self._move),
-        ]
-        if self._options.nodes > 3:
-            choices.append(("replace", self._replace))
         while self.done.total() < self._options.operations and time.monotonic() < until:
-            name, change = self._rng.choice(choices)
-            try:
-                regions = await self._db.cluster.regions()
-                if (name == "split" and len(regions) >= REGIONS_MAX) or (
-                    name == "merge" and len(regions) <= REGIONS_MIN
-                ):
-                    continue
-                await change(regions)
-            except nokv.NokvError as error:
-                self.refused[f"{name} {type(error).__name__}"] += 1
-                continue
-            self.done[name] += 1
-            if self.done.total() % LOG_EVERY == 0:
-                self._log(f"{self.done.total()} done  {dict(sorted(self.done.items()))}  {len(regions)} regions")
+            await self.change(self._rng.choice(list(self._changes)))
+
+    async def change(self, name: str) -> None:
+        """Try one operation of a kind, unless the number of regions is at its bound."""
+        try:
+            regions = await self._db.cluster.regions()
+            if (name == "split" and len(regions) >= REGIONS_MAX) or (name == "merge" and len(regions) <= REGIONS_MIN):
+                return
+            await self._changes[name](regions)
+        except nokv.NokvError as error:
+            self.refused[f"{name} {type(error).__name__}"] += 1
+            return
+        self.done[name] += 1
+        if self.done.total() % LOG_EVERY == 0:
+            self._log(f"{self.done.total()} done  {dict(sorted(self.done.items()))}  {len(regions)} regions")
 
     async def _split(self, _regions: tuple[RegionRoute, ...]) -> None:
-        await self._db.cluster.split(key_of(self._rng.randrange(1 << 30)))
+        await self._db.cluster.split(self._prefix + key_of(self._rng.randrange(1 << 30)))
 
     async def _merge(self, regions: tuple[RegionRoute, ...]) -> None:
         at = self._rng.randrange(len(regions) - 1)

@@ -1,13 +1,12 @@
 """The command line of ops/cluster_tests. Short runs of the programs are in tests/processes/test_cluster_programs.py."""
 
 import json
-from importlib import import_module
 
 import pytest
 from msgspec import Struct
 
 from nokv.testing.cluster import ClusterError
-from ops.cluster_tests.__main__ import PROGRAMS, main
+from ops.cluster_tests.__main__ import PROGRAMS, main, program_of
 from ops.cluster_tests.program import SETTINGS, Log, Program, execute, parse, settings_of
 
 
@@ -56,8 +55,8 @@ def test_each_field_of_the_options_is_an_option_of_the_command() -> None:
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_every_program_has_a_module_with_its_name(name: str) -> None:
-    found = import_module(f"ops.cluster_tests.{name.replace('-', '_')}").PROGRAM
+def test_every_program_can_be_loaded_and_has_default_options(name: str) -> None:
+    found = program_of(name)
     assert parse(name, found, []) == found.options()
 
 

@@ -4,7 +4,7 @@ other changes of its transaction; and each value that expires is reported at its
 - All watchers must have seen the same commits in the time that both have watched. So a change that one of them has
   missed is found even if the writer does not know whether it was committed.
 - A write that was acknowledged between the first and the last operation of a watcher must be among its changes. A write
-  that has failed must never be.
+  that has failed must never be. Its deletes must be there if the watcher knows that the keys had values.
 - The expiry of a value follows from its commit timestamp. It must be reported exactly then, unless the key was written
   before.
 
@@ -12,6 +12,7 @@ A watcher that has lost its position, for example to garbage collection, continu
 """
 
 from collections.abc import Iterable, Sequence
+from heapq import heappop, heappush
 
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.testing.checkers.finding import Anomaly
@@ -46,6 +47,7 @@ def check_watches(calls: Iterable[Call]) -> list[Anomaly]:
             *_order(seen, first, last),
             *_differences(seen, expected),
             *_transactions(seen, writes),
+            *_missing_deletes(seen, writes),
             *_missing(seen, writes, follows[0][0], follows[-1][0]),
             *_expiries(seen, writes, first, last),
         ]
@@ -92,6 +94,22 @@ def _transactions(seen: Sequence[SeenCommit], writes: Writes) -> Problems:
             yield "change without a commit", f"{commit} deletes keys that no transaction in it has deleted"
 
 
+def _missing_deletes(seen: Sequence[SeenCommit], writes: Writes) -> Problems:
+    """After a commit, no key that one of its transactions deletes has a value."""
+    with_value: set[str] = set()
+    for commit in seen:
+        deleted: set[str] = set()
+        for change in commit.changes:
+            if change.kind == "put":
+                with_value.add(change.key)
+            else:
+                with_value.discard(change.key)
+            if change.number in writes:
+                deleted.update(writes[change.number][1].deletes)
+        for key in sorted(deleted & with_value):
+            yield "incomplete transaction", f"{commit} lacks the delete of {key}"
+
+
 def _missing(seen: Sequence[SeenCommit], writes: Writes, first: Call, last: Call) -> Problems:
     """Writes between the end of the first operation of a watcher and the beginning of its last one must be there."""
     known = {change.number for commit in seen for change in commit.changes}
@@ -104,15 +122,19 @@ def _expiries(seen: Sequence[SeenCommit], writes: Writes, first: int, last: int)
     """`due` has the times at which the current values expire, 0 for never. It lacks keys that were written before the
     watch began."""
     due: dict[str, int] = {}
+    queue: list[tuple[int, str]] = []
     for commit in (*seen, SeenCommit(last + 1, ())):
-        for key, ts in due.items():
-            if 0 < ts < commit.ts:
+        while queue and queue[0][0] < commit.ts:
+            ts, key = heappop(queue)
+            if due.get(key) == ts:
+                del due[key]
                 yield "missing expiry", f"{key} expired at {ts}, which is not reported before {commit}"
-        due = {key: ts for key, ts in due.items() if not 0 < ts < commit.ts}
         for change in commit.changes:
             if change.kind == "expire" and due.get(change.key, commit.ts) != commit.ts:
                 yield "unexpected expiry", f"{commit}: {change.key} expires at {due[change.key]}"
             due[change.key] = _expiry_of(change, commit, writes)
+            if due[change.key]:
+                heappush(queue, (due[change.key], change.key))
 
 
 def _expiry_of(change: SeenChange, commit: SeenCommit, writes: Writes) -> int:

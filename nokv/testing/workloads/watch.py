@@ -31,7 +31,9 @@ class Watching:
     name: ClassVar[str] = "watch"
 
     def __init__(self, keys: int = 50, *, expires: bool = True) -> None:
-        self._names: Final = {key_of(f"w{at}"): f"w{at}" for at in range(keys)}
+        self.names: Final = {key_of(f"w{at}"): f"w{at}" for at in range(keys)}
+        """The name of each key."""
+        self._choices: Final = list(self.names.values())
         self._expires: Final = expires
 
     async def prepare(self, site: Site) -> None:
@@ -39,20 +41,20 @@ class Watching:
 
     async def work(self, site: Site, operations: int) -> None:
         """Write transactions, and follow all changes of all clients."""
-        actor, follower = Actor(site), _Follower(site, self._names)
+        actor, follower = Actor(site), _Follower(site, self.names)
         for _ in range(operations):
             if site.stopping():
                 break
             if site.random.random() < FOLLOW_SHARE:
                 await actor.perform(Follow(follower.number), follower.follow)
             else:
-                await actor.perform(self._write(site, actor.new_value()), partial(_write, site))
+                await actor.perform(self.random_write(site, actor.new_value()), partial(write_together, site))
         await actor.settle()
         follower.close()
 
     async def conclude(self, site: Site) -> None:
         """Read all changes since the beginning, if garbage collection has not removed any."""
-        actor, follower = Actor(site), _Follower(site, self._names, since=1)
+        actor, follower = Actor(site), _Follower(site, self.names, since=1)
         for _ in range(LAST_TRIES):
             if await actor.perform(Follow(follower.number), follower.follow) is not None or follower.is_compacted:
                 break
@@ -62,15 +64,16 @@ class Watching:
         """Return changes that were missed, repeated, incomplete or out of order."""
         return check_watches(calls)
 
-    def _write(self, site: Site, number: int) -> WriteTogether:
+    def random_write(self, site: Site, number: int) -> WriteTogether:
         """A transaction with at least one put."""
-        names = site.random.sample(list(self._names.values()), site.random.randint(1, 4))
+        names = site.random.sample(self._choices, site.random.randint(1, 4))
         puts = site.random.randint(1, len(names))
         ttl_ms = site.random.choice(TTL_MS) if self._expires else 0
         return WriteTogether(number, tuple(sorted(names[:puts])), tuple(sorted(names[puts:])), ttl_ms)
 
 
-async def _write(site: Site, asked: WriteTogether) -> WriteTogether:
+async def write_together(site: Site, asked: WriteTogether) -> WriteTogether:
+    """Commit the transaction."""
     async with site.db.begin() as tx:
         for name in asked.puts:
             if asked.ttl_ms:

@@ -74,6 +74,13 @@ def test_each_anomaly_is_reported_with_its_name(name: str) -> None:
     assert name in {anomaly.name for anomaly in check_watches(PLANTED[name])}
 
 
+def test_a_delete_that_no_watcher_has_seen_is_reported_if_the_key_had_a_value() -> None:
+    moving = WriteTogether(2, ("b",), deletes=("a",))
+    calls = in_sequence([START, put(1, "a"), moving, follow(2, 9, seen(5, 1, "a"), seen(6, 2, "b"))])
+    assert [anomaly.name for anomaly in check_watches(calls)] == ["incomplete transaction"]
+    assert check_watches(in_sequence([START, moving, follow(2, 9, seen(6, 2, "b"))])) == []
+
+
 @pytest.mark.parametrize("name", FINE)
 def test_valid_histories_are_not_reported(name: str) -> None:
     assert check_watches(FINE[name]) == []

@@ -48,7 +48,7 @@ Percolator and TiKV keep rollback records among the commit records. In the forma
 a commit can have the same key and must be merged, and a key whose transactions keep failing gets a run of rollback
 records that every reader steps over until collection: 10,000 of them cost a read about 10 ms. NoKV avoids both
 problems, because its rollback records are separate from the commit records. Separate records cost one more lookup for
-each write, which takes about a microsecond. `tests/mvcc/test_cost.py` counts the engine calls.
+each write, which takes about a microsecond. `tests/server/mvcc/test_cost.py` counts the engine calls.
 
 Example: a transaction in two phases
 ------------------------------------
@@ -140,11 +140,10 @@ Files
     records        bytes of locks, commit records and transaction records
     key_state      state of one key: lock, newest commit, outcome of a transaction
     reader, scan   reads of single keys and of ranges
-    changes        reads of the changes between two timestamps
-    recent_changes                                     lets these reads skip keys without changes
+    scan_index     lets scans skip deleted and expired keys
+    watch          reads of the changes between two timestamps
     two_phase      the steps of two-phase commit: prewrite, commit, rollback, resolve, txn_status
     one_phase, atomic, delete_range                    writes that are committed by one log entry
     gc             garbage collection, and a region's safe point
-    range_index, empty_ranges                          let scans skip deleted and expired keys
     history        all records of one key, for diagnosis
 """

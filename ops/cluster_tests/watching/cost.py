@@ -22,7 +22,7 @@ from msgspec import Struct, structs
 import nokv
 from nokv.client.watching.feed import BUFFER_BYTES_MAX, TAKEN_BYTES_MAX, WINDOW_BYTES_MAX
 from nokv.testing.cluster import ClusterError, LocalCluster
-from ops.bench.processor_time import ProcessorTime
+from ops.bench.comparison.processor_time import ProcessorTime
 from ops.cluster_tests.program import Log, Program
 from ops.cluster_tests.watching import cost_clients as clients
 from ops.cluster_tests.watching.cost_clients import HOT_KEY, Period, in_loop

@@ -91,6 +91,8 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("regions", "--operations", "30", "--seconds", "60", *seed),
             ("crashes", "--rounds", "2", "--kill", rng.choice(("all", "children", "child")), *seed),
             ("network", "--seconds", "2"),
+            ("watches", "--changes", "3000", "--kills", "1", *seed),
+            ("cached-space", "--seconds", "15", "--keys", "2000", *seed),
         ]
         rng.shuffle(programs)
         for program in programs:

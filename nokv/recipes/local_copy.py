@@ -1,6 +1,6 @@
 """A dict that only its owner changes, while other threads read it.
 
-Reading a key is the operation of `dict` itself. Python needs about 15 ns more to find it in a subclass.
+Reading a key is the operation of `dict` itself. Python needs about 30 ns more to find it in a subclass.
 """
 
 import threading

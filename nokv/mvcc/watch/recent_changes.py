@@ -1,4 +1,4 @@
-"""Records which keys of a region have changed lately, so that reads of changes need not search the whole range.
+"""Records the latest commits of a region, so that reads of changes need not search the whole range.
 
 The leader of a region keeps such a record while clients watch keys of the region. `writer` takes the place of the
 engine for commands of the region, and records each commit that they write. Without watchers there is no record, and

@@ -92,8 +92,8 @@ def measure_period(cluster: LocalCluster, pool: Executor, options: Options, stal
         begin_s = time.monotonic() + WARM_UP_S
         period = Period(cluster.url, begin_s, begin_s + options.seconds)
         watching = None if stalled is None else pool.submit(in_loop, clients.watch, period, db.now(), stalled)
-        shares = [len(range(at, options.writers, options.processes)) for at in range(options.processes)]
-        writing = [pool.submit(in_loop, clients.write, period, share, time.time_ns()) for share in shares]
+        shares = [range(at, options.writers, options.processes) for at in range(options.processes)]
+        writing = [pool.submit(in_loop, clients.write, period, share, options.writers) for share in shares]
         meter.watch((), period.begin_s, period.end_s)
         written = [future.result() for future in writing]
         db.put(HOT_KEY, b"")

@@ -63,22 +63,25 @@ async def _processor_time(period: Period) -> float:
     return time.process_time() - before
 
 
-async def write(period: Period, writers: int, seed: int) -> Times:
-    """Put random keys. Returns the puts that were begun and acknowledged in the period."""
-    random = Random(seed)
+async def write(period: Period, numbers: range, writers: int) -> Times:
+    """Run the writers with these numbers. Returns the puts that were begun and acknowledged in the period.
+
+    Each of the `writers` has its own keys, because a client combines concurrent puts of one key into one change.
+    """
+    random = Random()
     acknowledged: dict[bytes, float] = {}
 
-    async def writer(db: nokv.AsyncClient) -> None:
+    async def writer(db: nokv.AsyncClient, keys: tuple[bytes, ...]) -> None:
         while (began := time.monotonic()) < period.end_s:
             name = random.randbytes(NAME_BYTES)
-            await db.put(random.choice(KEYS), name + FILLER)
+            await db.put(random.choice(keys), name + FILLER)
             if began >= period.begin_s:
                 acknowledged[name] = time.monotonic()
 
     async with nokv.AsyncClient(period.url) as db, asyncio.TaskGroup() as tasks:
         measured = tasks.create_task(_processor_time(period))
-        for _ in range(writers):
-            tasks.create_task(writer(db))
+        for number in numbers:
+            tasks.create_task(writer(db, KEYS[number::writers]))
     return Times(acknowledged, measured.result())
 
 

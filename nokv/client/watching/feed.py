@@ -45,9 +45,12 @@ IDLE_S: Final = 5.0
 LINGER_S: Final = 1.0
 """How long a feed stays ready while its watches process changes. Most of them wait again soon."""
 PERIOD_S: Final = 0.005
-"""Shortest time between two reads. While there are many changes, each read so returns several."""
+"""Shortest time between two reads."""
+BUSY_PERIOD_S: Final = 0.01
+"""The same while each read returns several changes. A read costs the nodes far more than a change in it, so this time
+decides both the cost of a watch and its delay, which is about half of it (`python -m ops.cluster_tests watch-cost`)."""
 WAIT_AGAIN_S: Final = 1.0
-"""While each read returns several commits, a feed does not ask for the next change first, except after this time or if
+"""While each read returns several changes, a feed does not ask for the next change first, except after this time or if
 a region has a new leader. A leader records recent changes only while it gets such requests."""
 
 R = TypeVar("R")
@@ -90,7 +93,7 @@ class Feed:
         self._is_behind = False
         """Whether there are more changes than the last read has returned."""
         self._is_busy = False
-        """Whether the last read has returned several commits. Then the next one probably finds some, too."""
+        """Whether the last read has returned several changes. Then the next one probably finds some, too."""
         self._waited_at = 0.0
         """When the feed last waited for a change."""
         self.watches: WeakSet[Reader] = WeakSet()
@@ -189,7 +192,8 @@ class Feed:
         if self._expiries is None:
             self._expiries = Expiries(await self._persist(lambda: reader.expiring(end)), end)
         if not self._is_behind:
-            await self._net.sleep(max(0.0, self._read_at + PERIOD_S - self._net.now()))
+            period_s = BUSY_PERIOD_S if self._is_busy else PERIOD_S
+            await self._net.sleep(max(0.0, self._read_at + period_s - self._net.now()))
             if not self._is_busy or reader.has_new_leader or self._net.now() >= self._waited_at + WAIT_AGAIN_S:
                 await self._persist(lambda: reader.wait_for_change(end, self._pause_s()))
                 self._waited_at = self._net.now()
@@ -197,9 +201,8 @@ class Feed:
         window = await self._persist(lambda: reader.window(end, bytes_max=WINDOW_BYTES_MAX))
         changes, expired = self._in_order(window)
         values = await self._values_of(expired) if self._previous else {}
-        commits = _commits(changes, expired, values)
-        self._add(commits, window)
-        self._read_at, self._is_busy = began, len(commits) > 1
+        self._add(_commits(changes, expired, values), window)
+        self._read_at, self._is_busy = began, len(changes) > 1
         waiting, self._waiting = self._waiting, {}
         for waiter in waiting:
             if not waiter.done():

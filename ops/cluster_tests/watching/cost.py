@@ -44,8 +44,8 @@ class Options(Struct, frozen=True):
     """Options of a run."""
 
     parts: str = ",".join(PARTS)
-    rounds: int = 7
-    seconds: float = 4.0
+    rounds: int = 12
+    seconds: float = 3.0
     writers: int = 64
     processes: int = 1
     regions: int = 1

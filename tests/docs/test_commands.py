@@ -16,6 +16,7 @@ from nokv.cli.node import node
 from nokv.config import NodeConfig
 from nokv.node.settings import file_layer, flatten, merge
 from nokv.runtime.topology import parse as parse_topology
+from ops.cluster_tests.__main__ import PROGRAMS as CLUSTER_PROGRAMS
 from tests.docs.pages import NAMES, ROOT, blocks, prose
 
 GROUPS = {"nokv": data, "nokv-node": node}
@@ -108,7 +109,7 @@ def test_python_modules_that_are_run_exist(name: str) -> None:
         folder = ROOT / module.replace(".", "/")
         assert folder.with_suffix(".py").exists() or (folder / "__main__.py").exists(), f"{name}: {module}"
         if module == "ops.cluster_tests" and program:
-            assert (folder / f"{program.replace('-', '_')}.py").exists(), f"{name}: {module} {program}"
+            assert program in CLUSTER_PROGRAMS, f"{name}: {module} {program}"
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -110,7 +110,7 @@ def build(folder: Path, *, level: int = 6) -> Path:
 def add_code(stage: Path) -> None:
     """Add NoKV from this source tree, and the installed files of its dependencies."""
     site = stage / SITE
-    shutil.copytree(ROOT / OURS, site / OURS, ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(ROOT / OURS, site / OURS, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
     for distribution in needed(OURS):
         for file in distribution.files or ():
             source = Path(str(file.locate()))

@@ -12,7 +12,7 @@ from zipfile import ZipFile
 
 import pytest
 
-from nokv.runtime.variant import variant
+from nokv.runtime.variant import COMPILED_LIBRARY, variant
 from ops.wheel.modules import compiled_modules, python_only
 from tests.sim.runner import Job, one
 
@@ -120,7 +120,8 @@ def test_the_variant_is_compiled_if_python_would_load_the_library(
     file: str, wanted: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / file).touch()
-    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "path", [str(tmp_path)])
+    monkeypatch.delitem(sys.modules, COMPILED_LIBRARY, raising=False)  # the tests may run with compiled modules
     invalidate_caches()
     assert variant() == wanted
 

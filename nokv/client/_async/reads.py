@@ -65,7 +65,7 @@ class Reads:
         self._session = session
         self._oracle = oracle
         self._resolver = resolver
-        self._coalescer = AsyncCoalescer(net, cache, self._read_batch, self._read_one, writes=False)
+        self._coalescer = AsyncCoalescer(net, cache, self._read_batch, self.read_version, writes=False)
 
     async def get_newest(
         self, ctx: CallContext, key: bytes, mode: ReadMode = ReadMode.LEASE, staleness_ms: int = 0
@@ -98,7 +98,7 @@ class Reads:
         return (await self.read_version(ctx, key, ts)).value
 
     async def read_version(
-        self, ctx: CallContext, key: bytes, ts: Ts, mode: ReadMode = ReadMode.LEASE, staleness_ms: int = 0
+        self, ctx: CallContext, key: bytes, ts: Ts = LATEST, mode: ReadMode = ReadMode.LEASE, staleness_ms: int = 0
     ) -> GetReply:
         """The version of a key at a timestamp. At LATEST it may have expired.
 
@@ -211,10 +211,6 @@ class Reads:
                 groups.append((route, store_id, chunk))
                 requests.append((endpoint, Kind.KV_BATCH_GET, route.region.id, body, due, ctx.trace))
         return list(zip(groups, await self._net.request_many(requests), strict=True))
-
-    async def _read_one(self, ctx: CallContext, key: bytes) -> GetReply:
-        """The newest version of a key, read by a separate request."""
-        return await self.read_version(ctx, key, LATEST)
 
     async def _read_batch(
         self, ctx: CallContext, pending_keys: Callable[[], tuple[bytes, ...]], on_refusal: OnRefusal

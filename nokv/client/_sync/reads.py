@@ -68,7 +68,7 @@ class Reads:
         self._session = session
         self._oracle = oracle
         self._resolver = resolver
-        self._coalescer = BlockingCoalescer(net, cache, self._read_batch, self._read_one, writes=False)
+        self._coalescer = BlockingCoalescer(net, cache, self._read_batch, self.read_version, writes=False)
 
     def get_newest(
         self, ctx: CallContext, key: bytes, mode: ReadMode = ReadMode.LEASE, staleness_ms: int = 0
@@ -101,7 +101,7 @@ class Reads:
         return (self.read_version(ctx, key, ts)).value
 
     def read_version(
-        self, ctx: CallContext, key: bytes, ts: Ts, mode: ReadMode = ReadMode.LEASE, staleness_ms: int = 0
+        self, ctx: CallContext, key: bytes, ts: Ts = LATEST, mode: ReadMode = ReadMode.LEASE, staleness_ms: int = 0
     ) -> GetReply:
         """The version of a key at a timestamp. At LATEST it may have expired.
 
@@ -214,10 +214,6 @@ class Reads:
                 groups.append((route, store_id, chunk))
                 requests.append((endpoint, Kind.KV_BATCH_GET, route.region.id, body, due, ctx.trace))
         return list(zip(groups, self._net.request_many(requests), strict=True))
-
-    def _read_one(self, ctx: CallContext, key: bytes) -> GetReply:
-        """The newest version of a key, read by a separate request."""
-        return self.read_version(ctx, key, LATEST)
 
     def _read_batch(
         self, ctx: CallContext, pending_keys: Callable[[], tuple[bytes, ...]], on_refusal: OnRefusal

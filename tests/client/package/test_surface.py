@@ -9,6 +9,7 @@ import pytest
 
 import nokv
 from nokv.client import _unasync
+from nokv.runtime.variant import COMPILED_LIBRARY
 from nokv.testing import MemoryClient
 
 ALLOWED = {"zmq", "msgspec", "sortedcontainers", "cython_runtime", "typing_extensions"}
@@ -26,7 +27,7 @@ def modules_after(code: str) -> set[str]:
 def third_party(names: set[str]) -> set[str]:
     """Without the standard library, `nokv`, and packages that the interpreter loads at its start."""
     private = {name for name in names if name.startswith("_")}
-    return names - set(sys.stdlib_module_names) - private - modules_after("") - {"nokv"}
+    return names - set(sys.stdlib_module_names) - private - modules_after("") - {"nokv", COMPILED_LIBRARY}
 
 
 def test_importing_nokv_loads_few_modules() -> None:

@@ -12,6 +12,7 @@ from nokv.proto.region import FIRST_EPOCH, Peer, Region
 from nokv.runtime.fault_sites import arm
 from nokv.storage.engine import ColumnFamily, StorageError
 from nokv.storage.wal.log import Wal
+from nokv.storage.wal.records import RecordKind
 from tests.sim.environment import loop as loop_module
 from tests.sim.environment.clock import NodeClock
 from tests.sim.environment.disk import DiskPace, Part, SimSyncer
@@ -150,7 +151,7 @@ def test_a_sync_makes_durable_what_was_flushed_when_it_began(loop: VirtualLoop) 
         part = Part(loop, pace := DiskPace(loop, rng, sync_us=1000))
         wal, done = Wal(part.disk), list[int]()
         syncer = SimSyncer(wal, loop, pace, partial(done.append, 1), sync=True)
-        wal.append(2, RegionId(1), b"\0" * 24)  # type: ignore[arg-type]
+        wal.append(RecordKind.MOVED, RegionId(1), b"\0" * 24)
         syncer.request(wal.flush())
         assert not done
         size = part.disk.used_bytes()
@@ -186,7 +187,7 @@ def test_a_sync_on_a_failed_disk_returns_the_error(loop: VirtualLoop) -> None:
     part = Part(loop, pace := DiskPace(loop, Random(1), sync_us=1000))
     wal = Wal(part.disk)
     syncer = SimSyncer(wal, loop, pace, lambda: None, sync=True)
-    wal.append(2, RegionId(1), b"\0" * 24)  # type: ignore[arg-type]
+    wal.append(RecordKind.MOVED, RegionId(1), b"\0" * 24)
     part.disk.fail_next("sync", StorageError("broken"))
     syncer.request(wal.flush())
     loop.run_for(10_000)

@@ -439,6 +439,7 @@ def test_malformed_inquiries_are_refused_and_counted() -> None:
     put(cluster, b"a", b"1")
 
 
+@pytest.mark.pure_python
 def test_collection_waits_for_outgoing_snapshots_for_a_limited_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collector, "SNAPSHOT_PAUSE_MS_MAX", 10_000)
     parts = (region(1, end=b"m", stores=1), region(2, start=b"m", stores=1))

@@ -280,6 +280,7 @@ def small_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replica_host, "DIRTY_BYTES_MAX", 20_000)
 
 
+@pytest.mark.pure_python
 def test_a_leader_that_cannot_apply_entries_transfers_its_leadership() -> None:
     """The leader answers reads until it receives an entry that it cannot apply."""
     cluster = Cluster()
@@ -292,6 +293,7 @@ def test_a_leader_that_cannot_apply_entries_transfers_its_leadership() -> None:
     assert cluster.value(cluster.answer(cluster.get(new, b"k"))) == b"v"
 
 
+@pytest.mark.pure_python
 def test_a_follower_that_cannot_apply_entries_declines_the_leadership() -> None:
     cluster = Cluster()
     leader = cluster.leader()
@@ -304,6 +306,7 @@ def test_a_follower_that_cannot_apply_entries_declines_the_leadership() -> None:
     assert not cluster.answer(cluster.put(leader, b"k", b"v"), within_ms=100).refused
 
 
+@pytest.mark.pure_python
 def test_a_leader_that_is_to_be_removed_tries_another_successor_if_one_declines() -> None:
     cluster = MemberCluster()
     leader = cluster.leader()
@@ -314,6 +317,7 @@ def test_a_leader_that_is_to_be_removed_tries_another_successor_if_one_declines(
     assert cluster.leader() == other
 
 
+@pytest.mark.pure_python
 def test_a_new_leader_that_cannot_apply_entries_transfers_its_leadership_at_once() -> None:
     cluster = Cluster()
     leader = cluster.leader()
@@ -326,6 +330,7 @@ def test_a_new_leader_that_cannot_apply_entries_transfers_its_leadership_at_once
     cluster.until(lambda: other.serves_reads, within_ms=500)
 
 
+@pytest.mark.pure_python
 def test_the_leader_stays_if_no_store_can_apply_entries() -> None:
     cluster = Cluster()
     leader = cluster.leader()

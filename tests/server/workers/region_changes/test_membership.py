@@ -331,6 +331,7 @@ def test_the_data_of_a_removed_replica_is_deleted_despite_crashes(seed: int) -> 
     assert cluster.stores[StoreId(gone)].engine.get(ColumnFamily.META, keys.apply_state_key(ONE)) is None and low == b""
 
 
+@pytest.mark.pure_python
 @pytest.mark.parametrize("restart", [False, True])
 def test_a_region_with_a_new_range_returns_after_its_old_data_is_deleted(
     restart: bool, monkeypatch: pytest.MonkeyPatch
@@ -432,6 +433,7 @@ def test_a_leadership_transfer_to_a_learner_is_refused() -> None:
     assert leader.pipeline.meter.lease_reads > before
 
 
+@pytest.mark.pure_python
 @pytest.mark.parametrize(
     ("voters", "learners", "wanted"),
     [

@@ -95,6 +95,7 @@ def test_a_rollback_completes_despite_crashes_of_all_stores() -> None:
     assert get(cluster, b"a") == b"new"
 
 
+@pytest.mark.pure_python
 def test_a_merge_completes_despite_a_crash_while_a_replica_gets_missing_entries() -> None:
     cluster = two_regions()
     put(cluster, b"a", b"old")

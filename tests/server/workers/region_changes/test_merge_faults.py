@@ -161,6 +161,7 @@ def test_a_merged_region_has_the_higher_safe_point_and_scans_again() -> None:
 # ---- slow replicas --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.pure_python
 @pytest.mark.parametrize(("source", "target"), [(1, 2), (2, 1)])
 def test_a_lagging_replica_of_the_source_gets_its_entries_from_the_log_of_the_target(source: int, target: int) -> None:
     """The lagging replica was unreachable from the check of the merge until the other replicas of the source had
@@ -354,6 +355,7 @@ def test_a_replica_that_an_incoming_snapshot_will_end_is_not_removed_before() ->
     assert data_on(cluster, 1) == data_on(cluster, 2) == data_on(cluster, 3)
 
 
+@pytest.mark.pure_python
 def test_the_snapshot_of_a_merged_region_waits_for_a_replica_that_must_repeat_a_split() -> None:
     """The source was split, and a crash has undone the split on this store.
 
@@ -423,6 +425,7 @@ def test_a_merge_is_rolled_back_if_the_target_has_changed() -> None:
     cluster.until(lambda: replicas_agree(cluster))
 
 
+@pytest.mark.pure_python
 @pytest.mark.parametrize("merged_perhaps", [False, True])
 def test_a_store_without_a_replica_of_the_target_lets_another_one_decide(merged_perhaps: bool) -> None:
     """The target's replica on this store was removed, perhaps before it had applied the commit of the merge.
@@ -453,6 +456,7 @@ def test_a_store_without_a_replica_of_the_target_lets_another_one_decide(merged_
     assert get(cluster, b"a") == b"1"
 
 
+@pytest.mark.pure_python
 def test_a_merge_is_cancelled_if_the_targets_leader_lacks_entries_of_the_source() -> None:
     cluster = two_regions()
     leader = cluster.leader(1)
@@ -658,6 +662,7 @@ def test_a_target_that_waits_for_the_source_requests_it_from_another_worker() ->
     assert data_on(cluster, 1) == data_on(cluster, 2) == data_on(cluster, 3)
 
 
+@pytest.mark.pure_python
 @pytest.mark.parametrize("was_frozen", [False, True])
 def test_an_outdated_replica_of_a_merged_region_ends_on_request_of_its_manifest(was_frozen: bool) -> None:
     """No log on this store will apply the merge, and no other store has a replica of the region."""

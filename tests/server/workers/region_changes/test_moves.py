@@ -308,6 +308,7 @@ def test_a_replica_under_steady_writes_moves(monkeypatch: pytest.MonkeyPatch) ->
     cluster.until(lambda: MoveStage.STOPPED in stages)
 
 
+@pytest.mark.pure_python
 def test_a_move_fails_if_the_engine_grows_before_the_first_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     """The view of the last checkpoint expires when the engine grows."""
 

@@ -167,6 +167,7 @@ def test_after_a_split_the_old_region_refuses_the_keys_and_the_new_one_needs_its
     assert read(cluster, 60_000, region_id=right.id).refused
 
 
+@pytest.mark.pure_python
 def test_a_frozen_region_refuses_reads() -> None:
     cluster = two_regions()
     assert not read(cluster, 60_000).refused

@@ -4,8 +4,10 @@
   time, and `./run soak` tries new ones.
 - Tests marked `pure_python` are skipped if the modules are compiled (docs/contributing/compiled-modules.md).
 - Long tests run first, so that no process is left alone with one at the end.
+- The garbage collector skips the collected tests, and runs seldom.
 """
 
+import gc
 from typing import Final
 
 import pytest
@@ -52,3 +54,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             callspec.params["seed"] += config.getoption("first_seed")
     rank = {name: at for at, name in enumerate(LONG_FIRST)}
     items.sort(key=lambda item: rank.get(f"{item.path.parent.name}/{item.path.stem}", len(rank)))
+
+
+def pytest_collection_finish() -> None:
+    """Keep thousands of tests and their modules out of later collections, one of which follows each simulator run."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(20_000)

@@ -340,7 +340,7 @@ def database_fault(part: Path) -> str:
 
 def missing_text(what: str) -> str:
     """What to do about a part of a store's data that is not there."""
-    return f"{what} are missing: mount their volume or restore them; if that cannot be, {REJOIN_REMEDY}"
+    return f"{what} are missing: mount their volume or restore them; if you cannot, {REJOIN_REMEDY}"
 
 
 def worker_directory(worker_id: WorkerId) -> str:
@@ -605,7 +605,7 @@ def read_join_record(data_dir: str | os.PathLike[str]) -> JoinRecord | None:
     try:
         return msgspec.json.decode(data, type=JoinRecord)
     except msgspec.DecodeError as error:
-        reason = f"{JOIN_FILE} is damaged ({error}); restore it; if that cannot be, {REJOIN_REMEDY}"
+        reason = f"{JOIN_FILE} is damaged ({error}); restore it; if you cannot, {REJOIN_REMEDY}"
         raise DamagedDataError(path.parent, reason) from error
 
 

@@ -400,7 +400,7 @@ class Worker:
         if lost:
             raise CorruptionError(
                 f"regions {lost} were served here before, but this worker's data directory does not have them: "
-                f"restore it; if that cannot be, {REJOIN_REMEDY}"
+                f"restore the directory; if you cannot, {REJOIN_REMEDY}"
             )
         for region in fresh:
             make_replica(self.engine, RaftLog(self.wal, region.id), region)

@@ -524,7 +524,7 @@ class AsyncSpaceCalls(Generic[K, V]):
 
     def _writable(self) -> AsyncWritable:
         if not hasattr(self._target, "put"):
-            raise UsageError("a snapshot cannot be written")
+            raise UsageError("a snapshot is read-only: write through a client or a transaction")
         return cast("AsyncWritable", self._target)
 
     def _store(self, wanted: str = "this operation") -> AsyncStore:

@@ -527,7 +527,7 @@ class SpaceCalls(Generic[K, V]):
 
     def _writable(self) -> Writable:
         if not hasattr(self._target, "put"):
-            raise UsageError("a snapshot cannot be written")
+            raise UsageError("a snapshot is read-only: write through a client or a transaction")
         return cast("Writable", self._target)
 
     def _store(self, wanted: str = "this operation") -> Store:

@@ -141,7 +141,9 @@ class StoreLifecycle:
             return self._replica.not_leader()
         if record is None or record.nonce != request.nonce or self._state.store(store_id) is None:
             return errors.StoreRefused(
-                store_id, StoreRefusalReason.UNKNOWN, f"there is no store {store_id} with these data"
+                store_id,
+                StoreRefusalReason.UNKNOWN,
+                f"store {store_id} is not in the cluster, or is registered with another data directory",
             )
         is_copy = runs.is_copy(store_id, request.token, now_ms)
         if is_copy is None:

@@ -29,7 +29,7 @@ Terms
 -----
 call        One method call of the program. It has one deadline, which includes all retries: `timeout`, or less inside
             `with nokv.deadline(s)`. Its state is a `CallContext`.
-attempt     One request of a call to one store. It may take a part of the time that is left.
+attempt     One request of a call to one store. It may use a part of the call's remaining time.
 route       A region with its leader, as the region cache knows it. It may be outdated; then the store refuses.
 remedy      What to do after a refusal. `proto.errors.REMEDY` defines it, and `routing/retry.py` applies it.
 link        One connection to one node, from the handshake to its end. A new connection is a new link.
@@ -42,8 +42,8 @@ Guarantees
   dropped, so a cancelled call cannot affect another one on the same connection.
 - A write is applied at most once. All its attempts carry the same start timestamp, by which the store recognises a
   repeated request and returns the first outcome.
-- An error says truthfully whether something may have been written. Its `outcome` is "not_applied" only if that is
-  certain.
+- An error says truthfully whether something may have been written. Its `outcome` is "not_applied" only if it is certain
+  that nothing was written.
 - A timestamp is issued after the call that uses it began. Batching never returns an older one.
 - The clock, the network and the random source can be replaced: `AsyncClient(dial=..., random=...)` on a loop with
   virtual time runs a whole program deterministically.
@@ -80,11 +80,11 @@ Store 1 leads region 7. A program calls `put(b"k", b"v")` with a timeout of 5 s.
 3. 3 ms: the connection breaks. The attempt ends with LOST_ANSWER. From now on the write may be applied, and store 1 is
    skipped.
 4. 3 ms: the client sends the same request to store 2. It answers NotLeader(leader: store 1), and store 3 does the
-   same. Now all stores have failed. The client waits, loads the routes again, and starts with all stores.
+   same. Now all stores have failed. The client waits, loads the routes again, and tries all stores again.
 5. 1.2 s: store 3 is elected. Its log has the entry that store 1 proposed. It finds start_ts 96 already committed and
    answers with that commit. So the write is applied once, and the call returns.
 6. If no store had been elected within 5 s: TimeoutError with the outcome "unknown", and the last failure as
-   `__cause__`. The error has the key and start_ts 96, with which `resolve` asks for the outcome later.
+   `__cause__`. The error has the key and start_ts 96, so `resolve` can determine the outcome later.
 
 Two clients from one source
 ---------------------------
@@ -92,8 +92,8 @@ The blocking client gives each thread its own connections, so a call needs no ot
 Modules that cannot be generated have twins with equal interfaces (see `_unasync`). The types are exact in both clients:
 no method returns "an awaitable or a value".
 
-Both clients work in signal handlers, which Python runs in the middle of other calls, and in the child of a fork
-(`connections/forks.py`).
+Both clients work in the child of a fork (`connections/forks.py`), and in signal handlers, which Python runs in the
+middle of other calls.
 
 Not included
 ------------

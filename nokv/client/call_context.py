@@ -37,9 +37,9 @@ ATTEMPT_S: Final = 1.0
 ATTEMPT_DOUBLINGS_MAX: Final = 6
 """Attempts take up to 64 s."""
 ATTEMPT_S_MIN: Final = 0.05
-"""An attempt gets half of the time that is left, or all of it if less than this is left."""
+"""An attempt gets at most half of the remaining time. With less time than this left, it gets all of the time."""
 REDIRECTS_MAX: Final = 16
-"""Redirects to follow without a pause. A region has fewer replicas, and is split less often in this time."""
+"""Redirects to follow without a pause. One call normally meets fewer replicas and splits than this."""
 CLOCK_S: Final = 0.001
 """Resolution of the clocks of event loops."""
 TRACE_MASK: Final = 0xFFFFFFFF
@@ -104,8 +104,8 @@ def _now() -> float:
 def new_trace_ids(random: Random) -> Iterator[int]:
     """Trace ids for the calls of one client. Any thread may take the next one.
 
-    They start at a random number, so that clients differ. The state of `random` does not change, because a seed must
-    keep its meaning.
+    They start at a random number, so that clients differ. The state of `random` does not change, so that trace ids do
+    not alter a seeded run.
     """
     twin = Random()
     with suppress(NotImplementedError):  # SystemRandom has no state
@@ -156,7 +156,7 @@ class RegionAttempts:
         self.skipped: dict[StoreId, SkipReason] = {}
         self.busy_answers = 0
         self.disk_full: NokvError | None = None
-        """The last refusal of a leader whose disk is nearly full. It is the cause to report, whatever others answer."""
+        """The last refusal of a leader whose disk is nearly full. It takes precedence as the reported cause."""
         self._asked_again: set[StoreId] = set()
         self._seen: set[tuple[RegionEpoch, frozenset[StoreId]]] = set()
 
@@ -170,7 +170,7 @@ class RegionAttempts:
         self.is_new(region)
 
     def is_new(self, region: Region) -> bool:
-        """Whether the call has not seen the region with this epoch and on these stores before."""
+        """Whether this epoch and set of stores of the region are new to the call."""
         known, stores = len(self._seen), frozenset(peer.store_id for peer in region.peers)
         self._seen.add((region.epoch, stores))
         return len(self._seen) > known
@@ -302,7 +302,7 @@ class CallContext:
         return now + min(limit_s, share_s)
 
     def pause(self, delay_s: float, now: float) -> float:
-        """How long to wait if a delay of `delay_s` is wanted: not beyond the deadline.
+        """The delay `delay_s`, shortened so that it ends by the deadline.
 
         Raises:
             NokvError: the deadline has passed.

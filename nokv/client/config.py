@@ -78,7 +78,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
 
     @property
     def address(self) -> str:
-        """The nodes in the form of a URL without options, or the path of the topology file. For people."""
+        """The nodes in the form of a URL without options, or the path of the topology file. For messages."""
         if not self.seeds:
             return self.topology
         return f"{'nokv+curve' if self.curve else 'nokv'}://{','.join(self.seeds)}"
@@ -96,8 +96,8 @@ def config_of(
 ) -> ClientConfig:
     """The configuration from a URL (None: $NOKV_URL, else the local node) and keyword arguments.
 
-    Arguments that are None count as missing. With a topology file, no URL is needed. A ClientConfig in place of the URL
-    is used with the arguments as changes. Texts may have the same form as in a URL, e.g. from an environment variable.
+    Arguments that are None count as missing. With a topology file, no URL is needed. A ClientConfig may replace the
+    URL; the arguments then override its fields. Values may be strings as in a URL, e.g. from an environment variable.
 
     Raises:
         UsageError: the URL or a value is invalid.
@@ -142,7 +142,7 @@ def parse_url(url: str) -> dict[str, object]:
 
 
 def _argument(name: str, value: object) -> object:
-    """The value of an argument, as ClientConfig has it."""
+    """Convert an argument to the type of its field in ClientConfig."""
     if name in _SPANS:
         return _seconds(name, value) if isinstance(value, str) else checked_seconds(name, value)
     if name in _COUNTS:

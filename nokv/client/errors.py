@@ -101,7 +101,7 @@ class ClientClosedError(UsageError):
 
 
 class ClientForkedError(UsageError):
-    """A signal handler has forked the process during this call, which only the parent continues. The child can use the
+    """A signal handler forked the process during this call. Only the parent continues the call. The child can use the
     client for other calls."""
 
     default_code = "client_forked"
@@ -169,10 +169,10 @@ class UnreachableError(NokvError):
 
     - reads: always.
     - writes: if `outcome` is "not_applied".
-    - If `outcome` is "unknown", the first call may still be applied. Then repeat only what may happen twice: a `put` or
-      `delete` of a key that nobody else writes, but not `add` or `append`.
+    - If `outcome` is "unknown", the first call may still be applied. Then repeat only calls that are safe to apply
+      twice: a `put` or `delete` of a key that nobody else writes, but not `add` or `append`.
 
-    Two errors need more than a repetition. AuthError is a ConnectError, but will not pass by itself: its `retryable` is
+    Two errors need more than a repetition. AuthError is a ConnectError, but is permanent: its `retryable` is
     False. CommitUnknownError is not an UnreachableError, because its `resolve` has to find out the outcome first.
     """
 
@@ -265,7 +265,7 @@ class CommitUnknownError(NokvError):
     def resolve(self, db: "Client | None" = None, *, timeout: float | None = None) -> int | None:
         """The commit timestamp of the transaction, or None if it is rolled back. Both are final.
 
-        While the transaction's locks are alive, this waits until they expire, and then rolls it back.
+        While the transaction's locks are alive, this method waits. If they expire, it rolls the transaction back.
 
         Args:
             db: the client to use. By default the one that raised the error, while it is open.
@@ -342,8 +342,8 @@ class SnapshotTooOldError(NokvError):
 
 
 class WatchCompactedError(NokvError):
-    """Garbage collection has removed changes that a watch has not read yet, because it has not read for long
-    (`gc.lifetime_ms`, 10 minutes), or begins in the past.
+    """Garbage collection has removed changes that a watch has not read yet, because the watch fell behind by
+    `gc.lifetime_ms` (10 minutes) or starts too far in the past.
 
     `position`: every change up to this timestamp was read. `earliest`: the earliest timestamp at which a watch can
     begin now. To continue without a gap, read a new snapshot, and watch from its `ts`.
@@ -368,7 +368,7 @@ class AlreadyExistsError(NokvError):
 
 
 class MembershipError(NokvError):
-    """The region's leader refuses a change of its replicas. `code` is the reason. If it may pass,
+    """The region's leader refuses a change of its replicas. `code` is the reason. If the reason is temporary,
     `retryable` is true."""
 
     default_code = "impossible"
@@ -379,13 +379,13 @@ class MembershipError(NokvError):
 
 
 class StoreRefusedError(NokvError):
-    """A store may not join, leave or stay. `code` is the reason."""
+    """The cluster refuses to add a store, decommission it, or cancel its decommission. `code` is the reason."""
 
     default_code = "wrong_state"
 
 
 class ServerError(NokvError):
-    """The node reports an internal error, or requests in the wrong order. `code` is the reason."""
+    """The node reports an internal error, or that it received requests in the wrong order. `code` is the reason."""
 
     default_code = "server"
 

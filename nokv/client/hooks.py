@@ -1,9 +1,9 @@
 """Hooks: objects that are informed about the calls of a client, for metrics and traces.
 
-Hooks get names, times and errors, but never keys or values. A client without hooks has no cost for them.
+Hooks get names, times and errors, but never keys or values. A client without hooks has no overhead.
 
 The `trace` of a call also appears in the slow log of every node that it reached, in `NokvError.trace`, and in the
-logger `nokv.net` if that had the level DEBUG when the client was made. If several calls share a request for a
+logger `nokv.net` if its level was DEBUG when the client was created. If several calls share a request for a
 timestamp, the request has the trace of one of them.
 """
 
@@ -53,5 +53,5 @@ class CallLog:
 
 
 def with_call_log(hooks: Iterable[Hooks]) -> tuple[Hooks, ...]:
-    """The hooks of a client. If the log level is DEBUG when it is made, its calls are logged, too."""
+    """The hooks of a client. If the log level is DEBUG when the client is created, they include a call log."""
     return (*hooks, CallLog()) if _log.isEnabledFor(logging.DEBUG) else tuple(hooks)

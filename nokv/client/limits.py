@@ -52,7 +52,7 @@ _NAMES: Final = tuple(Limits.__struct_fields__)
 
 
 def checked_key(key: BytesLike, bytes_max: int = KEY_BYTES_MAX) -> bytes:
-    """The key as bytes. Pass `key_bytes_max` only for writes, because longer keys may exist from before.
+    """The key as bytes. Pass `key_bytes_max` only for writes, because longer keys may predate the limit.
 
     Raises:
         TypeError: not bytes-like.

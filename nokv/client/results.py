@@ -20,8 +20,8 @@ class KV(NamedTuple):
 
     @property
     def expire_ms(self) -> int:
-        """When the value expires, in milliseconds since 1970 by the oracle's clock. 0: never. Copies of a store need
-        it."""
+        """When the value expires, in milliseconds since 1970 by the oracle's clock. 0: never. Tools that copy data use
+        this to preserve the expiry."""
         return 0
 
 

@@ -1,6 +1,6 @@
 """A background task that works for a recipe. The twin for threads is `blocking_helper`.
 
-It does not know the deadline of the block in which it was started.
+The task does not inherit the deadline of the block that starts it.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ class AsyncHelper:
         self._task = self._loop.create_task(run(), name=self._name, context=Context())
 
     def notify(self) -> None:
-        """Let all `wait_for` look again."""
+        """Make every `wait_for` check its condition again."""
         self._changed.set()
         self._changed = asyncio.Event()
 

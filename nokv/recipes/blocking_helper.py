@@ -29,7 +29,7 @@ class BlockingHelper:
         self._thread.start()
 
     def notify(self) -> None:
-        """Let all `wait_for` look again."""
+        """Make every `wait_for` check its condition again."""
         with self._changed:
             self._changed.notify_all()
 

@@ -1,6 +1,6 @@
 """A dict that only its owner changes, while other threads read it.
 
-Reading a key is the operation of `dict` itself. Python needs about 30 ns more to find it in a subclass.
+Reads use the method of `dict` itself. Looking up that method through a subclass adds about 30 ns.
 """
 
 import threading

@@ -106,7 +106,7 @@ class LocalCluster:
         self.clocks = self._node_clocks() if clocks else {}
 
     def _topology(self, ports: Sequence[tuple[int, int]], regions: int) -> Topology:
-        """The cluster id in the data directory, or a new one."""
+        """The topology in the data directory, or a new one with a random cluster id."""
         if self.topology_path.exists():
             return parse(self.topology_path.read_bytes())
         public = self.keys.public if self.keys is not None else [""] * len(ports)
@@ -139,7 +139,7 @@ class LocalCluster:
         return LocalNode(store.id, address, arguments, self.data_root / f"{name}.log", http_addr=http)
 
     def _relays(self) -> SlowNetwork:
-        """Relays at the addresses in the topology. The nodes listen on other ports and advertise these."""
+        """Start relays at the topology's addresses. The nodes advertise these addresses but listen on other ports."""
         self._relay_lease = PortLease(2 * len(self.nodes))
         network, free = SlowNetwork(self._node_at), iter(self._relay_lease.ports)
         for node, store in zip(self.nodes, self.topology.stores, strict=True):
@@ -168,7 +168,7 @@ class LocalCluster:
     def join(self, *, settings: Mapping[str, object] | None = None, timeout_s: float = READY_TIMEOUT_S) -> LocalNode:
         """Start another node, which joins this cluster and gets its store id from it, and wait until it serves.
 
-        With `curve` the new node gets its own key, and the others allow it on both planes.
+        With `curve` the new node gets its own key, and the other nodes accept that key on client and peer connections.
 
         Raises:
             ClusterError: the node ended, or does not serve in time.
@@ -212,7 +212,7 @@ class LocalCluster:
 
     @property
     def url(self) -> str:
-        """The URL for clients: all nodes, or with keys the first node, which tells the keys of the others."""
+        """The URL for clients, with all nodes. With CURVE it has only the first node, which lists the others' keys."""
         addresses = [store.client_addr for store in self.topology.stores]
         if self.keys is None:
             return "nokv://" + ",".join([*addresses, *(node.client_addr for node in self.nodes[len(addresses) :])])

@@ -35,8 +35,8 @@ def children_of(node: LocalNode) -> list[psutil.Process]:
 
 
 def start_doomed(node: LocalNode, site: str) -> int:
-    """Start a node in which one process of each kind dies once at a fault site. Returns the number of such deaths so
-    far."""
+    """Start a node in which one process of each kind dies once at a fault site. Returns the number of such deaths
+    before this start."""
     before = deaths_at(node, site)
     os.environ[FAULT_SITE] = f"{site}:1:kill"
     try:
@@ -115,7 +115,7 @@ def is_whole(cluster: LocalCluster, node: LocalNode) -> bool:
 
 
 def supervisor_of(node: LocalNode) -> psutil.Process:
-    """The supervisor. While it is paused, it starts nothing again."""
+    """The supervisor. While it is paused, it restarts no process."""
     return psutil.Process(node.pid)
 
 
@@ -151,8 +151,8 @@ def pick_child(node: LocalNode, random: Random) -> Victim:
 
 
 def block(admin: AdminClient, node: LocalNode, stores: Iterable[int]) -> None:
-    """Disconnect a node from these stores in both directions; an empty list reconnects it. Returns when it is in
-    effect.
+    """Disconnect a node from these stores in both directions; an empty list reconnects it. Returns when the change is
+    in effect.
 
     Raises:
         AdminError: no answer in time, or `chaos.enabled` is off there.

@@ -1,8 +1,8 @@
 """A running cluster for tests: clients, faults by name, and a method that repairs everything afterwards.
 
-A test can break the cluster in one line (`cluster.kill_worker(2)`), and the next test finds it in order. A fault is in
-effect when its call returns. `heal` ends all faults of this harness and returns when all nodes are up and every region
-has a leader. Nodes are numbered from 1, workers from 0.
+A test can break the cluster in one line (`cluster.kill_worker(2)`), and the next test still gets a healthy cluster. A
+fault is in effect when its call returns. `heal` ends all faults of this harness and returns when all nodes are up and
+every region has a leader. Nodes are numbered from 1, workers from 0.
 """
 
 import time
@@ -124,7 +124,8 @@ class Harness:
 
     @contextmanager
     def delayed(self, *nodes: int, seconds: float) -> Iterator[None]:
-        """Delay everything that these nodes send and receive, from programs, too. Without nodes: the whole network.
+        """Delay everything that these nodes send and receive, including client traffic. Without nodes: the whole
+        network.
 
         Each direction is delayed, so a reply comes 2 * `seconds` later. The cluster must have relays: mark the test
         `nokv_cluster(relayed=True)`, or start `LocalCluster(relayed=True)`.
@@ -140,11 +141,11 @@ class Harness:
 
     @contextmanager
     def wrong_clock(self, *nodes: int, seconds: float) -> Iterator[None]:
-        """Set the wall clocks of these nodes ahead by so many seconds (negative: behind). Without nodes: of all.
+        """Set the wall clocks of these nodes ahead by `seconds` (negative: behind). Without `nodes`: of all nodes.
 
         The time of the cluster follows the clocks of the majority within about a second, and never goes back: after a
-        test with most clocks ahead, it runs at half speed until the clocks have caught up. Give such a test a cluster
-        of its own.
+        test with most clocks ahead, cluster time runs at half speed until the clocks have caught up. Give such a test a
+        cluster of its own.
         """
         clocks = [self.cluster.clocks[self._node(node).store_id] for node in nodes or self.cluster.clocks]
         if not clocks:

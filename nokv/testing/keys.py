@@ -43,9 +43,9 @@ def make_keys(folder: Path, nodes: int) -> ClusterKeys:
 
 
 def add_node(folder: Path, name: str, keys: ClusterKeys) -> tuple[Path, str]:
-    """Create the key of another node. Returns its public key.
+    """Create the key of another node. Returns the key directory and the public key.
 
-    The other nodes allow it as a client, which lets it ask to join, and as a peer.
+    The other nodes accept the key for peer connections, and for client connections so that the node can ask to join.
     """
     directory = folder / f"keys-{name}"
     public = make_node_dir(directory).public.decode()

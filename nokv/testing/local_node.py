@@ -1,7 +1,8 @@
 """One real node of a test cluster: start, stop, kill and pause its processes.
 
-`kill` ends all processes of the node at once, as a power cut does. After `kill` and `stop`, and after the end of the
-process that started the node from its main thread, none of them is left. One log file contains all runs.
+`kill` ends all processes of the node at once, as a power cut does. No process of the node survives `kill` or `stop`. If
+the node was started from the main thread, it also ends with the process that started it. One log file contains all
+runs.
 """
 
 import os
@@ -57,7 +58,8 @@ class LocalNode:
         return self._process.pid
 
     def add_arguments(self, *arguments: str) -> None:
-        """Further arguments of `nokv-node start`, from the next start on. The last one of the same name counts."""
+        """Further arguments of `nokv-node start`, from the next start on. If an option is repeated, the last one
+        wins."""
         self._command += arguments
 
     def start(self) -> None:
@@ -141,7 +143,7 @@ class LocalNode:
             return []
 
     def children(self, kind: str) -> list[psutil.Process]:
-        """The process ids of one kind of child, workers in the order of their index."""
+        """The child processes of one kind, workers in the order of their index."""
         assert kind in KINDS
         found = []
         for process in self.processes():

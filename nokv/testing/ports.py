@@ -1,8 +1,8 @@
 """Reserved ports for test clusters, also while a node is down between a kill and its restart.
 
 Ports from bind(0) are ephemeral: while the node is down, any outgoing connection of the machine may take them. So ports
-come from a range below the ephemeral one. A lock file holds each port as long as the lease, so that parallel test
-processes never choose the same.
+come from a range below the ephemeral one. A lock file reserves each port until the lease is closed, so parallel test
+processes never choose the same port.
 """
 
 import fcntl

@@ -1,7 +1,7 @@
 """A slow network on this machine: relays that can delay what passes between nodes, and between programs and nodes.
 
 Each node of a relayed cluster advertises the addresses of its relays, so all connections pass through one. Relays
-listen on loopback, need no rights, and run on a thread of the test's process.
+listen on loopback, need no privileges, and run on a thread of the test's process.
 
 - Data keep their order. Without a delay, a relay costs about 0.1 ms for each message.
 - A delay applies to everything that is sent while it is set.
@@ -18,7 +18,7 @@ from typing import Any, Final
 
 CHUNK_BYTES: Final = 64 << 10
 CHUNKS_MAX: Final = 1024
-"""Pieces of one connection that are under way. More wait in the sender, as on a real connection."""
+"""Chunks that a relay buffers for one connection. Further data waits in the sender, as on a real connection."""
 EVERYBODY: Final = frozenset({-1})
 
 
@@ -60,7 +60,7 @@ class SlowNetwork:
         self._run(listen())
 
     def set_delay(self, seconds: float, nodes: Collection[int] = EVERYBODY) -> None:
-        """Delay what these nodes send and receive, each way. It replaces the delay before."""
+        """Delay what these nodes send and receive, each way. This replaces the previous delay."""
         self._delay_s, self._slow = seconds, nodes
 
     def delay_s(self, ends: Collection[int]) -> float:
@@ -110,7 +110,7 @@ class SlowNetwork:
                 one.transport.abort()
 
     async def _find_source(self, port: int, ends: set[int]) -> None:
-        """Add the node that has opened a connection. Data pass meanwhile, because that takes long on a busy machine."""
+        """Add the node that has opened a connection. The lookup is slow on a busy machine, so data passes meanwhile."""
         ends.add(await self._loop.run_in_executor(self._finder, self._node_of, port))
 
     async def _receive(

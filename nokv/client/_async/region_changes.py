@@ -1,7 +1,7 @@
 """Administrative changes of regions: split, merge, replicas, leaders and workers. The API is `AsyncCluster`.
 
 Most changes take several steps at several nodes, and regions may change meanwhile. So each change reads the current
-state, asks for the next step, and repeats that until the result is there.
+state, asks for the next step, and repeats until the change is complete.
 
 - Each request names the region epochs that it was made for, or the wanted state. A repeated request has no second
   effect, and a change that was interrupted continues when it is requested again.
@@ -52,7 +52,7 @@ Tell = Callable[[str], None]
 SPLIT_KEYS_MAX: Final = 64
 """Split keys in one request. A region accepts no more."""
 MEMBERSHIP_RETRY_S: Final = 0.2
-"""Pause before a refused replica change is requested again. The leader has waited for a moment itself."""
+"""Pause before a refused replica change is requested again. The leader already waits briefly before it refuses."""
 JOINT_S: Final = 0.02
 """Pause while a region leaves a joint configuration, which takes a few round trips."""
 LEADER_POLL_S: Final = 0.1
@@ -61,7 +61,7 @@ LEADER_POLLS: Final = 20
 """Checks before the transfer is requested again. Raft gives up a transfer to a slow target after an election
 timeout."""
 MOVE_POLL_S: Final = 0.05
-"""Pause between two questions for the progress of a move."""
+"""Interval for polling the progress of a move."""
 DIFFERENT_WORKERS: Final = "workers"
 """`InvalidArgument.field` of a refused merge if a store serves the two regions by different workers."""
 
@@ -98,7 +98,7 @@ class RegionChanges:
         self._cache = cache
 
     async def _current_region(self, ctx: CallContext, region_id: int) -> Region:
-        # Load the routes, but read the cache: it may have learned newer ones from other answers.
+        # Load the routes, then use the cache, not the reply: the cache may have newer routes from other answers.
         await self._routes.load(ctx)
         for route in self._cache.routes():
             if route.region.id == region_id:
@@ -189,7 +189,7 @@ class RegionChanges:
     # ---- replicas ---------------------------------------------------------------------------------------------------
 
     async def add_peer(self, ctx: CallContext, region_id: int, store_id: int, tell: Tell, *, learner: bool) -> Region:
-        """Add a replica as a learner, and give it a vote once it has caught up, unless `learner`."""
+        """Add a replica as a learner, and promote it once it has caught up, unless `learner` is set."""
         tell(f"adding a learner on store {store_id}")
         region = await self._change_peers(ctx, region_id, [(_ADD, store_id)], tell)
         if not learner:
@@ -205,7 +205,7 @@ class RegionChanges:
     async def replace_peer(
         self, ctx: CallContext, region_id: int, from_store: int, to_store: int, tell: Tell
     ) -> Region:
-        """Add a replica as a learner, then give it the vote of another one in a single step."""
+        """Add a replica as a learner, then promote it and remove the old replica in one membership change."""
         if from_store == to_store:
             raise ctx.failed(UsageError("a replica cannot replace itself"))
         region = await self._current_region(ctx, region_id)
@@ -215,7 +215,7 @@ class RegionChanges:
         region = await self._change_peers(ctx, region_id, [(_ADD, to_store)], tell)
         voters = [peer for peer in region.peers if peer.role is PeerRole.VOTER]
         if all(peer.store_id == from_store for peer in voters):
-            # A single voter can transfer its leadership only after the other replica has a vote.
+            # A single voter can transfer its leadership only after the new replica is a voter.
             tell(f"promoting the replica on store {to_store}")
             await self._change_peers(ctx, region_id, [(_PROMOTE, to_store)], tell)
             return await self.remove_peer(ctx, region_id, from_store, tell)

@@ -1,6 +1,6 @@
 """Batches concurrent single-key calls into one request per region.
 
-Most of the cost of a small read or write is the request around it: in the client, in two processes of the leader's
+Most of the cost of a small read or write is per-request overhead: in the client, in two processes of the leader's
 node, in the log and at every replica. Calls that start in one iteration of the event loop are concurrent, so they may
 take effect in any order, and also at the same moment.
 
@@ -9,9 +9,9 @@ this wait, the answers of the regions arrive at different times and split the ca
 of a round also share one request for timestamps and one message to each node (`./run bench --compare versions`, cases
 `put-1c-8r` and `put-8c-8r`).
 
-- A call waits at most as long as the last call took, within WAIT_S_MAX and SLOW_WAIT_S_MAX. A call without an answer
-  delays only the next round.
-- A call that is alone for its region is sent separately, and so is one whose deadline is near.
+- The limit of the wait is the duration of the last call, clamped between WAIT_S_MAX and SLOW_WAIT_S_MAX. A call without
+  an answer delays only the next round.
+- A call is sent separately if it is the only call for its region, or if its deadline is near.
 - If the key of a call is locked, conflicts or is throttled, the call leaves the batch and is retried separately. After
   a refusal that concerns the whole batch, such as a full disk, all calls are retried separately.
 - A write is in one request at a time. It leaves a batch only after the store has answered that nothing was written.
@@ -71,7 +71,7 @@ class _SendSeparatelyError(Exception):
 
 
 class _SharedHooks:
-    """Hooks of a batch that report its failures to all its calls."""
+    """Hooks that report the failures of a batch to every call in the batch."""
 
     def __init__(self, contexts: Sequence[CallContext]) -> None:
         self._contexts = contexts
@@ -133,7 +133,7 @@ class _Batch(Generic[T, R]):
         return self.ctx.maybe_applied or self.ctx.attempts > self._refusals
 
     def pending_items(self) -> tuple[T, ...]:
-        """The items to send: those of calls that still wait. Of two writes to one key, the later one.
+        """The items of the calls that still wait. If two calls write the same key, only the later write is sent.
 
         Raises:
             _SendSeparatelyError: no call waits any more.

@@ -67,7 +67,7 @@ class AsyncBackgroundTask:
     async def _finish(self, timeout_s: float) -> None:
         """Let the task finish its work for up to `timeout_s`."""
         if self._task is not None:
-            self.wake()  # it may wait for a later time
+            self.wake()  # the task may be sleeping
             await asyncio.wait((self._task,), timeout=timeout_s)
 
 

@@ -131,9 +131,9 @@ class AsyncNet:
     ) -> Answer:
         """Send one request and wait for its answer until `due`.
 
-        If max_inflight requests are in flight, it waits for a free slot until `slot_due`, and `due` moves by this time.
-        The body is made when the request is sent, after `renew_timestamp` if the wait was long. So cancelled parts are
-        not sent. `unbounded` requests need no slot.
+        If max_inflight requests are in flight, the request waits for a free slot until `slot_due`, and `due` is
+        extended by the time waited. The body is made when the request is sent, after `renew_timestamp` if the wait was
+        long. So the body omits calls that were cancelled meanwhile. `unbounded` requests need no slot.
         """
         if unbounded:
             return await self._exchange(endpoint, kind, region.id, build(region), due, trace)
@@ -268,7 +268,7 @@ class AsyncNet:
             if waiter in self._slot_waiters:
                 self._slot_waiters.remove(waiter)
             elif not waiter.cancelled() and waiter.exception() is None:
-                self._release_slot()  # it had got the slot already
+                self._release_slot()  # this waiter already received the slot
             raise
         except TimeoutError:
             if waiter in self._slot_waiters:  # else _release_slot has removed it since the timeout
@@ -279,7 +279,7 @@ class AsyncNet:
         return True
 
     def _release_slot(self) -> None:
-        """Pass the slot to the first waiter, so that a new request cannot take it before."""
+        """Pass the slot to the first waiter, so that a new request cannot overtake the waiters."""
         while self._slot_waiters:
             waiter = self._slot_waiters.popleft()
             if not waiter.done():
@@ -411,7 +411,7 @@ class AsyncNet:
             self._idle.set_result(None)
 
     def on_close(self, finish: Callable[[float], Awaitable[None]]) -> None:
-        """Await `finish(seconds)` on closing, after the calls have ended and before the connections do."""
+        """Await `finish(seconds)` on closing, after the calls have ended and before the connections close."""
         self._close_callbacks.append(finish)
 
     async def close(self, timeout_s: float) -> None:
@@ -470,7 +470,7 @@ class _Node:
         """Send the outbox in as few messages as possible."""
         assert self.connection is not None
         if self._unsent:
-            return  # `writable` continues
+            return  # `writable` resumes the flush
         messages = self.link.take()
         for at, message in enumerate(messages):
             if not self.connection.send(message):
@@ -549,5 +549,5 @@ def _time_out(waiter: "asyncio.Future[None]") -> None:
 
 
 def current_owner() -> object:
-    """The current task. Iterators and transactions compare it with their first user."""
+    """The current task. Iterators and transactions compare it with the task that first used them."""
     return asyncio.current_task()

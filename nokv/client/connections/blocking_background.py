@@ -5,7 +5,7 @@ A commit returns as soon as it is decided, and this thread processes the remaini
 
 - `main` never runs twice at the same time, and no `wake` is lost.
 - `BlockingNet.close` waits for the thread, up to its timeout.
-- The thread is a daemon. It keeps neither the process alive nor, for longer than IDLE_S, a client that was dropped.
+- The thread is a daemon. It does not keep the process alive, and it keeps a dropped client alive for at most IDLE_S.
 - If nodes are reached by function calls (`BlockingNet.is_direct`), there is no thread. `wake` does the work before it
   returns, and work that would have to wait is dropped.
 """
@@ -73,7 +73,7 @@ class BlockingBackgroundTask:
 
     def _run(self) -> None:
         if not self._running.acquire(blocking=False):
-            return  # it will see that there is work
+            return  # the running `main` will see the work
         try:
             self._main()
         except BaseException:
@@ -90,7 +90,7 @@ class BlockingBackgroundTask:
         """Let the thread finish its work for up to `timeout_s`."""
         with self._changed:
             if not self._idle:
-                self._has_work = True  # it may wait for a later time
+                self._has_work = True  # the thread may be sleeping
                 self._changed.notify_all()
             self._changed.wait_for(lambda: self._idle, timeout_s)
             self._closing = True

@@ -8,11 +8,12 @@ flight. Closing the net wakes every waiting thread.
 
 A signal handler may interrupt a call at any point, use the same client, and raise an exception:
 
-- The calls of a handler get connections of their own, which wait for the next handler then. So they never take an
-  answer of the interrupted call.
+- A handler's calls use separate connections, so they never receive an answer that belongs to the interrupted call. The
+  next handler reuses these connections.
 - If an exception interrupts a request, the state of its connections is not known, so they are closed.
-- No lock can block a handler for ever whose thread holds it: it is reentrant, or taken and released inside one function
-  of C. `threading.Event` and `threading.Semaphore` are written in Python and not reentrant, so they are not used here.
+- A handler never deadlocks on a lock that its own thread holds: each lock is reentrant, or is taken and released inside
+  one C function. `threading.Event` and `threading.Semaphore` are written in Python and not reentrant, so they are not
+  used here.
 """
 
 import logging
@@ -64,7 +65,7 @@ _Connections = Union["SocketConnections", DirectConnections]
 
 
 class _Slot:
-    """The right to have a request in flight. It returns to the others if a signal handler raises while it is taken."""
+    """The right to have a request in flight. If a signal handler raises, the finalizer returns the slot to the pool."""
 
     __slots__ = ("_others",)
 
@@ -167,9 +168,9 @@ class BlockingNet:
     ) -> Answer:
         """Send one request and wait for its answer until `due`.
 
-        If max_inflight requests are in flight, it waits for a free slot until `slot_due`, and `due` moves by this
-        time. The body is made when the request is sent, after `renew_timestamp` if the wait was long. `unbounded`
-        requests need no slot.
+        If max_inflight requests are in flight, the request waits for a free slot until `slot_due`, and `due` is
+        extended by the time waited. The body is made when the request is sent, after `renew_timestamp` if the wait was
+        long. `unbounded` requests need no slot.
         """
         thread = self._thread
         if unbounded or thread.takes_slot:
@@ -206,7 +207,7 @@ class BlockingNet:
         try:
             answers = connections.exchange(requests)
         except BaseException:
-            connections.close()  # a signal handler has raised at any point, so their state is not known
+            connections.close()  # a signal handler may have raised anywhere, so their state is unknown
             raise
         with self._guard:
             connections.busy = False
@@ -265,13 +266,14 @@ class BlockingNet:
             self._idle.notify_all()
 
     def on_close(self, finish: Callable[[float], None]) -> None:
-        """Call `finish(seconds)` on closing, after the calls have ended and before the connections do."""
+        """Call `finish(seconds)` on closing, after the calls have ended and before the connections close."""
         self._close_callbacks.append(finish)
 
     def close(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for calls in flight, then end everything. Closing twice has no effect.
 
-        A signal handler does not wait for the call that it interrupts, which cannot continue before.
+        A signal handler does not wait for the interrupted call, because that call cannot continue until the handler
+        returns.
         """
         until = time.monotonic() + timeout_s
         own_calls = self._thread.calls
@@ -340,8 +342,8 @@ class SocketConnections:
         restart_after_fork(self)
 
     def begin_anew(self) -> None:
-        """See Forkable. The sockets belong to the parent, and so does the request that a signal handler with a fork has
-        interrupted."""
+        """See Forkable. The sockets belong to the parent. If a signal handler forked, the interrupted request also
+        belongs to the parent."""
         self._is_forked = True
         self._nodes, self._node_of_socket, self._poller = {}, {}, zmq.Poller()
 
@@ -510,5 +512,6 @@ restart_after_fork(_owners)
 
 
 def current_owner() -> object:
-    """The current thread of this process. Iterators and transactions compare it with their first user."""
+    """The current thread of this process. Iterators and transactions compare it with the thread that first used
+    them."""
     return _owners.current

@@ -1,4 +1,4 @@
-"""The interface between the client and a network: open a connection, send messages, and learn of messages and its end.
+"""The interface between the client and a network: open a connection, send messages, and receive messages and events.
 
 The client runs unchanged over ZeroMQ, over function calls in one process, and over the simulated network of the tests.
 
@@ -29,7 +29,7 @@ class Listener(Protocol):
         """After `send` has returned False: sending may work again."""
 
     def looks_up(self, ongoing: bool) -> None:
-        """The connection has begun, or ended, to look up the address of a host name."""
+        """The lookup of the host name has started (`ongoing`) or finished."""
 
     def lost(self, reason: str, *, refused_key: bool = False) -> None:
         """The connection has failed or ended. `refused_key`: the other side has not accepted our key."""
@@ -39,7 +39,7 @@ class Connection(Protocol):
     """One connection to one node."""
 
     def send(self, message: bytes) -> bool:
-        """Send a message without waiting. False: there is no room now, and `writable` will be called."""
+        """Send a message without waiting. False: the send queue is full, and `writable` will be called."""
 
     def close(self) -> None:
         """Close the connection. Unsent messages are dropped."""

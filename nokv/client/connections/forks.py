@@ -1,4 +1,4 @@
-"""Lets the objects of a client begin anew in the child of a fork, so that the child can use the client at once.
+"""Resets the objects of a client in the child of a fork, so that the child can use the client at once.
 
 Servers such as gunicorn and Celery import a program, with its client, and then fork a process for each worker. In the
 child only the forking thread exists. Sockets and event loops still belong to the parent, a lock may be held by a thread
@@ -6,7 +6,7 @@ that does not exist, and ids from a copied generator would occur twice.
 
 - `begin_anew` sets the volatile fields as in a new object. What the client has learned about the cluster stays.
 - The child never touches what belongs to the parent, not even to close it. So the old fields stay referenced, because
-  finalizers of event loops and tasks would touch it.
+  the finalizers of event loops and tasks would touch the parent's resources.
 """
 
 import os

@@ -1,14 +1,14 @@
 """An event that signal handlers can use safely.
 
-A handler may interrupt `threading.Event.wait` while this holds the event's lock. If it then waits for the same event,
-the program hangs. Here, waiting is one call of a C function.
+A handler may interrupt `threading.Event.wait` while `wait` holds the event's lock. If the handler then waits for the
+same event, the program hangs. Here, waiting is one call of a C function.
 """
 
 import threading
 
 
 class Latch:
-    """Is set once, which wakes all threads that wait."""
+    """A one-shot event. Setting it wakes all waiting threads."""
 
     def __init__(self) -> None:
         self._set = False

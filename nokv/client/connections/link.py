@@ -48,7 +48,7 @@ NOT_YET: Final = b"not connected yet"
 MESSAGE_BYTES_MAX: Final = 1 << 20
 """Requests are combined into messages of about this size. A larger request is sent alone."""
 EXPIRY_SLACK_S: Final = 0.001
-"""Timers of event loops fire up to a millisecond early, so what is due that soon counts as due."""
+"""Timers of event loops fire up to a millisecond early, so a deadline this close counts as passed."""
 
 _OK: Final = int(Kind.OK)
 _ERROR: Final = int(Kind.ERROR)
@@ -100,7 +100,7 @@ class LinkState(Enum):
 
 
 class Link:
-    """The requests of one connection. The owner moves the bytes."""
+    """The requests of one connection. The owner of the link does the I/O."""
 
     __slots__ = (
         "_first_unsent",

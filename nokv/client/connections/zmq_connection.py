@@ -92,7 +92,7 @@ class ZmqConnection:
         close_with(self, dealer, monitor)
         loop.add_reader(self._dealer_fd, self._drain)
         loop.add_reader(self._monitor_fd, self._drain_monitor)
-        # Events from before add_reader have caused no edge.
+        # Events that arrived before add_reader do not trigger the callback.
         loop.call_soon(self._drain)
         loop.call_soon(self._drain_monitor)
 

@@ -5,9 +5,9 @@ has got an error. So each socket connects only once (RECONNECT_IVL -1) and drops
 
 - There is one context per process, and it is never terminated. Termination waits for sockets, so it would block the
   garbage collector if a client was dropped without being closed.
-- libzmq sends heartbeats by itself. The kernel ends a half-open connection STALL_MS after one that nobody has
-  confirmed, even while the program is busy. libzmq's own timeout must be longer: it counts a message only when all of
-  it has arrived, and a large reply over a slow link takes minutes.
+- libzmq sends heartbeats by itself. If a heartbeat stays unacknowledged for STALL_MS, the kernel ends the half-open
+  connection, even while the program is busy. libzmq's own timeout must be longer: libzmq counts only complete messages
+  as traffic, and a large reply over a slow link takes minutes.
 """
 
 import os
@@ -25,7 +25,7 @@ from nokv.runtime.io_threads import IO_THREADS, affinity_of
 
 HEARTBEAT_MS: Final = 2_000
 STALL_MS: Final = 6_000
-"""A connection ends when the other machine has confirmed nothing for so long: three heartbeats."""
+"""A connection ends when the other machine has acknowledged nothing for this long: three heartbeats."""
 SEND_HWM: Final = 4_096
 """Messages in the socket's queue. `max_inflight` limits requests long before."""
 RECEIVE_HWM: Final = 4_096
@@ -45,7 +45,7 @@ _ENDS: Final = {
     zmq.Event.HANDSHAKE_FAILED_AUTH: "the node does not accept our key",
 }
 _FOUND: Final = (zmq.Event.CONNECT_DELAYED, zmq.Event.CONNECTED)
-"""libzmq reports nothing if it does not find the address of a host name. One of these events comes if it does."""
+"""These events show that the host name was resolved. libzmq reports no event if the lookup fails."""
 _MONITORED: Final = sum(int(event) for event in (*_ENDS, *_FOUND))
 _REFUSED_KEY: Final = (zmq.Event.HANDSHAKE_FAILED_AUTH, zmq.Event.HANDSHAKE_FAILED_PROTOCOL)
 
@@ -171,7 +171,7 @@ def read_progress(monitor: "zmq.Socket[bytes]") -> Progress:
 
 
 def has_host_name(endpoint: Endpoint) -> bool:
-    """Whether the address has a name, which has to be looked up, and no number."""
+    """Whether the address has a host name that must be resolved, instead of an IP address."""
     try:
         ip_address(endpoint.address.rpartition(":")[0].strip("[]").partition("%")[0])
     except ValueError:

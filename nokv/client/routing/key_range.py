@@ -99,7 +99,7 @@ class Cursor:
             self.done = not border or (bool(self.end) and border >= self.end)
 
     def _is_onward(self, requested: KeyRange, border: bytes) -> bool:
-        """Whether `border` lies inside the requested part and leaves less than it."""
+        """Whether `border` lies inside the requested part, so that continuing there makes progress."""
         if self.reverse:
             return requested.start <= border and bool(border) and (not requested.end or border < requested.end)
         return requested.start < border and (not requested.end or border <= requested.end)

@@ -5,8 +5,8 @@ each refusal corrects it.
 
 - Group 0 is a route like others. Its members are all stores of the newest list.
 - Addresses are never removed, because a list of stores may be older than what the cache knows.
-- While the route table changes, an empty one takes its place. So a signal handler that interrupts the change, and the
-  child if another thread forks, load the routes again. They never see a table that is half changed.
+- While the route table changes, an empty one takes its place. So a half-changed table is never visible to a signal
+  handler, or to the child if another thread forks. Both see the empty table and load the routes again.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -62,7 +62,7 @@ class RegionCache:
         return bool(self._stores)
 
     def control(self, _key: bytes = b"") -> RegionRoute | None:
-        """The route of group 0, or None while no store is known. The key makes it usable in place of `lookup`."""
+        """The route of group 0, or None while no store is known. The unused key matches the signature of `lookup`."""
         return self._control
 
     def current(self, route: RegionRoute) -> RegionRoute | None:
@@ -179,7 +179,7 @@ class RegionCache:
 
     def epoch_not_match(self, detail: EpochNotMatch, asked: RegionRoute) -> bool:
         """Update the routes, because the region has another epoch. `detail` lists the regions that now cover its
-        range. Returns whether it is new."""
+        range. Returns whether the routes changed."""
         with self._changing() as table:
             return table.apply_epoch_not_match(detail, leader_store=asked.leader_store)
 
@@ -193,7 +193,7 @@ class RegionCache:
             self._control = RegionRoute(self._control.region, store_id)
 
     def _control_unreachable(self, store_id: StoreId) -> None:
-        """Move the store to the end. Otherwise each new call could spend its time on stores that have left."""
+        """Ask this store last for group 0. Otherwise each new call could spend its time on stores that have left."""
         if self._control is not None:
             region, leader = self._control.region, self._control.leader_store
             peers = tuple(sorted(region.peers, key=lambda peer: peer.store_id == store_id))

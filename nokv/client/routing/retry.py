@@ -40,8 +40,8 @@ from nokv.proto.ids import StoreId
 from nokv.proto.kv import READ_KINDS
 
 BUSY_ANSWERS_MAX: Final = 3
-"""Busy answers after which other stores are asked for the leader. A node also answers "busy" for a worker that is dead
-or stuck, and the regions of such a worker get new leaders soon."""
+"""After this many busy answers, ask other stores who leads. A node also answers "busy" for a worker that is dead or
+stuck, and the regions of such a worker get new leaders soon."""
 ELECTION_PAUSE_S: Final = 0.25
 """Longest pause while replicas answer but none leads. An election takes a few round trips or an election timeout."""
 READ_ONLY_KINDS: Final = READ_KINDS | {Kind.TSO, Kind.STORE_LIST, Kind.OPERATIONS}
@@ -75,7 +75,7 @@ class RetryDecision(NamedTuple):
 def classify(
     ctx: CallContext, cache: RegionCache, *, kind: int, route: RegionRoute, store_id: StoreId, answer: Answer
 ) -> RetryDecision:
-    """Learn from an attempt at `store_id` without a result, and decide what follows.
+    """Update the cache after a failed attempt at `store_id`, and decide the next step.
 
     Raises:
         NokvError: a retry cannot help.
@@ -112,7 +112,7 @@ def classify(
 
 
 def learn(cache: RegionCache, *, route: RegionRoute, store_id: StoreId, answer: Answer) -> None:
-    """Only update the routes from an answer without a result."""
+    """Update the routes after a failed attempt, without deciding the next step."""
     code, body = answer
     if code in (UNSENT, NO_ANSWER, LOST_ANSWER):
         cache.leader_unreachable(route, store_id)
@@ -194,7 +194,7 @@ def _after_refusal(
 
 
 def _count_busy_answer(cache: RegionCache, route: RegionRoute, store_id: StoreId, tried: RegionAttempts) -> None:
-    """After several busy answers, ask a follower for the leader. If the leader is alive, that leads back to it."""
+    """After several busy answers, ask a follower who leads. If the leader is alive, the follower redirects to it."""
     tried.busy_answers += 1
     if tried.busy_answers % BUSY_ANSWERS_MAX == 0:
         cache.leader_unreachable(route, store_id)
@@ -247,5 +247,5 @@ def _next_store(ctx: CallContext, cache: RegionCache, route: RegionRoute, tried:
 
 
 def _follow(ctx: CallContext, tried: RegionAttempts, next_step: NextStep) -> RetryDecision:
-    """Retry at once with better knowledge. Wait only after many redirects in a row."""
+    """Retry at once with the updated routes. Wait only after many redirects in a row."""
     return RetryDecision(next_step, 0.0 if tried.may_follow() else ctx.backoff())

@@ -17,8 +17,8 @@ def scan_range(
     """The keys that satisfy all arguments. `after` excludes a key and everything before it in the scan's direction.
 
     Raises:
-        UsageError: `end` or `after` is empty, or `start` is the prefix, which has no effect: usually the caller means
-            something else. A space allows this with `start_may_be_prefix`.
+        UsageError: `end` or `after` is empty, or `start` equals the prefix. Such a `start` has no effect and is usually
+            a mistake; a space allows it with `start_may_be_prefix`.
         TypeError: not bytes-like.
     """
     wanted = range_of(start, end, None)

@@ -62,7 +62,7 @@ raises the error, "ignore" leaves out the pair, and a function gets the error be
 
 
 def codec_error_handler(errors: OnCodecError) -> Callable[[CodecError], object]:
-    """The function to call with each error. It may raise it.
+    """The handler to call with each error. The handler may raise the error.
 
     Raises:
         UsageError: `errors` is neither a known word nor a function.
@@ -245,12 +245,12 @@ class Json(Generic[T]):
         self._encode = msgspec.json.Encoder().encode
 
     def encode(self, value: T) -> bytes:
-        """The JSON text. TypeError if the value has none. CodecError if it does not have the type; the text names the
-        field."""
+        """The JSON text. TypeError if JSON does not support the value. CodecError if the value does not match the
+        declared type; the message names the field."""
         return _checked(self._encode, self._decode, value)
 
     def decode(self, data: bytes) -> T:
-        """The value. CodecError if it does not have the type."""
+        """The value. CodecError if it does not match the declared type."""
         return _decoded(self._decode, data)
 
 
@@ -262,12 +262,12 @@ class Msgpack(Generic[T]):
         self._encode = msgspec.msgpack.Encoder().encode
 
     def encode(self, value: T) -> bytes:
-        """The encoded value. TypeError if MessagePack does not support it. CodecError if it does not have the type; the
-        text names the field."""
+        """The encoded value. TypeError if MessagePack does not support it. CodecError if the value does not match the
+        declared type; the message names the field."""
         return _checked(self._encode, self._decode, value)
 
     def decode(self, data: bytes) -> T:
-        """The value. CodecError if it does not have the type."""
+        """The value. CodecError if it does not match the declared type."""
         return _decoded(self._decode, data)
 
 

@@ -9,8 +9,8 @@ There are three ways to commit:
 - **One phase in the last region.** If the keys lie in several regions, the keys outside the primary's region are locked
   first. Then the primary's region checks, writes and commits its keys in one request, and chooses the commit timestamp
   (the last agent of Gray's two-phase commit). This saves a round trip and half of the requests at the deciding region.
-- **Two phases**, as in Percolator. The commit changes to this way as soon as it has to wait for a lock or takes long,
-  because only a locked primary can be kept alive by heartbeats. Large transactions begin with it.
+- **Two phases**, as in Percolator. A commit switches to two phases as soon as it has to wait for a lock or takes long,
+  because only a locked primary can be kept alive by heartbeats. Large transactions use two phases from the start.
 
 States::
 
@@ -32,8 +32,8 @@ States::
 Invariants:
 
 1. The commit timestamp is taken after the last prewrite was answered. It comes from the oracle or from the deciding
-   region, and is not below the `min_commit_ts` of any prewrite: each of these is above all reads that its region served
-   before the lock.
+   region, and is not below the `min_commit_ts` of any prewrite: each `min_commit_ts` is above all reads that the region
+   served before the lock.
 2. Secondaries are committed only after the primary's commit was answered. From then on nothing can undo the
    transaction.
 3. A rollback starts with the primary. It is never sent while an answer to a commit of the primary is missing.
@@ -358,7 +358,7 @@ class CommitMachine:
             self.primary,
             self.start_ts,
             ttl_ms,
-            # A min_commit_ts lets a reader that meets the lock push it above its own timestamp instead of waiting.
+            # A reader that meets the lock can push min_commit_ts above its read timestamp instead of waiting.
             Ts(self.start_ts + 1),
             len(self._mutations),
             assign_min_commit_ts=self.phase is Phase.PREWRITE_OTHERS,
@@ -414,8 +414,8 @@ class CommitMachine:
         self._timestamp_s = now_s
         if self.phase is Phase.TIMESTAMP:
             assert ts > self.start_ts
-            # Normally `ts` is above the min_commit_ts of the prewrites. A read at a timestamp in the future raises
-            # that, and then the secondaries accept no lower commit_ts.
+            # Normally `ts` is above the min_commit_ts of the prewrites. A read at a timestamp in the future can push
+            # min_commit_ts above `ts`, and the secondaries then reject a lower commit_ts.
             self.commit_ts = self._min_commit_ts
             self.phase = Phase.COMMIT
             self._pending = {self.primary: None} | dict.fromkeys(self._prewritten)
@@ -468,8 +468,8 @@ class CommitMachine:
     def refused(self, request: RegionRequest, detail: ErrorDetail) -> bool:
         """Handle the refusal of a request.
 
-        Returns False if the reason is the route or the load. The request is then sent again, and the driver has to
-        learn from the refusal.
+        Returns False if the reason is an outdated route or overload. The driver must then handle the refusal, and the
+        request is sent again.
         """
         if isinstance(detail, OutcomeUnknown):
             self.unanswered(request)
@@ -507,7 +507,7 @@ class CommitMachine:
         if not self.is_open:
             return
         if self.may_be_committed and cause is not None and self.phase is Phase.ONE_PHASE:
-            self.phase = Phase.CHECK_STATUS  # there is time left to learn the outcome; the question rolls back the rest
+            self.phase = Phase.CHECK_STATUS  # time is left to check the status, which rolls back if not committed
         elif self.may_be_committed:
             self.phase = Phase.UNKNOWN
         elif self._prewritten or self._one_phase_met_lock:
@@ -560,7 +560,7 @@ class CommitMachine:
             self.locks_met.append(detail)
             return
         if isinstance(detail, WriteConflict | AlreadyExists):
-            # The reason remains, so duplicates of this request are refused as well.
+            # The conflict is permanent, so duplicates of this request are refused as well.
             self._decision_unanswered = False
         self.failure = detail
         if self._prewritten and not self.may_be_committed:

@@ -1,9 +1,9 @@
 """Decorators that run a function as a transaction: `@nokv.transactional` and `@nokv.transactional_async`.
 
 Called with a client, a decorated function begins a transaction, commits it, and repeats it after a conflict. Called
-with an open transaction, it joins that one. So small transactions can be combined into larger ones. A space may stand
-in the place of the client or transaction: then the function gets the same space on the transaction. In a method, the
-client, transaction or space follows `self`, or `self` is a space.
+with an open transaction, it joins that one. So small transactions can be combined into larger ones. The caller may pass
+a space instead of the client or transaction. The function then gets that space bound to the transaction. In a method,
+the client, transaction or space follows `self`, or `self` is a space.
 
 There are two decorators because each has exact types.
 """
@@ -160,7 +160,8 @@ def _find_target(args: Sequence[Any], txn: type[Any], space: type[Any], decorato
     The client is None if the function joins an open transaction.
 
     Raises:
-        UsageError: there is none among the first two arguments, or a space belongs to a snapshot.
+        UsageError: neither of the first two arguments is a client, transaction or space, or a space belongs to a
+            snapshot.
     """
     for place, given in enumerate(args[:2]):
         target: Any = given.target if isinstance(given, space) else given
@@ -175,7 +176,7 @@ def _find_target(args: Sequence[Any], txn: type[Any], space: type[Any], decorato
 
 
 def _with_txn(args: Sequence[Any], place: int, tx: Any) -> list[Any]:
-    """The arguments with the transaction, or the space on it, in the place of the client or its space."""
+    """Replace the client in the arguments with the transaction, or bind the space to the transaction."""
     given = args[place]
     replaced = given.on(tx) if isinstance(given, Space | AsyncSpace) else tx
     return [*args[:place], replaced, *args[place + 1 :]]

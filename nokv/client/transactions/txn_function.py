@@ -16,7 +16,7 @@ _GENERATORS: Final = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
 def check_blocking(function: Callable[..., object]) -> None:
-    """Raise UsageError unless a call runs the function."""
+    """Raise UsageError unless calling the function runs its body immediately."""
     flags = _flags(function)
     _refuse_generators(flags)
     if flags & inspect.CO_COROUTINE:

@@ -7,5 +7,5 @@ reader           requests to the leaders of all regions of a range
 feed             reads a range for all watches of a client that need it
 async_watch      the watch of an asynchronous client
 blocking_watch   the twin for threads
-background_loop  the thread in which an asynchronous client reads for it
+background_loop  the thread in which an asynchronous client reads for blocking watches
 """

@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 class ChangeSource:
-    """Reads changes for one watch, from the feed that has its position."""
+    """Reads changes for one watch, from a feed that covers the watch's position."""
 
     def __init__(
         self, feeds: Feeds, parts: ReaderParts, wanted: KeyRange, since: int | None, *, previous: bool, progress: bool
@@ -74,8 +74,9 @@ class ChangeSource:
         """Wait for changes and return them. An empty list means that the watch was closed.
 
         Raises:
-            TimeoutError: there was none until `due`. WatchCompactedError: garbage collection has removed changes after
-            `position`. NokvError: a retry cannot help.
+            TimeoutError: no change arrived before `due`.
+            WatchCompactedError: garbage collection has removed changes after `position`.
+            NokvError: a retry cannot help.
         """
         net = self._parts.net
         await self.begin()
@@ -101,13 +102,13 @@ class ChangeSource:
         return []
 
     def request_progress(self) -> None:
-        """Let `take` return progress as soon as it has read once more."""
+        """Let `take` return progress after the next read of the range."""
         self._is_asked = True
         if self._feed is not None:
             self._feed.read_now()
 
     def _join(self) -> Feed:
-        """The feed that is furthest ahead."""
+        """Join the feed that covers this position and is furthest ahead."""
         feed = self._feeds.find(self._wanted, self.position, previous=self._previous)
         if feed is not self._feed:
             if self._feed is not None:
@@ -182,7 +183,7 @@ class AsyncWatch(AsyncIterator[T]):
         """The next change. Nothing is lost if the caller is cancelled.
 
         Raises:
-            WatchCompactedError: garbage collection has removed the next changes. TimeoutError: there was none within
+            WatchCompactedError: garbage collection has removed the next changes. TimeoutError: no change arrived within
             the enclosing `nokv.deadline`. CodecError: a space cannot decode the change. NokvError: a retry cannot help.
         """
         while (found := self._delivery.take()) is None:
@@ -195,7 +196,8 @@ class AsyncWatch(AsyncIterator[T]):
     def request_progress(self) -> None:
         """Return a change of the kind "progress" within milliseconds, also without `progress=True`.
 
-        To wait for everything that is committed now, take `now()` first, and go on until `position` has reached it.
+        To wait for everything that is committed now, call `now()` first, then iterate until `position` reaches that
+        timestamp.
         """
         self._source.request_progress()
 

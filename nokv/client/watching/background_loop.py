@@ -1,6 +1,6 @@
 """The event loop in which the watches of a blocking client read.
 
-It is loaded by the first watch, because other programs with a blocking client do not need asyncio.
+The first watch imports this module, so a blocking client without watches does not load asyncio.
 """
 
 import asyncio
@@ -62,7 +62,7 @@ class BackgroundLoop:
 
 
 class BackgroundSource:
-    """A source of changes in the background. Its methods are called in other threads, and wait there."""
+    """A source of changes in the background. Other threads call its methods and block until they finish."""
 
     def __init__(self, background: BackgroundLoop, source: ChangeSource) -> None:
         self._background = background
@@ -124,7 +124,7 @@ class BackgroundSource:
 
 
 class _Dial:
-    """Lets an event loop use connections that are made for callers that wait."""
+    """Adapts blocking connections for an event loop."""
 
     def __init__(self, dial: BlockingDial) -> None:
         self._dial = dial
@@ -141,7 +141,7 @@ class _Connection:
         self._open = True
 
     def send(self, message: bytes) -> bool:
-        """There is always room."""
+        """Send a message. The queue is never full."""
         self._loop.call_soon(self._exchange, message)
         return True
 

@@ -6,7 +6,7 @@ with the first watch.
 
 - Changes pass between the threads in groups, so the cost of a change is small.
 - If an exception such as KeyboardInterrupt ends a `next` that waits, the following one returns the changes.
-- In the child of a fork, new watches get a new thread. Those of the parent raise WrongThreadError.
+- In the child of a fork, new watches get a new thread. Watches inherited from the parent raise WrongThreadError.
 """
 
 import threading
@@ -91,7 +91,7 @@ class Watch(Iterator[T]):
         """The next change. Nothing is lost if an exception ends the call.
 
         Raises:
-            WatchCompactedError: garbage collection has removed the next changes. TimeoutError: there was none within
+            WatchCompactedError: garbage collection has removed the next changes. TimeoutError: no change arrived within
             the enclosing `nokv.deadline`. CodecError: a space cannot decode the change. NokvError: a retry cannot help.
         """
         while (found := self._delivery.take()) is None:
@@ -104,8 +104,8 @@ class Watch(Iterator[T]):
     def request_progress(self) -> None:
         """Return a change of the kind "progress" within milliseconds, also without `progress=True`.
 
-        To wait for everything that is committed now, take `now()` first, and go on until `position` has reached it.
-        Any thread may call this.
+        To wait for everything that is committed now, call `now()` first, then iterate until `position` reaches that
+        timestamp. Any thread may call this.
         """
         self._begun().request_progress()
 

@@ -1,7 +1,7 @@
 """Tells when the values of a range expire.
 
-A value expires without a write, so no region reports it. A feed therefore knows all keys of its range that expire, and
-when: it reads them once when it begins, and learns the others from the changes that it delivers. This needs about 200
+A value expires without a write, so no region reports it. A feed therefore tracks the expiry times in its range: it
+reads the existing ones when it starts, and learns later ones from the changes that it delivers. This needs about 200
 bytes and the length of the key for each value that expires, and nothing for other values.
 """
 
@@ -25,7 +25,7 @@ class Expiries:
     """The values of a range that will expire."""
 
     def __init__(self, values: Iterable[tuple[bytes, int]], ts: Ts) -> None:
-        """`values`: the keys that have an expiry at `ts`, each with it in the oracle's milliseconds."""
+        """`values`: the keys whose values at `ts` have a TTL, each with its expiry in the oracle's milliseconds."""
         self._values: Final = {key: (expire_ms, ts) for key, expire_ms in values}
         self._queue: Final = [(expire_ms, key) for key, (expire_ms, _ts) in self._values.items()]
         heapify(self._queue)

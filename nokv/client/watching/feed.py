@@ -1,13 +1,13 @@
 """A feed reads the changes of a key range for all watches of a client that need them at the time.
 
 A feed is a stretch of the range's history: it has all changes after `begin` and up to `end`, and continues at `end`
-while a watch waits there. A watch reads from any feed of its range that has its position. So watches of the same range
-that keep up share one feed, and each change is requested once.
+while a watch waits there. A watch reads from any feed of its range that covers the watch's position. So watches of the
+same range that keep up share one feed, and each change is requested once.
 
-- Without a watch that waits, a feed sends nothing. It ends LINGER_S after the last one.
+- A feed sends requests only while a watch waits. It stops when no watch has waited for LINGER_S.
 - A feed keeps a change until all its watches have taken it, but at most BUFFER_BYTES_MAX in total. A watch that falls
   behind further reads the changes again, in a feed that begins at its position.
-- Failures that may pass are retried for as long as a watch waits. Any other error ends the feed and reaches all watches
+- Transient failures are retried for as long as a watch waits. Any other error ends the feed and reaches all watches
   that wait.
 """
 
@@ -39,19 +39,21 @@ WINDOW_BYTES_MAX: Final = 4 << 20
 TAKEN_MAX: Final = 512
 """Commits that a watch takes at once."""
 TAKEN_BYTES_MAX: Final = 128 << 10
-"""Their size, or that of one transaction if it is larger. A watch that stops reading keeps them in memory."""
+"""Bytes that a watch takes at once, or one larger transaction. A watch that stops reading keeps them in memory."""
 IDLE_S: Final = 5.0
-"""How long a feed waits for a change before it reads the range nevertheless. Then its position does not become old."""
+"""How long a feed waits for a change before it reads the range anyway, to keep its position recent."""
 LINGER_S: Final = 1.0
 """How long a feed stays ready while its watches process changes. Most of them wait again soon."""
 PERIOD_S: Final = 0.005
 """Shortest time between two reads."""
 BUSY_PERIOD_S: Final = 0.01
-"""The same while each read returns several changes. A read costs the nodes far more than a change in it, so this time
-decides both the cost of a watch and its delay, which is about half of it (`python -m ops.cluster_tests watch-cost`)."""
+"""Shortest time between two reads while each read returns several changes. Most of the cost is per read, not per
+change, so this period determines both the cost of a watch and its delay of about half a period
+(`python -m ops.cluster_tests watch-cost`)."""
 WAIT_AGAIN_S: Final = 1.0
-"""While each read returns several changes, a feed does not ask for the next change first, except after this time or if
-a region has a new leader. A leader records recent changes only while it gets such requests."""
+"""While each read returns several changes, a feed skips `wait_for_change` before a read. The feed still makes that call
+at this interval and when a region has a new leader, because a leader records recent changes only while it gets these
+requests."""
 
 R = TypeVar("R")
 
@@ -82,7 +84,7 @@ class Feed:
         self.begin = position
         self.end = position
         self.failed = False
-        """Whether an error has ended the feed, or the end of its last watch."""
+        """Whether the feed has ended, because of an error or because its last watch has left."""
         self._commits: list[Commit] = []
         self._times: list[int] = []
         """The timestamps of `_commits`."""
@@ -112,7 +114,7 @@ class Feed:
         return not self.failed and self.begin <= position and (position <= self.end or self.is_running)
 
     def after(self, position: int) -> tuple[list[Commit], int]:
-        """The next commits after a position, and the position behind them. REQUIRES: `has(position)`."""
+        """The next commits after a position, and the position after them. REQUIRES: `has(position)`."""
         first = bisect_right(self._times, position)
         commits = self._commits[first : first + TAKEN_MAX]
         if sum(map(_size_bytes, commits)) > TAKEN_BYTES_MAX:
@@ -128,7 +130,7 @@ class Feed:
         waiter: asyncio.Future[None] = self._net.loop.create_future()
         self._waiting[waiter] = idle_s
         if self._task is None:
-            # The deadline of a block in which the program waits must not end the requests of the other watches.
+            # The `deadline` block around one watch must not end requests that other watches share.
             self._task = self._net.loop.create_task(self._run(), context=Context())
             self._net.keep_task(self._task)
         elif self._lingering is not None and not self._lingering.done():
@@ -143,7 +145,7 @@ class Feed:
         self._reader.end_wait()
 
     def leave(self, watch: Reader) -> None:
-        """A watch does not need the feed any more. If it waits, it continues."""
+        """Remove a watch from the feed, and wake all waiting watches."""
         self.watches.discard(watch)
         for waiter in self._waiting:
             if not waiter.done():
@@ -174,7 +176,7 @@ class Feed:
             self._reader.stop_waiting()
 
     async def _linger(self) -> bool:
-        """Wait for a watch that waits. Returns whether there is one."""
+        """Pause up to LINGER_S until a watch waits for changes. Returns whether a watch waits."""
         self._lingering = self._net.loop.create_future()
         await asyncio.wait((self._lingering,), timeout=LINGER_S)
         self._lingering = None
@@ -207,7 +209,7 @@ class Feed:
         for waiter in waiting:
             if not waiter.done():
                 waiter.set_result(None)
-        await asyncio.sleep(0)  # watches that go on waiting say so before the feed ends
+        await asyncio.sleep(0)  # lets watches call `wait` again before the feed ends
 
     async def _persist(self, step: Callable[[], Awaitable[R]]) -> R:
         """Repeat a step until it succeeds.
@@ -225,7 +227,7 @@ class Feed:
                 await self._net.sleep(backoff.next())
 
     def _pause_s(self) -> float:
-        """How long to wait for a change: until a watch wants to know that there is none, or a value expires."""
+        """How long to wait for a change: until the shortest idle interval of a watch ends, or a value expires."""
         pause_s = min(self._waiting.values(), default=0.0)
         assert self._expiries is not None
         if self._expiries.next_ms is not None:
@@ -264,7 +266,7 @@ class Feed:
     # ---- buffer -----------------------------------------------------------------------------------------------------
 
     def _add(self, commits: list[Commit], window: Window) -> None:
-        """Add what was read, and drop what all watches have taken or what is too much."""
+        """Add what was read, and drop commits that all watches have taken or that exceed BUFFER_BYTES_MAX."""
         self._commits += commits
         self._times += map(_ts, commits)
         self._size_bytes += sum(map(_size_bytes, commits))
@@ -295,7 +297,7 @@ class Feeds:
         self._made = 0
 
     def find(self, wanted: KeyRange, position: int, *, previous: bool) -> Feed:
-        """The feed of a range that is furthest ahead and has a position, or a new one."""
+        """The feed of the range that covers `position` and is furthest ahead, or a new feed."""
         known = self._feeds.get((wanted, previous))
         suitable = [feed for feed in known.values() if feed.has(position)] if known else []
         if suitable:

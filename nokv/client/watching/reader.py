@@ -3,7 +3,7 @@
 - All regions are read at the same timestamp of the oracle. Nothing commits at or below it afterwards. So the result is
   complete, whichever replicas have led the regions since the last read, and however the regions were split or merged.
 - Several regions are asked at the same time.
-- A request that waits stays at its leader until it is answered, also while other regions are read.
+- A request that waits for a change stays pending at the leader, even while other regions are read.
 """
 
 import asyncio
@@ -41,9 +41,9 @@ LOCK_PAUSE_S: Final = 0.002
 """The first pause when a read meets a lock. Most transactions end in this time. Asking for the outcome of a live one
 would delay its commit."""
 ANSWER_SLACK_S: Final = 2.0
-"""How much longer than it waits a request may take. Idle nodes check the time about once a second."""
+"""The timeout of a request is its wait time plus this value. Idle nodes check the time about once a second."""
 FAILED_PAUSE_S: Final = 0.05
-"""Pause after a request that could not wait, e.g. because the region has a new leader."""
+"""Pause after a failed request to wait for a change, e.g. because the region has a new leader."""
 ASK_AGAIN_S: Final = 0.005
 """Pause before the next request if a store answers at once that nothing has changed, as the store in memory does."""
 
@@ -84,9 +84,9 @@ class RangeReader:
         self._asked: set[_WaitKey] = set()
         """The leaders that the last `wait_for_change` has asked."""
         self.has_new_leader = False
-        """Whether another leader has answered a read since then. It records no recent changes before it is asked."""
+        """Whether a leader outside `_asked` has answered a read. It records changes only after `wait_for_change`."""
         self._recorders: dict[RegionId, int] = {}
-        """The record of recent changes that the leader of each region keeps (proto.changes.AwaitChangeReply)."""
+        """The id of each region leader's record of recent changes (proto.changes.AwaitChangeReply)."""
         self._waits: dict[_WaitKey, asyncio.Task[bool]] = {}
         self._must_end_wait = False
         self._wait_ended: asyncio.Future[None] | None = None
@@ -124,7 +124,7 @@ class RangeReader:
             self._wait_ended.set_result(None)
 
     async def _start_waits(self, after: Ts, seconds: float) -> None:
-        """Send a request to each region that has none."""
+        """Send a wait request to each region that has none pending."""
         client, ctx = self._client, self.context()
         start, end = self._wanted.start, self._wanted.end
         parts: dict[StoreId, list[KeyRange]] = {}
@@ -181,9 +181,9 @@ class RangeReader:
         """The changes above `after`, up to now if they fit into `bytes_max`.
 
         Raises:
-            SnapshotTooOldError: they may have been removed. NokvError: a region does not answer.
+            SnapshotTooOldError: garbage collection may have removed the data. NokvError: a region does not answer.
         """
-        # A record is only proven to be complete by a timestamp that was requested after the leader had named it.
+        # Copy the ids first: only a timestamp requested after the leader sent an id proves that record complete.
         recorders = dict(self._recorders)
         until = await self._client.oracle.get_timestamp(self.context())
         window = Window(after, until, bytes_max=bytes_max)
@@ -265,7 +265,7 @@ class RangeReader:
         """The values of keys at a timestamp.
 
         Raises:
-            SnapshotTooOldError: they may have been removed. NokvError: a region does not answer.
+            SnapshotTooOldError: garbage collection may have removed the data. NokvError: a region does not answer.
         """
         return await self._client.reads.get_many(self.context(), keys, ts)
 

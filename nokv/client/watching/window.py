@@ -1,8 +1,8 @@
 """Collects the changes of a range between two timestamps, and returns them in commit order.
 
 The regions return their changes in key order. So all of them must be read before the first one can be delivered. A
-watch that begins in the past may have more changes before it than fit into memory. If they exceed the limit, the window
-becomes shorter: it drops the latest changes, which the next window reads again.
+watch that begins in the past may have a backlog that does not fit into memory. If the changes exceed the limit, the
+window becomes shorter: it drops the latest changes, which the next window reads again.
 """
 
 from collections.abc import Iterable

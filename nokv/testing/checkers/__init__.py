@@ -11,10 +11,10 @@ the operations were made, so simulated and real clusters are checked alike.
 | `scans` | scans while keys are added and removed | a key that exists throughout is always found |
 | `watch` | changes that watches return | each committed change once, in order, in complete transactions |
 
-`history` records the operations, and `operations` has them with names and integers instead of keys and bytes.
+`history` records the operations, and `operations` defines them with names and integers instead of keys and bytes.
 
 An operation that failed has no effect. An operation with an unknown outcome may take effect at any later time, or
-never. A history without anomalies can be explained. The caller decides whether enough has happened in a history to
-prove something. tests/testing/checkers compares each checker with its definition, by brute force on thousands of
-histories.
+never. If a checker finds no anomaly, a correct store could have produced the history. The caller decides whether enough
+has happened in a history to prove something. tests/testing/checkers compares each checker with its definition, by brute
+force on thousands of histories.
 """

@@ -68,8 +68,8 @@ def _check(key: str, adds: Sequence[Call], reads: Sequence[Call]) -> list[Anomal
 class _Floor:
     """The least value that the counter may have now.
 
-    For each finished read, the least value is the value that the read returned, plus all acknowledged additions that
-    began after the read had ended. The least value is the maximum over all reads. An addition raises the sums of all
+    Each finished read gives a sum: the value that the read returned, plus all acknowledged additions that
+    began after the read had ended. The least value is the maximum of these sums. An addition raises the sums of all
     reads that had ended when the addition began, which are the oldest ones. So a later read matters only if its sum is
     larger, and `gaps` are the differences between the sums of the reads that matter.
     """

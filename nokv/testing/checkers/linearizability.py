@@ -137,8 +137,7 @@ class _Key:
         return iter(events)
 
     def _matters(self, operation: RegisterOperation) -> bool:
-        """Whether an unknown operation can explain a result. If no other operation has seen
-        its value, it explains nothing."""
+        """Whether an unknown operation can explain a result. It cannot if no other operation has seen its value."""
         match operation:
             case Get():
                 return False

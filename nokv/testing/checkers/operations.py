@@ -76,7 +76,7 @@ class ListTransaction(Struct, frozen=True, tag="list-transaction", omit_defaults
 
     steps: tuple[Step, ...]
     start_ts: int = 0
-    """The timestamp of the read's snapshot, for people. Checkers use real time and the values read."""
+    """The timestamp of the transaction's snapshot, for debugging. Checkers use real time and the values read."""
 
 
 # ---- a bank: transfers between accounts, and looks at all of them ---------------------------------------------------
@@ -141,8 +141,8 @@ class ScanKeys(Struct, frozen=True, tag="scan", omit_defaults=True):
 
 
 class WriteTogether(Struct, frozen=True, tag="write-together", omit_defaults=True):
-    """Set keys to `number` and delete others, in one transaction. `ttl_ms`: when the new values expire, 0 for never.
-    Each number is written by one transaction."""
+    """Set keys to `number` and delete others, in one transaction. `ttl_ms`: the TTL of the new values, 0 for none. Each
+    number is written by one transaction."""
 
     number: int
     puts: tuple[str, ...]
@@ -166,8 +166,9 @@ class SeenCommit(Struct, frozen=True, array_like=True):
 
 
 class Follow(Struct, frozen=True, tag="follow", omit_defaults=True):
-    """Read everything that a watch returns until it has all changes from before this operation. `since` and `until`:
-    its position before and after. The operations of a watcher follow each other without a gap."""
+    """Read from a watch until it has returned all changes committed before this operation. `since` and `until`: the
+    position of the watch before and after the operation. The operations of a watcher follow each other without a
+    gap."""
 
     watcher: int
     since: int = 0

@@ -3,10 +3,11 @@ other changes of its transaction; and each value that expires is reported at its
 
 - All watchers must have seen the same commits in the time that both have watched. So a change that one of them has
   missed is found even if the writer does not know whether it was committed.
-- A write that was acknowledged between the first and the last operation of a watcher must be among its changes. A write
-  that has failed must never be. Its deletes must be there if the watcher knows that the keys had values.
-- The expiry of a value follows from its commit timestamp. It must be reported exactly then, unless the key was written
-  before.
+- A write that was acknowledged between the first and the last operation of a watcher must be among its changes. A
+  failed write must never appear. A write's deletes must appear if the watcher knows that the keys had
+  values.
+- The expiry of a value follows from its commit timestamp. The watch must report the expiry at exactly that time, unless
+  the key was written again first.
 
 A watcher that has lost its position, for example to garbage collection, continues as another watcher.
 """
@@ -74,7 +75,7 @@ def _differences(seen: Sequence[SeenCommit], expected: Sequence[SeenCommit]) -> 
 
 
 def _transactions(seen: Sequence[SeenCommit], writes: Writes) -> Problems:
-    """Each commit has complete transactions that may be committed, each of them once."""
+    """Check that commits contain only complete transactions that may have committed, and each only once."""
     known: set[int] = set()
     for commit in seen:
         numbers = {change.number for change in commit.changes if change.number is not None}
@@ -111,7 +112,7 @@ def _missing_deletes(seen: Sequence[SeenCommit], writes: Writes) -> Problems:
 
 
 def _missing(seen: Sequence[SeenCommit], writes: Writes, first: Call, last: Call) -> Problems:
-    """Writes between the end of the first operation of a watcher and the beginning of its last one must be there."""
+    """A watcher must see all writes between the end of its first operation and the start of its last one."""
     known = {change.number for commit in seen for change in commit.changes}
     for number, (call, write) in writes.items():
         if call.outcome is Outcome.OK and first.precedes(call) and call.precedes(last) and number not in known:

@@ -44,7 +44,8 @@ class Sum(Struct):
 
     @property
     def passed(self) -> bool:
-        """Whether the counter equals the acknowledged increments, give or take those with an unknown outcome."""
+        """Whether all clients finished, and the counter equals the acknowledged increments plus at most the unknown
+        ones."""
         complete = self.acknowledged == self.clients * self.count
         return complete and self.acknowledged <= self.found <= self.acknowledged + self.unknown
 

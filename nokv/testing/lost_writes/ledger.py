@@ -75,7 +75,7 @@ class Ledger:
         return history is not None and version in history.unknown
 
     def judge(self, key: bytes, found: int) -> Finding | None:
-        """Whether a key may contain version `found` (0: no value) after the last write."""
+        """A finding if the key must not contain version `found` (0: no value) after the last write, else None."""
         history = self._histories[key]
         wanted = (history.acknowledged, *history.unknown)
         return None if found in wanted else Finding(key, wanted, found)

@@ -1,8 +1,8 @@
-"""Measures from the acknowledgements of writers when each region serves and how long it pauses.
+"""Uses the acknowledgements of writes to measure when each region serves and how long it pauses.
 
 So a test can check that every region accepts writes again after a fault, or that other regions never paused, without
-relying on what nodes report. Only a write that began after a moment counts as served after it. Times are seconds of one
-monotonic clock.
+relying on what nodes report. A region counts as serving after a mark only if it acknowledges a write that began after
+the mark. Times are seconds of one monotonic clock.
 """
 
 from bisect import bisect_right

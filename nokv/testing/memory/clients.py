@@ -1,8 +1,7 @@
 """Clients of a store in memory: the real clients, connected to an object in this process.
 
 A test with `MemoryClient` is valid for `nokv.Client`, because it is one. No socket is opened, and only watches of
-`MemoryClient` need a thread. Answers
-arrive in the thread of the caller, or in a later step of its event loop.
+`MemoryClient` need a thread. Answers arrive in the thread of the caller, or in a later step of its event loop.
 """
 
 import asyncio
@@ -113,7 +112,7 @@ class _AsyncConnection:
         self._open = True
 
     def send(self, message: bytes) -> bool:
-        """There is always room."""
+        """Send a message. The queue is never full."""
         self._loop.call_soon(self._serve, message)
         return True
 

@@ -1,4 +1,4 @@
-"""A region of the store in memory, served as by its leader: checks, commit timestamps, and the rules of nokv.mvcc.
+"""Serves one region of the store in memory like a real leader: checks, commit timestamps, and the rules of nokv.mvcc.
 
 Like a real leader it refuses requests with another epoch or range and requests above a limit. It gives each write a
 commit timestamp above every timestamp at which a read was answered, and below every timestamp that the oracle will

@@ -123,7 +123,7 @@ class MemoryStore:
             self._leaders[new_id].written_ts = left.written_ts
 
     def unreachable(self) -> AbstractContextManager[None]:
-        """No request reaches the store until the `with` block ends. Calls fail when their time is over, so shorten it::
+        """No request reaches the store until the `with` block ends. Calls fail at their deadline, so set a short one::
 
         with store.unreachable(), nokv.deadline(0.1), pytest.raises(nokv.NokvError):
             db.get(b"k")
@@ -131,8 +131,8 @@ class MemoryStore:
         return self._with_fault(_Fault.UNREACHABLE)
 
     def losing_answers(self) -> AbstractContextManager[None]:
-        """Writes are executed until the `with` block ends, but their answers are lost. Calls that write fail with the
-        outcome "unknown" when their time is over."""
+        """During the `with` block, writes are executed but their answers are lost. Calls that write fail at their
+        deadline with the outcome "unknown"."""
         return self._with_fault(_Fault.LOSES_ANSWERS)
 
     @contextmanager
@@ -196,8 +196,8 @@ class MemoryStore:
         return leader.serve(decoder.decode(frame.body))
 
     def _look_for_change(self, frame: Frame) -> msgspec.Struct:
-        """A node waits for a change. The store answers at once, and clients ask it again. So they notice when a test
-        moves the clock."""
+        """A real node waits for a change, but this store answers at once and clients poll. So clients notice when a
+        test moves the clock."""
         request = decode_await(frame.body)
         leader = self._leaders.get(RegionId(frame.region_id))
         if leader is None or request.epoch != leader.region.epoch:

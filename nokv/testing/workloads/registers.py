@@ -143,8 +143,8 @@ async def read(site: Site, asked: Get, *, read_mode: ReadModeName = "lease") -> 
 
 
 async def _read_late(site: Site, asked: Get) -> Get:
-    """Wait for some time, and read with this `max_staleness`. The result must have been the register's value at some
-    moment since the wait began. So the whole operation is linearizable."""
+    """Wait for a random time, then read with that time as `max_staleness`. The result must have been the register's
+    value at some moment since the wait began. So the whole operation is linearizable."""
     seconds = site.random.choice(STALENESS_S)
     await asyncio.sleep(seconds)
     return Get(asked.key, of_value(await site.db.get(key_of(asked.key), max_staleness=seconds)))

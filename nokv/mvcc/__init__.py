@@ -8,17 +8,18 @@ same result on all replicas: they use no clock, no randomness, no hash order and
 Vocabulary
 ----------
 - *timestamp*: 64 bits from group 0's oracle: physical milliseconds and a logical counter. A transaction has a
-  `start_ts`, which is both its snapshot and its id. A committed transaction also has a `commit_ts`, from which on other
-  transactions see its writes.
+  `start_ts`, which is both its snapshot and its id. A committed transaction also has a `commit_ts`, and reads at or
+  above it see the transaction's writes.
 - *version*: a committed PUT or DELETE of a key. A committed LOCK is not a version: it changes no value, but it counts
   as a commit for conflicts.
 - *lock*: a prewritten change whose transaction is undecided. One key of each transaction is its *primary*. The
   transaction is committed if and only if the commit record of the primary exists.
 - *outcome* of a transaction on a key: its commit timestamp, "rolled back", or undecided.
 - *expiry* of a version: a physical time of the oracle, fixed at commit. Reads at or after the expiry find no value
-  (reader.py). An expired version still conflicts with writes, and the value that it replaced never returns.
-- *blind write*: the writer has read nothing. So a newer version does not conflict with a blind write, and the write is
-  committed above this version.
+  (reader.py). An expired version still conflicts with writes, and the value that it replaced never becomes visible
+  again.
+- *blind write*: the writer has read nothing. So a newer version does not conflict with a blind write, and the write
+  gets a higher commit_ts than that version.
 - *safe point*: no read uses a timestamp below it, and no lock below it exists when garbage collection begins.
 
 Where the records are (bytes in records.py, keys in nokv.storage.keys)
@@ -37,8 +38,9 @@ Invariants
    whether it committed. A blind write that found newer commits leaves a RAISED record, which one get finds.
 3. Rollback records are at (key, start_ts) in DEFAULT, where no commit record can be. So a rollback record and another
    transaction's commit record with the same timestamp are two records, and neither can overwrite the other.
-4. A committed LOCK names the newest version beneath it. So a read never walks over versions: it needs one lock lookup,
-   one seek, at most one jump and at most one fetch of a long value, however long the history of the key is.
+4. A committed LOCK stores the commit_ts of the newest version below it. So a read never walks over versions: it needs
+   one lock lookup, one seek, at most one jump and at most one fetch of a long value, however long the history of the
+   key is.
 5. A refused request changes nothing: everything is checked before anything is written. There is one exception: a blind
    write or atomic operation that is refused for good leaves a rollback record, so that a late duplicate is refused too.
 6. Each write takes effect exactly once: it is identified by (key, start_ts), and a repeated request finds the outcome
@@ -73,8 +75,8 @@ RolledBack.
 
 A reader need not wait for a live transaction: CheckTxnStatus raises the lock's `min_commit_ts` above the reader's
 timestamp. The transaction then commits above the reader, so the reader may read the version beneath the lock. Only
-locks that were prewritten with a min_commit_ts can be raised, because only their owners expect CommitTsTooLow and fetch
-a newer timestamp.
+locks that were prewritten with a min_commit_ts can be raised, because only the clients that wrote such locks expect
+CommitTsTooLow and fetch a newer timestamp.
 
 One-phase commit, and why its timestamp is safe
 -----------------------------------------------
@@ -89,14 +91,14 @@ timestamp when it proposes the entry:
     timestamp of the oracle            start_ts or commit_ts can be equal to it (proto.ids.TS_STEP)
 
 A conflict (a commit above start_ts) refuses the request, unless it is blind. All mutations of a blind request are
-committed at max(commit_ts, newest commit + 1), as long as that is at most `ts_limit`: up to there the leader guarantees
-the third rule. Two more rules handle duplicates: a request that finds its own commit on any key returns it and writes
-nothing; one that finds its own rollback record on any key is refused.
+committed at max(commit_ts, newest commit + 1), as long as the result is at most `ts_limit`. Up to `ts_limit`, the
+leader guarantees the third rule above. Two more rules handle duplicates: a request that finds its own commit on any key
+returns it and writes nothing; one that finds its own rollback record on any key is refused.
 
 Transactions over several regions: the primary's region decides
 ---------------------------------------------------------------
-Of n regions only n - 1 need locks if the region of the primary comes last, and checks and commits in one step (Gray's
-"last agent" optimisation):
+A transaction over n regions needs locks in only n - 1 of them. The region of the primary comes last, and it checks and
+commits in one step (Gray's "last agent" optimisation):
 
     client -> region of b   Prewrite b=2, with         LOCK b, min_commit_ts 16: above every read timestamp there
                             assign_min_commit_ts
@@ -109,10 +111,10 @@ region of a as usual. The region of a either has a commit record, or writes a ro
 fail. But there is no lock on a whose TTL could be extended, so a commit that has to wait for another lock continues in
 two phases.
 
-A refusal is final even without a rollback record. A conflict of a request that is not blind is a commit above
-start_ts, which stays; below the safe point, where it might be collected, new writes are refused (SnapshotTooOld). Only
-KeyIsLocked is not final: the same request may succeed later. A caller that gives up after KeyIsLocked rolls its keys
-back first.
+A refusal is final even without a rollback record. If a request is not blind, its conflict is a commit above start_ts,
+and that commit refuses every duplicate too. Garbage collection can remove the commit only after the safe point has
+passed start_ts, and duplicates then fail with SnapshotTooOld. Only KeyIsLocked is not final: the same request may
+succeed later. A caller that gives up after KeyIsLocked rolls its keys back first.
 
 A client that does not know the outcome of a one-phase write cannot always repeat it: after a split, one request no
 longer covers the keys. Instead, the client sends CheckTxnStatus for any of the keys, with rollback_if_not_exist.
@@ -125,8 +127,8 @@ wrong type) leaves a record that names the version it read, so that a repetition
 What is left out, and why
 -------------------------
 - Pessimistic locks: they need a lock manager between propose and apply. Optimistic retries suffice for our workloads.
-- Async commit, which is decided by the last of several locks: it saves one more round trip, but adds a second
-  definition of "committed", and a reader has to ask for every lock before it knows the outcome.
+- Async commit, in which a transaction is committed as soon as all its locks are written: it saves one more round trip,
+  but adds a second definition of "committed", and a reader has to ask for every lock before it knows the outcome.
 - Collapsing rollback records: TiKV does this to keep runs of such records short. In NoKV, reads never meet rollback
   records.
 - Serializable isolation: this is snapshot isolation. A transaction that must prevent write skew locks what it reads.

@@ -1,7 +1,7 @@
 """Atomic operations read, modify and write one key inside one log entry, exactly once. Atomic operations need no lock
 and no retry, because they are evaluated when the entry is applied, in log order.
 
-A repeated request gets the same reply as the first one. The reply to a repeated request is derived from the record that
+A repeated request gets the same reply as the first one. This reply is derived from the record that
 the first execution has left:
 
 - a commit record, if the operation changed the key;

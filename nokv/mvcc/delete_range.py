@@ -1,13 +1,13 @@
-"""Range deletion: deletes the keys of a range that were visible at start_ts and were not changed since, a bounded
-number for each request. Deleting key by key would cost one request for each key.
+"""Range deletion: deletes the keys of a range that were visible at start_ts and were not changed since. Each request
+deletes a bounded number of keys. Deleting key by key would cost one request for each key.
 
 - The deletion is ordered before every concurrent write. So the deletion never conflicts, and a repeated request
   never deletes later writes.
 - A transaction that committed a LOCK on a key was promised that the key does not change before this commit. The
   deletion of a key with a LOCK is committed above the LOCK.
 - Each key is deleted exactly once.
-- The whole request is refused if a lock on a key to be deleted exists, or a lock that may still commit a value
-  visible at start_ts.
+- The whole request is refused if a key to be deleted is locked, or if a lock in the range may still commit a change
+  that is visible at start_ts.
 
 gc.py removes the dead versions later.
 """
@@ -131,8 +131,8 @@ def _deletion_ts(reader: Reader, request: DeleteRangeRequest, encoded: bytes, ne
 
 
 def _delete(engine: Engine, encoded: bytes, start_ts: Ts, commit_ts: Ts, *, raised: bool) -> None:
-    """Write the commit record. If the deletion is committed above a commit that start_ts has not seen, it also needs a
-    RAISED record."""
+    """Write the commit record. If the deletion is committed above another commit that is newer than start_ts, also
+    write a RAISED record."""
     record = encode_commit(CommitRecord(WriteKind.DELETE, start_ts, None, NO_TS, raised))
     engine.put(ColumnFamily.WRITE, encoded + encode_ts(commit_ts), record)
     if raised:

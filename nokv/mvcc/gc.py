@@ -7,10 +7,10 @@ version and every rollback a record; without collection, scans slow down and dis
   progress.
 
 The caller chooses the safe point (nokv.control). REQUIRES: no lock below the safe point exists in the whole cluster,
-because a removed record may be the only evidence that such a lock's transaction has committed.
+because collection could otherwise remove the only evidence that the lock's transaction has committed.
 
-`GcState` is a region's own safe point and the progress of its collection. The region's log decides them, so that all
-replicas refuse the same reads and writes: a new safe point applies from the log entry that contains it (GcRequest) on.
+`GcState` is a region's own safe point and the progress of its collection. Both change only through the region's log, so
+all replicas refuse the same reads and writes. A new safe point takes effect when its log entry (GcRequest) is applied.
 A region that is made from another one, by a split or a snapshot, gets the GcState with the data.
 """
 
@@ -100,7 +100,7 @@ class _Garbage(Struct):
         return len(self.commits) + len(self.txn_records)
 
     def add(self, stored: bytes, record: CommitRecord) -> None:
-        """Remove this commit record."""
+        """Mark this commit record for removal."""
         self.commits.append((stored, record.start_ts if record.has_txn_record else None))
 
 
@@ -141,7 +141,7 @@ def gc(engine: Engine, request: GcRequest, *, region_start: bytes, region_end: b
         if not done:
             resume = decode_key(encoded)
             break
-    for garbage in found:  # remove the records only after the scan, because a scan must not lose its records
+    for garbage in found:  # remove the records only now, because writes during a scan are not allowed
         _remove(engine, garbage)
     return GcReply(limits.gc_records_max - budget.records, resume)
 
@@ -153,8 +153,8 @@ def _garbage_of(
     key.
 
     A read at the safe point sees the newest PUT or DELETE at or below the safe point. All older records are removed,
-    and so are committed LOCKs between this record and the safe point. The record itself is removed last if it is a
-    DELETE without older records, or a PUT that has expired at the safe point, because no later read sees it.
+    and so are committed LOCKs between this record and the safe point. If this record is a DELETE, or a PUT that has
+    expired at the safe point, no later read finds a value in it. It is then removed too, after all older records.
     """
     garbage = _Garbage([], [])
     tombstone: tuple[bytes, CommitRecord] | None = None
@@ -218,7 +218,7 @@ def _remove(engine: Engine, garbage: _Garbage) -> None:
 
 
 class GcState(Struct, array_like=True, frozen=True):
-    """A region's safe point and the progress of its collection. No value ever decreases.
+    """A region's safe point and the progress of its collection. The two timestamps never decrease.
 
     `safe_point`: reads and new transactions below it are refused. `collected`: the safe point of the latest pass of
     collection, at most `safe_point`. `cursor`: the key at which this pass continues, or None when it is complete.
@@ -235,7 +235,7 @@ class GcState(Struct, array_like=True, frozen=True):
             return msgspec.structs.replace(self, safe_point=safe_point)
         expected = self.cursor if request.safe_point == self.collected else b""
         if expected is None or request.start > expected:
-            # A step that leaves a gap collects its keys, but does not advance the pass.
+            # A request that starts beyond the cursor collects its keys, but does not move the cursor.
             return GcState(safe_point, request.safe_point, expected)
         return GcState(safe_point, request.safe_point, reply.resume or None)
 

@@ -143,7 +143,7 @@ def outcome_of(reader: Reader, encoded: bytes, start_ts: Ts) -> Ts | None:
 
 
 def outcome_in_record(txn_record: TxnRecord | None) -> Ts | None:
-    """The outcome as far as the transaction record shows it, as in `outcome_of`."""
+    """Like `outcome_of`, but uses only the transaction record."""
     if txn_record is None or txn_record.tag is TxnRecordTag.VALUE:
         return None
     return txn_record.ts if txn_record.tag is TxnRecordTag.RAISED else ROLLED_BACK

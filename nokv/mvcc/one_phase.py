@@ -67,8 +67,8 @@ def one_phase(
         if state.outcome:
             return OnePhaseReply(state.outcome)
     if request.start_ts < safe_point:
-        # This check comes before the check for conflicts. A conflict would mean that the transaction has not written
-        # anything, but garbage collection may have removed the record that shows the opposite.
+        # This check comes before the check for conflicts. WriteConflict tells the client that nothing was written. But
+        # the transaction may have committed, and garbage collection may have removed its record.
         return SnapshotTooOld(request.start_ts, safe_point)
     for state in states:
         if state.lock is not None:
@@ -77,8 +77,8 @@ def one_phase(
     if request.blind:
         effective_ts = ts_above_commits(states, commit_ts)
     too_high = effective_ts > max(commit_ts, ts_limit)
-    # A value that expires exists only for a time. A blind request checks the expiry at its commit timestamp, and other
-    # requests check the expiry at their snapshot.
+    # Whether a key has a value depends on the timestamp, because values expire. A blind request checks the expiry at
+    # its commit timestamp, and other requests check the expiry at their snapshot.
     seen_ts = effective_ts if request.blind else request.start_ts
     refusal = _conflict(states, request.blind, too_high) or _existence(engine, request.mutations, states, seen_ts)
     if refusal is not None:
@@ -130,8 +130,8 @@ def write_commit(
 
 
 def _conflict(states: Sequence[KeyState], blind: bool, too_high: bool) -> WriteConflict | None:
-    """The first conflict. For a blind request, a newer commit is a conflict only if the request cannot be committed
-    above this commit."""
+    """The first conflict. For a blind request, a newer commit is a conflict only if committing above it would exceed
+    `ts_limit`."""
     for state in states:
         conflict = state.conflict()
         if conflict is not None and (not blind or too_high or state.outcome is not None):

@@ -5,8 +5,7 @@ for reads, transactions have snapshot isolation.
 A get costs one lock lookup, one seek and at most two more engine calls, however long the key's history is.
 
 Values that expire: a version has `expire_ms`, physical milliseconds of the oracle, fixed at commit. A read at `ts` sees
-the version while physical_ms(ts) < expire_ms. So all replicas return the same result, and no clock can hide a value or
-restore it.
+the version while physical_ms(ts) < expire_ms. So all replicas return the same result, whatever their clocks say.
 
 A read at LATEST has no timestamp to compare with, and the leader knows no reliable one: its last timestamp from the
 oracle may be old, and its own clock may be wrong. So a read at LATEST returns even an expired value, with its expiry.
@@ -67,10 +66,10 @@ def batch_get(
 def blocks(lock: LockRecord, key: bytes, ts: Ts) -> bool:
     """Whether a read of `key` at `ts` must wait until the lock's transaction is decided.
 
-    A lock does not block the read if it is a LOCK, which changes no value, if it is above `ts`, or if its transaction
-    can only commit above `ts`. At LATEST, the lock on a transaction's own primary does not block either: the
-    transaction commits by committing the primary, so it has not committed yet. But a lock on another key may belong to
-    a transaction that has already committed.
+    A lock does not block the read in three cases: its kind is LOCK, which changes no value; its start_ts is above `ts`;
+    or its transaction can only commit above `ts`. At LATEST, the lock on a transaction's own primary does not block
+    either: the transaction commits by committing the primary, so it has not committed yet. But a lock on another key
+    may belong to a transaction that has already committed.
     """
     if lock.kind is WriteKind.LOCK or lock.start_ts > ts or lock.min_commit_ts > ts:
         return False

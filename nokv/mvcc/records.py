@@ -100,7 +100,7 @@ class CommitRecord(Struct, frozen=True, gc=False):
     - Only a PUT has a `value`. If a PUT has no `value`, its value is in the transaction record.
     - Only a LOCK has `last_change`: the commit timestamp of the newest PUT or DELETE beneath it, 0 for none.
     - `raised`: the key already had a commit above start_ts, so a RAISED record points to this commit record.
-    - Only a PUT has `expire_ms`, the physical time of the oracle from which on no read sees the value; 0: never.
+    - Only a PUT has `expire_ms`, the physical time of the oracle at which the value expires; 0: never.
     """
 
     kind: WriteKind
@@ -123,7 +123,7 @@ class CommitRecord(Struct, frozen=True, gc=False):
         return self.raised or (self.kind is WriteKind.PUT and self.value is None)
 
     def has_value_at(self, ts: Ts) -> bool:
-        """Whether a read at `ts`, for which this is the newest version, finds a value.
+        """Whether a read at `ts` finds a value, given that this record is the newest version at `ts`.
 
         A read at LATEST has no timestamp. So a read at LATEST returns even an expired value, together with the expiry
         (see reader.py).

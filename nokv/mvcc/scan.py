@@ -1,6 +1,6 @@
 """Reads of key ranges at a timestamp, in pages of bounded work. A range may have few live keys between many dead
-versions. So a page ends at a number of pairs, of bytes, or of records read, and says where the next page starts. The
-range has ended when `more` is False, and not when a page is empty.
+versions. So a page ends when it reaches a limit on pairs, bytes or records read, and says where the next page starts.
+The scan is complete only when `more` is False. An empty page does not mean the end of the range.
 
 - Every page makes progress.
 - A lock refuses the scan if the scan reaches its key before another limit ends the page. The first lock that

@@ -41,7 +41,7 @@ Refusal = InvalidArgument | LimitExceeded | CommitTsTooLow
 
 GIVING_VALUES: Final = frozenset({MutationOp.PUT, MutationOp.INSERT})
 """Mutations to which limits.key_bytes_max applies. `limits.key_bytes_max` may have been lowered after longer keys were
-written. Keys above a lowered limit can still be read and deleted, and their transactions can be finished."""
+written. Keys longer than a lowered limit can still be read and deleted, and their transactions can be finished."""
 
 
 def validate(request: KvRequest, limits: Limits) -> Refusal | None:
@@ -122,7 +122,7 @@ def validate(request: KvRequest, limits: Limits) -> Refusal | None:
 
 
 def keys_of(request: KvRequest) -> tuple[bytes, ...]:
-    """The keys that must be in the region; The result is empty for a request that names a range."""
+    """The keys that must be in the region. The result is empty for a request that names a range."""
     match request:
         case GetRequest() | AtomicRequest():
             return (request.key,)

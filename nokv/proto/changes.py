@@ -1,5 +1,5 @@
-"""Waiting for changes. A client that watches a range waits here until a key of the range changes, and then reads the
-changes (kv.ChangesRequest). The leader keeps no other state of a watcher."""
+"""Waiting for changes. A client that watches a range waits with AwaitChangeRequest until a key of the range changes,
+and then reads the changes (kv.ChangesRequest). The leader keeps no other state of a watcher."""
 
 from typing import Final
 
@@ -11,8 +11,8 @@ from nokv.proto.region import RegionEpoch
 
 
 class AwaitChangeRequest(Struct, array_like=True, frozen=True, gc=False):
-    """Wait until the leader has applied a change of `start <= key < end` (b"" as end: the end of the region) that was
-    committed above `after_ts`, at most `wait_ms`."""
+    """Wait for at most `wait_ms` until the leader has applied a change of `start <= key < end` (b"" as end: the end of
+    the region) that was committed above `after_ts`."""
 
     epoch: RegionEpoch
     start: bytes
@@ -24,7 +24,7 @@ class AwaitChangeRequest(Struct, array_like=True, frozen=True, gc=False):
 class AwaitChangeReply(Struct, array_like=True, frozen=True, gc=False):
     """`changed` False: there was certainly no change in the range. True: there may be one.
 
-    `recorder`: the leader records recent changes, and this is the id of its record. Every timestamp that the oracle
+    `recorder`: the id of the leader's record of recent changes. Every timestamp that the oracle
     issues after this reply is above all changes that the record lacks. So a client sends the id with its next
     ChangesRequest, and later requests need not search the whole range for changes. 0: there is no record.
     """

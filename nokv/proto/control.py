@@ -2,7 +2,7 @@
 clients learn routes, workers learn their regions, and routers learn where to forward requests.
 
 `ControlCommand` is the content of group 0's log, so its tags must not change. All other messages are not stored.
-nokv.control has the rules of group 0, and nokv.manifest the process that hosts it.
+nokv.control has the rules of group 0, and nokv.manifest is the process that hosts the group.
 """
 
 from typing import Final
@@ -130,8 +130,8 @@ class RegionStatus(Struct, array_like=True, frozen=True):
     """A checkpoint contains the replica. If a crash comes before a checkpoint contains the replica, the replica is
     lost, and the log of its parent region repeats the split that creates it."""
     snapshot_range: Region | None = None
-    """While a snapshot is received or installed: a range around all its keys, in which no other replica may be
-    created."""
+    """While a snapshot is received or installed: a range that covers all keys of the snapshot. No other replica may be
+    created in this range."""
     split_off: bool = False
     """This store led the parent region when this region was split off, and the region has had no leader yet. So this
     store's description of the region is as reliable as that of a leader, and this store is the first to campaign."""
@@ -145,8 +145,8 @@ class StatusRequest(Struct, array_like=True, frozen=True):
 
 
 class StatusReply(Struct, array_like=True, frozen=True):
-    """The node's own status. `regions` and `summary` are present only if requested; the summary is None in the first
-    second."""
+    """The node's own status. `regions` and `summary` are present only if requested; the summary is None in the node's
+    first second."""
 
     node: NodeStatus
     regions: tuple[RegionStatus, ...] = ()
@@ -161,7 +161,7 @@ class TransferLeaderRequest(Struct, array_like=True, frozen=True):
 
 
 class TransferLeaderReply(Struct, array_like=True, frozen=True):
-    """The transfer has begun. The routes show when the transfer of the leadership has ended."""
+    """The transfer has begun. The caller sees in the routes when the transfer has ended."""
 
 
 class HoldSafePointRequest(Struct, array_like=True, frozen=True):
@@ -206,7 +206,7 @@ class ReplicaHashReply(Struct, array_like=True, frozen=True):
 
     If the request has a timestamp, the hash is the sum of SHA-256 over each pair, modulo 2**256. Pages end at different
     keys, depending on a replica's old versions. So replicas that have applied all commits up to the timestamp are equal
-    if the sums over all their pages are.
+    if their page hashes have the same total.
     """
 
     applied: LogIndex
@@ -271,7 +271,7 @@ class AdvanceSafePoint(Struct, array_like=True, frozen=True, tag=5):
 
 
 class HoldSafePoint(Struct, array_like=True, frozen=True, tag=6):
-    """A HoldSafePointRequest, with its end in the oracle's time. `ts` 0 releases the hold."""
+    """A HoldSafePointRequest, with the expiry of the hold in the oracle's time. `ts` 0 releases the hold."""
 
     name: str
     ts: Ts
@@ -300,8 +300,8 @@ ControlCommand = (
 
 
 class PeerTsoRequest(Struct, array_like=True, frozen=True):
-    """A region leader requests one new timestamp from group 0. The timestamp is sent to `store_id`, together with the
-    id of the region.
+    """A region leader requests one new timestamp from group 0. Group 0's leader sends the timestamp and the region's id
+    to `store_id`.
 
     `version` is the version of the region's epoch that the sender knows.
     """
@@ -377,8 +377,8 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
 STATUS_PAGE_PATH: Final = "/api/v1/self"
 """The path at which a node's HTTP server returns its StatusPage."""
 STATUS_FRESH_MS: Final = 3_000
-"""Age of a status above which the manifest's loop is considered hanging. A node whose manifest hangs is not ready, and
-tools ask other nodes."""
+"""If the status is older than this, the manifest's loop counts as hanging. A node whose manifest hangs is not ready,
+and tools ask other nodes."""
 
 
 class StatusPage(Struct, array_like=True, frozen=True):
@@ -454,10 +454,10 @@ class Stores(Struct, array_like=True, frozen=True):
 class Routing(Struct, array_like=True, frozen=True):
     """The router's table of regions and workers. The manifest sends the whole table when it changes.
 
-    `removed_store_keys`: CURVE keys of stores that have left. A store that has left is told so, and all its messages
-    except heartbeats are ignored. The same applies to a store whose nonce differs from `nonces`, and to a process that
-    uses a copy of a store's data. A process with copied data has a token in `copied_runs`, or a token that differs from
-    `runs` without a higher number.
+    `removed_store_keys`: CURVE keys of stores that have left. The router ignores all messages of such a store except
+    heartbeats, and the store is told that it has left. The same applies to a store whose nonce differs from `nonces`,
+    and to a process that uses a copy of a store's data. A process counts as a copy if its token is in `copied_runs`, or
+    if its token differs from the one in `runs` and its start count is not higher.
     """
 
     cluster_id: ClusterId

@@ -1,5 +1,5 @@
-"""The typed errors with which nodes refuse requests, each with its remedy. A caller decides by the type of the error
-what to do next. Texts are for humans only.
+"""The typed errors with which nodes refuse requests, each with its remedy. The type of the error tells the caller what
+to do next. Texts are for humans only.
 
 Every error has a remedy. A new type is added only if some caller must react differently. Tags must not change. The
 exceptions of the client library (nokv.client.errors) are created from these errors.
@@ -237,7 +237,7 @@ class AlreadyCommitted(Struct, array_like=True, frozen=True, tag=37):
 
 
 class CommitTsTooLow(Struct, array_like=True, frozen=True, tag=38):
-    """A commit was refused, because its timestamp is not above start_ts, or below the lock's min_commit_ts."""
+    """A commit was refused, because its timestamp is at or below start_ts, or is below the lock's min_commit_ts."""
 
     key: bytes
     start_ts: Ts

@@ -8,7 +8,7 @@ Grammar (all integers big-endian)::
     header  := magic "NK"   2 bytes
                version      1   protocol version, VERSION
                kind         1   type of the body, Kind
-               trace        4   id of the client's call, for its hooks and logs and for those of the nodes; 0 = none
+               trace        4   id of the client's call, for client hooks and for client and node logs; 0 = none
                body_bytes   4   length of the body
                deadline_ms  4   remaining time of the request when it was sent; 0 = the kind has no deadline
                request_id   8   echoed by the reply; in RAFT frames: the store that sends it
@@ -92,14 +92,14 @@ class Kind(IntEnum):
     """Sent to the leader of the region that is merged into its neighbour."""
 
     JOIN = 64
-    """A node without data asks to become a store. Group 0's leader replies, as for the next two kinds."""
+    """A node without data asks to become a store. Group 0's leader answers JOIN, STORE_LIST and DECOMMISSION."""
     STORE_LIST = 65
     DECOMMISSION = 66
     READMIT_STORE = 67
     """A store whose disk was reverted to an earlier state asks whether it may return."""
 
     OPERATIONS = 68
-    """Requests the scheduler operations. Group 0's leader replies, as for the next kind."""
+    """Requests the scheduler operations. Group 0's leader answers OPERATIONS and SCHEDULERS."""
     SCHEDULERS = 69
 
     MOVE_WORKER = 72
@@ -123,8 +123,8 @@ class Kind(IntEnum):
     PEER_REMOVED = 106
     """Tells a replica that its region has removed it."""
     PEER_MERGE = 107
-    """The leader of a region that is to be merged asks the region's other stores whether they can merge; and the
-    stores reply with the same kind."""
+    """The leader of a region that is to be merged asks the region's other stores whether they can merge. The stores
+    reply with the same kind."""
 
     OPERATION_STEP = 108
     """Group 0's leader asks a region's leader, or a store's manifest, to carry out a step of an operation."""

@@ -37,7 +37,8 @@ class GroupMessageKind(IntEnum):
     HEARTBEAT_RESP = 2
     """Raft's reply to a heartbeat, with the context of the read."""
     SLEEP_REQUEST = 3
-    """The leader asks whether the group may hibernate. All replicas have the log up to `commit`, which is its end."""
+    """The leader asks whether the group may hibernate. The log ends at `commit`, and all replicas have the whole
+    log."""
     SLEEP_READY = 4
     """A replica agrees that the group may hibernate. The replica's log also ends at `commit`, and the replica accepts
     the receiver as leader."""
@@ -89,8 +90,8 @@ class GroupHeartbeats(Struct, array_like=True, frozen=True):
     echoes: Annotated[tuple[HeartbeatEcho, ...], Meta(max_length=WORKERS_MAX)] = ()
     """The newest heartbeats that the sender has received from the workers of the receiving store."""
     wakes_sent: Annotated[int, Meta(ge=0, le=NUMBER_MAX)] = 0
-    """Number of WAKE messages that this worker has sent to this store, including those in this heartbeat. If fewer
-    WAKE messages have arrived, one was lost."""
+    """Number of WAKE messages that this worker has sent to this store, including those in this heartbeat. If the
+    receiver has counted fewer, a WAKE message was lost."""
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()

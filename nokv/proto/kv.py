@@ -44,7 +44,8 @@ class GetRequest(Struct, array_like=True, frozen=True, gc=False):
     an effect only at LATEST.
 
     `max_staleness_ms` above 0, with FOLLOWER at LATEST: the reply may lack writes that were acknowledged at most this
-    long before the request was sent. Nodes of older versions ignore the field, so their reply lacks none.
+    long before the request was sent. Nodes of older versions ignore the field, so their reply includes all acknowledged
+    writes.
     """
 
     epoch: RegionEpoch
@@ -57,7 +58,7 @@ class GetRequest(Struct, array_like=True, frozen=True, gc=False):
 class GetReply(Struct, array_like=True, frozen=True, gc=False):
     """`value` None: the key was not found. `commit_ts`: commit timestamp of the version, or 0 if there is none.
 
-    `expire_ms`: the physical time of the oracle from which on the value is not found; 0: never. The value in the reply
+    `expire_ms`: the physical time of the oracle at which the value expires; 0: never. The value in the reply
     to a read at LATEST may have expired already. So the reader compares the value's expiry with a timestamp that it
     requests after the reply.
     """
@@ -120,8 +121,8 @@ class ChangesRequest(Struct, array_like=True, frozen=True, gc=False):
     The request is a snapshot read at `ts`: after the reply, no transaction commits in the range at or below `ts`. The
     reply contains at most `limit` changes.
 
-    `start_ts`: highest commit timestamp of the changes of the key `start` that the request reads, to continue a page
-    that ended between the changes of one key. 0: `ts`. `previous`: return the previous values as well. `recorder`: see
+    `start_ts` continues a page that ended between the changes of one key: for the key `start`, the request reads only
+    changes at or below `start_ts`. 0 means `ts`. `previous`: return the previous values as well. `recorder`: see
     changes.AwaitChangeReply.
     """
 
@@ -271,7 +272,7 @@ class BatchRollbackReply(Struct, array_like=True, frozen=True, gc=False):
 
 
 class TxnOutcome(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """The outcome of a transaction, and at least one key of the region that it may still lock. commit_ts 0: the
+    """The outcome of a transaction, and one or more keys of the region that may still have its locks. commit_ts 0: the
     transaction was rolled back."""
 
     start_ts: Ts
@@ -295,8 +296,8 @@ class ResolveLockRequest(Struct, array_like=True, frozen=True, forbid_unknown_fi
 
 
 class ResolveLockReply(Struct, array_like=True, frozen=True, gc=False):
-    """`resolved`: number of locks that were finished. `more`: the limit of one request was reached. If `more` is set,
-    the request must be repeated with `resume` as `start`."""
+    """`resolved`: number of locks that this request committed or rolled back. `more`: the limit of one request was
+    reached. If `more` is set, the request must be repeated with `resume` as `start`."""
 
     resolved: int
     more: bool = False
@@ -415,7 +416,7 @@ class DeleteRangeReply(Struct, array_like=True, frozen=True, gc=False):
 
 
 class GcRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """Remove records that no read at or above `safe_point` can see, of up to `limit` keys from `start` on.
+    """For up to `limit` keys from `start` on, remove the records that no read at or above `safe_point` can see.
 
     From the log entry of this request on, the region refuses reads and new transactions below `safe_point`. With
     `limit` 0, the request has only this effect.

@@ -18,7 +18,7 @@ from typing import Final
 
 TO_CLIENT: Final = b"C"
 TO_OWN_STORE: Final = b"P"
-"""The address of all replicas of the own store. The router delivers frames with this address by region, like frames of
+"""The address of all replicas of this store. The router delivers frames with this address by region, like frames of
 other stores."""
 FORMER_STORE: Final = b"F"
 MISDIRECTED: Final = b"A"
@@ -32,8 +32,8 @@ FROM_FORMER_STORE: Final = ord(FORMER_STORE)
 """First byte of the address of a store that was removed from the cluster, or that has lost its votes. Only the
 heartbeats of a removed store are delivered."""
 FROM_MISDIRECTED: Final = ord(MISDIRECTED)
-"""First byte of the address of a store that expects another store at this address, or that has the id of another
-store."""
+"""First byte of the address of a misdirected sender. Such a sender expects a different store at this node's network
+address, or uses the id of another store."""
 FROM_MANIFEST: Final = ord(TO_MANIFEST)
 FROM_WORKER: Final = ord(TO_WORKER)
 FROM_ROUTER: Final = ord(TO_ROUTER)

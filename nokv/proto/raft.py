@@ -5,8 +5,8 @@ core, the log and the transport share these types, so none of them needs a separ
   into 64 bits, and no message from a socket can name a local storage thread as its sender.
 - Enum values must not change.
 
-Snapshot chunks: a lagging replica receives the state of its region in chunks, numbered from 0. The receiver
-acknowledges the number of the next chunk that it needs. After an acknowledgement, the sender may send up to
+Snapshot chunks: a lagging replica receives the state of its region in chunks, numbered from 0. Each acknowledgement has
+the number of the next chunk that the receiver needs. After an acknowledgement, the sender may send up to
 SNAPSHOT_WINDOW chunks from the acknowledged number on, and forgets all earlier ones. nokv.storage.snapshot makes the
 chunks, nokv.workers.snapshots sends them.
 """
@@ -242,8 +242,8 @@ def decode_conf_change(kind: EntryType, data: bytes) -> ConfChange | ConfChangeV
 
 
 SNAPSHOT_WINDOW: Final = 4
-"""Maximum number of chunks without an acknowledgement. The maximum is large enough for a round trip, and limits the
-chunks that a receiver must buffer while its engine makes a checkpoint."""
+"""Maximum number of chunks without an acknowledgement. The window is large enough to keep sending during a round trip,
+and limits the chunks that a receiver must buffer while its engine makes a checkpoint."""
 
 
 class SnapshotHead(Struct, array_like=True, frozen=True):

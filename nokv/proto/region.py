@@ -15,8 +15,9 @@ from msgspec import Struct
 from nokv.proto.ids import PeerId, RegionId, StoreId
 
 KEY_BYTES_MAX: Final = 400
-"""Longest key, in bytes. The engine needs up to 459 bytes for such a key (nokv.storage.keys) and 8 bytes for a
-timestamp. LMDB allows 511 bytes. A cluster may have a lower limit for new keys (limits.key_bytes_max)."""
+"""Longest key, in bytes. 400 is a round number below 439, the largest length that fits into LMDB's limit of 511 bytes.
+A key of n bytes takes 9 * (n // 8 + 1) bytes when encoded (nokv.storage.keys), plus 8 for a timestamp: 467 in total for
+n = 400, 503 for 439, and 512 for 440. A cluster may have a lower limit for new keys (limits.key_bytes_max)."""
 
 
 class RegionEpoch(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False, order=True):

@@ -4,9 +4,9 @@ replicas make the same changes.
 
 - Tags and enum values are in logs and must not change. The tags of splits and merges are all different.
 - New ids come from group 0, never from the caller.
-- A merge is decided by two logs: first by that of the *source*, the region that disappears, then by that of the
-  *target*, which gets the keys of the source. Each command contains the descriptions of both regions that its
-  proposer knew, with their epochs. A command has no effect if one of the regions has changed since.
+- A merge is decided by two logs: first by the log of the *source*, the region that disappears, then by the log of the
+  *target*, which gets the keys of the source. Each command contains the descriptions of both regions that its proposer
+  knew, with their epochs. A command has no effect if one of the regions has changed since.
 - A change of members is a Raft configuration change (Raft thesis 4). The log entry contains all information
   that a store needs for the change: a raft.ConfChangeV2 with a PeerChangeContext. A change names stores,
   because a store has at most one replica of a region.
@@ -107,10 +107,12 @@ class PrepareMerge(Struct, array_like=True, frozen=True, tag=2):
 
 
 class CommitMerge(Struct, array_like=True, frozen=True, tag=3):
-    """An entry in the target's log: take the keys of `source`, which is frozen with this description.
+    """An entry in the target's log: take over the keys of the source. `source` describes the source region as it was
+    frozen.
 
-    `entries`: committed entries of the source from `min_index` to its PrepareMerge or later, after an entry of term
-    `log_term`. With these entries, a lagging replica can catch up, even if no other store serves the source any more.
+    `entries`: committed entries of the source from `min_index` to its PrepareMerge or later. `log_term`: the term of
+    the entry before them. With these entries, a lagging replica can catch up, even if no other store serves the source
+    any more.
     """
 
     source: Region
@@ -205,7 +207,7 @@ TEMPORARY_REASONS: Final = frozenset(
         ChangeRefusalReason.NOT_READY,
     }
 )
-"""Reasons that may soon disappear, so that the request should be repeated."""
+"""Temporary reasons for a refusal. The caller should repeat the request."""
 
 
 class PeerChange(Struct, array_like=True, frozen=True):
@@ -237,8 +239,8 @@ class ChangePeersReply(Struct, array_like=True, frozen=True):
 class PeerChangeContext(Struct, array_like=True, frozen=True):
     """Context of a configuration change in the region's log: its proposer, its epoch, and the result.
 
-    `peers` and `to_epoch` follow from the region and `changes`. If `peers` or `to_epoch` does not match, all replicas
-    refuse the entry.
+    Each replica computes `peers` and `to_epoch` from the region and `changes`, and refuses the entry if either value
+    differs.
     """
 
     incarnation: Incarnation
@@ -250,7 +252,8 @@ class PeerChangeContext(Struct, array_like=True, frozen=True):
 
 
 class PeerRemoved(Struct, array_like=True, frozen=True):
-    """Tells a replica that it was removed. `region` is newer than the replica's own state and does not contain it."""
+    """Tells a replica that it was removed. `region` is newer than the replica's own state and does not list the replica
+    as a member."""
 
     to_peer: PeerId
     region: Region

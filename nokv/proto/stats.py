@@ -67,7 +67,7 @@ class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
     watchers: int = 0
     """Client connections that have read changes in the last 10 s."""
     watch_lag_ms: int = 0
-    """The highest age of a watch's position when it read changes, in the last 30 to 60 s."""
+    """The largest lag of a watch in the last 30 to 60 s: the time from `after_ts` to `ts` of a ChangesRequest."""
 
 
 class Histogram(Struct, array_like=True, frozen=True, gc=False):
@@ -223,9 +223,8 @@ def has_control_leader(named: Mapping[int, int]) -> bool:
     """Whether the control plane has a leader. `named`: the `control_leader` of each store that was asked, 0 if the
     store does not respond.
 
-    A store without a vote may still name a leader that was replaced. So the named leader must know a leader too, if it
-    was asked. The leader that this store names may be another one: just after a change of the leader, some responses
-    may be older than the change.
+    A store without a vote may still name a leader that was replaced. So if store A names store B, and B was asked too,
+    B must also name a leader. B need not name itself, because the leader may have changed between the two responses.
     """
     return any(leader and named.get(leader, leader) for leader in named.values())
 
@@ -235,8 +234,8 @@ def has_control_leader(named: Mapping[int, int]) -> bool:
 
 class RegionTraffic(Struct, array_like=True, frozen=True, gc=False):
     """The requests that a region's leader has served. A status file has counts since the start of the process, and a
-    summary has counts per second. `bytes`: of values and frames, both directions; `conflicts`: write conflicts and
-    foreign locks."""
+    summary has counts per second. `bytes`: size of values and frames in both directions. `conflicts`: write conflicts,
+    and locks of other transactions."""
 
     region_id: RegionId
     worker_id: WorkerId
@@ -263,7 +262,7 @@ class HotKey(Struct, array_like=True, frozen=True):
 
 class WorkerSummary(Struct, array_like=True, frozen=True, gc=False):
     """Statistics of one worker for the last second. `state`: as in WorkerStatus, or "stalled" for a worker that runs
-    but sends no heartbeats. `loop`, `cpu`: shares of 1."""
+    but sends no heartbeats. `loop`, `cpu`: utilization from 0 to 1."""
 
     worker_id: WorkerId
     state: str
@@ -341,7 +340,7 @@ class NodeSummary(Struct, array_like=True, frozen=True):
     rss_bytes: int = 0
     disk_free_bytes: int = 0
     events: tuple[Event, ...] = ()
-    """The newest events. Receivers recognise by the number which events they already have."""
+    """The newest events. Receivers use `Event.number` to skip events that they already have."""
     http_addr: str = ""
     """The address of the node's HTTP server, "" = none."""
     hot: tuple[HotKey, ...] = ()

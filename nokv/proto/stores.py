@@ -1,10 +1,9 @@
 """Stores: their addresses and states, and messages about joining and leaving the cluster.
 
-- Group 0 decides whether a store is a member of the cluster. No file of a store decides whether the store is a
-  member.
+- Group 0 decides whether a store is a member of the cluster. A store's own files never decide its membership.
 - Enum values and command tags must not change.
 - A store's id is never used again.
-- "Down" is no state of a store. Other stores only observe that it sends no heartbeats (`heard_ms`).
+- "Down" is not a StoreState. Other stores only observe that a store sends no heartbeats (`heard_ms`).
 
 nokv.control.store_lifecycle has the rules. nokv.node.startup.joining and nokv.manifest.stores.lifecycle use these
 messages.
@@ -116,10 +115,10 @@ class StoreRefusalReason(IntEnum):
 class StoreRecord(Struct, array_like=True, frozen=True):
     """The record that group 0 has about a store, in addition to its addresses.
 
-    `nonce`: random bytes that were created with the store's data directory, which contains them too. If the store has
-    another nonce, its old data is lost. `last`: addresses and key of the store before it left. The last addresses and
-    the key identify a store that returns, so that it can be told that it has left. `start`: the last start of the store
-    that group 0's leader knows. Older versions do not store `start`, so no decision of group 0 may depend on it.
+    `nonce`: random bytes that identify the store's data directory and are saved in it. If the store reports a different
+    nonce, its old data is lost. `last`: addresses and key of the store before it left. The last addresses and the key
+    identify a store that returns, so that it can be told that it has left. `start`: the last start of the store that
+    group 0's leader knows. Older versions do not store `start`, so no decision of group 0 may depend on it.
     """
 
     state: StoreState = StoreState.UP
@@ -128,8 +127,8 @@ class StoreRecord(Struct, array_like=True, frozen=True):
     start: StoreStart = StoreStart()
     disk_reverted: bool = False
     """Whether the store's disk was reverted to an earlier state, for example to a backup. A store with a reverted disk
-    has forgotten votes and acknowledged entries. The replicas of a store with a reverted disk are removed before
-    the store may take part again. Older versions of NoKV do not store whether a disk was reverted."""
+    has forgotten votes and acknowledged entries. Its replicas are removed before it may take part again. Older versions
+    of NoKV do not store whether a disk was reverted."""
 
 
 # ---- group 0's log --------------------------------------------------------------------------------------------------
@@ -191,7 +190,7 @@ class ReadmitRequest(Struct, array_like=True, frozen=True):
 
 
 class ReadmitReply(Struct, array_like=True, frozen=True):
-    """`waiting_for`: the reason why the store must wait. "": the store may start, with a higher number than `count`."""
+    """`waiting_for`: the reason why the store must wait. "": the store may start, with a start count above `count`."""
 
     count: int
     waiting_for: str = ""

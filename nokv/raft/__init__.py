@@ -12,8 +12,8 @@ Vocabulary
     configuration   the voters and learners of the group. A *joint* configuration has two sets of voters
     learner         a peer that gets entries but has no vote
     quorum          more than half of the voters. In a joint configuration, more than half of each set of voters
-    committed       an entry is committed if it can never be replaced: a quorum has stored it, or a later entry, and the
-                    stored entry belongs to the leader's current term
+    committed       an entry is committed if it can never be replaced: a quorum has stored an entry of the leader's
+                    current term at this index or a later one
     unstable        an entry is unstable while it is in memory and not yet durable
     applying        an entry is applying after the owner has received it, until the owner reports it as applied
     progress        the leader's information about one peer: match, next, and the way of sending (probe, replicate,
@@ -85,7 +85,7 @@ Example: three voters, asynchronous storage, one proposal in term 1
     2  step(APP)                1/4 matches: entry 1/5 is unstable in the log of node 2, and its acknowledgement waits
        ready()                  2->AppendThread STORAGE_APPEND 1/5, responses: 2->1 APP_RESP 5, STORAGE_APPEND_RESP
     2  synced                   the acknowledgement is sent, and node 2 removes the unstable copy
-    1  step(APP_RESP 5 from 2)  match of node 2 is 5. The own write of node 1 is not durable yet, so there is no quorum
+    1  step(APP_RESP 5 from 2)  match of node 2 is 5. Node 1's own write is not durable yet, so there is no quorum
     1  synced                   node 1 gets its own acknowledgement. Two of three nodes have entry 1/5: it is committed
        ready()                  hard state with commit 5; APP to 2 and 3 with commit 5; 1->ApplyThread STORAGE_APPLY 1/5
     1  applied                  STORAGE_APPLY_RESP: applied is 5

@@ -23,8 +23,7 @@ class ReadOnly(Enum):
     SAFE = auto()
     """A quorum must respond to a round of heartbeats."""
     LEASE_BASED = auto()
-    """The leader relies on the lease of `check_quorum`. Relying on the lease is cheaper, but requires that the speed
-    of clocks is bounded."""
+    """The leader relies on the lease of `check_quorum`. This mode is cheaper, but requires bounded clock drift."""
 
 
 class Sink(Protocol):
@@ -39,7 +38,7 @@ class Sink(Protocol):
         ...
 
     def warning(self, text: str) -> None:
-        """States that should not last."""
+        """Abnormal states that should be temporary."""
         ...
 
     def error(self, text: str) -> None:

@@ -4,7 +4,8 @@ A message passes three checks, each in one place: whether it is well formed (mes
 current term (`Raft.step`), and what the node's role does with it (the tables at the end of this module).
 
 - Term, vote and leader change only in `reset` and in the role transitions of election.py.
-- Every outgoing message goes through `send` or `post`. `send` holds back a promise until its state is durable.
+- Every outgoing message goes through `send` or `post`. `send` holds back a promise until the data that it confirms is
+  durable.
 """
 
 from collections.abc import Callable
@@ -129,7 +130,7 @@ class Raft:
             if election.ignored_by_lease(self, message):
                 return False
             if kind is _T.PRE_VOTE:
-                return True  # A pre-vote request names the next term, in which no node is yet.
+                return True  # A pre-vote request names the next term, which has not begun yet.
         elif kind is _T.PRE_VOTE_RESP and not message.reject:
             return True  # A granted pre-vote has the term of the request.
         if self.sink is not None:

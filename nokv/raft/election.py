@@ -7,7 +7,7 @@ Invariants
     - A node's own vote counts only when it is durable, like the votes of other nodes.
     - Only this module changes the role of a node.
     - While a leader transfers its leadership it accepts no proposals, so that the target can catch up. The transfer
-      ends with a higher term, after an election timeout, or when the target loses its vote.
+      ends with a higher term, after an election timeout, or when the target stops being a voter.
 """
 
 from enum import Enum, auto
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from nokv.raft.core import Raft
 
 TRANSFER_CONTEXT: Final = b"CampaignTransfer"
-"""Marks the vote request of a transfer target. Leases do not delay the vote request of a transfer target. The context
-of a transfer target's vote request must never change, because other versions use it too."""
+"""Marks the vote request of a transfer target. Voters handle such a request even while the leader's lease is valid. The
+value must never change, because other versions use it too."""
 
 
 class Campaign(Enum):
@@ -36,9 +36,9 @@ class Campaign(Enum):
     PRE_ELECTION = auto()
     """The node asks whether it would be elected."""
     ELECTION = auto()
-    """The leader of the node is silent."""
+    """The node has not heard from a leader."""
     TRANSFER = auto()
-    """The leader of the node transfers its leadership to the node."""
+    """The leader transfers its leadership to this node."""
 
 
 # ---- transitions -----------------------------------------------------------------------------------------------------
@@ -267,7 +267,7 @@ def on_forget_leader(raft: "Raft", _message: Message) -> None:
     """Forget a leader that the owner knows to be dead. A node without a known leader may vote for other candidates
     without waiting for the election timeout."""
     if raft.config.read_only is ReadOnly.LEASE_BASED:
-        # The node does not forget a leader with a lease, because the lease relies on this node not voting.
+        # With lease reads the request is ignored, because the leader's lease relies on this node not voting.
         if raft.sink is not None:
             raft.sink.error("ignoring MsgForgetLeader due to ReadOnlyLeaseBased")
     elif raft.lead:

@@ -1,6 +1,6 @@
 """Errors of the Raft core.
 
-Whatever a message contains, RawNode.step raises only a StepError or ProposalDropped, and a StepError means that the
+Whatever a message contains, RawNode.step raises only a StepError or ProposalDropped. A StepError means that the
 message has changed nothing. Bugs lead to assertion errors. Errors of a disk pass through the core unchanged.
 """
 

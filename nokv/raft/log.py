@@ -44,8 +44,8 @@ class Unstable:
         """Index of the last unstable entry, or of the unstable snapshot if there is no such entry. None: only the
         storage knows the last index.
 
-        Entries after a snapshot may be stored before the snapshot's data. Entries that were stored before the
-        snapshot's data are no longer unstable, but still belong to the log.
+        Entries after a snapshot may be stored before the snapshot's data. Such entries are no longer unstable, but
+        still belong to the log.
         """
         if self.entries or self.snapshot is not None:
             return self.offset + len(self.entries) - 1
@@ -143,7 +143,7 @@ class Unstable:
 
 
 NO_TERM: Final = Term(0)
-"""Term for an entry that cannot be read. No entry has this term."""
+"""Returned in place of the term of an entry that cannot be read. No real entry has term 0."""
 
 
 class Log:
@@ -267,7 +267,8 @@ class Log:
     def find_conflict_by_term(self, index: int, term: Term) -> tuple[LogIndex, Term]:
         """The last entry at or before `index` with a term of at most `term`; term 0 if it cannot be read.
 
-        Both sides of a rejected append skip whole terms this way (the optimization of paper 5.3).
+        After a rejected append, leader and follower use this search to skip whole terms (the optimization of paper
+        5.3).
         """
         while index > 0:
             try:
@@ -363,8 +364,8 @@ class Log:
         self._applying_paused = self._applying_bytes > 0 and self._applying_bytes >= self._max_applying_bytes
 
     def _appliable(self, allow_unstable: bool) -> int:
-        """Last index that may be applied. The last index that may be applied can be below the commit index, because
-        the local storage may be behind."""
+        """Last index that may be applied. This index can be below the commit index, because the local storage may
+        lag."""
         return self.committed if allow_unstable else min(self.committed, self.unstable.offset - 1)
 
     def describe(self) -> str:

@@ -4,7 +4,7 @@ Two changes at the same time could lead to two majorities without a common voter
 
 - A leader accepts a change only after it has applied the previous one.
 - A node uses the configuration of the last change that it applied, or of the last snapshot.
-- Every leader that finds a joint configuration with auto_leave leaves it.
+- If a joint configuration has auto_leave, every leader that finds it proposes to leave it.
 """
 
 from typing import TYPE_CHECKING, Final
@@ -41,7 +41,7 @@ def is_promotable(raft: "Raft") -> bool:
 
 
 def has_unapplied_change(raft: "Raft") -> bool:
-    """Whether a committed change is not applied yet. A campaign would use the old configuration."""
+    """Whether a committed change is not applied yet. A campaign at such a time would use the old configuration."""
     log = raft.log
     if log.applied >= log.committed:
         return False
@@ -87,8 +87,8 @@ def apply(raft: "Raft", change: ConfChangeV2) -> ConfState:
         ConfChangeError: the change is impossible. Nothing was changed.
     """
     if raft.log.has_snapshot():
-        # The change was handed out before the snapshot arrived, and the snapshot contains it. The owner may still crash
-        # before it has stored the snapshot, so it needs the configuration that belongs to this entry.
+        # The change was handed out before the snapshot arrived, and the snapshot already includes the change. The owner
+        # may crash before it has stored the snapshot, so return the configuration as of this entry.
         before = raft.replaced
         assert before is not None
         before.switch(*confchange.apply_change(before, raft.log.last_index(), change))
@@ -148,7 +148,7 @@ def _switched(raft: "Raft") -> ConfState:
 
 
 def leave_joint_if_due(raft: "Raft") -> None:
-    """Propose to leave a joint configuration with auto_leave after it was applied."""
+    """Propose to leave the joint configuration, if it has auto_leave and its entry has been applied."""
     config = raft.tracker.config
     if not config.auto_leave or raft.role is not Role.LEADER or raft.log.applied < raft.leading.pending_conf_index:
         return

@@ -28,7 +28,7 @@ TERM_LEAD_MAX: Final = 1 << 32
 peer is away. A node with a term near the end of the range could not campaign any more, and other nodes could not
 decode its messages."""
 SNAPSHOT_INDEX_MAX: Final = NUMBER_MAX >> 1
-"""Highest last index of a snapshot. The limit for the index of a snapshot leaves room for a log after the snapshot."""
+"""Highest last index of a snapshot. The limit leaves enough indexes for the entries after the snapshot."""
 
 _T = MessageType
 LOCAL_TYPES: Final = frozenset(
@@ -55,9 +55,9 @@ FROM_SELF_TYPES: Final = frozenset(
 """Message types that a node may get from itself: its own promises after they are durable, and its own requests if they
 were forwarded in a circle."""
 AFTER_APPEND_TYPES: Final = frozenset({_T.APP_RESP, _T.VOTE_RESP, _T.PRE_VOTE_RESP})
-"""The types of promises, which are sent only when their state is durable. The owner must hold back a VOTE in the same
-way. A VOTE does not belong to this set, because etcd/raft, whose test cases this package passes, treats it as an
-ordinary message."""
+"""The types of promises, which are sent only when the data that they confirm is durable. The owner must hold back a
+VOTE in the same way. VOTE is not in this set, because the test cases of etcd/raft expect it to be sent as an ordinary
+message."""
 
 
 def check_storage_response(raft: "Raft", message: Message) -> None:

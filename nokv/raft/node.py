@@ -49,7 +49,8 @@ class RawNode:
     def __init__(self, config: Config) -> None:
         self._async: Final = config.async_storage_writes
         self._allow_unstable: Final = not config.async_storage_writes
-        """Whether entries may be applied in the same Ready that saves them, because the storage is never behind."""
+        """Whether entries may be applied in the same Ready that saves them. True with synchronous writes, because the
+        storage is then never behind."""
 
         self._raft: Final = Raft(config)
         self._last_hard_state = self._raft.hard_state()
@@ -129,7 +130,7 @@ class RawNode:
         self._raft.step(Message(type=MessageType.READ_INDEX, entries=(entry,)))
 
     def transfer_leader(self, target: PeerId) -> None:
-        """Transfer the leadership to `target`, if that succeeds within an election timeout."""
+        """Try to transfer the leadership to `target`. The attempt ends after an election timeout."""
         self._raft.step(Message(type=MessageType.TRANSFER_LEADER, sender=target))
 
     def forget_leader(self) -> None:
@@ -304,10 +305,10 @@ class RawNode:
         """The response that the append thread returns when all data that was handed out so far is durable.
 
         The response of the append thread names the last entry even if the Ready has no entries. Suppose that entries of
-        term 1 are being written when a leader of term 2 replaces them, and a leader of term 3 restores the first ones.
-        The response to the first write would then seem to confirm entries whose last write is still in progress.
-        Therefore a response counts only in the term of its request, and each Ready of a new term requests another
-        response while any data is not durable.
+        term 1 are being written when a leader of term 2 replaces them, and a leader of term 3 restores the entries of
+        term 1. The response to the first write would then seem to confirm entries whose last write is still in
+        progress. Therefore a response counts only in the term of its request, and each Ready of a new term requests
+        another response while any data is not durable.
         """
         raft = self._raft
         term, index = raft.log.last_id() if raft.log.unstable.entries else (Term(0), LogIndex(0))
@@ -368,8 +369,8 @@ class RawNode:
         """Whether the owner may pause this group. A group may be paused if this node is the leader, and every peer has
         the whole log, committed and applied.
 
-        No read, leadership transfer or configuration change is in progress then. Peers that are `absent` may lack
-        entries.
+        In addition, no read, leadership transfer or configuration change may be in progress. Peers that are `absent`
+        may lack entries.
         """
         raft = self._raft
         if raft.role is not Role.LEADER:
@@ -406,6 +407,6 @@ class RawNode:
 
     @election_timeout.setter
     def election_timeout(self, ticks: int) -> None:
-        """Set the election timeout in tests. The election timeout of a test is valid until the role or term changes."""
+        """Set the election timeout in tests. The value is valid until the role or term changes."""
         assert ticks > 0
         self._raft.election_timeout = ticks

@@ -1,7 +1,7 @@
 """Linearizable reads without a log entry (thesis 6.4).
 
-A read must see everything that was committed when it was requested, and a leader may have been replaced without
-noticing it.
+A read must see everything that was committed when it was requested, but a leader may not know that it has been
+replaced.
 
 - No read is answered before an entry of the current term is committed.
 - With SAFE, a quorum must also respond to a heartbeat that was sent after the request.

@@ -37,7 +37,7 @@ class Ready(NamedTuple):
     committed_entries: list[Entry]
     """Entries to apply."""
     messages: list[Message]
-    """Messages to send. Without async_storage_writes, all data of this Ready must be saved before."""
+    """Messages to send. Without async_storage_writes, all data of this Ready must be saved first."""
     must_sync: bool
     """Whether the saved data must be durable before the messages are sent. A sync is not necessary if only the commit
     index has changed."""

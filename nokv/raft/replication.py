@@ -58,8 +58,8 @@ def append(raft: "Raft", payloads: Sequence[Payload]) -> bool:
     entries = [Entry(term, LogIndex(last + place), kind, data) for place, (kind, data) in enumerate(payloads, 1)]
     if not _reserve_uncommitted(raft, payload_bytes(entries)):
         return False
-    # The leader's own copy counts when it is durable. As soon as its own copy is durable, the leader acknowledges it to
-    # itself.
+    # The leader's own copy counts toward the quorum only when it is durable. At that point the leader sends an
+    # acknowledgement to itself.
     raft.send(MessageType.APP_RESP, raft.id, index=raft.log.append(entries))
     return True
 
@@ -168,7 +168,7 @@ def broadcast_heartbeat(raft: "Raft", context: bytes) -> None:
     for peer, progress in raft.tracker.progress.items():
         if peer == own:
             continue
-        # Send at most the index that the peer is known to have, because its log may differ after this index.
+        # Limit the commit index to the peer's match index, because the peer's log may differ after that index.
         commit = min(LogIndex(progress.match), committed)
         raft.post(
             Message(type=MessageType.HEARTBEAT, to=peer, sender=own, term=raft.term, commit=commit, context=context)
@@ -188,8 +188,8 @@ def on_append_response(raft: "Raft", message: Message) -> None:
     if message.reject:
         _on_rejection(raft, message, progress)
     elif progress.acked(message.index) or (0 < progress.match == message.index and progress.flow is Flow.PROBE):
-        # A response with index 0 is no acknowledgement. A response with index 0 was sent to a leader of an older term,
-        # which may have been this node.
+        # A response with index 0 is not an acknowledgement. It answers a message from the leader of an older term, and
+        # that leader may have been this node.
         _on_ack(raft, message, progress)
 
 
@@ -220,8 +220,8 @@ def _on_ack(raft: "Raft", message: Message, progress: Progress) -> None:
     elif progress.flow is Flow.REPLICATE:
         progress.inflights.free_to(message.index)
     elif progress.match + 1 >= log.first_index():
-        # The peer's log continues after the snapshot that it has applied, even if this is another one than the leader
-        # has sent.
+        # The leader has all entries after the peer's match index, so replication can resume. The peer may have applied
+        # a different snapshot from the one that the leader sent.
         if raft.sink is not None:
             raft.sink.debug(
                 f"{raft.id:x} recovered from needing snapshot, resumed sending replication messages to {peer:x} "
@@ -251,7 +251,8 @@ def on_heartbeat_response(raft: "Raft", message: Message) -> None:
         return
     progress.recent_active = True
     progress.paused_after_append = False
-    # A peer in state PROBE gets an append even if it lacks no entries, because the response ends this state.
+    # A peer in state PROBE gets an append even if it lacks no entries, because only the response to an append moves the
+    # peer to REPLICATE.
     if progress.match < raft.log.last_index() or progress.flow is Flow.PROBE:
         send_append(raft, peer, progress)
     if message.context:

@@ -54,7 +54,8 @@ class ReadQueue:
         return len(self._reads)
 
     def add(self, context: bytes, request: Message, index: LogIndex) -> None:
-        """Add a read. If a read with the same context already waits, the waiting one counts for both."""
+        """Add a read. If a read with the same context already waits, the new one is not added, and both share one
+        confirmation."""
         self._reads.setdefault(context, PendingRead(request, index))
 
     def ack(self, context: bytes, peer: PeerId) -> dict[PeerId, bool] | None:

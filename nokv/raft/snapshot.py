@@ -49,7 +49,7 @@ def send(raft: "Raft", peer: PeerId, progress: Progress) -> bool:
 
 
 def reported(raft: "Raft", peer: PeerId, *, ok: bool) -> None:
-    """Handle the owner's report about a transfer. After the report about a transfer, the next append waits for a
+    """Handle the owner's report that a snapshot has arrived or was lost. In both cases the next append waits for a
     response from the peer."""
     progress = raft.tracker.progress.get(peer)
     if raft.role is not Role.LEADER or progress is None or progress.flow is not Flow.SNAPSHOT:

@@ -1,7 +1,7 @@
 """The interface through which the core reads durable state, and an implementation in memory.
 
-The core never writes to the storage. The core returns the data to write, and reads it through this interface. So files,
-a log that many groups share, or a list can serve as storage.
+The core never writes to the storage. It returns the data for the owner to write, and reads stored data through this
+interface. So files, a log that many groups share, or a list can serve as storage.
 
 Invariants
     - Indexes are contiguous from first_index() to last_index().
@@ -121,7 +121,7 @@ class MemoryStorage:
         self._hard_state = HardState()
         self._snapshot = Snapshot(metadata=SnapshotMetadata(conf_state or ConfState()))
         self._base = Entry(Term(0), LogIndex(0))
-        """Represents all entries up to its index. Only the term of the last one is known."""
+        """Placeholder for the compacted entries, with the index and term of the last one."""
         self._entries: list[Entry] = []
 
     def initial_state(self) -> tuple[HardState, ConfState]:

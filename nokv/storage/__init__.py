@@ -21,13 +21,13 @@ Files:
 - `raft_log`         the log of one group; `engine_raft_log` keeps it in an engine instead. `group_log` is the interface
 - `snapshot`         reads a region's state in chunks, and installs received chunks
 - `datadir`          the data directory: lock, format version, owner
-- `damage`           remembers damage, so that a process does not end by it again and again
+- `damage`           records damage that ends a process, to prevent a restart loop
 
 Errors: a full disk raises OutOfSpaceError; the data that were not written are kept, and the write can be repeated.
 Damaged data raise CorruptionError, which names the place and the remedy; they are never returned. Any other failure
-raises StorageError, and the object refuses further work, because the state of the disk is unknown.
+raises StorageError, and the log or engine refuses further work, because the state of the disk is unknown.
 
-Not guaranteed: the log cannot notice by itself that its end was cut off, because this looks like a crash.
-`RaftLog.check_applied` notices it if the engine has applied more. A flipped bit in a key of the engine is not found by
-reading that key, which is then missing; a scan finds it.
+Not guaranteed: the log alone cannot detect that its end was cut off, because a crash leaves the same state.
+`RaftLog.check_applied` detects the loss if the engine has applied entries that the log lacks. If a bit flips in a key
+of the engine, a read of that key reports it as missing. A scan detects the damage.
 """

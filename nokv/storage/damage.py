@@ -1,13 +1,13 @@
-"""Remembers damage that has ended a process, so that the process is not started again and again.
+"""Records damaged data that have ended a process, so that the supervisor does not restart the process in a loop.
 
-A damaged value ends the process that reads it, because nobody knows what else is damaged. The supervisor starts the
-process again, and the next read of the same value ends it again. After `ENDS_MAX` ends by the same damage, the
-supervisor finds the record of it here and leaves the process stopped. The other processes of the node continue.
+A damaged value ends the process that reads it, because other data may be damaged too. The supervisor starts the
+process again, and the next read of the same value ends it again. When the record shows that the same damage has ended
+the process `ENDS_MAX` times, the supervisor leaves the process stopped. The other processes of the node continue.
 
-- A start of the node forgets the record, so that an operator can try again, for example after a change of memory.
-- The record is a help, not a promise. If it cannot be written, the process is only started once more.
+- Starting the node deletes the record, so that an operator can try again, for example after replacing faulty RAM.
+- Recording is best effort. If the file cannot be written, the only effect is another restart.
 
-Grammar of the file: number of ends, process id, and the text, each on its own line.
+Grammar of the file: number of exits, process id, and the text, each on its own line.
 """
 
 import os
@@ -17,7 +17,8 @@ from typing import Final
 
 DAMAGE_FILE: Final = "damage"
 ENDS_MAX: Final = 3
-"""Ends by the same damage after which a process stays stopped. Memory and buses fail for a moment, too."""
+"""A process stays stopped after the same damage has ended it this many times. One exit is not enough, because faults of
+memory or a bus can be transient."""
 
 
 def record_damage(folder: Path, text: str) -> None:
@@ -30,7 +31,7 @@ def record_damage(folder: Path, text: str) -> None:
 
 
 def lasting_damage(folder: Path) -> str:
-    """The damage because of which a process must not be started again, "" if there is none."""
+    """A description of the damage that prevents a restart of the process, or "" if there is none."""
     ends, _pid, text = _read(folder)
     if ends < ENDS_MAX:
         return ""
@@ -38,7 +39,7 @@ def lasting_damage(folder: Path) -> str:
 
 
 def forget_damage(folder: Path) -> None:
-    """Forget the record, because the node starts."""
+    """Delete the record. Called when the node starts."""
     with suppress(OSError):
         (folder / DAMAGE_FILE).unlink(missing_ok=True)
 

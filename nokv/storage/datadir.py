@@ -1,6 +1,6 @@
 """The data directory: its owner, its format version, and a lock that lets only one process use it. Two processes on the
-same files destroy them, and another program version may misread them. Both happen in practice (a copied unit file, a
-restored backup), and both must end with one line that says what to do.
+same files destroy them, and another program version may misread them. Both mistakes happen in practice (a copied unit
+file, a restored backup), and both must produce a one-line error that says what to do.
 
 Layout of a node's directory (each part is created when it is first needed):
 
@@ -11,7 +11,7 @@ Layout of a node's directory (each part is created when it is first needed):
     JOIN          how the store joined a running cluster, if it did (`JoinRecord`)
     worker-00/    worker 0: LOCK VERSION wal/ lmdb/
     worker-01/    ...
-    worker-02.gone/   of a removed worker: is being deleted
+    worker-02.gone/   directory of a removed worker, being deleted
 
 Stamp: ASCII text lines in this order. The last two are missing until the directory belongs to a store:
 
@@ -24,9 +24,11 @@ Stamp: ASCII text lines in this order. The last two are missing until the direct
 - A refused directory is not changed.
 - The stamp is durable before anything else is created in the directory. So a directory with files but without a stamp
   was not left by a crash of this program.
-- When a node's directory belongs to a store, a missing part means lost data. It is never created again.
+- When a node's directory belongs to a store, a missing part (the subdirectory of a process) means lost data. The part
+  is never created again.
 - A joining node saves its nonce before it asks the cluster for an id, so a repeated request gets the same id. After the
-  cluster has answered, the JOIN record never changes, and a start needs neither flag nor file to know the store's id.
+  cluster has answered, the JOIN record never changes, and later starts read the store's id from it, without a flag or
+  configuration file.
 """
 
 import errno
@@ -74,7 +76,8 @@ ENDING_S: Final = 5.0
 LOCK_AGAIN_S: Final = 0.05
 BRING_BACK: Final = "mount its volume, or restore it; a node that is restarted without its data may begin a new store"
 _WORTHLESS: Final = frozenset({LOCK_FILE, STAMP_FILE_NEW, "lost+found"})
-"""Files after a crash between creating the directory and writing the stamp, or at the root of a new file system."""
+"""Names that an unused directory may contain. They are left by a crash before the stamp was written, or exist at the
+root of a new file system."""
 
 
 class DirectoryKind(Enum):
@@ -157,7 +160,7 @@ class DataDir:
         self._lock_handle = lock_handle
         self._stamp = stamp
         self._handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        """An open handle keeps the directory's inode from being reused, so that `displaced` can compare it."""
+        """An open handle keeps the directory's inode from being reused, so that `displaced` can compare inodes."""
 
     @classmethod
     def open(
@@ -188,7 +191,7 @@ class DataDir:
         except OSError as error:
             raise_os_error(error, f"opening {where}")
         try:
-            # Check again: another process may have created or upgraded it before this one got the lock.
+            # Check again: another process may have created or upgraded the directory before this one got the lock.
             stamp = inspect(where, holds)
             if stamp is None:
                 stamp = Stamp(FORMAT, holds)
@@ -207,7 +210,8 @@ class DataDir:
         return self._stamp
 
     def claim(self, cluster_id: ClusterId, store_id: StoreId) -> None:
-        """Assign the directory to a store of a cluster permanently. No change if it already belongs to it.
+        """Assign the directory to a store of a cluster permanently. Does nothing if the directory already belongs to
+        this store.
 
         Raises:
             ForeignDirectoryError: it belongs to another store.
@@ -227,11 +231,11 @@ class DataDir:
         return path
 
     def manifest(self) -> Path:
-        """The manifest process's directory, which that process opens with Holds.MANIFEST."""
+        """The manifest process's directory, which that process opens with DirectoryKind.MANIFEST."""
         return self.part(MANIFEST_PART)
 
     def worker(self, worker_id: WorkerId) -> Path:
-        """A worker's directory, which that process opens with Holds.WORKER."""
+        """A worker's directory, which that process opens with DirectoryKind.WORKER."""
         return self.part(worker_directory(worker_id))
 
     def make_parts(self, workers: int) -> None:
@@ -284,7 +288,7 @@ class DataDir:
         )
 
     def owner(self) -> Stamp | None:
-        """The stamp that names the store whose data are here, of this directory or of a part; None: no store yet.
+        """The first stamp that names a store, from this directory or one of its parts. None: no store yet.
 
         Raises:
             DataDirRefusedError: a part belongs to something else, or its database is damaged.
@@ -310,9 +314,8 @@ class DataDir:
 
 
 def missing_files(part: Path) -> str:
-    """Why the files of a part that belongs to a store cannot be used, "" if they can. It has had an engine and a log
-    since before it belonged to a store, and without either of them its replicas would forget what they have
-    promised."""
+    """Why the files of a part that belongs to a store cannot be used, "" if they can. A part gets its engine and log
+    before it is assigned to a store. If either is missing, the replicas have lost votes or acknowledged entries."""
     if not (part / "lmdb" / DATA_FILE).exists():
         return missing_text(f"the records in {part / 'lmdb' / DATA_FILE}")
     log_files = part / "wal"
@@ -339,7 +342,7 @@ def database_fault(part: Path) -> str:
 
 
 def missing_text(what: str) -> str:
-    """What to do about a part of a store's data that is not there."""
+    """The error text, with the remedy, for a missing part of a store's data."""
     return f"{what} are missing: mount their volume or restore them; if you cannot, {REJOIN_REMEDY}"
 
 
@@ -349,10 +352,10 @@ def worker_directory(worker_id: WorkerId) -> str:
 
 
 def inspect(path: str | os.PathLike[str], holds: DirectoryKind) -> Stamp | None:
-    """The stamp of a directory, None if there is no directory or nothing of value in it. Touches nothing.
+    """The stamp of a directory, None if there is no directory or it contains no data. Changes nothing.
 
     Raises:
-        DataDirRefusedError: it is not for us.
+        DataDirRefusedError: this program must not use the directory.
         StorageError: the file system failed.
     """
     where = Path(path).absolute()
@@ -491,8 +494,7 @@ class _StartRecord(Struct, frozen=True):
     layout: int = 0
     follows: bytes = b""
     place: str = ""
-    """Machine, boot and directory. Of two runs at the same place, the earlier one has ended when the later one has the
-    lock."""
+    """Machine, boot and directory. If a run holds the lock, every earlier run with the same `place` has ended."""
 
 
 def read_start(data_dir: str | os.PathLike[str]) -> StoreStart:
@@ -522,8 +524,8 @@ def _read_start(path: Path) -> _StartRecord:
 
 
 def begin_start(data_dir: str | os.PathLike[str], *, above: int = 0, relaid: bool = False) -> StoreStart:
-    """Record a new run before any of its processes starts. Other nodes use it to recognise late messages of earlier
-    runs, and runs on a copy of these data.
+    """Record a new run before any of its processes starts. Other nodes use the record to recognise late messages of
+    earlier runs, and runs on a copy of these data.
 
     `above`: a run number that the cluster knows and this disk may have forgotten. `relaid`: the workers' logs are about
     to be created anew for another number of workers.
@@ -556,7 +558,7 @@ def _place(data_dir: str | os.PathLike[str]) -> str:
 
 
 def _overwrite(path: Path, record: bytes) -> None:
-    """Overwrite a file in place. It is shorter than a sector, which disks write completely or not at all."""
+    """Overwrite a file in place. The write is atomic, because the record is shorter than a disk sector."""
     try:
         with open(path, "r+b", buffering=0) as file:
             file.write(record)
@@ -573,7 +575,8 @@ NONCE_BYTES: Final = 16
 class JoinRecord(Struct, frozen=True):
     """State of a join. `store_id` 0: the cluster has not answered yet.
 
-    `stores` and `group_zero`: as they were at that time, to find the other stores at the first start.
+    `stores` and `group_zero` come from the cluster's answer. The node uses them to find the other stores at its first
+    start.
     """
 
     nonce: bytes

@@ -1,6 +1,6 @@
 """The interface between the log and a directory, and its implementations: on files, in memory for the simulator, and
-one that keeps changes in memory for tools. With so small an interface, a simulator can lose unsynced bytes, tear the
-last record and fill the disk, and the log uses it like a real one.
+one that keeps changes in memory for tools. The interface is small, so a simulated disk can lose unsynced bytes, tear
+the last record and become full, while the log uses it like a real disk.
 
 - An append is complete or has no effect.
 - Bytes are durable only after `sync`, file names only after `sync_directory`.
@@ -78,7 +78,7 @@ class Disk(Protocol):
         ...
 
     def record_damage(self, text: str) -> None:
-        """Record that damaged files end this process, so that the supervisor does not restart it again and again."""
+        """Record that damaged files end this process, so that the supervisor does not restart it in a loop."""
         ...
 
     def free_bytes(self) -> int:
@@ -164,7 +164,7 @@ class RealDisk:
             raise_os_error(error, f"looking at {self.path / name}")
 
     def forget_cached(self, name: str) -> None:
-        """Write dirty pages, and drop the others.
+        """Write the file's dirty pages, and drop its clean pages from the page cache.
 
         Pages that an earlier process failed to sync count as clean. Reads would return them although the disk does not
         have them.
@@ -272,7 +272,7 @@ class RealDisk:
         sync_directory(self.path)
 
     def record_damage(self, text: str) -> None:
-        """Record it beside the database of the same process; see nokv.storage.damage."""
+        """Record the damage beside the database of the same process; see nokv.storage.damage."""
         record_damage(self.path.parent / "lmdb", text)
 
     def free_bytes(self) -> int:
@@ -324,8 +324,8 @@ def _read_fully(handle: int, offset: int, length: int) -> bytes:
 
 
 class _MemoryFile:
-    """A file's bytes as processes see them, the number of durable ones, and durable bytes after an unsynced
-    truncation."""
+    """A file in memory. `data`: the bytes that processes see. `durable_bytes`: the length of their synced prefix.
+    `cut`: durable bytes that an unsynced truncation has removed."""
 
     __slots__ = ("cut", "data", "durable_bytes")
 
@@ -424,7 +424,7 @@ class MemoryDisk:
         self._names_left = [dict(self._files)]
 
     def record_damage(self, text: str) -> None:
-        """Nobody reads it."""
+        """Do nothing, because no supervisor reads the record of a simulated disk."""
 
     def free_bytes(self) -> int:
         """Bytes left of the capacity."""
@@ -442,8 +442,8 @@ class MemoryDisk:
 
         A file loses all its unsynced bytes or, with `tear`, keeps any prefix of them. After the prefix there may be
         zeros, if the file system had recorded the new length but not the data. Sectors may also be missing in between,
-        if later ones were written first. An unsynced truncation may or may not have happened. Of the unsynced changes
-        of names, the first few have happened.
+        if later ones were written first. An unsynced truncation may or may not have happened. Unsynced changes of the
+        directory survive up to a random point, in their original order.
         """
         self._failure = None
         self._files = rng.choice(self._names_left)
@@ -507,8 +507,9 @@ def _leave_hole(data: bytearray, durable: int) -> None:
 
 
 class OverlayDisk:
-    """`Disk` for tools that must not change a log. Opening a log repairs it: it removes a torn tail and finishes an
-    interrupted collection. Here such changes stay in memory, and reads see them. The files are never written.
+    """`Disk` for tools that must not change a log. Opening a log normally repairs it, which removes a torn tail and
+    finishes an interrupted collection. Here such changes stay in memory, and reads see them. The files are never
+    written.
 
     The caller holds the lock of the data directory, so no other process writes the log.
     """
@@ -582,7 +583,7 @@ class OverlayDisk:
         """Nothing is made durable."""
 
     def record_damage(self, text: str) -> None:
-        """Nothing is written: a tool ends, not the node."""
+        """Do nothing, because the damage ends a tool and not a process of the node."""
 
     def free_bytes(self) -> int:
         """Bytes free on the file system."""

@@ -4,7 +4,8 @@ checkpoints. After a crash the Raft log replays what the transaction has lost.
 
 - Reads of an Engine see all earlier writes, with or without a checkpoint.
 - A checkpoint is atomic and synced. After a crash the engine is exactly in the state of a past checkpoint.
-- The data, applied indexes and region states of all regions are in the same transaction. META has the latter two.
+- The data, applied indexes and region states of all regions are in the same transaction. Applied indexes and region
+  states are in META.
 - Every value has a checksum of key and value. A mismatch raises CorruptionError, and the value is never returned.
 - All calls come from one thread. Between `begin_checkpoint` and `finish_checkpoint` a thread of the engine works, and
   only `finish_checkpoint` and reads of open Snapshots are allowed. After `resume`, all other calls are allowed as well
@@ -44,7 +45,8 @@ class OtherVersionError(StorageError):
 
 
 class UnfinishedError(StorageError):
-    """A crash has interrupted a commit. No data are lost: the node undoes the commit when it starts. Tools must not."""
+    """A crash has interrupted a commit. No data are lost: the node undoes the commit when it starts. Tools must not
+    undo it."""
 
 
 REJOIN_REMEDY: Final = (
@@ -62,7 +64,8 @@ class OutOfSpaceError(StorageError):
 
 
 class SnapshotExpiredError(Exception):
-    """The engine has ended the snapshot, because it had to grow its map. Take a new snapshot and start again."""
+    """The engine has ended the snapshot, because it had to enlarge its memory map. Take a new snapshot and start
+    again."""
 
 
 class Reader(Protocol):
@@ -110,8 +113,8 @@ class EngineStatistics(Struct, frozen=True):
 
 
 class Watcher(Protocol):
-    """Receives all changes of a column family, to maintain data that are derived from it. It may read the engine in
-    each call, and write to other column families only in `before_checkpoint`."""
+    """Receives all changes of a column family, to maintain derived data. A watcher may read the engine in every call.
+    It may write only in `before_checkpoint`, and only to other column families."""
 
     def written(self, key: bytes, value: bytes) -> None:
         """The open transaction contains this new value."""
@@ -151,8 +154,8 @@ class Engine(Reader, Protocol):
         ...
 
     def dirty_bytes(self) -> int:
-        """Upper estimate of what the next checkpoint must write. It is cheap: it is called in every
-        pass of the loop."""
+        """Upper estimate of what the next checkpoint must write. The call must be cheap, because every pass of the loop
+        makes it."""
         ...
 
     def checkpoint(self) -> None:
@@ -167,19 +170,20 @@ class Engine(Reader, Protocol):
     def begin_checkpoint(self, on_done: Callable[[], None], on_written: Callable[[], None] | None = None) -> None:
         """Start a checkpoint without waiting for it.
 
-        `on_done` is called once when it has ended, successfully or not, from any thread, possibly before this call
-        returns. It may only wake the owner. Until `finish_checkpoint`, no other call on the engine is allowed.
+        `on_done` is called once when the checkpoint has ended, successfully or not. It may run in any thread, even
+        before this call returns, and must do nothing but wake the owner. Until `finish_checkpoint`, no other call on
+        the engine is allowed.
 
-        `on_written` is called in the same way before that, when everything is written and only the sync remains, which
-        takes most of the time. From then on the owner may call `resume`.
+        `on_written` is called in the same way before `on_done`, when everything is written and only the sync remains,
+        which takes most of the time. From then on the owner may call `resume`.
         """
         ...
 
     def resume(self) -> None:
         """Use the engine again while the checkpoint is being synced. REQUIRES: `on_written` was called.
 
-        Later writes belong to the next checkpoint, which may not begin before `finish_checkpoint`. If a crash comes
-        before that, the engine returns to the previous checkpoint.
+        Later writes belong to the next checkpoint, which may not begin before `finish_checkpoint`. After a crash before
+        the sync is complete, the engine returns to the previous checkpoint.
         """
         ...
 

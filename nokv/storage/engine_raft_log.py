@@ -2,7 +2,8 @@
 sync is a checkpoint, so it is slower than the log in files.
 
 A group's records are in META under its own prefix (keys.py), with contiguous entries from base + 1 on. After a crash
-the log is as in the engine's last checkpoint. The owner's `checkpoint` is this log's flush and sync.
+the log is as in the engine's last checkpoint. The owner flushes and syncs this log by making a checkpoint of the
+engine.
 """
 
 from collections.abc import Sequence
@@ -125,7 +126,7 @@ class EngineRaftLog:
         return found
 
     def snapshot(self) -> Snapshot:
-        """The snapshot of the owner's source."""
+        """The snapshot that the owner's SnapshotSource makes."""
         return self.snapshot_source()
 
     def _entry(self, index: LogIndex) -> Entry:
@@ -166,7 +167,8 @@ class EngineRaftLog:
         self._rebase(index, self.term(index), index)
 
     def apply_snapshot(self, metadata: SnapshotMetadata) -> None:
-        """Forget all entries and continue after a snapshot. Raises SnapshotOutOfDate if the base is not below it."""
+        """Forget all entries and continue after a snapshot. Raises SnapshotOutOfDate unless the snapshot is newer than
+        the log's base."""
         if metadata.index <= self._base_index:
             raise SnapshotOutOfDate
         self._rebase(metadata.index, metadata.term, self._last_index)

@@ -11,8 +11,8 @@ from nokv.raft.errors import SnapshotTemporarilyUnavailable
 from nokv.raft.storage import Storage
 
 SnapshotSource = Callable[[], Snapshot]
-"""Makes the snapshot for a lagging follower, because only the owner has the data. It may raise
-SnapshotTemporarilyUnavailable; then the core asks again."""
+"""A function that makes the snapshot for a lagging follower. The owner supplies it, because only the owner has the
+data. If the function raises SnapshotTemporarilyUnavailable, the core asks again later."""
 
 
 def no_snapshot() -> Snapshot:
@@ -26,7 +26,7 @@ class GroupLog(Storage, Protocol):
     def append(self, entries: Sequence[Entry]) -> None:
         """Append contiguous entries. The first one may replace existing entries from its index on.
 
-        Entries at or below the base are skipped, because they are committed and compacted.
+        Entries at or below the base (the last compacted index) are skipped, because they are committed and compacted.
         """
         ...
 
@@ -43,7 +43,8 @@ class GroupLog(Storage, Protocol):
         ...
 
     def apply_snapshot(self, metadata: SnapshotMetadata) -> None:
-        """Forget all entries and continue after a snapshot. Raises SnapshotOutOfDate if the base is not below it."""
+        """Forget all entries and continue after a snapshot. Raises SnapshotOutOfDate unless the snapshot is newer than
+        the log's base."""
         ...
 
     def destroy(self) -> None:

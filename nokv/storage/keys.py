@@ -204,7 +204,7 @@ def staged_chunk_key(region_id: RegionId, number: int) -> bytes:
 
 
 def merge_target_key(region_id: RegionId) -> bytes:
-    """Key of the target of a frozen region's merge."""
+    """Key of the record that names the merge target of a frozen region."""
     return REGION_RECORDS_PREFIX + _PACK_U64(region_id) + b"m"
 
 
@@ -281,7 +281,7 @@ def raft_conf_state_key(region_id: RegionId) -> bytes:
 
 
 def raft_base_key(region_id: RegionId) -> bytes:
-    """Key of index and term of the entry before the first one of a group's log."""
+    """Key of the base of a group's log: the index and term just before its first entry."""
     return RAFT_LOG_PREFIX + _PACK_U64(region_id) + b"\x02"
 
 

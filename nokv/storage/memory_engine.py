@@ -20,7 +20,7 @@ from nokv.storage.group_log import SnapshotSource, no_snapshot
 from nokv.storage.keys import ENGINE_KEY_BYTES_MAX
 
 PAIR_OVERHEAD_BYTES: Final = 16
-"""What a pair is taken to cost beside its key and value, in the estimates below."""
+"""Bytes that the size estimates add for each pair, in addition to its key and value."""
 
 
 class _Closed(Sequence[Any]):
@@ -172,7 +172,7 @@ class MemoryEngine(_Tables):
         self._watched, self._watcher = cf, watcher
 
     def watcher(self, cf: ColumnFamily) -> Watcher | None:
-        """The function that is called for each change of a column family, or None."""
+        """The watcher of a column family, or None."""
         return self._watcher if cf is self._watched else None
 
     def transaction(self) -> int:
@@ -324,7 +324,7 @@ class MemoryEngine(_Tables):
         )
 
     def close(self) -> None:
-        """Drop the open transaction. `crash` opens it again, as a restarted process would."""
+        """Drop the open transaction. `crash` opens the engine again, as a restarted process would."""
         self.crash()
         self.tables = _Closed("the engine is closed")
 
@@ -393,7 +393,7 @@ class MemoryRaftLog:
         return found
 
     def snapshot(self) -> Snapshot:
-        """The snapshot of the owner's source."""
+        """The snapshot that the owner's SnapshotSource makes."""
         return self.snapshot_source()
 
     # ---- writes ----
@@ -423,7 +423,8 @@ class MemoryRaftLog:
         self._base_index, self._base_term = index, term
 
     def apply_snapshot(self, metadata: SnapshotMetadata) -> None:
-        """Forget all entries and continue after a snapshot. Raises SnapshotOutOfDate if the base is not below it."""
+        """Forget all entries and continue after a snapshot. Raises SnapshotOutOfDate unless the snapshot is newer than
+        the log's base."""
         if metadata.index <= self._base_index:
             raise SnapshotOutOfDate
         self._entries.clear()

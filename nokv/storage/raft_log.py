@@ -1,6 +1,6 @@
 """The log of one Raft group, as the Raft core reads it. The core knows terms and indexes, but no files; the worker
-writes for many groups at once and syncs once. `RaftLog` implements `GroupLog`, the interface between them, on the log
-that all groups share (wal/).
+writes for many groups at once and syncs once. `RaftLog` connects the core and the worker: it implements `GroupLog` on
+the log that all groups share (wal/).
 
 - Reads see everything that was appended, flushed or not.
 - Every entry that is read from a file has passed its checksum.
@@ -40,7 +40,7 @@ class RaftLog:
 
     Args:
         wal: the worker's log.
-        region_id: the group. If the log has nothing of it, it is empty and begins at index 1 or with a snapshot.
+        region_id: the group. A group without records has an empty log, which begins at index 1 or with a snapshot.
         snapshot_source: see SnapshotSource; may be set later.
     """
 
@@ -115,7 +115,7 @@ class RaftLog:
         return found
 
     def snapshot(self) -> Snapshot:
-        """The snapshot of the owner's source."""
+        """The snapshot that the owner's SnapshotSource makes."""
         return self.snapshot_source()
 
     # ---- writes ----
@@ -138,14 +138,14 @@ class RaftLog:
             add(cached, entry)
 
     def set_hard_state(self, state: HardState) -> None:
-        """Term, vote and commit; no record if nothing changes."""
+        """Save term, vote and commit. Writes no record if they are unchanged."""
         group = self._group
         if state != group.hard_state:
             place = self._append_record(RecordKind.HARD_STATE, self.region_id, encode_hard_state(state))
             group.set_hard_state(state, place)
 
     def set_conf_state(self, state: ConfState) -> None:
-        """Membership; no record if nothing changes."""
+        """Save the membership. Writes no record if it is unchanged."""
         group = self._group
         if state != group.conf_state:
             place = self._append_record(RecordKind.CONF_STATE, self.region_id, encode_conf_state(state))
@@ -162,7 +162,8 @@ class RaftLog:
         group.drop_to(index, term, self._append_record(RecordKind.COMPACTED, self.region_id, encode_base(index, term)))
 
     def apply_snapshot(self, metadata: SnapshotMetadata) -> None:
-        """Forget all entries and continue after a snapshot. Raises SnapshotOutOfDate if the base is not below it."""
+        """Forget all entries and continue after a snapshot. Raises SnapshotOutOfDate unless the snapshot is newer than
+        the log's base."""
         group = self._group
         index, term, state = metadata.index, metadata.term, metadata.conf_state
         if index <= group.base_index:
@@ -199,13 +200,13 @@ class RaftLog:
         return sum(self._group.lengths)
 
     def bytes_behind(self, index: LogIndex) -> int:
-        """Bytes of the live entries after `index`, which a replica with the log up to there still needs."""
+        """Bytes of the live entries after `index`. A replica whose log ends at `index` still needs these bytes."""
         group = self._group
         return sum(group.lengths[max(0, index - group.base_index) :])
 
     def first_within(self, end: LogIndex, size_bytes: int) -> LogIndex:
-        """The first of the newest entries up to `end` that together have at most `size_bytes`; end + 1 if there is
-        none."""
+        """The lowest index such that the entries from this index to `end` fit into `size_bytes`. Returns end + 1 if no
+        entry fits."""
         group = self._group
         at = end - group.base_index
         while at > 0 and (size_bytes := size_bytes - group.lengths[at - 1]) >= 0:
@@ -213,8 +214,7 @@ class RaftLog:
         return LogIndex(group.base_index + at + 1)
 
     def _read_run(self, lo: LogIndex, hi: LogIndex, max_bytes: int) -> list[Entry]:
-        """At least one uncached entry from `lo` on, with the following ones that are close to it in
-        the same segment."""
+        """Read the uncached entry `lo`, and the following entries that are close to it in the same segment."""
         group = self._group
         first = group.place(lo)
         end = first.offset + first.length

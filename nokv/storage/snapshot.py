@@ -7,14 +7,14 @@ Format of a chunk (integers big-endian)::
     chunk   := record*
     record  := u8(column family) u16(length of key) u32(length of value) key value
 
-The *extent* of a region is a key range in each of the three column families with data. That of group 0 is the control
-plane's records in META.
+The *extent* of a region is a key range in each of the three column families with data. The extent of group 0 is the
+control plane's records in META.
 
 How a state is replaced: received chunks are staged in META (keys.py), together with a record of the progress, in the
-same transaction. When they are complete *and* a checkpoint contains them, the owner writes the decision to its log.
-From then on the replica's state is the staged one. `SnapshotInstaller` installs it in bounded steps: it deletes the
-records in the extent, then writes the staged ones. The transaction of each step also records the progress. So after a
-crash there is either the old state, without a decision, or the new one, whose installation continues.
+same transaction. When they are complete *and* a checkpoint contains them, the owner records in its log the decision to
+install them. From then on the replica's state is the staged one. `SnapshotInstaller` installs it in bounded steps: it
+deletes the records in the extent, then writes the staged ones. The transaction of each step also records the progress.
+So after a crash there is either the old state, without a decision, or the new one, whose installation continues.
 
 - Records are in order of column family and key. So a chunk begins where the previous one ended, and can be read again.
 - Nothing outside the given range is changed.
@@ -43,11 +43,11 @@ Extent = tuple[tuple[ColumnFamily, bytes, bytes], ...]
 
 RECORD: Final = Layout(">BHI")
 CHUNK_RECORDS_MAX: Final = 256
-"""Most records of one chunk, however small they are. Reading or writing one takes about 5 µs, during which others
-wait."""
+"""Most records of one chunk, however small they are. Each record takes about 5 µs to read or write, and blocks the
+worker's loop for that time."""
 STEP_BYTES: Final = 4 << 10
 """Chunks with fewer bytes are installed together, because a step takes a pass of the loop, and a checkpoint may follow
-each."""
+each step."""
 
 _META: Final = ColumnFamily.META
 
@@ -117,13 +117,14 @@ _decode: Final = msgspec.msgpack.Decoder(Staged).decode
 
 
 def read_records(reader: Reader, region_id: RegionId) -> tuple[tuple[bytes, bytes], ...]:
-    """The region's further records, which its log has decided. They are sent with the first chunk."""
+    """The region's replicated records in META (see `record_keys`). They are sent with the first chunk."""
     found = ((key, reader.get(_META, key)) for key in record_keys(region_id))
     return tuple((key, value) for key, value in found if value is not None)
 
 
 def record_keys(region_id: RegionId) -> tuple[bytes, ...]:
-    """Keys of these records: the safe point, the target of a merge, and the merged regions."""
+    """Keys of the region's replicated records in META: the safe point, the target of a merge, and the merged
+    regions."""
     return (keys.gc_state_key(region_id), keys.merge_target_key(region_id), keys.merged_regions_key(region_id))
 
 
@@ -168,9 +169,9 @@ class SnapshotInstaller:
     """Installs a complete staged snapshot step by step. After a crash it continues where it stopped.
 
     Args:
-        old: the replica before the snapshot. Its records are deleted, and so are those in the snapshot's own range and
-            those of replicas whose regions were merged into the snapshot's region. Other regions may own parts of these
-            ranges by now.
+        old: the replica before the snapshot. The installer deletes the records in its range, in the snapshot's range,
+            and in the ranges of replicas that were merged into the snapshot's region. Other regions may own parts of
+            these ranges by now.
     """
 
     def __init__(self, engine: Engine, region_id: RegionId, staged: Staged, old: Region) -> None:
@@ -188,8 +189,8 @@ class SnapshotInstaller:
 
     @property
     def full_range(self) -> Region:
-        """The snapshot's region, with a range around all keys that are deleted or written. No other replica may have
-        any of them."""
+        """The snapshot's region, with a range around all keys that are deleted or written. No other replica may store
+        any of these keys."""
         starts, ends = zip(*((region.start, region.end) for region in self._replaced), strict=True)
         return msgspec.structs.replace(self.staged.head.region, start=min(starts), end=max(ends) if all(ends) else b"")
 
@@ -270,8 +271,8 @@ def put_records(engine: Engine, data: bytes) -> None:
 
 
 def delete_records(engine: Engine, family: ColumnFamily, low: bytes, high: bytes, records: int) -> int:
-    """Delete up to `records` records with low <= key < high (b"": unbounded), and return how many there were. It does
-    not read their values: that would take seconds for a thousand long ones."""
+    """Delete up to `records` records with low <= key < high (b"": unbounded), and return how many there were. The
+    values are not read, because reading a thousand long values would take seconds."""
     for deleted in range(records):
         key = engine.seek_key(family, low)
         if key is None or (high and key >= high):

@@ -2,7 +2,7 @@
 which stay in the engine until garbage collection, in nearly constant time.
 
 - Ranges are disjoint. A range guarantees that no read at or above its `since` finds a value in it.
-- Adjacent ranges are skipped together. Ranges are grouped into pages that know the latest `since` of their
+- Adjacent ranges are skipped together. Ranges are grouped into pages, and each page stores the latest `since` of its
   ranges, so a scan skips a million deleted keys with about a hundred comparisons.
 - There are at most RANGES_MAX ranges. Removing ranges makes scans slower, but never wrong.
 
@@ -20,7 +20,7 @@ from nokv.proto.ids import Ts
 from nokv.storage.engine import CorruptionError
 
 RANGES_MAX: Final = 16_384
-"""Maximum number of ranges in an index. So many ranges take about 4 MB and cover a million deleted keys. Above this
+"""Maximum number of ranges in an index. This many ranges take about 4 MB and cover a million deleted keys. Above this
 number, old adjacent ranges are merged."""
 PAGE_RANGES_MAX: Final = 256
 """Maximum number of ranges in a page. A full page is split."""
@@ -238,8 +238,8 @@ class EmptyRanges:
         return Page(self._next_number, ranges, changed=True)
 
     def thin_out(self) -> None:
-        """If the set is full, halve it. Adjacent ranges are merged: in pairs, and also across pairs in the older half,
-        because few reads use timestamps between those of old ranges. If few ranges are adjacent, those with the
+        """If the set is full, halve it. Adjacent ranges are merged in pairs. In the older half (by `since`) longer runs
+        are merged too, because few reads use such old timestamps. If few ranges are adjacent, the ranges with the
         fewest keys are removed."""
         if self._count < self._ranges_max:
             return

@@ -7,13 +7,13 @@ in no log, snapshot or hash, and commands give the same result with and without 
 change of a commit record to the range index:
 
 - A put of a value that does not expire removes its key from the range that contains it.
-- A deletion next to an empty range extends the range. Of all other deletions, one in `explore_every` reads its
-  neighbours. If `run_keys_min` keys in a row are dead, they become a range. Both ends of a range are keys with
-  a value, so later deletions next to the range are always found.
-- A value that expires counts as deleted from its expiry on. So a range has a timestamp `since`, which may be in
-  the future, from which on the range is empty.
-- If a scan still reads many dead keys one by one, the index explores them. For example, old ranges may have
-  been removed, or the data may come from a version without an index.
+- A deletion next to an empty range extends the range. For one in `explore_every` of the other deletions, the index
+  reads the neighbouring keys. If `run_keys_min` keys in a row are dead, they become a range. Both ends of a range are
+  keys with a value, so later deletions next to the range are always found.
+- A value that expires counts as deleted from its expiry on. So a range is empty only for reads at or above its
+  timestamp `since`, which may be in the future.
+- If a scan still reads many dead keys one by one, the index explores them. This happens, for example, if old ranges
+  were removed or the data comes from a version without an index.
 
 Each checkpoint stores the index in the same transaction as the data, together with the transaction's number. So after a
 crash the index matches the data. If a program without the index, such as an older version, has changed the data, the
@@ -52,7 +52,7 @@ class IndexLimits(NamedTuple):
     pending_max: int = 16
     """Number of deletions that are processed together, unless a scan comes first."""
     explore_every: int = 8
-    """Of this number of deletions that are not next to an empty range, one explores its neighbours."""
+    """The index explores the neighbours of one in this many deletions that are not next to an empty range."""
     explore_keys_max: int = 512
     """Maximum number of keys that one exploration reads in each direction. Reading the keys takes
     about a millisecond."""

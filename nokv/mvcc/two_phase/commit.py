@@ -24,8 +24,8 @@ CommitRefusal = KeyIsLocked | LockNotFound | RolledBack | CommitTsTooLow | Snaps
 def commit(engine: Engine, request: CommitRequest, *, collected: Ts = NO_TS) -> CommitReply | CommitRefusal:
     """Commit the transaction on its keys. If one key cannot be committed, no key is committed.
 
-    Returns SnapshotTooOld if no record of the transaction was found and the transaction began below `collected`. A
-    transaction without any record may have been committed, if its records were collected.
+    Returns SnapshotTooOld if no record of the transaction was found and the transaction began below `collected`. Such a
+    transaction may have committed, and garbage collection may have removed its records.
 
     REQUIRES: validate(request) found nothing.
     """
@@ -61,8 +61,8 @@ def check_commit_ts(key: bytes, lock: LockRecord, commit_ts: Ts) -> CommitTsTooL
 
 
 def expiry_ms(commit_ts: Ts, value_ttl_ms: int) -> int:
-    """The time at which a value expires that is committed at `commit_ts`, in the oracle's physical milliseconds. 0:
-    never."""
+    """The expiry of a value that is committed at `commit_ts`, in the oracle's physical milliseconds. 0: never
+    expires."""
     return physical_ms(commit_ts) + value_ttl_ms if value_ttl_ms else 0
 
 

@@ -64,8 +64,8 @@ def prewrite(
             _lock(engine, request, mutation, state.encoded, min_commit_ts)
     if not request.assign_min_commit_ts:
         return PrewriteReply()
-    # A repeated request returns the min_commit_ts of the existing locks, because all later readers have found these
-    # locks.
+    # A repeated request returns the min_commit_ts of the existing locks, which is still safe: every read since the
+    # first request has seen these locks.
     assigned = [state.lock.min_commit_ts for state in states if state.lock is not None]
     return PrewriteReply((), max([*assigned, min_commit_ts] if missing or not assigned else assigned))
 

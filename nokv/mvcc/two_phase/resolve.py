@@ -2,8 +2,8 @@
 locks on other keys. A reader that finds the lock of a crashed client asks the primary's region for the outcome
 (txn_status.py) and then resolves the locks. Clients also use ResolveLock for their own transactions, many at once.
 
-- Keys without a lock of the transaction are skipped and get no rollback record. Only finished locks are
-  counted.
+- Keys without a lock of the transaction are skipped and get no rollback record. The reply counts only the locks that
+  this request committed or rolled back.
 - A request reads a bounded number of locks and returns the key at which the next request continues.
 - A request resolves all locks that it has found. But if one commit timestamp is too low, it resolves no lock.
 """
@@ -27,8 +27,8 @@ Held = dict[bytes, tuple[bytes, LockRecord, Ts]]
 def resolve(
     engine: Engine, request: ResolveLockRequest, *, region_start: bytes, region_end: bytes, limits: ApplyLimits
 ) -> ResolveLockReply | CommitTsTooLow:
-    """Commit (commit_ts > 0) or roll back (0) each transaction's locks on its keys, or one transaction's locks in the
-    region.
+    """Commit (commit_ts > 0) or roll back (0) the locks of each transaction on the keys that the request names. A
+    request without keys resolves one transaction's locks anywhere in the region.
 
     REQUIRES: validate(request) found nothing.
     """

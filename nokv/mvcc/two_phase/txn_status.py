@@ -1,6 +1,6 @@
 """Transaction status: returns the outcome of a transaction, as recorded at its primary. A reader that has found a lock
-of the transaction learns from the outcome whether to commit or to roll back the lock. If the owner has been silent
-for longer than the lock's TTL, the status check rolls the transaction back. Heartbeats of the owner extend the TTL.
+of the transaction learns from the outcome whether to commit or to roll back the lock. If the lock's TTL has passed, the
+status check rolls the transaction back. The client that owns the lock extends the TTL with heartbeats.
 
 - The answers "committed" and "rolled back" are final.
 - TTLs are compared with oracle timestamps from the request, never with a clock.

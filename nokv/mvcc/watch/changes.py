@@ -1,13 +1,13 @@
-"""Reads of changes: the puts and deletes of a range that were committed between two timestamps. Clients that watch a
-range are built on it.
+"""Reads of changes: the puts and deletes of a range that were committed between two timestamps. Clients use these reads
+to watch a range.
 
-- Like a scan, it is a snapshot read at `ts`: a lock that may still commit at or below `ts` refuses the request. So the
-  reply has every change up to `ts`, and complete transactions.
+- Like a scan, a read of changes is a snapshot read at `ts`: a lock that may still commit at or below `ts` refuses the
+  request. So the pages have every change of the range up to `ts`, and no transaction is only partly included.
 - A delete of a key without a value is no change, and neither is a committed LOCK.
-- A page ends at a number of changes, of bytes, or of records read, even between the changes of one key, and says where
-  the next page starts. Every page makes progress.
-- With a record of recent changes, only the commits in it are read. Without one, the search reads the newest commit of
-  each key in the range.
+- A page ends when it reaches a limit on changes, bytes or records read, even between the changes of one key, and says
+  where the next page starts. Every page makes progress.
+- If the region has a record of recent changes, only the recorded commits are read. Otherwise the search reads the
+  newest commit of each key in the range.
 
 evaluate.py clips the range to the region and refuses requests whose changes may have been collected.
 """
@@ -122,7 +122,7 @@ class _Page:
         return ChangesReply(tuple(self.changes), more=True, resume=decode_key(encoded), resume_ts=rest_ts)
 
     def of_recorded(self, recorded: list[Entry], ts: Ts) -> ChangesReply:
-        """The reply for a range without locks. Most changes need no read of the engine.
+        """Build the reply from recorded commits, for a range without locks. Most changes need no read of the engine.
 
         This is the usual case of a watch that keeps up. `python -m ops.cluster_tests watch-cost` measures it.
         """
@@ -142,7 +142,8 @@ class _Page:
         return ChangesReply(tuple(found))
 
     def add_key(self, encoded: bytes, first_ts: Ts, after_ts: Ts) -> Ts:
-        """Add the changes of a key, the newest first. Returns the timestamp of the first commit that is left, or 0."""
+        """Add the changes of a key, the newest first. Returns the timestamp of the first commit that did not fit into
+        the page, or 0."""
         is_first = True
         for commit_ts, record in _commits(self._reader, encoded, first_ts, after_ts):
             if self.is_full() and not is_first:
@@ -174,7 +175,8 @@ class _Page:
 
 def _search(reader: Reader, low: bytes, high: bytes, after_ts: Ts) -> Iterator[tuple[bytes, int]]:
     """The keys whose newest commit is above `after_ts`, each with the number of records that the search has read. After
-    _SEARCHED_MAX records without such a key, any other key is returned."""
+    _SEARCHED_MAX records without such a key, the search yields an unchanged key, so that the caller can check its
+    limits."""
     after = encode_ts(after_ts)
     position: bytes | None = low
     cost = 0

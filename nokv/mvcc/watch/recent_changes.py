@@ -2,12 +2,13 @@
 
 The leader of a region keeps such a record while clients watch keys of the region. `writer` takes the place of the
 engine for commands of the region, and records each commit that they write. Without watchers there is no record, and
-writes cost what they cost before.
+writes have no additional cost.
 
-- A record is complete from a timestamp on, `since`. When the record begins, this timestamp is not known: commits may
-  have been applied with any timestamp that the oracle has issued. A client proves later with the id of the record that
-  it requested a timestamp after the record began (`known_at`). All earlier commits are at or below this timestamp.
-- A record has at most `entries_max` entries. It then forgets the older half, and `since` rises.
+- A record has all commits above the timestamp `since`. When recording begins, `since` is unknown, because earlier
+  commits may have any timestamp that the oracle has issued. Later a client sends a timestamp together with the record's
+  id, which proves that it requested the timestamp after recording began (`known_at`). All unrecorded commits are at or
+  below this timestamp.
+- A record has at most `entries_max` entries. A full record drops its older half, and `since` rises.
 - An entry is a commit record as it is stored. A commit record never changes, so reads need not fetch it again.
 """
 
@@ -54,7 +55,7 @@ class RecentChanges:
         return max(self._known_ts, self._forgotten_ts)
 
     def known_at(self, ts: Ts) -> None:
-        """Use a timestamp that the oracle has issued after this record began."""
+        """Bound `since` by a timestamp that the oracle issued after recording began."""
         self._known_ts = min(self._known_ts, ts)
 
     @property
@@ -100,7 +101,7 @@ class RecentChanges:
 
 
 class _RecordingEngine:
-    """The calls of an engine that commands use. It also reports each commit record that is written through it.
+    """Wraps the engine methods that commands use, and reports each commit record that a command writes.
     A committed LOCK changes no value and is not reported."""
 
     __slots__ = ("_put", "_record", "delete", "get", "scan", "seek", "seek_back", "seek_key")

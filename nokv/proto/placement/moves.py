@@ -1,6 +1,6 @@
 """Messages for moving a replica between workers of its node. The manifest coordinates a move, the source worker copies
-the replica, and the target worker receives it. The manifest and both workers may restart at any time. So every
-message about a move names the move, and may be lost or arrive twice.
+the replica, and the target worker receives it. The manifest and both workers may restart at any time. So messages may
+be lost or arrive twice, and every message identifies its move.
 
 The chunks of a copy are numbered from 0 and installed in order. Only a MoveDecision decides which copy is kept.
 nokv.manifest.moves and nokv.workers.region_changes.moves have the steps.
@@ -121,8 +121,8 @@ class CopyTrailer(Struct, array_like=True, frozen=True):
 
 
 class CopyChunk(Struct, array_like=True, frozen=True, tag=4):
-    """One chunk of a copy: records as in snapshot chunks, or log entries, of which those up to `committed` may be
-    applied.
+    """One chunk of a copy: records as in snapshot chunks, or log entries. The target may apply the entries up to
+    `committed`.
 
     `complete`: all records of the replica were sent, with this chunk or with earlier ones.
     """

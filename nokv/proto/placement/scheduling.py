@@ -95,7 +95,7 @@ class SchedulerStatus(Struct, array_like=True, frozen=True):
     name: str
     on: bool
     configured: bool
-    """The configured value of `on`, which the next leader uses again."""
+    """The value of `on` in the configuration. A new leader starts with this value."""
     wanted: int = 0
     about: str = ""
 
@@ -131,8 +131,8 @@ class OperationsReply(Struct, array_like=True, frozen=True):
 
 
 class SchedulersRequest(Struct, array_like=True, frozen=True):
-    """Ask group 0's leader for its schedulers. `name`: a scheduler to switch on or off until the next change of the
-    leader."""
+    """Ask group 0's leader for its schedulers. `name`: a scheduler to switch on or off. The switch lasts until group 0
+    gets a new leader."""
 
     name: str = ""
     on: bool = False

@@ -125,7 +125,7 @@ def is_possible(state: ConfState) -> bool:
 
 
 def same_conf_state(one: ConfState, other: ConfState) -> bool:
-    """Whether two stored configurations mean the same, whatever their order."""
+    """Whether two stored configurations mean the same, whatever the order of their peer ids."""
     return (
         set(one.voters) == set(other.voters)
         and set(one.learners) == set(other.learners)
@@ -235,7 +235,7 @@ class _Draft:
             del self.progress[peer]
 
     def _start(self, peer: PeerId, *, is_learner: bool) -> None:
-        # The first probe is the last entry. The peer counts as active: otherwise `check_quorum` could miss a quorum
+        # The first probe sends the last entry. The peer counts as active: otherwise `check_quorum` could miss a quorum
         # before the new peer had a chance to respond.
         self.progress[peer] = self._tracker.new_progress(
             match=0, next_index=max(self._last_index, 1), is_learner=is_learner, active=True

@@ -40,8 +40,8 @@ def majority_committed(voters: Majority, acked: Mapping[PeerId, LogIndex]) -> Lo
     if count == 0:
         return EVERYTHING
     indexes = sorted([acked.get(voter, 0) for voter in voters])
-    # The indexes are in ascending order. The voters from this position on, which are count // 2 + 1, have at least this
-    # index.
+    # The indexes are in ascending order. The count // 2 + 1 voters from this position on have acknowledged at least the
+    # index at this position.
     return LogIndex(indexes[(count - 1) // 2])
 
 

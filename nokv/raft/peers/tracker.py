@@ -106,7 +106,7 @@ class Tracker:
         return joint_committed(self.config.voters, acked)
 
     def quorum_active(self) -> bool:
-        """Whether a quorum was active since the last call."""
+        """Whether a quorum was active since the last check of the quorum."""
         active = {peer: one.recent_active for peer, one in self.progress.items() if not one.is_learner}
         return joint_vote(self.config.voters, active) is VoteResult.WON
 

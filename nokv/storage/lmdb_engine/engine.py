@@ -4,13 +4,14 @@ properties of LMDB determine its design:
 1. The writer mutex belongs to the thread that began the transaction, but any thread may use the transaction's pages. So
    a thread of the engine begins and commits transactions, and the owner's thread reads and writes in between. The two
    never overlap, because the owner makes no calls until a commit is written.
-2. A commit on a full disk loses the transaction. So the file's space is allocated in advance (posix_fallocate), up to a
-   bound of what the commit can write, and a full disk is noticed before the commit.
+2. A commit on a full disk loses the transaction. So the file's space is allocated in advance (posix_fallocate), for the
+   most that the commit can write. A full disk is then detected before the commit.
 3. The map may grow only while the process has no open transaction. So it grows between two transactions, early enough
    that a bounded transaction always fits. Open snapshots are ended first.
 4. LMDB does not notice flipped bits in data. So every value ends with a checksum (reads.py).
 5. A commit that LMDB syncs takes ten times as long as one that it only writes. So LMDB only writes, and the engine's
-   thread syncs, while the owner may already use the next transaction. head.py undoes what a crash leaves of a commit.
+   thread syncs, while the owner may already use the next transaction. head.py undoes a commit that a crash has left
+   incomplete.
 
 An environment is open at most once in a process, and never used in a forked child. After an OutOfSpaceError the open
 transaction is unchanged. Any other failure of a checkpoint closes the engine.
@@ -49,10 +50,10 @@ does not grow at once."""
 MAP_BYTES_STEP: Final = 256 * MIB
 """Minimum growth of the map. It grows by at least a quarter, so that large stores grow rarely."""
 MAP_MARGIN_BYTES: Final = 64 * MIB
-"""Minimum free map at the start of a transaction: the most that the writes of one checkpoint interval may change."""
+"""Minimum free space in the map at the start of a transaction. The writes between two checkpoints must fit into it."""
 MAP_BYTES_SPARE: Final = 512 * MIB
-"""Address space after the map. Shortly before a checkpoint, one write may change 10,000 keys all over a large store,
-which copies a page for each of them."""
+"""Spare address space beyond the nominal size of the map. Shortly before a checkpoint, one write may change 10,000 keys
+all over a large store, which copies a page for each of them."""
 PREALLOCATE_BYTES: Final = 16 * MIB
 """Step in which the data file grows."""
 READERS_MAX: Final = 64
@@ -108,8 +109,8 @@ class _Registry:
         self._open.pop(path, None)
 
     def _disown(self) -> None:
-        """In a forked child no engine of the parent may be used, or finalised, which would release the
-        parent's locks."""
+        """Disable the parent's engines in a forked child, but keep references to them. Finalising an engine would
+        release the parent's locks."""
         for engine in self._open.values():
             cursors = engine._cursors
             self._inherited += [engine, cursors, engine._take(AssertionError("an LMDB environment used after a fork"))]
@@ -178,7 +179,7 @@ class LmdbEngine(LmdbReads):
         """Whether the last commit is durable."""
         self._running: Future[None] | None = None
         self._written: Future[Any] | None = None
-        """The next transaction, until the owner's thread uses it."""
+        """Holds the next transaction until the owner's thread takes it."""
         self._snapshots: list[LmdbSnapshot] = []
         self._checkpoints = 0
         self._watched: ColumnFamily | None = None
@@ -195,7 +196,7 @@ class LmdbEngine(LmdbReads):
             raise
 
     def _failed(self, error: lmdb.Error | CorruptionError) -> Exception:
-        """Record damage that ends the process, so that the supervisor does not restart it again and again."""
+        """Record damage that ends the process, so that the supervisor does not restart it in a loop."""
         failure = super()._failed(error)
         if isinstance(failure, CorruptionError):
             record_damage(self._path, str(failure))
@@ -233,7 +234,7 @@ class LmdbEngine(LmdbReads):
         self._watched, self._watcher = cf, watcher
 
     def watcher(self, cf: ColumnFamily) -> Watcher | None:
-        """The function that is called for each change of a column family, or None."""
+        """The watcher of a column family, or None."""
         return self._watcher if cf is self._watched else None
 
     def transaction(self) -> int:
@@ -296,7 +297,8 @@ class LmdbEngine(LmdbReads):
             raise failure
 
     def _margin(self, used_bytes: int) -> int:
-        """Free map that a transaction needs at its start: the margin, and space for the list of free pages."""
+        """Free space in the map that a transaction needs at its start: the margin, and space for the list of free
+        pages."""
         return self._margin_bytes + used_bytes // FREE_LIST_SHARE
 
     def _grown(self, needed_bytes: int) -> int:
@@ -313,7 +315,8 @@ class LmdbEngine(LmdbReads):
             restore_head(self._path, existing)
             file_bytes = existing.stat().st_size if existing.exists() else 0
             map_bytes = max(map_bytes_initial, self._rounded(file_bytes + self._margin(file_bytes)))
-            # The first time with sync: if databases must be created, there may be no head to return to.
+            # Open with sync first. Opening may create the databases, and there may be no kept head yet with which to
+            # undo that commit after a crash.
             self._environment(map_bytes, readers_max, sync=True).close()
             self._env = self._environment(map_bytes, readers_max, sync=False)
             self._env.reader_check()
@@ -361,7 +364,8 @@ class LmdbEngine(LmdbReads):
         except OutOfSpaceError as error:
             raise _NotCommittedError(txn, error) from error
         except StorageError:
-            # Abort here, not when it is garbage collected: only this thread can release the writer mutex.
+            # Abort the transaction here, not when it is garbage collected: only this thread can release the writer
+            # mutex.
             txn.abort()
             raise
         try:
@@ -387,7 +391,8 @@ class LmdbEngine(LmdbReads):
             os.fdatasync(self._data_fd)
             keep_head(self._path, self._data_fd, self._page_bytes)
         except (OSError, OutOfSpaceError) as error:
-            # The space of both files is allocated. If that is not enough, it is too late to postpone the commit.
+            # Both files are preallocated. If the disk is full anyway, the commit is already written and cannot be
+            # retried, so this is not an OutOfSpaceError.
             raise StorageError(f"syncing {self._path / DATA_FILE}: {error}") from error
         self._synced = True
 
@@ -479,7 +484,7 @@ class LmdbEngine(LmdbReads):
             self._env.close()
             self._env = None
             if self._synced:
-                with suppress(StorageError):  # then the next process finds that there is nothing to undo
+                with suppress(StorageError):  # harmless: the next process finds that there is nothing to undo
                     forget_head(self._path, self._page_bytes)
         if self._data_fd >= 0:
             os.close(self._data_fd)
@@ -488,7 +493,7 @@ class LmdbEngine(LmdbReads):
 
 
 class _NotCommittedError(Exception):
-    """Returns the transaction that was not committed, because the disk is full, to the owner's thread."""
+    """Passes the uncommitted transaction back to the owner's thread when the disk is full."""
 
     def __init__(self, txn: Any, reason: OutOfSpaceError) -> None:
         super().__init__(str(reason))

@@ -1,6 +1,6 @@
-"""Checks an LMDB file before LMDB maps it. A file that is shorter than its pages ends the process with SIGBUS at the
-first read behind its end, without any message. LMDB itself compares neither the two nor, if the file is empty, notices
-that data are lost: it begins a new database.
+"""Checks an LMDB file before LMDB maps it. If the file is truncated, the first read beyond its end kills the process
+with SIGBUS and no message. LMDB does not check the file's length. It also treats an empty file as a new database, which
+hides the loss of data.
 
 A file begins with two meta pages, and the one with the higher transaction number is in use. Its fields, as LMDB 0.9
 writes them on a machine with 64 bits and little-endian integers::
@@ -26,10 +26,10 @@ def check_file(data_file: Path, head: bytes = b"") -> None:
 
     Args:
         data_file: the file that LMDB is going to map.
-        head: its first two pages, if others than those in the file are going to be used.
+        head: the meta pages to check instead of the file's own, if they are about to be replaced.
 
     Raises:
-        CorruptionError: the file is empty, cut off, or not one of LMDB.
+        CorruptionError: the file is empty, cut off, or not an LMDB file.
         StorageError: it cannot be read.
     """
     try:
@@ -52,7 +52,7 @@ def check_file(data_file: Path, head: bytes = b"") -> None:
 
 
 def _needed_bytes(head: bytes) -> int:
-    """The size up to which the newer of the two states uses pages; 0: these are not the first pages of LMDB."""
+    """The file size that the newer meta page requires. 0: `head` does not contain LMDB's meta pages."""
     if len(head) < _META.size:
         return 0
     magic, page_bytes, last_page, transaction = _META.unpack_from(head)

@@ -1,9 +1,9 @@
-"""Keeps the last synced head of an LMDB file, to which a crash returns. If LMDB syncs its commits, the owner has to
-wait for the disk. So commits are written first, and synced while the next transaction is open. After a crash, a
-commit that was written only partly must be undone.
+"""Keeps a copy of the last synced head of an LMDB file, which is restored after a crash. If LMDB syncs its commits, the
+owner has to wait for the disk. So commits are written first, and synced while the next transaction is open. After a
+crash, a commit that was written only partly must be undone.
 
-The head of the file, its first two pages, has the positions of the two newest states. A commit writes one of the two,
-and otherwise only pages that neither state uses (copy on write). So writing back an old head restores its state, as
+The head is the file's two meta pages, which point to the two newest states. A commit overwrites one meta page, and
+otherwise writes only pages that neither state uses (copy on write). So writing back an old head restores its state, as
 long as there was at most one commit since. The head is kept in a file next to LMDB's own.
 
 - At most one commit is newer than the kept head.
@@ -34,7 +34,7 @@ _CHECKSUM_BYTES: Final = 4
 
 
 def keep_head(folder: Path, data_fd: int, page_bytes: int) -> None:
-    """Keep the head of the data file, all of which is durable. Raises StorageError."""
+    """Save a copy of the data file's head. The whole data file must be durable. Raises StorageError."""
     try:
         head = os.pread(data_fd, PAGES * page_bytes, 0)
     except OSError as error:
@@ -43,12 +43,13 @@ def keep_head(folder: Path, data_fd: int, page_bytes: int) -> None:
 
 
 def forget_head(folder: Path, page_bytes: int) -> None:
-    """Everything is durable and this process writes no more, so other programs may write now. Raises StorageError."""
+    """Discard the kept head, so that other programs may write to the data file. All commits must be durable, and this
+    process must not write any more. Raises StorageError."""
     _write(folder, b"", page_bytes)
 
 
 def restore_head(folder: Path, data_file: Path) -> None:
-    """Return the data file to the last commit that is known to be durable, unless that is its newest.
+    """Undo the newest commit of the data file, unless that commit is known to be durable.
 
     REQUIRES: no process writes to the environment.
 
@@ -61,8 +62,8 @@ def restore_head(folder: Path, data_file: Path) -> None:
     if not head:
         return
     try:
-        # The lock file names the last transaction, and LMDB uses it while any process has it open. It is removed twice,
-        # because a reading process may create it again in between.
+        # The lock file stores the number of the last transaction, and LMDB trusts this number while any process has the
+        # file open. Remove the file twice, because a reading process may create it again in between.
         lock_file.unlink(missing_ok=True)
         with open(data_file, "r+b", buffering=0) as file:
             file.write(head)

@@ -9,7 +9,7 @@ Reasoning, for each tree of depth d with P pages before the transaction and n ch
 - A change copies the path from root to leaf, and a deletion may also copy a sibling on every level. A page is copied
   once in a transaction. So at most min(2 d n, P) pages are copied.
 - A page that overflows splits into halves, each of which has at least about a quarter of a page of the tree's largest
-  nodes. Every existing page can split once at once; after that each further split needs a quarter of a page of new
+  nodes. Every existing page can split once immediately. After that, each further split needs a quarter of a page of new
   bytes. So at most min(n, P) + 4 b' / page are new, where b' includes the 8-byte node header and the 2-byte slot.
 - A value above half a page gets its own pages.
 - A new tree has a root, and a split of the root adds a level: a few pages.
@@ -59,7 +59,7 @@ class PageBound:
         self._changes[tree] += 1
         self._estimate = None
         if pair_bytes > self._page_bytes // 2 - PAGE_HEADER_BYTES - NODE_OVERHEAD_BYTES:
-            # At least what the value needs, and what its node needs, in which only the key remains.
+            # A large value gets its own pages, and its node keeps only the key. Count an upper bound for both.
             self._large_pages += (pair_bytes + PAGE_HEADER_BYTES) // self._page_bytes + 1
             pair_bytes = self._page_bytes // 4
         self._bytes[tree] += pair_bytes + NODE_OVERHEAD_BYTES

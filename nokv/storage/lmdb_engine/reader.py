@@ -102,7 +102,8 @@ class LmdbReader(LmdbReads):
 
 
 def _older_than_the_machine(path: Path) -> bool:
-    """Whether a file was last written before the machine started. Later writes are complete, at least in the cache."""
+    """Whether a file was last written before the machine started. If it was written later, no power failure has
+    happened since, so the page cache has all of its writes."""
     try:
         return path.stat().st_mtime < time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
     except OSError as error:
@@ -110,7 +111,7 @@ def _older_than_the_machine(path: Path) -> bool:
 
 
 def reader_table(path: str | os.PathLike[str]) -> list[ReaderSlot]:
-    """The reader slots of an environment, which may be in use. It needs no slot itself.
+    """The reader slots of an environment, which may be in use. This function takes no slot.
 
     Raises:
         StorageError: it cannot be opened.

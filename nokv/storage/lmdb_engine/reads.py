@@ -1,6 +1,6 @@
 """Reads of one LMDB transaction, and the stored format of values. The engine, its snapshots and tools use them.
 
-Every value is checked against its checksum. Any use of a transaction that was taken away raises.
+Every value is checked against its checksum. After `_take` has removed the transaction, every read raises an error.
 
 Stored value = value u32(crc32c of u8(column family) u16(length of key) key value), integers little-endian.
 """
@@ -31,7 +31,8 @@ def seal(cf: ColumnFamily, key: bytes, value: bytes) -> bytes:
 
 
 def unseal(cf: ColumnFamily, key: bytes, stored: bytes) -> bytes:
-    """The value in its stored form. Raises CorruptionError if the checksum does not match this key and value."""
+    """Extract the value from its stored form. Raises CorruptionError if the checksum does not match this key and
+    value."""
     value = stored[:-CHECKSUM_BYTES]
     checksum: int = extend(extend(_SEEDS[cf][len(key)], key), value)
     if checksum.to_bytes(CHECKSUM_BYTES, "little") != stored[-CHECKSUM_BYTES:]:
@@ -85,7 +86,7 @@ class LmdbReads:
         return txn
 
     def _failed(self, error: lmdb.Error | CorruptionError) -> Exception:
-        """What a failed read raises."""
+        """The exception to raise for a failed read."""
         return error if isinstance(error, CorruptionError) else translate(error, "reading")
 
     def get(self, cf: ColumnFamily, key: bytes) -> bytes | None:

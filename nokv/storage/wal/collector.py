@@ -1,14 +1,14 @@
-"""Removes segments from the old end of the log. Compaction only makes records obsolete; disk space is freed by whole
-segments. One lagging or idle group must not keep the old segments of all groups. So the few live records in the
-oldest segment are copied to the end of the log.
+"""Removes segments from the old end of the log. Compaction only makes records obsolete; disk space is freed only by
+removing a whole segment. One lagging or idle group must not prevent the removal of segments that all groups share. So
+the few live records in the oldest segment are copied to the end of the log.
 
 - A segment is removed only after the copies of its live records, and a COLLECTED record for it, are durable.
 - Segments are removed in order, one at a time.
 - One call copies a bounded number of bytes. It waits for the disk only to remove one file name.
 - The owner compacts nothing above the applied index of the last checkpoint.
 
-After a crash between two of these steps, the log may have some records twice, of which the later one counts, or a
-segment that its COLLECTED record marks as unneeded, which is removed at opening.
+After a crash between two of these steps, the log may have some records twice, and the later copy counts. It may also
+still have a segment that a COLLECTED record marks as unneeded. Opening the log removes such a segment.
 """
 
 from typing import Final
@@ -27,7 +27,8 @@ from nokv.storage.wal.records import (
 COPY_BYTES: Final = 4 << 20
 """Most bytes that one call copies (but at least one record): a few milliseconds."""
 RECORD_COST_BYTES: Final = 16 << 10
-"""Minimum cost of a record in this budget: small records take about 30 µs too, and there may be tens of thousands."""
+"""Each copied record counts as at least this many bytes of COPY_BYTES: small records take about 30 µs too, and there
+may be tens of thousands."""
 LIVE_SHARE_MAX: Final = 4
 """The oldest segment is collected when less than one part in this many is live, so that copying costs little."""
 GARBAGE_SHARE_MIN: Final = 2
@@ -48,8 +49,8 @@ class Collector:
         """Whether there is more to do: call `step` again soon."""
 
     def step(self, *, copy_bytes: int = COPY_BYTES) -> int:
-        """Do a bounded part of the work. Returns the bytes of disk space that were freed. The next flush writes what it
-        appends.
+        """Do a bounded part of the work. Returns the bytes of disk space that were freed. The next flush writes the
+        records that this call appends.
 
         Raises:
             CorruptionError: a live record in the oldest segment can no longer be read.

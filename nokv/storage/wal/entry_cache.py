@@ -3,8 +3,8 @@ several times, and reading them from the file would cost a system call and a che
 cached: lagging followers need them only once, and they would displace new ones.
 
 The oldest entry of any group is removed first. `held_bytes` counts every entry that the cache keeps alive. An entry
-that its group has truncated or compacted stays until it is the oldest, but is never returned: an index becomes readable
-only by an append, which replaces the entry here.
+that its group has truncated or compacted stays in the cache until it is the oldest, but is never returned. Its index
+can become readable again only through an append, and the append replaces the cached entry.
 """
 
 from collections import deque

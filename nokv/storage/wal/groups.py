@@ -1,6 +1,6 @@
 """The positions of each Raft group's live records in the log, and the segments that these records need. The log has the
 records of all groups in the order of time; a group needs them by index, and the collector needs to know which are
-live. Replaying the log must give the same result as running.
+live. Replaying the log must rebuild the same index that the running process had.
 
 - A group's live entries are contiguous, from base + 1 to the last one.
 - Each live record counts as one pin of its group in its segment, with the record's bytes. The records with the
@@ -8,8 +8,8 @@ live. Replaying the log must give the same result as running.
 
 Replay: collection removes segments only from the old end, so the log is a suffix of all records. A record is made
 obsolete only by a newer one. So if the suffix has the obsolete record, it also has the one that made it obsolete. A
-live record that was moved may appear with or without its original. So entries may have gaps during replay, but not at
-its end.
+live record that was moved may appear with or without its original. So a group's entries may have gaps during replay,
+but not after replay has finished.
 """
 
 from array import array
@@ -67,7 +67,7 @@ class SegmentTable:
         use.pins[region_id] = use.pins.get(region_id, 0) + 1
 
     def unpin(self, region_id: RegionId, segment: int, length: int) -> None:
-        """Uncount a record that became obsolete."""
+        """Stop counting a record that became obsolete."""
         use = self.uses[segment]
         use.live_bytes -= length
         left = use.pins[region_id] - 1
@@ -80,7 +80,8 @@ class SegmentTable:
 
 
 class GroupIndex:
-    """A group's small state, and the positions of its live entries in four flat arrays."""
+    """A group's small state (hard state, conf state and base), and the positions of its live entries in four flat
+    arrays."""
 
     __slots__ = (
         "_table",
@@ -215,7 +216,7 @@ class GroupReplay:
     def __init__(self, region_id: RegionId) -> None:
         self.region_id = region_id
         self.hard_state: tuple[bytes, Place] | None = None
-        """The payload of its record. Only the last one is decoded."""
+        """The payload and position of the latest HARD_STATE record. Replay decodes only the last such record."""
         self.conf_state: tuple[ConfState, Place] | None = None
         self.base: tuple[LogIndex, Term, Place] | None = None
         self._entries: dict[LogIndex, tuple[Term, Place]] = {}

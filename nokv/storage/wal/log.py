@@ -8,9 +8,9 @@ hundreds of groups, and one log needs only one write and one sync for all of the
   other failure the log refuses further work, because the state of the disk is unknown.
 - A segment is synced before the next one is begun. So only the last one can be torn (segments.py).
 
-Threads: the owner makes all calls, but `sync` may run in another thread at the same time as `append` and `flush`, once
-at a time. It needs no lock: it reads the flushed position first and then the name of the newest segment. Everything up
-to that position is in this segment or in older ones, which are already synced.
+Threads: the owner makes all calls, but `sync` may run in another thread at the same time as `append` and `flush`. Only
+one `sync` may run at a time. `sync` needs no lock: it reads the flushed position first and then the name of the newest
+segment. Everything up to that position is in this segment or in older ones, which are already synced.
 """
 
 from itertools import pairwise
@@ -53,7 +53,7 @@ MIB: Final = 1 << 20
 SEGMENT_BYTES: Final = 64 * MIB
 """Size of a segment: what collection frees at a time, and what replay holds in memory."""
 SEGMENT_BYTES_MIN: Final = 64 * KIB
-"""With smaller ones, directory syncs would take most of the time."""
+"""With smaller segments, directory syncs would take most of the time."""
 SEGMENT_BYTES_MAX: Final = 1 << 30
 """Offsets within a segment have 32 bits, and its last record may have the maximum length."""
 CACHE_BYTES: Final = 32 * MIB
@@ -244,8 +244,8 @@ class Wal:
     def sync(self, *, to_disk: bool = True) -> int:
         """Make durable what was flushed before this call. Blocks, and returns the durable position.
 
-        `to_disk` False: count it as durable although it is only in the file system's cache, for `storage.sync` off.
-        Otherwise those who wait for a position, such as the collector, would wait for ever.
+        With `to_disk` False (`storage.sync` is off), the data count as durable although they are only in the file
+        system's cache. The durable position must still advance, because the collector and other callers wait for it.
 
         Raises:
             StorageError: the disk failed. Data flushed since the last sync may be lost; the log refuses further work.
@@ -364,7 +364,7 @@ class Wal:
         scan = None
         for segment in segments:
             name = segment_name(segment)
-            if segment in segments[-2:]:  # the others were synced before writing to these began
+            if segment in segments[-2:]:  # older segments were synced before these two were begun
                 self._disk.forget_cached(name)
             data = self._disk.read(name, 0, self._disk.size(name))
             scan = SegmentScan(segment, data, last=segment == segments[-1])
@@ -444,4 +444,4 @@ class Wal:
         self._tail_end = self.table.uses[last].size_bytes
         self._unflushed = [_Unflushed(last, self._tail_end, self._sequence + 1)]
         if scan is not None and not scan.tells_synced and not scan.headless:
-            self._begin_segment(last + 1)  # its writer would take SYNCED records for damage
+            self._begin_segment(last + 1)  # a program of format 1 would treat SYNCED records as damage

@@ -42,7 +42,8 @@ RECORD_OVERHEAD_BYTES: Final = HEAD_BYTES + CHECK_BYTES
 ENTRY_OVERHEAD_BYTES: Final = RECORD_OVERHEAD_BYTES + 17
 """Bytes of an entry's record in addition to its data."""
 PAYLOAD_BYTES_MAX: Final = 1 << 30
-"""Far above any entry, whose size the proposer limits. It keeps offsets within 32 bits."""
+"""Longest payload. This limit keeps offsets within 32 bits. Entries are far smaller, because the proposer limits their
+size."""
 
 _HEAD: Final = Layout("<IBQQ")
 _CHECKED_HEAD: Final = Layout("<IBQQI")
@@ -70,7 +71,7 @@ class RecordKind(IntEnum):
     CONF_STATE = 4
     """Membership as of the last configuration entry applied."""
     COMPACTED = 5
-    """Entries up to this index are removed; its term is kept."""
+    """Entries up to this index are removed. The term of the last removed entry is kept."""
     SNAPSHOT = 6
     """All entries are removed. The log continues after this index, with this membership."""
     DESTROYED = 7
@@ -78,7 +79,7 @@ class RecordKind(IntEnum):
     COLLECTED = 8
     """This segment and all earlier ones have no live records."""
     SYNCED = 9
-    """When this was written, all records up to this sequence number were synced."""
+    """When this record was written, all records up to this sequence number were synced."""
 
 
 class Head(NamedTuple):
@@ -112,7 +113,7 @@ def decode_head(data: bytes, at: int) -> Head | None:
 
 
 def read_record(data: bytes, at: int, size: int) -> tuple[Head, bytes] | None:
-    """The record at an offset of `size` bytes; None if it is incomplete or a checksum is wrong.
+    """The record at offset `at` in data of `size` bytes; None if it is incomplete or a checksum is wrong.
 
     It does the work of `decode_head` and `checked_payload` in one step, because a start reads hundreds of thousands of
     records (tests/server/storage/bench.py).

@@ -1,6 +1,6 @@
 """The segment files of the log, and how a torn tail is distinguished from damage. After a crash, the last segment may
-end with a record that was written only partly, which is no damage. Any other record with a wrong checksum may have
-been acknowledged, and cutting it off would lose data.
+end with a record that was written only partly. Such a torn tail is not damage. Any other record with a wrong checksum
+may have been acknowledged, and cutting it off would lose data.
 
 Grammar (integers little-endian):
 
@@ -24,8 +24,8 @@ with a checksum that is not zero, and a head of zeros has a wrong checksum.
 
 Sectors may also be written in another order. This leaves a *hole*: zeros, followed by later data. A disk that has lost
 synced data looks the same. Therefore each write of the log says how far the log was synced at that time (SYNCED). A
-record with a hole is torn if nothing after it says that it was synced. In format 1, which has no SYNCED records, it
-counts as damaged. If a record contains a whole sector of zeros, a flipped bit in it is noticed only after the next
+record with a hole is torn if no later SYNCED record covers it. Format 1 has no SYNCED records, so there a record with a
+hole counts as damaged. If a record contains a whole sector of zeros, a flipped bit in it is noticed only after the next
 write.
 """
 
@@ -56,7 +56,7 @@ MAGIC: Final = b"NOKVWAL\n"
 SEGMENT_HEADER_BYTES: Final = 32
 NAME_PREFIX: Final = "wal-"
 FIND_BYTES_MAX: Final = 1 << 20
-"""How far after a bad record a valid one is searched, only to make the error message clearer."""
+"""Bytes after a bad record that are searched for a valid one. The result only makes the error message clearer."""
 
 _HEADER: Final = Layout("<8sIQQ")
 _U32: Final = Layout("<I")
@@ -180,7 +180,7 @@ class SegmentScan:
 
 
 def is_torn(data: bytes, start: int) -> bool:
-    """Whether a crash can explain the data from `start`, which is no complete record, to the end of the file."""
+    """Whether a crash can explain the data from `start` to the end of the file. No valid record begins at `start`."""
     size = len(data)
     if size - start < HEAD_BYTES:
         return True
@@ -192,14 +192,15 @@ def is_torn(data: bytes, start: int) -> bool:
     if zeros_from == start:
         return True
     border = -(-zeros_from // SECTOR_BYTES) * SECTOR_BYTES
-    # The bytes before the border were written, so the first bad record must extend beyond it.
+    # The bytes before the border were written. So the bad record is torn only if it extends beyond the border.
     reaches = start + HEAD_BYTES if head is None else end
     return border < size and border < reaches
 
 
 def has_hole(data: bytes, start: int) -> bool:
-    """Whether the bad record at `start` has a sector that was not written: zeros from its border on, or from the
-    record's first byte, where the last synced write ended. REQUIRES: the file does not end within the record."""
+    """Whether the bad record at `start` has a sector that was not written. Such a sector has only zeros, either from
+    its start or from the record's first byte (where the last synced write ended). REQUIRES: the file does not end
+    within the record."""
     head = decode_head(data, start)
     border = start + SECTOR_BYTES - start % SECTOR_BYTES
     if head is None and not any(data[start:border]):
@@ -209,7 +210,8 @@ def has_hole(data: bytes, start: int) -> bool:
 
 
 def synced_behind(data: bytes, start: int) -> int:
-    """The record up to which the log was synced, according to SYNCED records after `start`; 0 if there are none."""
+    """The sequence number up to which the log was synced, according to SYNCED records after `start`; 0 if there are
+    none."""
     synced, at, last = 0, start, len(data) - RECORD_OVERHEAD_BYTES
     while 0 <= (at := data.find(_SYNCED_START, at + 1)) <= last:
         head = decode_head(data, at)

@@ -11,8 +11,8 @@ Commands:
     bench/     the load generator `nokv-node bench`
     transfer   `nokv import` and `nokv export`
 
-Their larger parts: `backup/` writes and reads backups, `doctor/` has the checks of `nokv-node doctor`, and `tables/`
-reads CSV files.
+Larger parts of these commands have their own packages: `backup/` writes and reads backups, `doctor/` has the checks of
+`nokv-node doctor`, and `tables/` reads CSV files.
 
 `common/` has what all commands use: options, output and exit codes.
 """

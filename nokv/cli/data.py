@@ -267,7 +267,7 @@ def import_file(
     source = transfer.Source(file, form, (key_column, value_column), encoding)
     try:
         with transfer.opened_source(file) as opened, _client(url, timeout) as db:
-            db.get(b"\0")  # without a cluster the import ends here; later it waits for one that is gone
+            db.get(b"\0")  # fail at once if no cluster answers; after this check the import waits out outages
             entries = transfer.read_entries(opened, source, lambda text: click.echo(f"note: {text}", err=True))
             count = transfer.import_pairs(db, entries, ttl=ttl, skip=skip, total=transfer.count_rows(source))
     except transfer.ImportStopped as stopped:

@@ -1,4 +1,5 @@
-"""The script `nokv-node`. It needs Linux; elsewhere its packages are missing, and it names the alternatives."""
+"""The script `nokv-node`. It needs Linux. On other systems its dependencies are not installed, so the script prints the
+alternatives."""
 
 import sys
 

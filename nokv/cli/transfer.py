@@ -48,7 +48,7 @@ PAUSE_S: Final = 0.5
 Pair = tuple[bytes, bytes]
 
 _TABLES: Final = {".csv": ",", ".tsv": "\t", ".tab": "\t", ".txt": "\t"}
-"""Names of tables, and the separator that an export uses. .txt is Excel's "Unicode text"."""
+"""File extensions of tables, and the separator that an export uses for each. .txt is Excel's "Unicode text"."""
 _JSON: Final = frozenset({".ndjson", ".jsonl", ".json"})
 _STDIN: Final = frozenset({"-", "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0"})
 _STDOUT: Final = frozenset({"-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"})
@@ -64,7 +64,7 @@ class Source(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """A row of a file with the line in which it begins, and its pair, or the reason why it has no pair."""
+    """A row of a file: its first line number, and either its key and value or the reason why the row is invalid."""
 
     line: int
     pair: Pair | None
@@ -210,8 +210,8 @@ def read_entries(file: BinaryIO, source: Source, notice: Callable[[str], None] =
 
 
 def _with_form(lines: Iterator[str], source: Source) -> tuple[Iterator[str], str]:
-    """The lines, and their format: the given one, or NDJSON if the first character is "{" or the name ends like that
-    of an NDJSON file, or CSV."""
+    """The lines and their format. Unless a format is given, it is NDJSON if the first character is "{" or the file has
+    an NDJSON extension, and CSV otherwise."""
     if source.form is not None:
         return lines, source.form
     seen = []
@@ -358,7 +358,7 @@ class _Import:
             click.echo(f"{done:,}{self._of_all()} rows{share}", err=True)
 
     def _put(self, pairs: list[Pair]) -> None:
-        """Write pairs, and repeat it while the cluster does not answer."""
+        """Write pairs, and retry while the cluster does not answer."""
         give_up_s = time.monotonic() + PATIENCE_S
         waiting = False
         while True:

@@ -15,7 +15,8 @@ Backup
 
 Restore
 - All blocks are checked before anything is written. An incremental backup is restored together with its parents.
-- Batches of one region each are written, several at once. An interrupted restore continues when it is repeated.
+- Each batch contains keys of one region, and several batches are written at once. An interrupted restore continues when
+  it is repeated.
 - A cluster that contains keys is refused unless `overwrite` is set.
 - A value keeps the time at which it expires, on the oracle's clock. Values that have expired are left out.
 """

@@ -25,9 +25,10 @@ from google_crc32c import extend
 MAGIC: Final = b"NOKVBAK\n"
 FORMAT: Final = 1
 COMPRESSION_LEVEL: Final = 1
-"""Zlib level: a third of the size, in a tenth of the time of the best level."""
+"""Zlib level. It compresses data to a third, in a tenth of the time that the highest level needs."""
 BODY_BYTES_MAX: Final = 256 << 20
-"""Maximum size of a block, far above that of any real one. It limits the memory that a damaged length can cost."""
+"""Maximum size of a block, far above that of any real one. It limits the memory that is allocated if a length field is
+damaged."""
 
 Change = tuple[bytes, bytes | None, int]
 """Key, value (None: deleted) and expiry time (0: never)."""
@@ -81,7 +82,7 @@ class Scan:
             raise BackupDamagedError(f"{name}: not a backup of format {FORMAT}")
 
     def __iter__(self) -> Iterator[list[Change]]:
-        """The changes of each complete block. A truncated end only ends the iteration.
+        """The changes of each complete block. If the file is truncated, the iteration ends without an error.
 
         Raises:
             BackupDamagedError: a block is damaged.

@@ -1,8 +1,8 @@
 """Creates a backup: it takes one timestamp and scans all ranges at this timestamp, several at once.
 
 Clients continue to write, and the backup does not contain their later writes. All parts are read at the same timestamp,
-also those that a later run adds. At most `jobs` scan pages are in memory, and for an incremental backup as many blocks
-of its parents.
+including those that a resumed backup adds. At most `jobs` scan pages are in memory. An incremental backup also holds
+the same number of blocks of its parents.
 """
 
 import asyncio

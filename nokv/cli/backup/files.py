@@ -200,7 +200,7 @@ def state_in(
 
 
 def overlay(below: Iterator[Change], above: Iterator[Change]) -> Iterator[Change]:
-    """Merge two sorted sequences. If both have a key, the upper one wins."""
+    """Merge two sorted sequences. If both have a key, the change in `above` wins."""
     low, high = next(below, None), next(above, None)
     while low is not None or high is not None:
         if high is None or (low is not None and low[0] < high[0]):

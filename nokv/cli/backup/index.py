@@ -17,8 +17,8 @@ from nokv.proto.region import Region
 FORMAT: Final = 1
 BOOK_NAME: Final = "backup.json"
 CHAIN_MAX: Final = 64
-"""Maximum number of increments on a full backup: more would make a restore slow. This also detects a
-cycle of parents."""
+"""Maximum number of increments on a full backup: more would make a restore slow. The limit also detects a cycle of
+parents."""
 
 
 class Part(Struct, frozen=True, forbid_unknown_fields=True):

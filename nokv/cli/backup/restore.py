@@ -25,8 +25,8 @@ BATCH_BYTES: Final = 512 << 10
 
 
 class Restored(Struct, frozen=True):
-    """The number of values written and of expired ones left out, and the timestamps of the backups, the full one
-    first."""
+    """The result of a restore: how many values were written, how many had expired and were skipped, and the timestamps
+    of the backups, beginning with the full backup."""
 
     keys: int
     value_bytes: int

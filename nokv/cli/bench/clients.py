@@ -20,7 +20,7 @@ from nokv.node.supervision.children import module_command
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNEXPECTED
 
 START_DELAY_S: Final = 0.3
-"""From the moment when all clients are ready to the common start."""
+"""Delay between the moment when all clients are ready and their common start."""
 GRACE_S: Final = 60.0
 FILL_TIMEOUT_S: Final = 600.0
 

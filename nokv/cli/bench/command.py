@@ -1,8 +1,8 @@
 """`nokv-node bench` measures a running cluster and prints everything that the figures depend on.
 
-Clients run in processes of their own. If these used more of their CPU than CLIENT_CPU_MAX, the run measured the clients
-and is void. Errors and wrong answers are counted and make the run fail. The keys are spread over all regions, between
-the keys that are there already, and are deleted at the end if the run may have created them.
+Clients run in processes of their own. If their CPU share exceeds CLIENT_CPU_MAX, the clients were the bottleneck and
+the run is void. Errors and wrong answers are counted and make the run fail. The keys are spread over all regions,
+between the keys that are there already, and are deleted at the end if the run may have created them.
 """
 
 from collections.abc import Iterable
@@ -164,9 +164,9 @@ def delete(url: str, keys: Iterable[bytes]) -> None:
     """Delete what a run has written.
 
     Raises:
-        CommandError: the cluster does not let it.
+        CommandError: the keys could not be deleted.
     """
-    ordered = sorted(keys)  # few regions a batch
+    ordered = sorted(keys)  # so that each batch touches few regions
     try:
         with nokv.Client(url, timeout=10.0) as db:
             for at in range(0, len(ordered), DELETE_BATCH):
@@ -176,7 +176,7 @@ def delete(url: str, keys: Iterable[bytes]) -> None:
 
 
 def summarise(spec: LoadSpec, results: list[LoadResult], fill_s: float) -> BenchResult:
-    """All processes together."""
+    """Combine the results of all client processes."""
     latency, service = Histogram(), Histogram()
     for result in results:
         latency.add(Histogram.unpack(result.latency))
@@ -211,7 +211,7 @@ def figures(histogram: Histogram) -> Figures:
 
 
 def render(result: BenchResult) -> str:
-    """The run for people."""
+    """Format the result as human-readable text."""
     if result.loop == "open":
         how = f"open loop {result.rate:,.0f}/s   LATENCY FROM WHEN A REQUEST WAS DUE"
     else:

@@ -59,7 +59,7 @@ class Histogram:
             self.max_us = value_us
 
     def add(self, other: "Histogram") -> None:
-        """Count everything that `other` counted."""
+        """Add the counts of `other` to this histogram."""
         self.counts = [mine + theirs for mine, theirs in zip(self.counts, other.counts, strict=True)]
         self.count += other.count
         self.sum_us += other.sum_us
@@ -81,7 +81,7 @@ class Histogram:
         return self.sum_us / self.count if self.count else 0.0
 
     def pack(self) -> list[list[int]]:
-        """As data for another process: [[bucket, count], ...], then [sum, max] last."""
+        """Serialise the histogram for another process: [[bucket, count], ...], then [sum, max] last."""
         pairs = [[bucket, count] for bucket, count in enumerate(self.counts) if count]
         return [*pairs, [self.sum_us, self.max_us]]
 

@@ -36,16 +36,18 @@ BATCHES = ("scan", "get-many", "put-many")
 """Workloads whose requests have many keys."""
 READY = b"ready\n"
 LATE_TASKS_MAX = 20_000
-"""Open loop: requests under way at once; beyond it the run counts as overloaded, and further ones are not sent."""
+"""Maximum number of requests in flight in an open loop. Further requests are not sent, and the run counts as
+overloaded."""
 FILL_IN_FLIGHT = 128
 KEYS_KEPT = 1 << 17
-"""Keys that a process remembers instead of making them anew for each request: it shares processors with the nodes."""
+"""Number of generated keys that a process caches. The cache saves CPU time, which the process shares with the nodes."""
 
 key_of = lru_cache(KEYS_KEPT)(writers.key_of)
 
 
 class LoadSpec(Struct, frozen=True):
-    """The share of one process. `rate` 0 = closed loop with `clients` in flight; else requests a second."""
+    """The load that one process generates. `rate` is in requests per second; 0 means a closed loop with `clients`
+    requests in flight."""
 
     url: str
     workload: str
@@ -59,10 +61,10 @@ class LoadSpec(Struct, frozen=True):
     seed: int
     fill_from: int = 0
     fill_to: int = 0
-    """Keys to write before the start, timed apart."""
+    """The keys to write before the load starts. Writing them is timed separately."""
     process: int = 0
     processes: int = 1
-    """The place of this process among all, so that inserted records differ."""
+    """`process` is the index of this process among `processes`. Each process uses it to insert different records."""
     reads: float = 0.5
     """The share of gets in the workload mixed."""
     batch: int = 100
@@ -82,7 +84,7 @@ class LoadResult(Struct):
     cpu_share: float = 0.0
     late_start_s: float = 0.0
     written: set[bytes] = set()
-    """Keys, warm-up included."""
+    """The keys that were written, also during the warm-up."""
     keys: int = 0
     """The number of keys that were read or written."""
 
@@ -131,7 +133,7 @@ class Load:
                 raise ValueError("the workload txn needs keys in at least two regions")
 
     async def fill(self) -> float:
-        """Write this process's share of the keys; seconds it took."""
+        """Write this process's share of the keys. Returns the duration in seconds."""
         began = time.monotonic()
         numbers = iter(range(self._spec.fill_from, self._spec.fill_to))
 
@@ -143,7 +145,7 @@ class Load:
         return time.monotonic() - began
 
     async def run(self, fill_s: float) -> LoadResult:
-        """The load from start to end."""
+        """Run the load from its start to its end, and return the measurements."""
         late_s = max(0.0, time.monotonic() - self._start)
         await asyncio.sleep(max(0.0, self._start - time.monotonic()))
         cpu_began, began = time.process_time(), time.monotonic()
@@ -289,7 +291,7 @@ class Load:
         last, count = b"", 0
         async for pair in self._db.scan(start, limit=limit):
             if pair.key <= last:
-                return 0  # values may be of others: a cluster that has data is measured as well
+                return 0  # only the order is checked, because the scan may return other programs' values
             last = pair.key
             count += 1
         return count if last >= start else 0
@@ -314,7 +316,7 @@ class Load:
 
 
 async def main_async(spec: LoadSpec, out: BinaryIO) -> LoadResult:
-    """Fill, or run the load when the command says so."""
+    """Write the initial keys, or run the load at the start time that the parent process sends."""
     async with nokv.AsyncClient(spec.url, timeout=10.0, max_inflight=LATE_TASKS_MAX) as db:
         load = Load(spec, db)
         if spec.fill_to > spec.fill_from:

@@ -1,7 +1,8 @@
 """`nokv-node ctl`: show and switch the schedulers of the cluster, transfer leaderships, and cut nodes off for tests.
 
-A switch lasts until another node leads the control plane; the settings `schedule.*` last longer. Switching a scheduler
-off cancels the operations that it has begun. Exit code 3: refused. Exit code 4: no answer.
+A scheduler stays switched on or off only until another node leads the control plane. For a lasting change, use the
+settings `schedule.*`. Switching a scheduler off cancels the operations that it has begun. Exit code 3: refused. Exit
+code 4: no answer.
 """
 
 from typing import TYPE_CHECKING

@@ -306,7 +306,7 @@ def replace(ctx: click.Context, region_id: int, source: int, target: int, wait: 
 
 
 def need_store(db: "Client", store_id: int) -> None:
-    """Check that a store can get a replica. Without the check, a region would count one that can never exist.
+    """Check that a store can get a replica. Without the check, a region could get a member that can never start.
 
     Raises:
         CommandError: there is no such store, or it leaves the cluster (exit code 2).
@@ -325,8 +325,8 @@ def _find_store(db: "Client", store_id: int) -> StoreView:
 
 
 def wait_until_listed(place: Mapping[str, Any], is_listed: Callable[[list[RegionRow]], bool]) -> None:
-    """Wait until the directory shows a change that was made, so that the next command does not show the state before
-    it. `place`: the options `url` and `topology`."""
+    """Wait until the directory shows a change that was made, so that the next command does not show the old state.
+    `place`: the options `url` and `topology`."""
     deadline = time.monotonic() + LISTED_S
     while time.monotonic() < deadline:
         try:

@@ -53,7 +53,7 @@ class RegionLine(Struct, frozen=True):
 
 
 class Plans(Struct, frozen=True):
-    """The information that only the leader of the control plane has. `fault`: why it is missing."""
+    """The information that only the leader of the control plane has. `fault`: why the information is missing."""
 
     stores: tuple[StoreView, ...] = ()
     schedulers: tuple[SchedulerStatus, ...] = ()
@@ -103,7 +103,8 @@ def ask(url: str, topology: str, timeout: float) -> Plans:
 
 
 def store_lines(seen: ClusterSample, views: Mapping[int, StoreView]) -> list[StoreLine]:
-    """One line for each store, also for those that do not answer. With `views`, only for the stores in it."""
+    """One line for each store, also for those that do not answer. If `views` is not empty, only its stores get a
+    line."""
     lines = []
     for store, answer in seen.nodes():
         view = views.get(store.id)

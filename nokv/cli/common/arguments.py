@@ -1,8 +1,8 @@
 """Lets options stand before or after subcommands: `nokv --url X get k` is `nokv get k --url X`.
 
 click accepts an option only directly behind the command that has it. `arranged` moves each option there before click
-parses the words. An option that fits where it stands stays. Words that are not understood stay, too, so that click
-reports them. Negative numbers are arguments.
+parses the words. An option that is already valid at its position is not moved. Unknown words are not moved either, so
+that click reports them. Negative numbers are arguments.
 """
 
 import re

@@ -1,16 +1,17 @@
-"""The frame around every command: it finds the subcommand and turns each way to end into an exit code.
+"""The frame around every command: it finds the subcommand and turns every result or error into an exit code.
 
 Scripts rely on exit codes (nokv.runtime.exit_codes), so no command ends with a traceback. Errors go to stderr as
 "error: ...". Without arguments the usage is printed, and the exit code is 1.
 
 The standard streams may be in any state:
 
-- The reader of the output may leave at any time, as in `nokv-node status | head -1`. The command then continues without
-  output, so that it neither stops half way nor loses its exit code. Commands that print for a long time ask `unread`.
+- The reader of the output may close the pipe at any time, as in `nokv-node status | head -1`. The command then
+  continues without output, so that it neither stops half way nor loses its exit code. Commands that print for a long
+  time call `unread` to find out whether to stop.
 - If the output cannot be written, for example because the disk is full, the command continues in the same way, and ends
   with exit code 1.
 - Closed streams are connected to /dev/null. Otherwise the next file that is opened, such as a database, would get the
-  number of the stream, and messages would be written into it.
+  stream's file descriptor, and messages would be written into that file.
 """
 
 import codecs
@@ -102,8 +103,8 @@ _OUTPUT_ERRORS: Final = "nokv-output"
 
 
 def _encode_anyway(error: UnicodeError) -> tuple[bytes, int]:
-    """How characters are written that the encoding of the output does not have: the bytes of file names are unchanged,
-    and others are escaped."""
+    """Handle characters that the output's encoding cannot represent: write undecodable bytes of file names unchanged,
+    and escape other characters."""
     assert isinstance(error, UnicodeEncodeError)
     text = error.object[error.start : error.end]
     return b"".join(_char_anyway(char) for char in text), error.end

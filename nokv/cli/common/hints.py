@@ -15,7 +15,7 @@ _COMMAND: Final = re.compile(r"\b(nokv-node|nokv)((?>(?: [a-z][a-z-]*)+))(?! --(
 
 
 def given_place() -> str:
-    """The option --url or --topology of the running command, "" if the cluster is found without."""
+    """The option --url or --topology of the running command, "" if the command was given neither."""
     ctx = click.get_current_context(silent=True)
     while ctx is not None:
         for name in ("topology", "url"):
@@ -26,7 +26,7 @@ def given_place() -> str:
 
 
 def complete(text: str, place: str | None = None) -> str:
-    """Add `place` to the commands in a text that accept it. None: as the running command got it."""
+    """Add `place` to the commands in a text that accept it. None: use the option of the running command."""
     option = given_place() if place is None else place
     if not option:
         return text

@@ -12,7 +12,7 @@ NODES: Final = "Nodes of the cluster, as nokv://host:port,host:port."
 """Help text of every --url."""
 
 WAIT_S: Final = 300.0
-"""Long, because changes of regions copy their data first."""
+"""Default time to wait for a change of a region. It is long because such changes copy data first."""
 
 wait_option = click.option(
     "--wait",
@@ -37,7 +37,7 @@ def timeout_option(default: float) -> Callable[[Command], Command]:
 
 
 def _unless_topology(ctx: click.Context, param: click.Parameter, value: str) -> str:
-    """Ignore the default URL if there is a topology file: the file knows better where the cluster is."""
+    """Ignore the default URL if there is a topology file: the file lists the actual addresses."""
     guessed = ctx.get_parameter_source(str(param.name)) is ParameterSource.DEFAULT
     return "" if guessed and ctx.params.get("topology") else value
 

@@ -1,4 +1,4 @@
-"""How commands print: JSON objects, aligned tables, and bytes in each place where they appear.
+"""How commands print: JSON objects, aligned tables, and keys and values in the form that suits each kind of output.
 
 Bytes
     - A pipe gets the bytes as they are.
@@ -8,8 +8,8 @@ Bytes
 
 JSON objects have `schema` (name and version of the shape) and `ts` (RFC 3339, UTC), one object per line, on stdout.
 
-Files that people edit hold bytes in this form, in which nothing is guessed: "user" and "beef" are valid base64 and
-hexadecimal, but plain text. `decode(encode(b)) == b` for all bytes.
+Files that people edit hold bytes in the form below. Only a prefix selects an encoding: "user" and "beef" are read as
+plain text, although they are valid base64 and hexadecimal. `decode(encode(b)) == b` for all bytes.
 
     text := "hex:" hexadecimal digits | "b64:" base64, padded | anything else: itself, UTF-8
 """
@@ -41,8 +41,8 @@ def from_argument(text: str, *, as_hex: bool) -> bytes:
 
 
 def key_from_argument(text: str, *, as_hex: bool) -> bytes:
-    """The key in a command-line argument. Without `as_hex`, it may have each form in which commands and exported files
-    show keys: text, `hex:...` or `b64:...`.
+    """The key in a command-line argument. Without `as_hex`, the key may have any form in which commands and exported
+    files show keys: text, `hex:...` or `b64:...`.
 
     Raises:
         click.BadParameter: invalid digits.

@@ -2,7 +2,7 @@
 
 The hosts of the topology file or of the URL ($NOKV_URL, nokv://127.0.0.1:6658) are asked for the directory. The first
 answer lists all nodes, because stores join and leave. A node that does not answer stays in the list. Nodes are asked
-for their status over HTTP, which does not wait behind requests, and over the client port if that has no answer.
+for their status over HTTP, which does not wait behind requests, and over the client port if HTTP fails.
 """
 
 from pathlib import Path
@@ -79,7 +79,7 @@ class Reach:
         return Cluster(self._known, ())
 
     def _found(self, store: StoreInfo, stores: tuple[StoreInfo, ...], routes: tuple[RegionRoute, ...]) -> Cluster:
-        """next time ask the node that answered first, then those that it named"""
+        """Record the stores that `store` has listed. The next request goes to `store` first, then to the others."""
         self._known = with_listed_addresses(stores, self.listed)
         address = store.client_addr
         self._ask_order = tuple(sorted(self._known, key=lambda known: known.client_addr != address))
@@ -113,7 +113,8 @@ class Reach:
         return {store.client_addr: (told | answers)[store.client_addr] for store in stores}
 
     def _read_pages(self, stores: tuple[StoreInfo, ...], *, timeout_ms: int) -> dict[str, StatusPage]:
-        """The status pages that answer, by client address. They also name the addresses of other pages."""
+        """The status pages that answer, by client address. The addresses of other nodes' pages, which each page lists,
+        are stored for the next call."""
         addresses = {store.client_addr: self._pages.get(store.client_addr) or page_address(store) for store in stores}
         pages = read_pages(addresses, timeout_ms=timeout_ms)
         for page in pages.values():

@@ -3,8 +3,7 @@ help.
 
 Collecting and checking are separate. The collectors (`host_facts`, `cluster_facts`, `data_facts`) read the machine, ask
 the nodes and read the disk. The checks (`host_checks`, `cluster_checks`, `data_checks`) are pure functions from facts
-to findings. So checks can be tested with facts that no test machine has, and collectors with faults that were really
-caused.
+to findings. So checks can be tested with facts that no test machine has, and collectors with real, injected faults.
 
 A finding is one line with one of these levels, the name of the check, and commands:
 
@@ -15,5 +14,5 @@ A finding is one line with one of these levels, the name of the check, and comma
 
 - The doctor changes nothing in a node or on a disk, except for a small test file if that is allowed. It prints
   commands but runs none.
-- What cannot be checked gets an "unknown" finding. It is never reported as fine or left out.
+- A check that cannot be made produces an "unknown" finding. It is never reported as fine or left out.
 """

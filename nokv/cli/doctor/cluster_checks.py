@@ -17,14 +17,15 @@ SAME_START_MS: Final = 1_000
 CLOCK_SLACK_MS: Final = 1_000
 """Allowed clock difference in addition to the oracle's window. It includes the time that the reply travels."""
 LOG_BYTES_MAX: Final = 1 << 30
-"""Log size of one worker: 16 segments. The log is usually cut to a few segments, unless a replica is behind."""
+"""Log size of one worker above which the doctor warns: 64 segments of the default size. The log is usually cut to a few
+segments, unless a replica is behind."""
 MAP_FULL_SHARE: Final = 0.90
 STALLED_MS: Final = 3_000
 HEARD_MS: Final = 5_000
 """A store whose last message to the others is older than this is down. It sends one each second."""
 LAG_ENTRIES: Final = 4_096
-"""Entries that every log keeps anyway (raft.log_retain_entries). If a replica lacks more, the logs of
-the others grow."""
+"""Number of entries that every log keeps anyway (raft.log_retain_entries). If a replica lacks more entries, the logs of
+the other replicas grow."""
 WATCH_LAG_SHARE: Final = 0.5
 """Share of gc.lifetime_ms from which the lag of a watch is reported."""
 
@@ -97,7 +98,8 @@ def _identity(facts: ClusterFacts) -> list[Finding]:
 
 
 def _is_down(store: StoreInfo, facts: ClusterFacts) -> bool:
-    """Whether a store neither answers nor was heard by others lately. If others hear it, only its address is wrong."""
+    """Whether a store does not answer and has sent no recent heartbeat to other stores. If its heartbeats arrive, only
+    its address is wrong."""
     nodes = [answer.node for answer in facts.answers.values() if isinstance(answer, StatusReply)]
     heard = [age_ms for node in nodes for store_id, age_ms in node.peers_seen_ms if store_id == store.id]
     answers = any(node.store_id == store.id for node in nodes)
@@ -285,7 +287,8 @@ def _clock(facts: ClusterFacts) -> list[Finding]:
 
 
 def _node_clocks(facts: ClusterFacts) -> list[Finding]:
-    """The oracle follows the clocks of most nodes. So a wrong clock must be found before there are several."""
+    """The oracle follows the clocks of most nodes. So a wrong clock must be found before a majority of the clocks is
+    wrong."""
     found = []
     for _address, answer in sorted(facts.answers.items()):
         if isinstance(answer, StatusReply) and (fault := wall_fault(answer.node.oracle.wall_off_ms)):

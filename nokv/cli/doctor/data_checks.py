@@ -15,7 +15,8 @@ MAP_FULL_SHARE: Final = 0.90
 LOCK_SHOWN: Final = 5
 """Locks that get a finding each. Further ones are counted."""
 READER_BEHIND_MAX: Final = 10
-"""Number of checkpoints since a reader's snapshot. LMDB cannot reuse the pages that were freed since then."""
+"""Number of checkpoints that a reader's snapshot may be behind without a warning. LMDB cannot reuse the pages that were
+freed since then."""
 
 
 def check_data(all_facts: Sequence[DataFacts]) -> list[Finding]:
@@ -134,7 +135,7 @@ def _locks(facts: DataFacts, part: PartFacts) -> list[Finding]:
 
 
 def is_abandoned(lock: LockFacts, now_ms: int) -> bool:
-    """Whether the lock is older than its TTL, or its transaction was decided without it."""
+    """Whether the lock is older than its TTL, or its transaction is already decided."""
     return now_ms > lock.start_ms + lock.ttl_ms or lock.primary_locked is False
 
 

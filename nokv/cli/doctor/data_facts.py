@@ -41,7 +41,7 @@ from nokv.storage.wal.log import Wal
 from nokv.storage.wal.segments import segment_name, segment_number
 
 LOCKS_MAX: Final = 1_000
-"""Locks that are returned. Further ones are counted."""
+"""Maximum number of locks that are returned. Further locks are only counted."""
 _APPLY_STATE: Final = Layout(">QQ")
 _READ_ERRORS: Final = (StorageError, DataDirRefusedError, UnknownFormatError)
 
@@ -230,8 +230,8 @@ def open_log(path: Path) -> tuple[Wal, tuple[str, ...]]:
     """
     disk = OverlayDisk(path)
     numbers = sorted(number for number in map(segment_number, disk.names()) if number is not None)
-    # The log consists of consecutive numbers up to the newest file. Files below a gap do not belong to it. Files at its
-    # old end that are no longer needed do: the worker removes them when it opens the log.
+    # The log consists of consecutive numbers up to the newest file. Files below a gap are not part of it. Obsolete
+    # files at its old end are part of the log: the worker removes them when it opens the log.
     start = next((after for before, after in reversed(list(pairwise(numbers))) if after != before + 1), None)
     stray = [name for name in disk.names() if segment_number(name) is None]
     stray += [segment_name(number) for number in numbers if start is not None and number < start]

@@ -148,7 +148,8 @@ _DATA: Final = (ColumnFamily.LOCK, ColumnFamily.WRITE, ColumnFamily.DEFAULT)
 def _replica(
     data_dir: Path, *, region_id: int | None = None, key: bytes | None = None
 ) -> Iterator[tuple[CatalogEntry, LmdbReader]]:
-    """The catalog entry of a region and a reader of its worker's data. No node can use them meanwhile."""
+    """The catalog entry of a region and a reader of its worker's data. The directory is locked meanwhile, so no node
+    can start on it."""
     with lock_directory(data_dir) as holder:
         if holder is not None:
             raise DumpError(f"{data_dir} is in use by process {holder}: stop the node first")

@@ -68,8 +68,8 @@ class HostFacts(Struct, frozen=True):
 
 
 class ReplicaFacts(Struct, frozen=True):
-    """The hash of a replica's data. Replicas with the same `applied` must have the same hash. `error`: why there is
-    none."""
+    """The hash of a replica's data. Replicas with the same `applied` must have the same hash. `error`: why there is no
+    hash."""
 
     region_id: int
     store_id: int

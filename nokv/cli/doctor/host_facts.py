@@ -128,7 +128,7 @@ def plan_of(router_pid: int, workers: int) -> pinning.PinPlan | None:
             return None
         if config.node.pin in ("auto", "none"):
             cpus = pinning.read_cpus(supervisor.pid)
-        else:  # the list counts, even if the node may no longer use these CPUs
+        else:  # use the configured list, even if the node is no longer allowed to use these CPUs
             cpus = pinning.Cpus(parse_cpu_list("node.pin", config.node.pin), {})
         return pinning.plan(config.node.pin, workers, cpus)
     except (psutil.Error, OSError, ConfigError):
@@ -148,7 +148,8 @@ def effective_config(router: psutil.Process) -> NodeConfig | None:
 
 
 def _steal_share() -> float | None:
-    """The time is measured now, because the value since boot does not show the current state."""
+    """The share of CPU time that the hypervisor takes. It is sampled now, because the total since boot does not show
+    the current state."""
     try:
         before = _cpu_times()
         time.sleep(STEAL_S)

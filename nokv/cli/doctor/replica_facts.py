@@ -1,11 +1,11 @@
 """Compares the replicas of each region, while the region is idle or written.
 
-Replicas that differ are not noticed until the leader changes.
+Without this comparison, differences between replicas go unnoticed until the leader changes.
 
 - If nobody writes a region, all data of its replicas are compared at the same applied index.
 - Otherwise, the versions that a read at a timestamp sees are compared. A read by the leader at that timestamp makes
-  them final: later commits get higher timestamps, and the comparison waits for locks below it. A replica is compared
-  as soon as it has applied what the leader had applied then.
+  these versions final: later commits get higher timestamps, and the comparison waits for locks below it. A replica is
+  compared as soon as it has applied the entries that the leader had applied at that read.
 """
 
 import time

@@ -1,7 +1,7 @@
 """The regions of a stopped node, read from its data directory.
 
-This helps to find out what a node holds that does not start. Nothing is written. A running node is refused: its
-directory is locked, and the last checkpoint on disk is older than what the node itself reports.
+This shows which regions a node holds even if the node does not start. Nothing is written. A running node is refused:
+its directory is locked, and the last checkpoint on disk is older than what the node itself reports.
 """
 
 from pathlib import Path

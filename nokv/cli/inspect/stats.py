@@ -1,8 +1,8 @@
 """`nokv-node stats`: every counter and gauge of a node as one flat list of names, for grep, scripts and bug reports.
 
-The figures come from the manifests of the cluster; with --run-dir from the files that each process of a local node
-writes, which works when manifest and router do not answer; with --data-dir from the data of a stopped node. The names
-are those of the Structs in nokv.proto.stats and nokv.status.process_status.
+By default the figures come from the manifest processes of the cluster. With --run-dir they come from the status files
+of a local node's processes, which works even if manifest and router do not answer. With --data-dir they come from the
+data of a stopped node. The names are those of the Structs in nokv.proto.stats and nokv.status.process_status.
 """
 
 import http.client

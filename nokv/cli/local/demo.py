@@ -1,7 +1,7 @@
 """`nokv-node demo`: start a cluster on this machine, kill a leader under load, and check every acknowledged write.
 
 The demo uses real processes and sockets, and fdatasync on this disk. It kills all processes of the node that leads most
-regions. Exit code 3: a promise was broken. Exit code 1: the cluster did not start.
+regions. Exit code 3: a guarantee was violated. Exit code 1: the cluster did not start.
 """
 
 import asyncio
@@ -185,13 +185,13 @@ class Run:
 
         self._began = 0.0
         self._awaited: dict[int, float] = {}
-        """Regions that the killed node led -> when the first write that began after the kill was acknowledged; 0: not
-        yet."""
+        """For each region that the killed node led: when the region first acknowledged a write that began after the
+        kill; 0: not yet."""
         self._killed_at = 0.0
         self._routes: list[Region] = []
 
     async def go(self, *, with_load: bool) -> None:
-        """Put and get, load with a killed node, verification."""
+        """Put and get a key, kill a node under load, and verify the acknowledged writes."""
         async with nokv.AsyncClient(self._cluster.url, timeout=10.0) as db:
             await self._hello(db)
             if with_load:

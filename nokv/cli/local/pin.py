@@ -2,11 +2,10 @@
 
 `plan`, `show`, `verify` and `systemd` change nothing. `apply` moves running workers to the CPUs that the
 configuration of their node gives them. Each thread has an affinity of its own, so all threads are checked and moved.
-If a node pins its workers, its other processes must be able to use all of its CPUs. If it does not, its processes may
-run anywhere.
-Interrupts and the CPU governor concern the whole machine, so their settings are printed as a script to review.
-`verify` ends with exit code 3 if a thread runs on another CPU than planned. nokv.node.pinning pins workers when a
-node starts.
+If a node pins its workers, its other processes must be able to use all of the node's CPUs. Without pinning, the node's
+processes may run on any CPU. Interrupts and the CPU governor concern the whole machine, so their settings are printed
+as a script to review. `verify` ends with exit code 3 if a thread runs on another CPU than planned. nokv.node.pinning
+pins workers when a node starts.
 """
 
 import shlex
@@ -41,7 +40,7 @@ class Pinned(Struct, frozen=True):
     allowed: tuple[int, ...] = ()
     """The CPUs on which each thread must run. Empty: any CPU."""
     threads_elsewhere: int = 0
-    """The threads that may run on other CPUs than these."""
+    """Number of threads that may run on CPUs outside `allowed`."""
 
     @property
     def right(self) -> bool:
@@ -208,7 +207,7 @@ def _cpu_of(node: LocalNodeProcess) -> list[tuple[int, ...]]:
         cpus = pinning.read_cpus(node.supervisor.pid)
     except OSError:
         return []  # the node has ended
-    if config.node.pin not in ("auto", "none"):  # the list counts, even if the node may no longer use these CPUs
+    if config.node.pin not in ("auto", "none"):  # use the configured list, even if its CPUs are no longer allowed
         cpus = pinning.Cpus(parse_cpu_list("node.pin", config.node.pin), {})
     made = pinning.plan(config.node.pin, config.node.workers, cpus)
     return [() if cpu is None else (cpu,) for cpu in made.cpu_of]

@@ -34,7 +34,7 @@ FLAGS = {
     "log_format": "log.format",
     "log_level": "log.level",
 }
-"""Option -> setting. Only options that were given count. All other settings have --set."""
+"""Option -> setting. Only options that were given override a setting. All other settings can be changed with --set."""
 
 
 @click.command("start")

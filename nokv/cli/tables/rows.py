@@ -3,8 +3,8 @@
 - The separator is a comma, semicolon, tab or vertical bar: the one with which the header has the wanted columns. A
   first line `sep=;`, which Excel writes and reads, sets it.
 - Lines above the header are skipped: titles, dates, blank lines. Blank rows are skipped, too.
-- The names of columns count without case and surrounding spaces.
-- Nothing is guessed about a row: one that does not fit the header is returned with its fault.
+- Column names are compared without regard to case and surrounding spaces.
+- Nothing is guessed about a row: a row that does not fit the header is returned with the reason.
 """
 
 import csv
@@ -18,9 +18,9 @@ from nokv.cli.tables.text import MARK, PADDING, TextError
 
 SEPARATORS: Final = {",": "comma", ";": "semicolon", "\t": "tab", "|": "vertical bar"}
 HEAD_LINES: Final = 50
-"""The header must be among the first lines."""
+"""The header must be within this number of lines from the start of the file."""
 FIELD_CHARS_MAX: Final = 64 << 20
-"""The limit of the csv module is 128 KiB, less than a value may have."""
+"""Maximum length of a field. The default of the csv module, 128 KiB, is below the maximum size of a value."""
 
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=([^"\r\n])"?[,;\t]*\s*', re.IGNORECASE)
 _QUOTE_FAULT: Final = "a quote is opened here and never closed: close it, or double a quote that belongs to the text"
@@ -55,7 +55,8 @@ class Table(NamedTuple):
 
 
 def read_table(lines: Iterator[str], wanted: Sequence[str] = (), separator: str | None = None) -> Table:
-    """Read a table that has the columns `wanted`. If none are named, the header is the first row as wide as most rows.
+    """Read a table that has the columns `wanted`. If none are named, the header is the first row with the most common
+    number of fields.
 
     Raises:
         HeaderError: there is no such header.
@@ -95,7 +96,8 @@ class _Header(NamedTuple):
 
 
 def _peek(lines: Iterator[str]) -> tuple[list[str], Iterator[str]]:
-    """The first lines, and the others. If the first lines end with an error, it is raised in its place."""
+    """The first lines, and an iterator over the rest. If reading the first lines fails, the iterator raises that
+    error."""
     head: list[str] = []
     try:
         for line in islice(lines, HEAD_LINES):
@@ -128,7 +130,8 @@ def _find_named(head: list[str], wanted: Sequence[str], separators: Iterable[str
 
 
 def _find_usual(head: list[str], separators: Iterable[str]) -> _Header:
-    """The first row with the number of fields that most rows have. A separator that occurs in more rows is better."""
+    """The first row with the number of fields that most rows have. The separator that occurs in more rows is
+    preferred."""
     best: tuple[int, _Header] | None = None
     for separator in separators:
         rows = list(_candidates(head, separator))

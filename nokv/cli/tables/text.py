@@ -2,8 +2,8 @@
 
 - gzip is recognised by the first bytes, not by the name.
 - A byte order mark decides between UTF-8, UTF-16 and UTF-32. UTF-16 without a mark has a zero in its first two bytes.
-- Other files are UTF-8. If the first character that is not ASCII is not UTF-8, the file is in Windows-1252, which
-  contains Latin-1, or in Mac Roman if its lines end as on old Macs. `notice` is called with such a guess.
+- Other files are UTF-8. But if the first non-ASCII bytes are invalid UTF-8, the file is read as Windows-1252, which
+  contains Latin-1, or as Mac Roman if its lines end with CR. Such a guess is reported to `notice`.
 - Lines end with LF, CRLF or CR, and keep their ends. A Ctrl-Z or zeros at the end of the file are dropped.
 - The file is read in pieces, so it may be a pipe or larger than the memory.
 """
@@ -21,7 +21,7 @@ PIECE_BYTES: Final = 1 << 18
 LINE_CHARS_MAX: Final = 64 << 20
 """Twice the largest value in hexadecimal digits. It bounds the memory for a file without line breaks."""
 PADDING: Final = "\x1a\0"
-"""Ctrl-Z ended a file in DOS. Zeros fill the end of files that were not closed in order."""
+"""Ctrl-Z ended a file in DOS. Zeros fill the end of files that were not closed properly."""
 
 MARK: Final = "\ufeff"
 """The byte order mark as a character."""
@@ -134,7 +134,7 @@ class _Rejoined(io.RawIOBase):
 
 
 def _decoded(pieces: Iterator[bytes], encoding: str | None, notice: Notice) -> Iterator[str]:
-    """The text of a file. A TextError comes after everything before the error has been returned."""
+    """The text of a file. A TextError is raised only after all text before the error has been returned."""
     head = next(pieces, b"")
     name = encoding or _recognised(head)
     sure = name is not None
@@ -174,5 +174,5 @@ def _recognised(head: bytes) -> str | None:
 
 
 def _single_byte_encoding(data: bytes) -> str:
-    """Mac Roman if CR ends the lines. LF may occur in them."""
+    """Mac Roman if the lines end with CR, even if they contain LF; otherwise Windows-1252."""
     return "mac-roman" if len(re.findall(rb"\r[^\n]", data)) > data.count(b"\n") else "cp1252"

@@ -1,6 +1,6 @@
 """Why a worker is slow, in one sentence with the cause and the remedy, for readers who do not know the figures.
 
-The first cause in RULES that holds is shown; they are in the order of severity. A worker without load is never slow.
+The first cause in RULES that holds is shown; the rules are ordered by severity. A worker without load is never slow.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,7 +13,7 @@ SILENT_MS: Final = 2_500
 LAG_US: Final = 200_000
 """A tick that is late by this delays the heartbeats of all regions. Five times this delay causes elections."""
 LOOP_FULL_SHARE: Final = 0.90
-"""A loop that is busier than this share of one core delays requests mostly by its queue."""
+"""If a loop uses more than this share of one core, requests spend most of their time in its queue."""
 SYNC_SLOW_US: Final = 20_000
 """With log syncs of this length, each client that waits for its writes gets at most 50 commits a second."""
 MAP_FULL_SHARE: Final = 0.90

@@ -7,10 +7,10 @@ from nokv.cli.top.rows import ClusterSample
 
 
 def take_sample(reach: Reach, *, timeout_ms: int) -> ClusterSample:
-    """Ask all nodes at the same time, so that a node without an answer costs one timeout."""
+    """Ask all nodes at the same time, so that nodes that do not answer delay the sample by only one timeout."""
     cluster = reach.find(timeout_ms=timeout_ms)
     asked_s = (
         time.monotonic()
-    )  # nodes answer within a millisecond, but the timeout of a dead node would make the time of the sample wrong
+    )  # taken before the requests: nodes answer within a millisecond, but a dead node delays the end by a timeout
     answers = reach.statuses(cluster.stores, regions=True, summary=True, timeout_ms=timeout_ms)
     return ClusterSample(asked_s, time.time(), cluster.stores, answers, cluster.routes)

@@ -144,8 +144,8 @@ RATES: Final = tuple(
 )
 """The figures that need two reports of a worker. All others are those of the last report."""
 SHORTEST_REPORT_S: Final = 0.2
-"""Workers report once a second. A shorter time between two reports is an error of measurement, because a sample that
-takes long has no exact time."""
+"""Workers report once a second. An interval below this value between two reports is a measurement error, because the
+time of a slow sample is inexact."""
 
 
 class TxnRow(Struct, frozen=True):
@@ -251,8 +251,8 @@ def worker_rows(before: ClusterSample, after: ClusterSample, last: Board | None 
 
 
 def _with_summary(row: WorkerRow, summary: WorkerSummary | None) -> WorkerRow:
-    """Add the figures that a node reads from the status files of its processes: stopped processes and
-    the last second."""
+    """Add the figures that a node reads from the status files of its processes: the state of the process, and its
+    figures of the last second."""
     if summary is None:
         return row
     queue = max(summary.queue, row.queue)

@@ -27,7 +27,7 @@ from nokv.cli.top.views import VIEWS, Column, FilterError, Row, View, arrange, a
 from nokv.status.health import ClusterHealth, HealthState, problem_lines
 
 EVENTS_MAX: Final = 1_000
-"""Maximum number of events that are kept. A cluster with problems causes about as many in an hour."""
+"""Maximum number of events that are kept. A cluster with problems produces about this number in an hour."""
 DELAYS_S: Final = (0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
 SPARK_COLUMN: Final = "60s"
 SPARK_CHARS: Final = 15
@@ -61,7 +61,7 @@ class HelpScreen(ModalScreen[None]):
 
 
 class Top(App[None]):
-    """The application. `take_sample` is called in a thread. An exception of it ends the program."""
+    """The application. `take_sample` is called in a thread. If it raises an exception, the program ends."""
 
     CSS = """
     #head { height: 1; text-style: bold; }

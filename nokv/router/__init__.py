@@ -24,6 +24,7 @@ the peer plane, `F` the peer plane, from a store that has left the cluster, `A` 
 expected another store here, `M` the manifest, `W<index>` a worker, `R` the router itself. With CURVE, the addresses `P`
 and `A` in messages to the manifest are followed by the sender's key.
 
-Raft messages and other one-way frames may be lost, because their senders repeat them, and so may replies to clients
-that do not read. A client's request is never lost: it either reaches its worker, or the client gets a typed error.
+Raft messages and other one-way frames may be dropped, since their senders repeat them. Replies to clients that do not
+read may be dropped too. A client's request is never lost: it either reaches its worker, or the client gets a typed
+error.
 """

@@ -1,12 +1,12 @@
 """Decides who may connect. libzmq asks for each connection through the ZAP protocol (ZeroMQ RFC 27), and this module
-answers from two lists of keys: a client's key allows only the client plane, a node's key the peer plane and the
-node's own client plane.
+answers from two lists of keys: a client's key gives access only to the client plane. A node's key gives access to the
+peer plane, and to the client plane of that node itself.
 
 - A node with keys accepts only connections whose key is listed. An expired key counts as not listed.
 - A node without keys accepts every unencrypted connection of the current ZMTP version.
 - A request that violates RFC 27 is answered with a refusal.
-- The key of a store that has left the cluster still allows the peer plane. Its messages are recognised by the key, and
-  the store is only told that it has left.
+- The key of a store that has left the cluster still allows the peer plane. The router recognises that store's messages
+  by the key, and their only effect is a reply that the store has left.
 """
 
 import struct
@@ -26,7 +26,8 @@ KEY_CHARS: Final = 40
 
 _VERSION: Final = b"1.0"
 _REFUSED_FOR_GOOD: Final = b"400"
-"""The client is told, and its libzmq does not retry the connection. So the client library reports the error at once."""
+"""The client receives the refusal, and its libzmq does not retry the connection. So the client library reports the
+error at once."""
 _REFUSED_FOR_NOW: Final = b"300"
 """The connection is closed without a reason, and libzmq retries it. So a store whose key is added later connects
 without a restart of either side."""
@@ -54,7 +55,7 @@ def decode_key(text: str) -> bytes:
     """The 32 bytes of a CURVE key in its text form, Z85 (ZeroMQ RFC 32).
 
     Raises:
-        ValueError: the text is not a key. The message does not contain it, because it may be a secret.
+        ValueError: the text is not a key. The error omits the text, which may be a secret.
     """
     if len(text) != KEY_CHARS:
         raise ValueError(f"has {len(text)} characters, a key has {KEY_CHARS}")
@@ -76,8 +77,8 @@ class Gate:
         self._files: dict[bytes, tuple[Allowed, ...]] = {CLIENT_DOMAIN: (), PEER_DOMAIN: ()}
         self._pushed: dict[bytes, tuple[Allowed, ...]] = {CLIENT_DOMAIN: (), PEER_DOMAIN: ()}
         self.former: dict[str, bytes] = {}
-        """Keys of stores that have left, as text: libzmq adds the sender's key to each message in this form. They have
-        no rights even if a file still lists them."""
+        """Keys of stores that have left, as text: libzmq adds the sender's key to each message in this form. These keys
+        give no normal access, even if a file still lists them."""
 
         # domain -> key -> last second of validity, derived from the lists
         self._merged: dict[bytes, dict[bytes, int]] = {}
@@ -94,7 +95,8 @@ class Gate:
         self._merge()
 
     def set_pushed(self, client_keys: Iterable[str], peer_keys: Iterable[str], former_keys: Iterable[str] = ()) -> int:
-        """Set the keys that the manifest has sent (Z85 texts). Invalid keys are ignored. Returns their number."""
+        """Set the keys that the manifest has sent (Z85 texts). Returns the number of invalid keys, which are
+        ignored."""
         clients, bad_clients = _decoded(client_keys)
         peers, bad_peers = _decoded(peer_keys)
         former, bad_former = _decoded(former_keys)

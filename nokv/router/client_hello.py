@@ -27,14 +27,14 @@ NO_ROUTING: Final = "this node is still starting"
 """The manifest has sent no ROUTING yet. Messages that are dropped before the first ROUTING are not logged, because
 peers repeat them."""
 LOST_VOTES: Final = "the store has lost its data and its votes, and was founded again with an empty data directory"
-"""A store that has lost its data has forgotten its votes. Only heartbeats of a store that has lost its data are
-accepted, and the store is told to stop."""
+"""A store that has lost its data has forgotten its votes. The router accepts only heartbeats from such a store, and the
+store is told to stop."""
 DUPLICATE_STORE: Final = "the process runs on a copy of the store's data, or on an older state of the store's disk"
-"""The message comes from a second process with the identity of a store. Only heartbeats of a process with a copied
-identity are accepted."""
+"""The message comes from a second process with the identity of a store. The router accepts only heartbeats from such a
+process."""
 WRONG_STORE: Final = "the message is for store "
-"""Beginning of the result for a message that was meant for another store, which had this address before. Only
-heartbeats of the sender are accepted, so that it gets a reply."""
+"""Beginning of the result for a message that was meant for another store, which had this address before. The router
+accepts only heartbeats from the sender, so that the sender gets a reply."""
 
 _hello: Final = msgspec.msgpack.Decoder(Hello)
 _peer_hello: Final = msgspec.msgpack.Decoder(PeerHello)

@@ -10,12 +10,12 @@ A key file has a line `public <key>` and a line `secret <key>`. An allow file ha
 followed by `until=YYYY-MM-DD` (valid through that day, UTC) and a note. Keys are in Z85. Lines that begin with "#"
 are comments: no key begins with "#", because its first group would be larger than 32 bits.
 
-- An invalid line of an allow file concerns only its own key, which is not allowed.
+- An invalid line in an allow file denies access to its own key, and does not affect other lines.
 - A note that looks like an expiry date makes its line invalid. Otherwise a misspelt date would allow a key for ever.
 - If a key is listed twice, the last line counts.
 - One key pair serves both planes and is the node's identity as a peer, so there is only one secret.
-- A secret that other users can read, or a list that they can write, is refused. A group may read a secret that belongs
-  to root, or that nobody can write: volumes of Kubernetes with an fsGroup are like that.
+- A key file that other users can read is refused, and so is an allow file that they can write. A key file may be
+  group-readable if it belongs to root or if nobody can write it, as in Kubernetes volumes with an fsGroup.
 - Existing files are never overwritten, and secrets never appear in a repr, a log line or an error text.
 """
 
@@ -108,7 +108,7 @@ def allow(path: Path, public: str, *, until: date | None = None, note: str = "")
     """Append a public key to an allow file. Running routers notice it within a second.
 
     Raises:
-        KeyFileError: `public` is not a key or would be read as a comment, or the comment has a line break.
+        KeyFileError: `public` is not a key or would be read as a comment, or `note` has a line break.
         OSError: the file cannot be written.
     """
 
@@ -179,10 +179,10 @@ def read_allow_list(path: Path, before: Iterable[Allowed] = ()) -> AllowList:
     """The valid entries of an allow file in order. A missing file allows no keys.
 
     Args:
-        before: the entries in force. If other users can write the file, it can only withdraw some of them.
+        before: the entries in force. A file that other users can write may withdraw entries, but adds none.
 
     Raises:
-        KeyFileError: the file cannot be read, or has no keys but other text. The entries in force should stay.
+        KeyFileError: the file cannot be read, or has text but no keys. The entries in force should stay.
     """
     if not path.exists():
         return AllowList()
@@ -213,10 +213,10 @@ def read_allow_list(path: Path, before: Iterable[Allowed] = ()) -> AllowList:
 
 
 def read_allow_file(path: Path) -> tuple[Allowed, ...]:
-    """The entries of an allow file without any fault.
+    """Read the entries of an allow file strictly: any fault is an error.
 
     Raises:
-        KeyFileError: see `read_allow_list`, or a line is invalid. The message names all of them.
+        KeyFileError: see `read_allow_list`, or a line is invalid. The message lists all invalid lines.
     """
     found = read_allow_list(path)
     if found.faults:
@@ -250,7 +250,8 @@ def allow_stamp(directory: str) -> tuple[tuple[int, int, int], ...]:
     """A value that changes when an allow file of a node's folder does: (inode, time of the last change in ns, size) of
     each.
 
-    It includes changes of the mode, because a file that others can write is refused until its mode is corrected.
+    The value also changes with a file's mode, because a file that others can write is refused until its mode is
+    corrected.
     """
     stamps = []
     for name in (CLIENTS_ALLOW, PEERS_ALLOW):
@@ -278,7 +279,8 @@ def _write_new(path: Path, data: bytes) -> None:
 
 
 def _read(path: Path, bytes_max: int, *, forbidden_mode: int) -> tuple[bytes, str]:
-    """The content of a file, and why its permissions are refused, or "". They are those of the open file itself."""
+    """Return the content of a file, and the reason why its permissions are refused ("" if they are fine). The
+    permissions are read from the open descriptor."""
     try:
         with path.open("rb") as file:
             found = os.fstat(file.fileno())
@@ -304,10 +306,10 @@ def _lines(path: Path, bytes_max: int, *, forbidden_mode: int) -> Iterator[tuple
 def _access_fault(path: Path, found: os.stat_result, forbidden_mode: int) -> str:
     """Why a file is refused because others can read or write it, or "".
 
-    If we are not the owner, we can only read it as a member of its group.
+    A file that this user does not own may be group-readable, because this user can read it only through its group.
     """
     if os.name == "nt":
-        return ""  # files have other permissions there
+        return ""  # Windows has a different permission model
     mode, is_ours = stat.S_IMODE(found.st_mode), found.st_uid == os.geteuid()
     if not is_ours and found.st_uid != 0:
         return f"{path}: belongs to user {found.st_uid}, not to us or root"
@@ -340,15 +342,15 @@ _EXPIRY_WORDS: Final = (
     "ttl",
 )
 _SETTING: Final = re.compile(r"([A-Za-z][\w-]*)(\s*[=:]\s*|\s+)(\d[\d./-]*)?")
-"""A word, what connects it with the next one, and a date."""
+"""Matches a word, a separator ("=", ":" or spaces), and an optional date."""
 
 
 def _parse_entry(line: str) -> tuple[bytes | None, Allowed | None, str]:
-    """The key of a line, its entry if the key is allowed, and what is wrong, or ""."""
+    """Parse a line of an allow file. Returns (key, entry if the key is allowed, description of the fault or "")."""
     text, _, rest = line.replace("\t", " ").partition(" ")
     try:
         key = decode_key(text)
-    except ValueError as error:  # its text does not contain the line, which may be a secret
+    except ValueError as error:  # the error does not quote the line, which may be a secret
         return None, None, str(error)
     until_s, note = NEVER, rest.strip()
     if note.startswith("until="):

@@ -67,13 +67,13 @@ from nokv.router.queues import Batch, LinkQueue, SlowClients
 from nokv.status.process_status import LinkFigures, RouterFigures
 
 IDENTITY_BYTES_MAX: Final = 255
-"""Longest routing id of ZMTP. If a connection uses an id that is taken, libzmq treats its first message, of any
-length, as its id. A connection with such a long id is not served, because each of its messages would contain the
-id."""
+"""Longest routing id of ZMTP. If a connection uses an id that is taken, libzmq uses the connection's first message, of
+any length, as the id. A connection whose id exceeds this limit is not served, because each of its messages would
+contain the id."""
 UNROUTED_MS: Final = 100
 """Interval of reports while the router has no routing. The manifest may connect later than the router starts."""
 SPLIT_OFF_MAX: Final = 4096
-"""Maximum number of regions that workers have split off and that no Routing lists yet. Workers cannot create so many
+"""Maximum number of regions that workers have split off and that no Routing lists yet. Workers cannot create this many
 regions in a second."""
 _routing_decoder: Final = msgspec.msgpack.Decoder(Routing)
 
@@ -232,8 +232,7 @@ class Dispatcher:
         return [(queue.identity, queue.take()) for queue in self._queues.values() if queue.waiting_frames]
 
     def link_full(self, identity: bytes, unsent: Sequence[Batch], now_ms: int) -> None:
-        """Report that a process accepts no more messages. `unsent` has all messages from the first one that was not
-        accepted."""
+        """Report that a process accepts no more messages. `unsent` is the first rejected message and all later ones."""
         queue = self._queues[identity]
         for batch in queue.put_back(unsent, now_ms):
             self._refuse_batch(batch, f"{process_name(identity)} does not keep up")
@@ -394,7 +393,7 @@ class Dispatcher:
         self._reply(identity, encode(Kind.ERROR, request_id, region_id, encode_error(detail)))
 
     def _refuse(self, identity: bytes, frames: bytes, reason: str) -> None:
-        """Reply to requests that could not be delivered with ServerIsBusy."""
+        """Reply with ServerIsBusy to requests that could not be delivered."""
         body = encode_error(ServerIsBusy(reason, self._limits.retry_after_ms))
         answers, at = [], 0
         while at < len(frames):

@@ -32,7 +32,7 @@ FROM_CLIENTS: Final = bytes(plane_allows(Plane.CLIENT, k) and k not in _ANSWERED
 FROM_PEERS: Final = bytes(plane_allows(Plane.PEER, k) and k not in _ANSWERED_HERE for k in range(256))
 """Table by kind: 1 means that the kind is forwarded. A second HELLO within a peer's message is not forwarded."""
 FROM_REMOVED_STORES: Final = bytes(k == Kind.STORE_HEARTBEAT for k in range(256))
-"""The table for stores that have left or have lost their data. Only heartbeats of a store that has left are forwarded,
+"""Replaces FROM_PEERS for stores that have left or have lost their data. Only their heartbeats are forwarded,
 so that the manifest can tell the store to stop."""
 
 

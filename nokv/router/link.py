@@ -42,7 +42,7 @@ SPARES: Final = 16
 """Number of file descriptors that the router reserves for its links. libzmq uses all free descriptors for waiting
 clients."""
 NEVER_MS: Final = 1 << 30
-"""Value of a waiting time: the process need not wake up for the link."""
+"""A timeout that means that the process need not wake up for the link."""
 
 _COUNT: Final = Struct("<I")
 
@@ -102,7 +102,7 @@ class _Connection:
         except BlockingIOError:
             pass
         except OSError as error:
-            with suppress(OSError):  # after any error, both ends start again once all data are read
+            with suppress(OSError):  # after any error, the link is closed once the remaining data is read
                 self.socket.shutdown(socket.SHUT_RDWR)
             raise LinkClosedError from error
         if self._blocked != bool(waiting):
@@ -166,8 +166,8 @@ class _Connection:
 
 
 def _measure(data: bytes, at: int) -> tuple[int, tuple[int, ...]]:
-    """The end of the message at `at`, and the sizes of its parts. If its header is incomplete, the end is a lower bound
-    that lies behind the data."""
+    """The end of the message at `at`, and the sizes of its parts. If the header is incomplete, the returned end is only
+    a lower bound, and lies past the end of `data`."""
     if len(data) - at < _COUNT.size:
         return at + _COUNT.size, ()
     count: int = _COUNT.unpack_from(data, at)[0]
@@ -235,7 +235,7 @@ class LinkEnd:
         try:
             return self._connection.receive(most)
         except LinkClosedError as closed:
-            if str(closed):  # without a text the router has ended, which the supervisor reports
+            if str(closed):  # an empty reason means that the router has ended, which the supervisor reports
                 log.warning("link to the router closed: %s", closed)
             self._connection.close()
             self._connection = None
@@ -364,7 +364,7 @@ class Links:
         self._processes[connection.name] = connection
 
     def _drop(self, connection: _Connection, closed: LinkClosedError) -> None:
-        if str(closed):  # without a text the process has ended, which the supervisor reports
+        if str(closed):  # an empty reason means that the process has ended, which the supervisor reports
             log.warning("link with %r closed: %s", connection.name, closed)
         del self._connections[connection.socket.fileno()]
         if self._processes.get(connection.name) is connection:

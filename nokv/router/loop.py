@@ -2,12 +2,12 @@
 all code that uses a socket or a clock, and dispatch.py makes all decisions.
 
 - No send and no receive blocks.
-- A pass reads at most `messages_per_turn_max` messages from clients, and as many from other stores, and begins
-  no message after `frames_per_turn_max` frames.
+- A pass reads at most `messages_per_turn_max` messages from clients, and as many from other stores, and starts no
+  further message once it has handled `frames_per_turn_max` frames.
 - All frames for one receiver are sent as one message.
 - Replies are read before requests, so that a flood of requests does not delay them.
 - The loop polls the descriptors of the ZeroMQ sockets itself, because zmq_poll makes two system calls for each socket
-  in each pass. Such a descriptor signals only changes. So a socket is read again in the next pass unless it was found
+  in each pass. Such a descriptor is edge-triggered. So a socket is read again in the next pass unless it was found
   empty after its last use.
 """
 

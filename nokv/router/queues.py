@@ -3,7 +3,7 @@ count messages, and either drop them silently or block. The queues of this modul
 a full queue are refused with a typed error, and dropped frames are counted.
 
 - Messages that were taken and not put back count as sent.
-- A queue has at most its limit plus the messages of one pass.
+- A queue exceeds its limit by at most the messages of one pass.
 - Frames for one receiver stay in order, except after a message that was put back.
 """
 

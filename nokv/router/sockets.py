@@ -6,7 +6,7 @@ connection. A test reads the options back from the open sockets.
 - A new connection never replaces an existing one with the same routing id (ROUTER_HANDOVER is off).
 - Only this user can access the folder of the links to other processes.
 
-Known weakness: a connection may choose a routing id that libzmq is about to generate for another one. If two
+Known weakness: a connection may choose a routing id that libzmq is about to generate for another connection. If two
 connections have the same routing id, libzmq aborts the process. The generated ids start at a random 32-bit number that
 clients do not know. If libzmq aborts the router, the supervisor restarts it.
 """
@@ -157,8 +157,8 @@ def _watch(context: Context, socket: Socket, name: str) -> Socket:
     """Create a socket that receives the events of connections: accepted, closed, or failed during the handshake.
 
     The socket has no limit, because libzmq's thread would block on a full pipe. The number of new connections between
-    two passes limits the number of waiting events. Failures to accept a connection are not watched: without free
-    descriptors they would never end.
+    two passes limits the number of waiting events. Failures to accept a connection are not watched, because libzmq
+    would report them endlessly when no descriptor is free.
     """
     endpoint = f"inproc://events-{name}"
     socket.monitor(endpoint, _WATCHED)

@@ -15,9 +15,10 @@ EXIT_DATA_DIR: Final = 6
 EXIT_PORT: Final = 7
 """A port is in use or not allowed."""
 EXIT_RETIRED: Final = 8
-"""The store has left its cluster for good, or has lost the data that the cluster knows."""
+"""The store has left its cluster for good, or has lost the data that the cluster expects it to have."""
 CHILD_OUTDATED: Final = 9
-"""From a manifest process to its supervisor: the data are older than the cluster knows. No command returns it."""
+"""A manifest process exits with this code to tell its supervisor that the store's data is older than the state that the
+cluster has recorded for it. No command returns this code."""
 EXIT_INTERRUPTED: Final = 130
 
 MEANINGS: Final = {

@@ -1,7 +1,7 @@
 """Fault sites: named places in the code at which tests make a process crash, fail or stall.
 
-Recovery code is usually wrong for a crash between two persistent steps, and a timer does not hit such a moment. The
-simulator selects sites by seed, and a real process gets one in NOKV_FAULT_SITE (nokv.runtime.process).
+Most recovery bugs appear only after a crash between two persistent steps, and a crash on a timer rarely hits that
+moment. The simulator selects sites by seed, and a real process gets one in NOKV_FAULT_SITE (nokv.runtime.process).
 
 - SITES and the calls of `site` in the source correspond to each other, which a test checks.
 - If nothing is armed, a site costs one comparison. Sites are at persistent steps, never in the path of a single
@@ -140,7 +140,7 @@ def parse(text: str) -> Fault:
 
 
 class Countdown:
-    """A hook that calls `act` once, when its site is reached for the given time."""
+    """A hook that calls `act` once, when its site is reached for the `count`th time."""
 
     def __init__(self, fault: Fault, act: Callable[[Fault], None]) -> None:
         self._fault: Final = fault

@@ -89,10 +89,10 @@ def start(title: str, config_path: str) -> NodeConfig:
 
 
 def on_reload(apply: Callable[[NodeConfig], None]) -> None:
-    """Call `apply` with the effective configuration at each SIGHUP. If there was one already, call it now, too, because
-    opening the data may take long.
+    """Call `apply` with the effective configuration at each SIGHUP. If a SIGHUP has already arrived, for example while
+    the process was opening its data, also call `apply` now.
 
-    It is called in a signal handler, between any two instructions of the main thread, so it may only replace plain
+    `apply` runs in a signal handler, between any two instructions of the main thread, so it may only replace plain
     values.
     """
     _reloaders.append(apply)
@@ -129,7 +129,7 @@ def check_interpreter() -> None:
     """Check that assertions are enabled and libzmq is new enough.
 
     Raises:
-        ProcessRefused: one of them is not the case.
+        ProcessRefused: assertions are disabled, or libzmq is too old.
     """
     if sys.flags.optimize:
         raise ProcessRefused("python -O disables assertions, which NoKV needs: start it without -O")

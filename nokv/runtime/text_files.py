@@ -4,14 +4,14 @@ import codecs
 
 
 class NotTextError(ValueError):
-    """The bytes are not text. The message has the line."""
+    """The bytes are not text. The message gives the line number."""
 
 
 def decode_text(data: bytes) -> str:
     """The text of a file in UTF-8, or in UTF-16 with a byte order mark, as editors and shells on Windows write it.
 
     Raises:
-        NotTextError: it is neither.
+        NotTextError: the data is in neither encoding.
     """
     encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     try:

@@ -11,8 +11,8 @@ Format (unknown fields are refused)::
 
 - The regions cover every key exactly once. Ids are unique and above 0. Every peer's store is listed. A leader is a
   voter of its region.
-- Once a store has started, its own data determine regions and members. Only the addresses are still read from the
-  file, until a store announces another one.
+- Once a store has started, its own data determine regions and members. The file then supplies only the address of each
+  store, until that store announces a new address.
 """
 
 from collections.abc import Sequence
@@ -32,7 +32,8 @@ from nokv.runtime.text_files import NotTextError, decode_text
 REPLICAS_DEFAULT: Final = 3
 """Voters of a presplit region if there are enough stores. Three is the smallest number that survives a loss."""
 REGIONS_MAX: Final = 65_536
-"""Far above what one store can serve. It bounds the work for an invalid file."""
+"""Maximum number of regions in a file. The limit is far above what one store can serve, and bounds the work for an
+invalid file."""
 SERVER_KEY_CHARS: Final = 40
 """Characters of a CURVE public key in Z85."""
 
@@ -53,7 +54,7 @@ class Topology(Struct, frozen=True):
     stores: tuple[StoreInfo, ...]
     regions: tuple[Region, ...]
     leaders: dict[RegionId, StoreId] = {}
-    """The stores that start the first elections. Regions without one elect a leader after the usual timeout."""
+    """The stores that start the first elections. Regions that are not listed elect a leader after the usual timeout."""
 
     def store(self, store_id: StoreId) -> StoreInfo | None:
         """The store with this id; None if it is not listed."""

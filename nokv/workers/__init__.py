@@ -18,14 +18,14 @@ The loop handles all messages that have arrived in one pass:
 
     1. receive   Admission checks the requests of clients and gives them to their replicas. Raft messages go to the Raft
                  node of their replica.
-    2. propose   Each replica proposes its gathered writes as few log entries (replica/proposals.py).
+    2. propose   Each replica batches its queued writes into a few log entries (replica/proposals.py).
     3. collect   Each Raft node returns its new records and messages.
     4. flush     The records of all replicas are written to the log at once. A helper thread syncs the log.
     5. send      Messages that do not depend on the sync are sent now, such as a leader's entries for its followers
                  (Raft thesis 10.2.1).
     6. apply     Committed entries are applied to the open transaction of the engine, and their clients get an answer.
     7. read      Reads are answered if the leader lease or a ReadIndex round proves that the state is recent enough.
-    8. flush and send again, if applying had results.
+    8. flush and send again, if applying has produced records or messages.
 
 Votes, vote requests and acknowledgements of entries wait until the log is synced (replica/pending_sync.py). Messages
 that wait for the log are sent in the pass after the sync. So a put on a leader takes this path:
@@ -48,8 +48,8 @@ The sub-packages:
 
 All modules of this package follow these rules:
 
-- Each request gets exactly one answer: a result, a typed refusal, or OutcomeUnknown if leadership or time was
-  lost.
-- A log entry completes a client's request only if this replica has proposed the entry since its last start.
+- Each request gets exactly one answer: a result, a typed refusal, or OutcomeUnknown if the leadership is lost or the
+  deadline passes.
+- A replica answers a client from an applied entry only if the replica itself proposed the entry after its last start.
 - During a checkpoint the engine is not used: reads and applying wait, while Raft and the log continue.
 """

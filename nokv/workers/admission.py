@@ -3,8 +3,11 @@
 An entry that cannot be applied would stop every replica of its region, and a client should not wait in a queue to learn
 that its request cannot be served.
 
-- Checks go from cheap to expensive: duplicate id, full queue, deadline, decoding, limits; then region, epoch,
-  key range and leadership. The refusal names the first check that fails. A refused request has changed nothing.
+- Checks go from cheap to expensive: duplicate id, full queue, deadline, decoding, limits; then region, epoch and key
+  range; for writes also a full disk, a drain and the write rate of the keys; finally timestamps and leadership. The
+  refusal names the first check that fails. A refused request has changed nothing.
+- While the disk is full, a leader accepts only writes that delete data or end a transaction (`frees_space`), and
+  refuses the others with DiskFull. A follower replies NotLeader.
 - The epoch in the request is compared with the applied description of the region. The epoch is checked again
   when the entry is applied (state_machine.py).
 """
@@ -62,13 +65,13 @@ that the write needs on such a link. Without a longer deadline, the client would
 entry is on the way, and each repetition would become another large entry."""
 
 KEY_WORK_BYTES: Final = 128
-"""Bytes that each key of a request counts in addition to its own length, in the limit for an entry
-(limits.entry_batch_bytes). So an entry of 1 MiB with several requests has at most 8,192 keys, and takes about 100
-ms to apply."""
+"""Each key of a request adds this many bytes, besides its own length, towards the size limit of an entry
+(limits.entry_batch_bytes). So an entry of 1 MiB with several requests has at most 8,192 keys, and takes about 100 ms to
+apply."""
 
 RANGE_KEYS: Final = 1024
-"""Number of keys that a command over a range counts as. A command over a range may read thousands of keys
-(nokv.mvcc.validate), at a microsecond each."""
+"""A command over a range counts as this many keys. Such a command may read thousands of keys (nokv.mvcc.validate), at a
+microsecond each."""
 
 BLIND_OPS: Final = frozenset({MutationOp.PUT, MutationOp.DELETE})
 
@@ -80,7 +83,7 @@ _transfer_decoder: Final = msgspec.msgpack.Decoder(TransferLeaderRequest)
 
 @dataclass
 class AdmissionStatistics:
-    """Counts since the start of the process. A request that combines several calls counts as that many."""
+    """Counts since the start of the process. A request that combines several calls is counted once for each call."""
 
     requests: int = 0
     reads: int = 0
@@ -120,7 +123,8 @@ class Admission:
         self.free_bytes_resume = config.storage.free_bytes_resume
         self.disk_full = False
         self.degraded_disks: tuple[StoreId, ...] = ()
-        """Stores with a bad disk, which would transfer a leadership to another store again (leader_eviction.py)."""
+        """Stores with a slow or nearly full disk. Such a store would pass on any leadership that it receives
+        (leader_eviction.py)."""
         self.draining = False
         self.wall_ms = 0
 
@@ -232,8 +236,8 @@ class Admission:
     ) -> errors.InvalidArgument | errors.ServerIsBusy | None:
         """Refuse a timestamp that the oracle cannot have issued.
 
-        The clock of this node may be wrong. So a timestamp far ahead of it is refused only after the oracle was asked,
-        and the client is told to repeat its request later.
+        The clock of this node may be wrong. So if a timestamp is far ahead of that clock, the leader first asks the
+        oracle and tells the client to retry. The timestamp is refused as invalid only after the oracle has replied.
         """
         ahead_ms_max = self._config.limits.ts_ahead_ms_max
         ahead_ms = physical_ms(ts) - ahead_ms_max
@@ -283,8 +287,7 @@ class Admission:
 
 
 def is_blind(request: KvRequest) -> bool:
-    """Whether a write does not depend on the data at its start_ts. A write that does not depend on old data commits
-    above all existing versions."""
+    """Whether a write is independent of the data at its start_ts. Such a write commits above all existing versions."""
     if isinstance(request, OnePhaseRequest):
         return request.blind and all(mutation.op in BLIND_OPS for mutation in request.mutations)
     return isinstance(request, AtomicRequest)
@@ -304,8 +307,8 @@ def calls_of(request: KvRequest) -> int:
 
 
 def work_bytes_of(request: KvRequest) -> int:
-    """The cost of applying a write, in bytes beyond its length, for the limit of an entry. Small requests can cause
-    much work."""
+    """The cost of applying a write, as extra bytes that count towards the size limit of an entry. Small requests can
+    cause much work."""
     match request:
         case OnePhaseRequest() | PrewriteRequest():
             keys = len(request.mutations)
@@ -319,8 +322,8 @@ def work_bytes_of(request: KvRequest) -> int:
 
 
 def frees_space(request: KvRequest) -> bool:
-    """Whether a write deletes data or ends a transaction. Writes that delete data or end a transaction are accepted
-    although the disk is nearly full."""
+    """Whether a write deletes data or ends a transaction. Such writes are accepted even when the disk is nearly
+    full."""
     match request:
         case OnePhaseRequest() | PrewriteRequest():
             return all(mutation.op == MutationOp.DELETE for mutation in request.mutations)
@@ -334,8 +337,8 @@ def frees_space(request: KvRequest) -> bool:
 
 SECOND_MS: Final = 1000
 KEYS_MAX: Final = 65_536
-"""Maximum number of keys that are counted in a second. A worker cannot write more keys in this time, and further keys
-would not be limited."""
+"""Maximum number of keys that are counted in a second. Further keys would not be throttled, but a worker cannot write
+that many in a second."""
 
 
 class KeyThrottle:

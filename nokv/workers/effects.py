@@ -38,7 +38,7 @@ class Effects:
     def __init__(self, pending: "Pending", *, group_heartbeats: bool = False) -> None:
         """`group_heartbeats`: collect the heartbeats of all groups, to be sent in one frame (store_heartbeats.py)."""
         self.pending: Final = pending
-        """All admitted requests without an answer; All passes share this table."""
+        """All admitted requests without an answer. All passes share this table."""
         self.replies: dict[bytes, list[bytes]] = {}
         """Client address -> reply frames."""
         self.peers: dict[StoreId, list[bytes]] = {}
@@ -112,17 +112,16 @@ class Effects:
 
 
 NO_EFFECTS: Final = Effects({})
-"""A pass returns this object instead of its own effects if they are empty, and keeps its own ones for the next pass."""
+"""A pass without output returns this shared object, so that the next pass can reuse the empty Effects object."""
 
 
 def ask_control_plane(frame: bytes, region: Region, own: StoreId, unanswered: int, effects: Effects) -> None:
     """Send a request of a region leader to group 0 (the control plane).
 
-    The leader does not know who leads group 0, so it sends the request to a manifest, which forwards the request. A
-    leader sends the first request for a timestamp to the manifest of its own node. Each repetition (`unanswered`
-    requests were sent before) goes to the next store of the region: the own manifest may hang or have no connection to
-    the leader of group 0. The timestamp returns through the manifest that forwarded the request
-    (nokv.manifest.group_zero.grants).
+    The leader does not know who leads group 0, so it sends the request to a manifest, which forwards the request. The
+    first attempt goes to the manifest of the leader's node. Each retry goes to the next store of the region, because
+    the local manifest may hang or have no connection to the leader of group 0. `unanswered` is the number of earlier
+    attempts. The reply returns through the manifest that forwarded the request (nokv.manifest.group_zero.grants).
     """
     others = [peer.store_id for peer in region.peers if peer.store_id != own]
     at = unanswered % (1 + len(others))

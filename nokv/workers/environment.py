@@ -19,8 +19,8 @@ class LogSyncer:
     """Syncs the log on its own thread, so that a slow disk does not delay heartbeats. The loop calls all methods.
 
     fdatasync releases the interpreter lock, so the loop continues during a sync. There is at most one sync at a time,
-    which covers everything that was flushed before the sync began. The loop gets errors of the sync, and they end the
-    process.
+    which covers everything that was flushed before the sync began. If a sync fails, `finished` raises the error in the
+    loop, and the process ends.
     """
 
     def __init__(self, wal: Wal, *, sync: bool) -> None:

@@ -1,7 +1,7 @@
 """The event loop of worker and manifest processes. The loop performs all I/O for the cores of these processes.
 
 The cores make all decisions and perform no I/O. Only the loop uses sockets, files, clocks and threads. The loop
-accesses sockets, files, clocks and threads through an Environment, so that a simulator can run the same loop.
+accesses them through an Environment, so that a simulator can run the same loop.
 
 - A pass reads a bounded number of messages, runs the core, writes its log records and sends its messages.
 - Sending never blocks. Log syncs and checkpoints run on helper threads.
@@ -39,8 +39,8 @@ log = logging.getLogger("nokv.loop")
 DISK_CHECK_MS: Final = 1000
 """Time between two checks of the free disk space."""
 SMALL_CHECKPOINT_DIVISOR: Final = 8
-"""Factor by which checkpoints are smaller while a replica's data arrives. Each log that is synced on the same disk
-waits for the whole checkpoint.
+"""Factor by which checkpoints are smaller while a replica's data arrives. They are smaller because every log sync on
+the same disk waits for the whole checkpoint.
 
 Checkpoints are also smaller while the disk is nearly full. The data file was allocated for checkpoints of full size, so
 small checkpoints seldom need more space, and the free space stays available for the logs. With checkpoints of full
@@ -60,8 +60,8 @@ class TickTimer:
     save wake-ups. Long ticks end at multiples of their length on the boot clock: the workers of a node then send at the
     same moment, and each receiver wakes once for all of them.
 
-    Missed ticks are never made up for. In any period, the timer counts at most one tick more than fit into the period.
-    Leader leases rely on this limit for counted ticks (lease.py).
+    The timer never catches up on missed ticks. In a period of n tick intervals, it counts at most n + 1 ticks. Leader
+    leases rely on this limit (lease.py).
     """
 
     def __init__(self, tick_ms: int) -> None:
@@ -70,7 +70,7 @@ class TickTimer:
         self.due_ms = 0
         """Time of the next tick, in milliseconds of the boot clock."""
         self.ticks = 1
-        """Number of ticks for which the next tick counts."""
+        """Number of tick intervals that the next tick represents."""
 
     def restart(self, now_ms: int, idle_ticks: int) -> None:
         """Begin the next period after a tick. The next tick may count for `idle_ticks` (see Core.idle_ticks)."""
@@ -109,9 +109,8 @@ class Core(Protocol):
     def checkpoint_blocks_engine(self) -> bool:
         """Whether the engine must not be used until the coming checkpoint is durable.
 
-        The engine is blocked if, for example, a new replica relies on the checkpoint containing exactly the state at
-        its beginning. If no replica relies on this state, the engine is used again as soon as the checkpoint is
-        written.
+        For example, a new replica needs the checkpoint to contain exactly the state from when the checkpoint began. If
+        no replica needs that, the engine is used again as soon as the checkpoint is written.
         """
         ...
 
@@ -216,7 +215,7 @@ class Loop:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
 
     def apply_settings(self, now: NodeConfig) -> None:
-        """Apply changed settings of the running node: limits of the disk and intervals."""
+        """Apply changed settings of the running node: disk limits and intervals."""
         self._config = now
 
     def run(self) -> None:
@@ -367,8 +366,8 @@ class Loop:
         for address, frame in effects.local:
             parts += (address, frame)
         if parts and not self._link.send(parts):
-            # The router has been away for so long that the queue is full. The clients of the dropped messages have
-            # timed out long ago, and Raft and heartbeats repeat theirs.
+            # The router has been down for so long that the queue is full. Dropping messages is harmless: their clients
+            # timed out long ago, and Raft messages and heartbeats are sent again.
             self._core.loop_statistics.link_dropped += 1
 
     # ---- checkpoints and disk ----------------------------------------------------------------------------------------
@@ -432,8 +431,8 @@ class Loop:
             log_slow_request(slow)
 
     def _check_disk(self, now_ms: int) -> None:
-        """Check the free space of the disk. The disk counts as full from the time when less than `free_bytes_min` is
-        free or the log cannot be written, until `free_bytes_resume` is free."""
+        """Check the free space of the disk. The disk counts as full when less than `free_bytes_min` is free or the log
+        cannot be written. It stays full until `free_bytes_resume` is free."""
         self._next_disk_check_ms = now_ms + DISK_CHECK_MS
         storage = self._config.storage
         free_bytes = self._free_bytes()

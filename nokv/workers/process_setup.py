@@ -102,7 +102,7 @@ def mvcc_limits(config: NodeConfig) -> Limits:
 
 
 class HasStatistics(Protocol):
-    """A worker or manifest core, as its status file needs it."""
+    """The interface through which the status file gets the figures of a worker or manifest core."""
 
     loop_statistics: LoopStatistics
 

@@ -55,7 +55,7 @@ class HostStatistics:
 
 
 class ReplicaMoves(Protocol):
-    """Moves of replicas between workers of this node (moves/), as far as the passes depend on them."""
+    """The interface that the host needs from the moves of replicas between workers of this node (moves/)."""
 
     @property
     def receiving(self) -> bool: ...
@@ -147,8 +147,8 @@ class ReplicaHost:
         self.touch(replica)
 
     def occupies(self, region: Region) -> bool:
-        """Whether a replica of this process has keys of a region or receives them. While a range is occupied, no other
-        replica may start in it."""
+        """Whether a replica of this process has keys in a region's range, or is receiving such keys. While a range is
+        occupied, no other replica may start in it."""
         return self.fills(region) or any(region.overlaps(replica.region) for replica in self.replicas.values())
 
     def fills(self, region: Region) -> bool:
@@ -227,7 +227,7 @@ class ReplicaHost:
         if message.type is MessageType.TIMEOUT_NOW and (
             self.leader_eviction.unavailable or self.log_full or self._stuck
         ):
-            return False  # a declined leader chooses another target after an election timeout
+            return False  # decline the transfer; the leader picks another target after an election timeout
         if self.hibernation is not None:
             self.hibernation.before_step(replica, message, now_ms)
         return replica.step(message, now_ms)
@@ -363,9 +363,9 @@ class ReplicaHost:
     def _apply(self, touched: Mapping[RegionId, Replica], now_ms: int) -> bool:
         """Apply entries and serve reads of these replicas.
 
-        A follower whose acknowledgement waits for the disk applies entries after the sync. The leader's clients wait
-        for the acknowledgement, but not until a follower has applied the entries. A follower with more entries than one
-        pass may apply does not wait, and neither does one with stale reads.
+        A follower whose acknowledgement waits for the disk applies entries after the sync. The acknowledgement comes
+        first because the leader's clients wait for it, whereas they do not wait for a follower to apply entries. A
+        follower applies at once if it has stale reads, or more entries than one pass may apply.
         """
         effects = self.effects
         if self.snapshots is not None:

@@ -429,9 +429,9 @@ class Worker:
         """Start replicas without data for regions that were created on other stores. Replicas without data get
         snapshots from the leaders of their regions.
 
-        A replica is not created while another replica of this worker has some of its keys. A replica is not created
-        either if this worker's log has records of the region. If the log has such records, the log of the parent region
-        repeats the split, which creates the replica again, with the votes that it has given.
+        A replica is not created while another replica of this worker has some of its keys. Nor is it created if this
+        worker's log has records of the region. In that case, replaying the parent region's log repeats the split and
+        restores the replica with its earlier votes.
         """
         for seed in assign.regions:
             region = seed.region

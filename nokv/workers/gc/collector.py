@@ -23,15 +23,15 @@ from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
 
 WAITING_MAX: Final = 8
-"""Maximum number of regions that wait to scan their keys before regions that are far behind are added."""
+"""Lagging regions are queued for collection only while fewer than this many regions wait to scan their keys."""
 
 LAG_CHECKS_MAX: Final = 32
-"""Number of regions that one tick checks for being far behind."""
+"""Number of regions that one tick checks with `_is_lagging`."""
 
 SPEEDUP_MAX: Final = 8
-"""Highest multiple of `gc.keys_per_turn` that one step scans. The multiple rises by one for each lifetime of versions
-that a scan has taken. If steps did not grow, versions could become obsolete faster than they are removed, and the
-disk would fill."""
+"""Highest multiple of `gc.keys_per_turn` that one step scans. The multiple rises by one for each `gc.lifetime_ms` by
+which the scan's timestamp is behind the one that group 0 allows. If steps did not grow, versions could become obsolete
+faster than they are removed, and the disk would fill."""
 
 SNAPSHOT_PAUSE_MS_MAX: Final = 600_000
 """Longest time for which collection waits while this worker sends snapshots. A snapshot keeps all pages that
@@ -125,8 +125,8 @@ class GarbageCollector:
             self._collect(self._replicas[min(waiting)[1]], now_ms)
 
     def _step(self, replica: Replica, progress: _Progress, effects: Effects, now_ms: int) -> bool:
-        """Take the region's next step. Returns True if the step scans keys, because then the region must wait for its
-        turn."""
+        """Take the region's next step. Returns True if the next step is a scan of keys, for which the region must wait
+        for its turn."""
         machine, wanted = replica.machine, self.safe_points
         assert isinstance(machine, RegionStateMachine)
         state, region = machine.gc_state, machine.region
@@ -185,8 +185,8 @@ class GarbageCollector:
         return state.cursor is not None or not cleared
 
     def _is_lagging(self, replica: Replica) -> bool:
-        """Whether a region is behind by half a lifetime of versions. A hibernating region may skip steps until it is
-        this far behind."""
+        """Whether a region's safe point or collection is behind group 0 by more than half of `gc.lifetime_ms`. A
+        hibernating region may skip steps until it is this far behind."""
         wanted, machine = self.safe_points, replica.machine
         assert isinstance(machine, RegionStateMachine)
         state, lag_ms_max = machine.gc_state, self._config.lifetime_ms // 2

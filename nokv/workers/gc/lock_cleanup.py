@@ -3,9 +3,9 @@
 The leader of a region asks the region of a transaction's primary key for the outcome of the transaction, and then
 commits or rolls back its locks.
 
-- A scan over all locks of a region that finds none from below the safe point proves that the region is cleared.
+- A region is cleared when a complete scan finds no lock from below the safe point.
 - Requests are sent through a manifest, which knows the routes. Lost requests are repeated.
-- For each region, at most QUERIES_MAX transactions are under inquiry at a time.
+- Each region has at most QUERIES_MAX pending status queries, one per transaction.
 """
 
 from collections.abc import Callable, Mapping
@@ -31,8 +31,7 @@ from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.replica import Replica
 
 QUERIES_MAX: Final = 256
-"""Maximum number of transactions of one region that are under inquiry at a time, and maximum number of locks that one
-reply resolves."""
+"""Maximum number of pending status queries of one region, and maximum number of locks that one reply resolves."""
 
 RETRY_MS: Final = 3000
 """Time after which a request or a proposal without a result is repeated."""
@@ -243,9 +242,9 @@ class LockCleanup:
         query, scans.unanswered = scans.queries.pop(status.start_ts, None), 0
         if query is None or status.alive:
             return
-        # Clients commit at or above every min_commit_ts of their locks. If a client has violated this rule, its lock
-        # could never be resolved and would stop garbage collection in the whole cluster. So a lock that violates this
-        # rule is committed at its min_commit_ts.
+        # Clients must commit at or above the min_commit_ts of each of their locks. If a client has committed lower, the
+        # lock is committed at its min_commit_ts. Otherwise the lock could never be resolved, and would stop garbage
+        # collection in the whole cluster.
         by_commit_ts: dict[Ts, list[bytes]] = {}
         for key, lock in query.locks:
             if not replica.region.covers(key):
@@ -313,12 +312,12 @@ class LockCleanup:
 
 
 def status_in(frame: Frame, start_ts: Ts) -> PeerTxnStatusReply | None:
-    """The status that the result of a CheckTxnStatus request contains. None if the result contains no status. The
-    inquiry is repeated if its result contains no status.
+    """Extract the transaction's status from the result of a CheckTxnStatus request. Returns None if the result has no
+    status, in which case the inquiry is repeated.
 
-    If the primary key has a lock of the transaction that names another primary key, the transaction counts as rolled
-    back, because it has no commit record. NoKV's clients never leave locks of one transaction with different primary
-    keys. Otherwise two locks that name each other as primary would never be resolved.
+    If the transaction's lock on the primary key names another key as primary, the transaction counts as rolled back,
+    because it has no commit record. Without this rule, two locks that name each other as primary would never be
+    resolved. NoKV's own clients never leave such locks.
     """
     if frame.kind == Kind.OK:
         reply = _check_reply.decode(frame.body)

@@ -12,27 +12,27 @@ hibernate. A hibernating leader answers reads as long as group heartbeats renew 
 
 Waking up. After each pass, each replica that was visited gets ticks again if it needs them (`update`).
 
-- A follower wakes up and sends WAKE to its leader when it gets a message about the region that is not from its
-  leader in the current term, such as a vote request.
-- A follower wakes up without a message when the leader's worker has restarted, or was silent for an election
+- A follower wakes up and sends WAKE to its leader when it gets a message for the region, such as a vote request, from
+  anyone but the leader of its current term.
+- A follower wakes up without sending WAKE when the leader's worker has restarted, or was silent for an election
   timeout less one tick.
 - A leader wakes up when a follower sends WAKE, when the worker of a hibernating follower was silent or has
-  restarted, and when a store returns that has a follower which does not hibernate.
+  restarted, and when a silent store returns whose follower is not hibernating.
 - Leaders do not wait for followers on silent stores. The followers send WAKE when they start, and the leader
   notices when their store returns.
 
 Leases. A voter ignores vote requests until an election timeout has passed since it heard from its leader. For a
 hibernating follower, heartbeats of the leader's worker count as messages of the leader. When the follower wakes up, its
 election timer is set to the ticks since the last heartbeats, or since the last message of its leader if that was later.
-The timer never counts more ticks than have passed. Stores echo heartbeats, so the leader has a lease from the time at
-which its worker sent the newest heartbeats that a quorum of hibernating voters has received (`lease_from_ms`).
+The timer never counts more ticks than have passed. Stores echo heartbeats, so the leader knows the newest heartbeats
+that a quorum of hibernating voters has received. Its lease counts from the time at which its worker sent those
+heartbeats (`lease_from_ms`).
 
-The leader must know that these followers still hibernate. WAKE messages are counted, and each heartbeat contains their
-number. If a WAKE message was lost, or if a follower woke up without sending one, the number is higher than the leader
-has counted. If the leader has counted another number of WAKE messages, it no longer assumes that any follower of that
-worker hibernates. Heartbeats that arrive after newer ones do not count. A hibernating follower is in the leader's term,
-so it has not voted in a later term. Therefore heartbeats count even if they arrived before the follower began to
-hibernate.
+The leader must know that these followers still hibernate. So each heartbeat of a worker says how often its followers
+have woken up. This number exceeds the WAKE messages received if one was lost, or if a follower woke up without sending
+one. If the two numbers differ, the leader no longer assumes that any follower of that worker hibernates. Heartbeats
+that arrive after newer ones are ignored. Heartbeats that a follower received before it began to hibernate also count
+for the lease: a hibernating follower is in the leader's term, so it has not voted in a later term.
 
 Elections. If the process of a leader fails or is disconnected, no heartbeats arrive. The followers of this leader wake
 up and campaign as if the last group heartbeats had been a Raft heartbeat. So the election begins at most one heartbeat
@@ -62,8 +62,8 @@ from nokv.workers.hibernation.store_heartbeats import RemoteWorker, StoreHeartbe
 from nokv.workers.replica.replica import Replica
 
 IN_USE_TICKS: Final = 10
-"""Number of ticks for which group heartbeats stay as frequent as Raft heartbeats, after a read under a lease that
-relies on them."""
+"""After a read under a lease from group heartbeats, these heartbeats stay as frequent as Raft heartbeats for this many
+ticks."""
 
 ACCEPTED_HIBERNATING: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.READ_INDEX_RESP})
 """Messages of the leader that do not wake a hibernating follower."""
@@ -73,8 +73,8 @@ Activity = tuple[Term, LogIndex, int]
 
 
 class _FollowedLeader:
-    """The leader of a hibernating follower, which treats the group heartbeats of the leader's worker as heartbeats of
-    the leader."""
+    """What a hibernating follower knows about its leader. The follower treats group heartbeats of the leader's worker
+    as heartbeats of the leader."""
 
     __slots__ = ("heard_ms", "leader", "remote", "term")
 
@@ -188,7 +188,7 @@ class Hibernation:
         raft, manifest, store_id = config.raft, config.manifest, StoreId(config.node.store_id)
         self._config: Final = raft
         self._store_id: Final = store_id
-        # Heartbeats to the manifest can be late by this time, which must not look like a failure.
+        # A long tick delays heartbeats to the manifest. This limit keeps the delay from looking like a failure.
         self._idle_ticks_max: Final = max(1, (manifest.down_after_ms - manifest.heartbeat_ms) // (2 * raft.tick_ms))
         self._replicas: Final = replicas
         self._heartbeats: Final = StoreHeartbeats(raft, store_id, worker_id, incarnation)
@@ -220,8 +220,8 @@ class Hibernation:
     # ---- replicas ----------------------------------------------------------------------------------------------------
 
     def add(self, replica: Replica) -> None:
-        """Add a replica that starts. The new replica wakes the other replicas of its region, which may still rely on
-        it as their leader."""
+        """Add a replica that starts. It wakes the other replicas of its region, because they may still consider it
+        their leader."""
         self.awake[replica.region_id] = replica
         replica.log_retention.groups = self._replicas
         for other in replica.region.peers:
@@ -304,7 +304,7 @@ class Hibernation:
         )
 
     def _is_absent(self, replica: Replica, other: Peer) -> bool:
-        """Whether neither a follower nor its store has sent a message lately. The leader does not wait for such a
+        """Whether both a follower and its store have been silent lately. The leader does not wait for such a
         follower."""
         return not self._heartbeats.is_alive(other.store_id) and not replica.node.hears(other.id)
 
@@ -356,7 +356,7 @@ class Hibernation:
             group.hibernating.pop(message.sender, None)  # the sender is awake: its WAKE message was lost or will follow
 
     def _stop_following(self, replica: Replica, *, notify: bool = True, pending_ticks: int = 0) -> None:
-        """Let a follower get and count ticks again.
+        """Wake a follower, so that it gets ticks and its election timer runs again.
 
         Args:
             notify: whether to send WAKE to its leader.
@@ -455,7 +455,7 @@ class Hibernation:
     def _receive_sleep_request(
         self, replica: Replica, message: GroupMessage, sender: Peer, remote: RemoteWorker
     ) -> None:
-        """Handle the question of the leader whether this follower can hibernate."""
+        """Handle a SLEEP_REQUEST, in which the leader asks this follower to hibernate."""
         if not remote.supports_echo:
             if self._can_hibernate_with_leader(replica, message):
                 self._send(GroupMessageKind.SLEEP_READY, replica, sender, message.commit)
@@ -503,7 +503,7 @@ class Hibernation:
         self._forget_hibernating(remote)
 
     def _forget_hibernating(self, remote: RemoteWorker) -> None:
-        """Let leaders no longer assume that the followers on this remote worker hibernate."""
+        """Make the local leaders treat all followers on this remote worker as awake."""
         for region_id, group in self._groups.items():
             removed = [other_id for other_id, follower in group.hibernating.items() if follower.remote is remote]
             for other_id in removed:
@@ -625,7 +625,7 @@ class Hibernation:
     # ---- leases ------------------------------------------------------------------------------------------------------
 
     def lease_from_ms(self, replica: Replica) -> int:
-        """Time at which the newest heartbeats were sent that a quorum of hibernating voters has received. 0: no
+        """The send time of the newest heartbeats that a quorum of hibernating voters has received. 0: no
         heartbeats have reached a quorum.
 
         No other leader is elected within an election timeout after this time.
@@ -637,7 +637,8 @@ class Hibernation:
         return proven[group.quorum - 1] if len(proven) >= group.quorum else 0
 
     def renew_lease(self, replica: Replica, now_ms: int) -> None:
-        """Renew the lease of a leader with waiting reads from group heartbeats, and keep these heartbeats frequent.
+        """Use group heartbeats to renew the lease of a leader that has waiting reads, and keep these heartbeats
+        frequent.
 
         The only member of a region is a quorum by itself: nobody else can be elected without its vote.
         """

@@ -8,10 +8,10 @@ notice that the worker of their leader has failed.
   another origin.
 - Raft heartbeats are grouped only for stores that have lately sent group heartbeats. Stores that send no group
   heartbeats may run an older version.
-- A few Raft heartbeats are sent separately, because group heartbeats are delivered to all workers of the store.
-- The counted ticks of silence never exceed those that have passed. Leader leases rely on this upper limit for
-  counted ticks (hibernation.py).
-- Heartbeats echo the time at which their receiver has sent its own newest heartbeats
+- If a store gets at most SINGLE_MAX Raft heartbeats, they are sent as separate frames, because group heartbeats are
+  delivered to all workers of the store.
+- A worker never counts more ticks of silence than have really passed. Leader leases rely on this (hibernation.py).
+- Heartbeats to a worker echo the send time of the newest heartbeats that were received from that worker
   (`RemoteWorker.echoed_ms`).
 - WAKE messages are counted, so that `receive` notices a lost one.
 """
@@ -200,8 +200,7 @@ class StoreHeartbeats:
     # ---- sending -----------------------------------------------------------------------------------------------------
 
     def schedule(self, stores: Iterable[StoreId], effects: Effects, now_ms: int, next_ticks: int) -> None:
-        """Schedule heartbeats to those of `stores` that would get them too late if they were sent at the next tick,
-        after `next_ticks`.
+        """Schedule heartbeats to each of `stores` that cannot wait for the next tick, which is `next_ticks` away.
 
         While ticks are short, group heartbeats are as frequent as Raft heartbeats, so that leases do not expire between
         two of them.

@@ -52,7 +52,7 @@ share."""
 MEASURE_MS: Final = 900
 """Minimum time over which rates are measured, which is about a heartbeat interval."""
 MEASURES_PER_S: Final = 250
-"""Number of replicas that are measured per second, at about 15 us each. With more active replicas, each replica is
+"""Number of replicas that are measured per second, at about 15 us each. If more replicas are active, each one is
 measured less often."""
 SMOOTH_MS: Final = 3000
 """Time constant of the smoothed rates, so that a short peak does not move regions."""
@@ -64,8 +64,8 @@ WRITE_COSTS: Final = 2.0
 RECORDS_PER_TICK: Final = 256
 """Number of records that are counted per tick, which takes about 0.5 ms."""
 RECORD_BYTES: Final = 4 << 10
-"""Length from which on a record counts as several ones. The value of a long record is read and checked, which takes
-about 2 ms per MiB."""
+"""A record costs 1 + len(value) // RECORD_BYTES of the budget RECORDS_PER_TICK. The value of a long record is read and
+checked, which takes about 2 ms per MiB."""
 SCAN_START_COST: Final = 16
 """Cost of finding the first record of a range, in records."""
 COUNT_INTERVAL_MS: Final = 5_000
@@ -104,13 +104,13 @@ class _Scan:
             self.skip = self.every
 
     def middle(self) -> bytes:
-        """The stored key before which half of the bytes are."""
+        """The stored key that divides the scanned bytes in half."""
         at = bisect_left(self.marks, (self.size_bytes // 2, b""))
         return self.marks[min(at, len(self.marks) - 1)][1] if self.marks else b""
 
 
 class _Count:
-    """The count of one region in progress: first its write records, then the long values, which are
+    """A size measurement of one region that is in progress. It scans the write records, then the long values, which are
     stored separately."""
 
     __slots__ = ("epoch", "region_id", "values", "writes")
@@ -266,7 +266,8 @@ class LoadWatch:
                 self._finish(count, replica, now_ms)
 
     def _scan(self, scan: _Scan, family: ColumnFamily, high: bytes, room: int) -> int:
-        """Scan up to `room` records. Returns the remaining room; if it is 0 or less, the scan may not be complete."""
+        """Scan up to `room` records. Returns the unused part of this budget. If the result is 0 or less, the scan may
+        not be complete."""
         for key, value in self._engine.scan(family, scan.cursor, high):
             scan.take(key, len(key) + len(value))
             scan.cursor = key + b"\0"
@@ -281,7 +282,7 @@ class LoadWatch:
         return self._count is not None or bool(self._to_count)
 
     def _begin(self, now_ms: int) -> _Count | None:
-        """Begin to count the region that was not counted for the longest time."""
+        """Begin to measure the size of the region whose last measurement is the oldest."""
         if not self._to_count and now_ms >= self._next_search_ms:
             self._to_count = self._find_changed(now_ms)
             self._next_search_ms = now_ms + SEARCH_INTERVAL_MS
@@ -337,7 +338,8 @@ class LoadWatch:
         return loads if full else tuple(load for load in loads if known.get(load.region_id) is not load)
 
     def _measure(self, passed_ms: int) -> None:
-        """Measure the replicas that may have changed. Thousands of replicas may be idle, and keep their values."""
+        """Measure the replicas that may have changed. Idle replicas, of which there may be thousands, keep their old
+        values."""
         replicas, active = self._replicas, self._load_changed
         active.update(self._used.take())
         removed = (
@@ -418,8 +420,7 @@ class LoadWatch:
 
 
 def halving_key(samples: Sequence[bytes], region: Region) -> bytes:
-    """The key that splits the sampled requests of a region into halves. Empty if no key splits the requests into
-    halves.
+    """The key that splits the sampled requests of a region into halves. Empty if there is no such key.
 
     A single key with nearly all requests cannot be split.
     """

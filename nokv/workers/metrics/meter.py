@@ -144,7 +144,7 @@ class Meter:
         self._slow_ones: list[SlowRequest] = []
 
     def set_slow_ms(self, slow_ms: int) -> None:
-        """Change the duration from which on a request is slow."""
+        """Set the minimum duration of a slow request."""
         self.slow_us = slow_ms * 1000
 
     def half_done(self, ended: Sequence[Ended], now_us: int) -> None:
@@ -207,8 +207,8 @@ class TxnStatistics:
     """Two-phase transactions by outcome, and the time from start_ts to commit_ts.
 
     A transaction has many requests in many regions. The leader of the primary key's region counts the transaction when
-    the primary lock ends. The transaction counts as rolled back if another client finds this lock expired or missing.
-    One-phase writes are not included.
+    the primary lock is committed or rolled back. The transaction counts as rolled back if another client finds this
+    lock expired or missing. One-phase writes are not included.
     """
 
     def __init__(self) -> None:
@@ -216,8 +216,8 @@ class TxnStatistics:
         self.duration: Final = Latency()
 
     def note(self, request: WriteRequest, outcome: Struct, *, ends_primary: bool) -> None:
-        """Count an applied request. `ends_primary` is the result of the function of the same name before the request
-        was applied."""
+        """Count an applied request. `ends_primary`: the result of `ends_primary()`, which the caller evaluates before
+        it applies the request."""
         if type(outcome) in REMEDY:
             return
         match outcome:

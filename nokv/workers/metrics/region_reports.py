@@ -2,13 +2,13 @@
 
 If a worker described a thousand idle replicas each second, the manifest would spend most of its time with them.
 
-- Changed replicas are in the next heartbeat. Replicas that have only applied more entries are reported in turn,
+- Changed replicas are in the next heartbeat. Replicas whose only change is a higher applied index are reported in turn,
   at most PROGRESS_MAX at a time.
 - All replicas are reported when one was added or removed, after a restart of the manifest, and from time to
   time in case a heartbeat was lost (resync_backoff.py).
-- A removed replica is reported by its tombstone, at first once and later with each full report. A manifest that
-  has forgotten a removal after a crash would otherwise wait for the replica forever, and never create another
-  one in its range.
+- A removal triggers a full report with the replica's tombstone, and later full reports repeat the tombstone. Otherwise
+  a manifest that has forgotten the removal in a crash would wait for the replica forever, and never create another
+  replica in its range.
 """
 
 from collections.abc import Iterable, Mapping
@@ -24,13 +24,13 @@ from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
 
 TOMBSTONES_MAX: Final = 1024
-"""Number of the newest tombstones that are repeated. So many tombstones take 50 kB of a full report. Usually, fewer
+"""Number of the newest tombstones that are repeated. This many tombstones take 50 kB of a full report. Usually, fewer
 replicas are removed between two checkpoints of the manifest."""
 
 
 PROGRESS_MAX: Final = 64
-"""Maximum number of replicas in a heartbeat that have only applied more entries. Only status commands need to know how
-many entries a replica has applied."""
+"""A heartbeat reports at most this many replicas whose only change is a higher applied index. Only status commands need
+to know how many entries a replica has applied."""
 
 
 class RegionReports:
@@ -106,8 +106,8 @@ class RegionReports:
 def status_of(replica: Replica, worker_id: WorkerId) -> RegionStatus:
     """The description of one replica, for the manifest, status commands and tools.
 
-    A leader is reported as leader only after it has applied an entry of its term. When a leader has applied an entry of
-    its term, a quorum knows its description of the region's members.
+    A leader is reported as leader only after it has applied an entry of its term. By then, a quorum knows the
+    membership that the leader reports.
     """
     role = replica.node.basic_status().role
     return RegionStatus(

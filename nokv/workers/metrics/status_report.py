@@ -204,7 +204,7 @@ class LagTracker:
 
 
 def _next(goal: _Goal | None, match: LogIndex, commit: LogIndex, now_ms: int) -> _Goal:
-    """An index that a replica without all entries must reach in time, or it counts as lagging."""
+    """The next goal of a replica that lacks entries: an index that it must reach in time, or else count as lagging."""
     if goal is None:
         return _Goal(commit, now_ms, lagging=False)
     waited_ms = now_ms - goal.since_ms

@@ -1,7 +1,7 @@
 """Counts the clients that watch keys of a worker's regions, and measures how far they are behind.
 
-A worker keeps no state of a watch. But each read of changes names the position of its watch and a new timestamp, and
-the time between them is the lag. A watch that does not read is not noticed.
+A worker keeps no state of a watch. But each request for changes contains the timestamp that the watch has reached and a
+current timestamp. Their difference is the lag. A watch that does not read is not noticed.
 """
 
 from typing import Final
@@ -12,7 +12,7 @@ from nokv.proto.kv import ChangesRequest
 CLIENT_KEPT_MS: Final = 10_000
 """How long a client counts after its last read. A watch that waits for changes reads at least every 5 s."""
 LAG_KEPT_MS: Final = 30_000
-"""A lag is reported for one to two of these periods, because a slow watch reads seldom."""
+"""A measured lag stays in the reports for between one and two times this long, because a slow watch seldom reads."""
 
 
 class Watchers:

@@ -1,13 +1,12 @@
 """Changes of regions: splits, merges, changes of members, and the end of replicas that were removed.
 
 Each of these changes is decided by an entry in the log of the region. All replicas apply it and get the same result.
-The region's description and the applied index are written in one transaction of the engine. So after a crash, both the
-description and the applied index are from before the entry, or both are from after the entry. If the description and
-the applied index are from before the entry, the replica applies the entry again.
+The region's description and the applied index are written in one transaction of the engine. So after a crash, either
+both include the entry or neither does. If neither does, the replica applies the entry again.
 
 A request comes from a client, or from a scheduler of group 0's leader (`scheduler_steps`). Clients and schedulers send
-their requests to the leader of the region, which replies. A request names the epoch of the region that the sender
-knows. If the region has another epoch, the request is refused with the current description of the region.
+their requests to the leader of the region, which replies. A request contains the region's epoch as the sender knows it.
+If the region has another epoch, the request is refused with the current description of the region.
 
 A split (`splits`)
 ------------------
@@ -90,9 +89,9 @@ The end of a removed replica (`replica_removal`)
                                                               the log after a checkpoint
 
 The removed replica still votes until it receives PeerRemoved. If the remaining replicas lost the removal in a power
-failure, they would need this vote to commit the entry again. If PeerRemoved is lost, the store's manifest repeats the
-message according to the directory. If the store crashes during the removal, it continues with the tombstone and the
-move record of the range (nokv.workers.region_changes.moves).
+failure, they would need this vote to commit the entry again. If PeerRemoved is lost, the manifest on the removed
+replica's store finds the removal in the directory and sends PeerRemoved to its worker. If the store crashes during the
+removal, it resumes the removal from the tombstone and the move record of the range (nokv.workers.region_changes.moves).
 
 Moves between workers (`moves`)
 -------------------------------

@@ -61,7 +61,7 @@ def apply_change(replica: "Replica", entry: Entry, engine: Engine, effects: Effe
     try:
         change = decode_conf_change(entry.type, entry.data).as_v2()
         after = _region_after(before, change)
-        # A store knows the cluster only through its replica of group 0, so this replica also applies its own removal.
+        # A replica of group 0 does apply its own removal, because its store knows the cluster only through it.
         if replica.region_id != GROUP_ZERO and after.peer(replica.peer_id) is None:
             replica.region_without_self = after
             return False

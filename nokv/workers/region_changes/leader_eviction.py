@@ -16,8 +16,8 @@ Limits:
 
 - If all stores are slow or full, they keep their leaderships. A transfer needs a majority of voters without the
   problem.
-- A store that can serve nothing (`unavailable`) accepts no leadership. If a store that can serve nothing is
-  elected because other stores are silent, it transfers the leadership again.
+- A store that can serve nothing (`unavailable`) accepts no leadership. If such a store is elected because other stores
+  are silent, it transfers the leadership again.
 - Delays are counted in ticks. A process or a machine that is suspended has no ticks, so it does not mistake the
   suspension for a slow disk.
 
@@ -38,16 +38,16 @@ BLOCKED_MS: Final = 1000
 a sync sometimes takes some hundred milliseconds."""
 
 COMPARED_TICKS: Final = 30
-"""Number of ticks with a sync in progress, after which the disk is compared with the disks of other stores. With a
+"""The disk is compared with those of other stores after this many ticks with a sync in progress. With a
 disk that is always busy, the comparison begins after 3 s."""
 SLOW_SYNC_TICKS: Final = 2
 """Minimum duration of a slow sync, in ticks."""
 SLOW_SYNCS_MAX: Final = 8
-"""Number of slow syncs after which a store that leads no region considers its own disk slow. So many slow syncs take
+"""Number of slow syncs after which a store that leads no region considers its own disk slow. This many slow syncs take
 at least 2 s."""
 STALL_MS: Final = 1000
-"""If syncs have been fast for this time after a slow one, the disk had only stalled, and the
-comparison begins again."""
+"""If syncs are fast for this long after a slow one, the slow sync counts as a brief stall, and the comparison starts
+over."""
 RECOVERED_MS: Final = 30_000
 """Time without a slow sync after which a slow disk counts as fast again."""
 
@@ -55,7 +55,7 @@ TRANSFER_TICKS: Final = 10
 """Number of ticks for which a region keeps a leader with a bad disk. During these ticks, the leader learns about the
 disks of the other stores."""
 SIBLING_TRANSFER_TICKS: Final = 30
-"""The number of ticks if only another process of the store has a bad disk. A problem of another process may be over
+"""Replaces TRANSFER_TICKS if only another process of the store reports a bad disk. Such a problem may be over
 within a second."""
 RETRY_TICKS: Final = 50
 """Ticks between two attempts to transfer a leadership. During an attempt the region accepts no writes."""
@@ -129,7 +129,8 @@ class LeaderEviction:
     def tick(self, now_ms: int, ticks: int = 1, *, log_full: bool, stuck: bool) -> None:
         """Handle `ticks` passed ticks: transfer the leaderships of regions that other stores can serve better.
 
-        `log_full`: the log could not be written. `stuck`: nothing can be applied, because no checkpoint finds space.
+        `log_full`: the log could not be written. `stuck`: nothing can be applied, because the disk has no space for a
+        checkpoint.
         """
         if self._durable < self._flushed:
             # the sync may have begun during the first of these ticks
@@ -140,8 +141,8 @@ class LeaderEviction:
         if not blocked:
             self._last_indexes.clear()
         for replica in self._replicas.values() if self.unavailable else ():
-            # A slow disk does not affect a hibernating region. But on a full disk, the writes that would wake the
-            # region are refused.
+            # A hibernating leader transfers its leadership only if the log is full, because then the writes that would
+            # wake it are refused. A slow disk does not affect a hibernating region.
             successor = replica.transfer_target() if replica.leads and (log_full or not replica.hibernating) else None
             if successor is None:
                 continue
@@ -154,8 +155,8 @@ class LeaderEviction:
             self._transfer_ticks.clear()
 
     def _others_commit(self, replica: Replica) -> bool:
-        """Whether other replicas have committed an entry since this disk is blocked. In a region without writes, the
-        leader proposes an empty entry."""
+        """Whether other replicas have committed a new entry since this disk became blocked. In a region without writes,
+        the leader proposes an empty entry to find out."""
         end = self._last_indexes.setdefault(replica.region_id, replica.log.last_index())
         if replica.log.last_index() == end:
             self._touch(replica)

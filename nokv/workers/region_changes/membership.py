@@ -10,9 +10,8 @@ request is refused with the reason.
 - A leader that would lose its vote transfers its leadership first. After the transfer, the client repeats its
   request at the new leader.
 - The leader reports a removal, to the removed replica and to the directory, only when a majority of the
-  remaining voters durably knows that the removal is committed. Without a majority that durably knows of the
-  removal, the voters could forget the removal in a crash, and would need the vote of a replica that no longer
-  exists.
+  remaining voters durably knows that the removal is committed. Before that, the voters could forget the removal in a
+  crash, and would need the vote of a replica that no longer exists.
 - Raft leaves a joint configuration by itself. If the proposal to leave a joint configuration is lost, the
   leader repeats it. So a region stays joint only while one of the two majorities is missing. If a region stays
   joint, a voter of the missing majority must be repaired, because only this majority can prove which entries
@@ -54,19 +53,19 @@ from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.replica import Replica
 
 WAIT_MS_MAX: Final = 1500
-"""Longest time that a request waits until it can be proposed. A request waits longer than an election timeout and a
-heartbeat, so all live voters have replied by then. For conditions that take longer, such as a snapshot for a
-learner, the client repeats the request."""
+"""Longest time that a request waits until it can be proposed. This is longer than an election timeout plus a heartbeat
+interval, so all live voters have replied by then. For conditions that take longer, such as a snapshot for a learner,
+the client repeats the request."""
 
 OUTCOME_MS_MAX: Final = 3000
 """Longest time that a request waits for the outcome after it was proposed."""
 
 CAUGHT_UP_ENTRIES: Final = 256
-"""Maximum number of entries that a learner may lack when it is promoted. The learner gets so many entries in one or
-two round trips."""
+"""Maximum number of entries that a learner may lack when it is promoted. The learner can receive this many entries in
+one or two round trips."""
 CAUGHT_UP_TICKS: Final = 3
-"""Number of consecutive ticks in which the learner must lack at most CAUGHT_UP_ENTRIES entries. A learner that lacks
-so few entries for so many ticks keeps up with the current writes."""
+"""Number of consecutive ticks in which the learner must lack at most CAUGHT_UP_ENTRIES entries. This shows that the
+learner keeps up with the current writes."""
 
 RETRY_TICKS: Final = 5
 """Ticks after which a request or a proposal without effect is repeated."""
@@ -102,14 +101,14 @@ class _PendingChange:
         return any(change.kind is PeerChangeKind.ADD_LEARNER for change in self.request.changes)
 
     def describe(self) -> str:
-        """A description for another client that has to wait: the pending change, and how long it may still take."""
+        """Describe the pending change and how long it may still take, for another client that has to wait."""
         steps = " and ".join(f"{DESCRIPTIONS[change.kind]} store {change.store_id}" for change in self.request.changes)
         longest_s = (WAIT_MS_MAX + OUTCOME_MS_MAX) / 1000
         return f"another change is under way ({steps or 'leave the joint configuration'}), for {longest_s:g} s at most"
 
 
 class _UnreportedRemoval:
-    """Removed replicas whose removal a majority of the remaining voters may not durably know yet."""
+    """A removal of replicas that is reported only after a majority of the remaining voters durably knows of it."""
 
     def __init__(self, replica: Replica, before: Region) -> None:
         self.term: Final = replica.term
@@ -379,9 +378,9 @@ class MembershipChanges:
         """Notify the removed replicas and publish the new description of the region, as soon as a majority durably
         knows of the removal.
 
-        If PeerRemoved is lost, the manifest of the removed replica repeats it according to the directory. If the leader
-        changes before, the new leader reports the region when its own first entry is committed. The commit of the new
-        leader's first entry also proves that a majority knows of the removal.
+        If PeerRemoved is lost, the manifest on the removed replica's store finds the removal in the directory and sends
+        PeerRemoved to its worker. If the leader changes before this report, the new leader reports the region when its
+        own first entry is committed. That commit also proves that a majority knows of the removal.
         """
         replica = self._replicas.get(region_id)
         leads = replica is not None and replica.leads and replica.term == removal.term

@@ -1,6 +1,6 @@
 """Applies the log entries of merges: writes descriptions and records into the open transaction of the engine.
 
-The end of the source and the growth of the target are one change. The replicas of source and target are in one engine,
+Removing the source and extending the target are one atomic change. The replicas of source and target are in one engine,
 so their descriptions and applied indexes are written in one transaction.
 
 - A frozen region has a Merging record, and other regions have none. The region's state and its Merging record
@@ -9,9 +9,9 @@ so their descriptions and applied indexes are written in one transaction.
   data of the source is complete and equal on all stores.
 - No data is moved or copied, because data keys do not contain the region.
 - The merged region gets the higher safe point of both regions. With the lower safe point, reads could miss
-  versions that were already removed, and transactions could begin at timestamps at which group 0 assumes that
-  there are none. For the same reason, the merged region gets the higher collection timestamp. The scan of the
-  collection begins again, because one of the regions may be behind.
+  versions that were already removed, and transactions could begin below a timestamp that group 0 considers free of
+  transactions. For the same reason, the merged region gets the higher collection timestamp. The scan of the collection
+  begins again, because one of the regions may be behind.
 """
 
 from collections.abc import Iterable
@@ -165,8 +165,8 @@ def end_absorbed(engine: Engine, region: Region, absorbed: Iterable[RegionId]) -
 
     Returns the regions that had a replica on this store. The data of the removed replicas still exists.
 
-    A store needs this function if its own log has not reached the merge. Only the list of merged regions proves that a
-    region has ended. The range of a region proves nothing, because ranges change.
+    A store needs this function if it receives the snapshot before it has applied the merge. Only the list of merged
+    regions proves that a region has ended. The range of a region proves nothing, because ranges change.
     """
     ended = []
     for region_id in absorbed:

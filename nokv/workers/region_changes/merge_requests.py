@@ -43,8 +43,8 @@ LAG_BYTES_MAX: Final = 1 * MIB
 that the slowest replica may lack."""
 
 DIFFERENT_WORKERS: Final = "workers"
-"""Field in the refusal if two workers of a store serve the regions. Schedulers that get this refusal move one of the
-regions. All other refusals have the field "target"."""
+"""The `field` of the refusal if the two regions are in different workers of a store. Schedulers that get this refusal
+move one of the regions. All other refusals have the field "target"."""
 
 RETRY_TICKS: Final = 3
 """Ticks after which a store that has not replied is asked again."""
@@ -53,7 +53,7 @@ BUSY_RETRY_MS: Final = 50
 """Time after which a client should repeat the request if one of the regions is being changed."""
 
 RESERVED_MS: Final = 2_000
-"""Time for which a store that was asked about a merge neither changes nor moves the two regions. Questions are
+"""After a store is asked about a merge, it neither changes nor moves the two regions for this long. Questions are
 repeated every RETRY_TICKS, and some of them may get lost or arrive late. If a merge is refused, both regions are
 free after this time."""
 
@@ -182,7 +182,7 @@ class MergeRequests:
     # ---- the source is frozen --------------------------------------------------------------------------------------
 
     def _prepare(self, region_id: RegionId, pending: PendingMerge, effects: Effects) -> None:
-        """Propose PrepareMerge as soon as all stores can merge the source, and its replicas are close enough."""
+        """Propose PrepareMerge as soon as all stores can merge the source, and none of its replicas lags too far."""
         source, target = self._replicas.get(region_id), self._replicas.get(pending.request.target)
         detail: errors.ErrorDetail | None = None
         if source is None or target is None:
@@ -277,7 +277,7 @@ class MergeRequests:
             self._answer(source_id, MergeReply(target), effects)
 
     def region_changed(self, region_id: RegionId, effects: Effects) -> None:
-        """Refuse the request if its source has changed without being frozen, or serves again."""
+        """Refuse the request if its source has changed other than by freezing, or if the merge was rolled back."""
         pending, replica = self.pending.get(region_id), self._replicas.get(region_id)
         if pending is None or replica is None or replica.frozen or replica.region.epoch == pending.request.epoch:
             return

@@ -12,15 +12,16 @@ committed entries of both logs::
       serves again                                                            on the same store has changed otherwise
                                               CancelMerge                     target's leader, if it cannot commit
 
-Commit and rollback exclude each other. A CommitMerge is valid for exactly one epoch of the target. A rollback is
-proposed only by a store whose replica of the target has applied entries of a later epoch while its replica of the
-source still exists: a CommitMerge among these entries would have ended the source's replica in the same transaction. If
-the target's replica was removed from this store, it may not have applied its last entries. If the target's replica was
-removed too early, another store must decide about the merge, unless only members of the target have changed.
+Commit and rollback exclude each other. A CommitMerge is valid for exactly one epoch of the target. A store proposes a
+rollback only if its replica of the target has reached a later epoch and its replica of the source still exists. This
+proves that the target has not applied the CommitMerge, which would have ended the source's replica in the same
+transaction. The proof fails if the target's replica was removed from this store, because that replica may not have
+applied its last entries. Another store must then decide about the merge, unless only the members of the target have
+changed.
 
 No replica of the target applies the commit before the source's replica on the same store is frozen and has all data.
-The entry of the target's log contains all source entries that a replica may lack, because perhaps no other replica of
-the source is left that could send them (`Replica.awaited_merge`).
+CommitMerge contains all source entries that a replica may lack, because the other replicas of the source may already be
+gone and cannot send them (`Replica.awaited_merge`).
 
 No client reads old data from the source after a write to the target, for the following reason. The source is frozen
 when its leader applies PrepareMerge. Until its leader has applied PrepareMerge, the source may answer reads under its
@@ -63,8 +64,8 @@ from nokv.workers.replica.stored_state import stored_region, stored_regions
 from nokv.workers.replica_host import ReplicaHost
 
 COMMIT_BYTES_MAX: Final = 16 * MIB
-"""Maximum size of the source's entries in one CommitMerge, which is one entry of the target's log. A CommitMerge may
-contain more entries than replicas may lack when the merge begins, because writes may still be in progress."""
+"""Maximum size of the source's entries in one CommitMerge, which is one entry of the target's log. The limit is above
+LAG_BYTES_MAX, because writes may still be in progress when the merge begins."""
 
 RETRY_TICKS: Final = 3
 """Ticks after which a proposal without effect is repeated."""
@@ -108,7 +109,7 @@ class Merges:
         return ()
 
     def merge_of(self, region_id: RegionId) -> str:
-        """Describes the merge that needs a region unchanged and in this worker, "" if there is none."""
+        """Describes the merge for which a region must stay unchanged and in this worker, "" if there is none."""
         for source_id in self._frozen:
             merging = self._merging(source_id)
             if merging is not None and region_id in (source_id, merging.target.id):
@@ -163,11 +164,11 @@ class Merges:
         return [tombstone for _log, tombstone in ended]
 
     def delete_old_logs(self, wal: Wal, assigned: Container[RegionId]) -> list[Region]:
-        """Delete logs of ended replicas that a crash has left behind before `checkpointed` was called. Used when the
-        worker starts.
+        """Delete the logs of ended replicas when the worker starts. Such logs remain if the worker crashed before
+        `checkpointed` was called.
 
-        Returns tombstones for the manifest: those of all regions that the manifest has assigned to this worker, and
-        some others.
+        Returns tombstones for the manifest: those of all regions that the manifest has assigned to this worker, and at
+        most TOMBSTONES_MAX others.
         """
         expected, others = list[Region](), list[Region]()
         for region in stored_regions(self._reader):
@@ -270,7 +271,7 @@ class Merges:
             if known is None or not never_commits(merging, known):
                 return
             applied_all = target is not None or known.peer_on(self._store_id) is not None
-            # a merge in the meantime would have raised the version
+            # an unchanged version proves that the target has not committed the merge
             if applied_all or known.epoch.version == merging.target.epoch.version:
                 done = propose(self._host, source, RollbackMerge(merging.target.id))
             else:
@@ -298,8 +299,8 @@ class Merges:
 
 
 def transfer_to_next_store(source: Replica) -> bool:
-    """Let the next store decide about a merge, because this store has no replica of the target that has certainly
-    applied all entries."""
+    """Transfer the source's leadership, so that the next store decides about the merge. This store cannot decide,
+    because its replica of the target was removed and may have missed entries."""
     peers = source.region.peers
     own = next(at for at, peer in enumerate(peers) if peer.id == source.peer_id)
     others = sorted((*peers[own + 1 :], *peers[:own]), key=lambda peer: source.node.declined(peer.id))
@@ -324,8 +325,8 @@ def append_with_missing(source: Replica, command: CommitMerge) -> Message | None
     all entries.
 
     The entries are returned in a message that looks like an append from the source's leader. The term of the message is
-    high enough even if the receiving replica considers itself leader. The region's end is decided, so it no longer
-    needs a leader.
+    high enough even if the receiving replica considers itself leader. Deposing that leader is harmless: the merge is
+    committed, so the source no longer needs one.
     """
     entries, last = command.entries, command.entries[-1]
     if source.commit >= last.index:

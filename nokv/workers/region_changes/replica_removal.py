@@ -1,12 +1,13 @@
 """Ends replicas that were removed from their region: writes a tombstone and deletes log and data.
 
-A removed replica that continued to run would disturb elections of the remaining ones, and its data would prevent other
-replicas with the same keys on its store.
+A removed replica that continued to run would disturb elections of the remaining ones, and its data would keep its store
+from creating other replicas for the same keys.
 
 A replica ends when it gets a newer description of its region that does not contain the replica (PeerRemoved).
-PeerRemoved is sent by the leader that has removed the replica, or this store's manifest, which follows the directory.
-The leader and the manifest wait until a majority of the remaining voters durably knows of the removal (membership.py).
-If the region was merged into another one and the store has missed the merge, the description has no peers at all.
+PeerRemoved comes from the leader that has removed the replica, or from this store's manifest when it finds the removal
+in the directory. The leader and the manifest wait until a majority of the remaining voters durably knows of the removal
+(membership.py). If the region was merged into another one and the store has missed the merge, the description has no
+peers at all.
 
 The steps, each in one transaction with its effect::
 
@@ -91,8 +92,7 @@ class ReplicaRemovals:
         for region_id, notice in notices.items():
             replica = self._host.replicas.get(region_id)
             # A replica that moves or installs a snapshot does not end yet, and the manifest repeats the notice. A
-            # frozen replica can end, because a newer description proves that its region was merged, or has served again
-            # in the meantime.
+            # frozen replica can end, because a newer description proves that its merge was committed or rolled back.
             if replica is None or replica.leaving or replica.restoring is not None:
                 continue
             # If an incoming snapshot covers the replica's keys, the snapshot ends the replica, and the replica must

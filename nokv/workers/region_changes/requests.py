@@ -6,8 +6,8 @@ from nokv.workers.effects import Effects
 
 
 def arrival_fault(address: bytes, frame: Frame, effects: Effects) -> errors.ErrorDetail | None:
-    """The reason for refusing a request whatever it contains: it has arrived twice, or its deadline has passed. None
-    if the request need not be refused."""
+    """Return the error for a request that is a duplicate or whose deadline has passed, otherwise None. The body of the
+    request is not examined."""
     if (address, frame.request_id) in effects.pending:
         return errors.DuplicateRequest(frame.request_id)
     return None if frame.deadline_ms else errors.DeadlineExceeded("arrival")

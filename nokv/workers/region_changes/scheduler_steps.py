@@ -1,7 +1,7 @@
 """Requests of group 0's schedulers to the leaders of regions: transfer a leadership, split, merge, change members.
 
 Leaders handle requests of schedulers like requests of clients, but send the reply to the store that has sent the
-request. A reply may get lost, because the schedulers check the state of the cluster and do not rely on replies.
+request. A lost reply does no harm, because the schedulers check the state of the cluster and do not rely on replies.
 """
 
 from struct import Struct as Layout
@@ -41,7 +41,7 @@ def request_in(frame: Frame) -> tuple[bytes, Frame] | None:
 
 
 def send_outcomes(effects: Effects, own: StoreId) -> None:
-    """Send replies to steps as outcomes to the stores that wait for them."""
+    """Send the reply to each scheduler step as an outcome frame to the store that requested the step."""
     for address in [address for address in effects.replies if address[:1] == STEP_MARK]:
         _mark, store_id, number = STEP_ADDRESS.unpack(address)
         for frame in split(b"".join(effects.replies.pop(address))):

@@ -177,6 +177,6 @@ class Splits:
 
 
 def new_borders(request: SplitRequest, replica: Replica) -> tuple[bytes, ...]:
-    """The requested keys without the start of the region. A client that has not received the reply to a split requests
-    the same key again."""
+    """The requested split keys, except the region's start key. A client requests that key if it repeats a split whose
+    reply was lost."""
     return tuple(key for key in request.keys if key != replica.region.start or not key)

@@ -4,11 +4,11 @@ A client that watches a range asks the leader of the region to answer when a key
 the changes as a snapshot (nokv.mvcc.watch.changes). The leader knows nothing else about the client, so nothing has to
 be transferred to another leader.
 
-- The first request of a region begins a record of its recent changes. The record ends RECORD_IDLE_MS after the last
-  request, or when the replica loses the leadership or gets the data of another region.
+- With the first request for a region, the leader starts to record the region's recent changes. The record is dropped
+  RECORD_IDLE_MS after the last request, or when the replica loses the leadership or gets the data of another region.
 - If the leadership or the region changes, all waiting requests are answered. The clients find the new leaders when they
   read.
-- Waiting requests do not keep a replica awake. They are not admitted requests, so they count in no latency.
+- Waiting requests do not keep a replica awake. They bypass admission, so the latency metrics do not include them.
 """
 
 from bisect import bisect_left
@@ -31,13 +31,15 @@ from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.snapshots.rate_limit import NOTHING_DUE_MS
 
 ENTRIES_MAX: Final = 65_536
-"""Entries of all records of a worker, at 200 to 450 bytes and the length of a key each. Records get equal shares."""
+"""Maximum number of entries in all change records of a worker. An entry takes 200 to 450 bytes plus the length of its
+key. Each record gets an equal share."""
 ENTRIES_MIN: Final = 256
-"""The smallest share of a record."""
+"""Each record may hold at least this many entries."""
 WAITING_MAX: Final = 16_384
-"""Waiting requests of one worker, at about 500 bytes each."""
+"""Maximum number of waiting requests in one worker. Each takes about 500 bytes."""
 RECORD_IDLE_MS: Final = 30_000
-"""How long a record is kept without requests. A client that needs longer to process changes pays for a search."""
+"""How long a record is kept without requests. If a client needs longer to process changes, its next read must search
+the engine."""
 
 
 class _Waiting:
@@ -86,7 +88,8 @@ class ChangeWaits:
         self._engine: Final = engine
         self._replicas: Final = replicas
         self._last_id: int = incarnation
-        """Id of the newest record. The first one is random, so that no leader takes another one's id for its own."""
+        """Id of the newest record. The first id is random, so that a leader never mistakes another leader's record for
+        its own."""
         self._regions: Final[dict[RegionId, _WatchedRegion]] = {}
         self._count = 0
         self._due_ms = NOTHING_DUE_MS
@@ -136,7 +139,7 @@ class ChangeWaits:
         return bounds_fault(start, end)
 
     def _watched(self, replica: Replica, effects: Effects) -> _WatchedRegion:
-        """The region of a replica that leads. Begins to record its changes if that was not done before."""
+        """Return the watch state of a leader's region. Starts to record the region's changes if necessary."""
         known = self._regions.get(replica.region_id)
         if known is not None:
             if known.is_current(replica):

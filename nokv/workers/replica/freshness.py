@@ -1,14 +1,14 @@
 """Freshness says how old the applied state of a replica can be, so that the replica answers reads with `max_staleness`
 without the leader. Only the replica's own clock is used.
 
-If a ReadIndex round began at time t and the replica has applied its index, the replica has all writes that were
-acknowledged before t. This stays true whatever happens to leaders and members later. It also covers writes of these
-keys in other regions:
+If a ReadIndex round began at time t and the replica has applied the index that the round returned, the replica has all
+writes that were acknowledged before t. This stays true whatever happens to leaders and members later. It also holds for
+writes that other regions have accepted for the replica's keys:
 
 - Another region accepts writes of the keys only after a split or a freeze was committed in this region's log. If this
   happened before t, the replica has applied the entry, and refuses the keys.
 - A merge into this region brings all writes of the new keys. A snapshot replaces the state with a newer one.
-- Nothing is stored. A replica knows no round after a restart, after a move, or when a split has created it.
+- Nothing is stored. After a restart, a move or the split that created it, a replica starts without a confirmed round.
 """
 
 from typing import Final
@@ -21,8 +21,8 @@ CLOCK_SLOW_PERCENT_MAX: Final = 10
 
 
 def age_limit_ms(staleness_ms: int) -> int:
-    """The highest age by this node's clock that is certainly not above `staleness_ms`. The difference of two clock
-    values is up to a millisecond too small."""
+    """The highest age on this node's clock that guarantees a true age of at most `staleness_ms`. The difference of two
+    clock values can be up to a millisecond too small."""
     return staleness_ms * (100 - CLOCK_SLOW_PERCENT_MAX) // 100 - 1
 
 

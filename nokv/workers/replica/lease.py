@@ -54,7 +54,7 @@ class Lease:
 
     @property
     def trusts_clock(self) -> bool:
-        """Whether leases are enabled. If not, the clock may stop, and no read must depend on it."""
+        """Whether leases are enabled. If not, the clock may stop, so reads must not depend on it."""
         return self._length_ms > 0
 
     def begin_round(self, term: Term, now_ms: int, *, asker: bytes = b"") -> bytes | None:
@@ -75,7 +75,7 @@ class Lease:
 
     @property
     def next_round(self) -> int:
-        """Number of the next round, which is the first round that can prove a read that arrives now."""
+        """Number of the next round. Earlier rounds cannot prove that a read which arrives now is linearizable."""
         return self._rounds + 1
 
     def confirmed(self, context: bytes) -> int:

@@ -5,8 +5,8 @@ the disks of other stores.
 
 - A log always has all entries above the applied index of the last checkpoint, so that it can be replayed after
   a crash.
-- All replicas compact their logs at the same index, which a COMPACT entry contains. So each replica can send
-  missing entries to the same lagging replicas when it becomes leader.
+- All replicas compact their logs at the same index, which a COMPACT entry contains. So a new leader still has the
+  entries that the old leader kept for lagging replicas.
 - The newest `log_retain_entries` applied entries are kept, up to `log_retain_bytes`. With many regions, each
   region keeps a share of RETAINED_ENTRIES and RETAINED_BYTES, because all logs are read when the process
   starts.
@@ -39,7 +39,7 @@ class LogRetention:
         """All regions that share the log files."""
 
         self.floor = LogIndex(0)
-        """Index up to which the newest COMPACT entry allows to compact the log."""
+        """The log may be compacted up to this index, according to the newest COMPACT entry."""
         self.paused = False
         """Whether compaction is paused, because the log is being read from its beginning."""
 

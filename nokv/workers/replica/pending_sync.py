@@ -4,8 +4,8 @@ Votes, acknowledgements and a leader's own share of a quorum promise that data i
 acknowledgement were sent before the sync, a crash could break the promise. Vote requests wait too: a candidate must
 remember that it campaigned in this term.
 
-- A message is sent when the log is synced up to the position that it was assigned. Positions are assigned after
-  the records were flushed.
+- After its records are flushed, a message is assigned the log's position. The message is sent when the log is synced up
+  to that position.
 - Messages are sent in the order in which Raft created them.
 """
 
@@ -26,8 +26,8 @@ class PendingSync:
         self.restoring: SnapshotMetadata | None = None
         """The received snapshot that replaces the replica's state, until its data is installed."""
         self.restore_durable = False
-        """Whether the log durably records this snapshot. Until the log durably records a snapshot, the old state must
-        be kept for a crash."""
+        """Whether the log durably records this snapshot. Until then, the old state must be kept for recovery from a
+        crash."""
         self._restore_position = 0
 
         self._after_restore: list[Message] = []
@@ -65,7 +65,7 @@ class PendingSync:
             urgent |= message.term != known.term or message.vote != known.vote
             # A crash may keep only the first of these records. A replica that has an entry must know that preceding
             # membership changes are committed. A replica that did not know this would campaign among the old members.
-            # So each change is followed by a record that the change is committed.
+            # So each committed change is directly followed by a hard state with its index as the commit index.
             below = LogIndex(entries[0].index - 1) if commits_new else commit
             log.set_hard_state(HardState(message.term, message.vote, below))
         if entries:

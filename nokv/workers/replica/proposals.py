@@ -1,4 +1,4 @@
-"""Gathers the writes to one region in a pass, and proposes them to Raft as few log entries.
+"""Gathers the writes to one region in a pass, and proposes them to Raft in as few log entries as possible.
 
 This module also chooses the commit timestamps of one-phase writes, because the leader knows which reads it has
 answered.
@@ -8,8 +8,8 @@ answered.
 - A new leader proposes nothing before it has a timestamp floor (timestamp_floor.py).
 - Each write gets one reply: its result, a refusal, or OutcomeUnknown if the leadership is lost or the deadline
   passes.
-- An entry is identified by (incarnation, sequence). So an entry completes no request of this replica if another
-  store has proposed the entry, or this replica before a restart.
+- An entry is identified by (incarnation, sequence). So a replica never mistakes an entry of another store, or one from
+  before its own restart, for a pending proposal.
 - At most one small entry is in flight, as in Nagle's algorithm: writes that arrive during this time form the
   next entry. So the longer a round trip takes, the more writes an entry contains, and an idle region proposes
   at once.
@@ -160,8 +160,8 @@ class Proposals:
     def note_read(self, ts: Ts) -> None:
         """Record an answered snapshot read at `ts`. From now on, no write may commit at or below this timestamp.
 
-        Clients may read at commit timestamps, which lie between two timestamps of the oracle. If none is left before
-        the next one, writes wait for a new timestamp floor.
+        Clients may read at commit timestamps, which lie between two timestamps of the oracle. If no commit timestamp is
+        left between `ts` and the oracle's next timestamp, writes wait for a new timestamp floor.
         """
         self._max_read_ts = max(self._max_read_ts, ts)
         self.max_known_ts = max(self.max_known_ts, Ts(ts - ts % TS_STEP))
@@ -184,7 +184,8 @@ class Proposals:
     # ---- entries -----------------------------------------------------------------------------------------------------
 
     def propose(self, epoch: RegionEpoch) -> list[PendingWrite]:
-        """Propose the gathered writes as few entries, as far as the pipeline has room. Returns the refused writes."""
+        """Propose the gathered writes in as few entries as possible, until the pipeline is full. Returns the refused
+        writes."""
         refused: list[PendingWrite] = []
         pipeline = self.pipeline
         while self._gathered and self.has_timestamp_floor and not pipeline.full:
@@ -193,8 +194,8 @@ class Proposals:
             meter = pipeline.meter
             meter.queue.add(meter.now_us - self._gathered_since_us)
             batch = self._next_batch()
-            # The writes of one pass are concurrent, so their order is free. In the order of start_ts, each write gets a
-            # separate slot of timestamps (proto.ids.TS_STEP), and writes of the same key seldom need a later one.
+            # The writes of one pass are concurrent, so any order is correct. Sorted by start_ts, each write can commit
+            # in the gap after its own start_ts (proto.ids.TS_STEP), and writes of the same key seldom need a later gap.
             batch.sort(key=_start_ts)
             floor = self._max_read_ts
             commands = [(max(write.start_ts, floor) + 1 if write.assign_ts else 0, write.frame) for write in batch]
@@ -219,7 +220,8 @@ class Proposals:
         return self._propose_one(command.ADMIN, body, (waiter,), epoch)
 
     def propose_compaction(self, floor: LogIndex) -> bool:
-        """Propose that logs may be compacted up to `floor`. Returns False if Raft accepts no proposal now."""
+        """Propose a COMPACT entry, which lets all replicas compact their logs up to `floor`. Returns False if Raft
+        accepts no proposal now."""
         return self._propose_one(command.COMPACT, command.encode_index(floor), ())
 
     def _propose_one(self, marker: int, body: bytes, waiters: Sequence[Waiter], epoch: RegionEpoch = NO_EPOCH) -> bool:

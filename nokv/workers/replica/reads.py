@@ -52,8 +52,8 @@ class PendingRead:
         self.round = 0
         """The first ReadIndex round that proves this read."""
         self.proven_at: LogIndex | None = None
-        """Index that must be applied before the read is evaluated, once a round has succeeded. Later ReadIndex rounds
-        do not raise the `wait_index` of a read, because a replica that lags might never reach a rising index."""
+        """Index that must be applied before the read is evaluated, once a round has succeeded. Later rounds do not
+        raise this index, because a replica that lags might never reach a rising index."""
 
 
 class StaleRead(PendingRead):
@@ -110,8 +110,9 @@ class ReadQueue:
     def prove_stale(self, applied: LogIndex, now_ms: int) -> bool:
         """Prove the stale reads for which the state at `applied` is recent enough. The others wait for a round.
 
-        Returns whether a round should begin so that the next reads need not wait: half of the allowed age is used.
-        REQUIRES: the clock was read after all waiting reads had arrived, unlike the time at which the pass began.
+        Returns True if the newest round is older than half of a read's allowed age. A new round should then begin, so
+        that later reads need not wait.
+        REQUIRES: `now_ms` was read after all waiting reads had arrived. The start time of the pass is too early.
         """
         self.has_stale = wants_round = False
         for read in self._waiting:

@@ -133,13 +133,13 @@ class Replica:
         self.reads: Final = ReadQueue(self.lease)
         self._asker: Final = b"%x.%x." % (peer_id, incarnation)
 
-        # this term is stored, or waits to be stored
+        # state that is stored, or waits to be stored
         self.applied = applied
         self.applied_term = applied_term
         self.checkpointed = applied
         self.pending_sync: Final = PendingSync(peer_id, log)
 
-        # the applied index exists only in memory
+        # state that exists only in memory
         self.term = Term(0)
         self.leader = PeerId(0)
         self.leads = False
@@ -163,10 +163,10 @@ class Replica:
         not apply the entry. A replica that will be removed transfers its leadership and waits until it is deleted
         (replica_removal.py)."""
         self.published_region: Region | None = None
-        """The description of the region that a leader reports while a quorum may not know yet that a
-        peer was removed."""
+        """After a peer is removed, the leader reports this description of the region until a quorum knows of the
+        removal."""
         self.split_off: tuple[RegionId, ...] = ()
-        """Regions that were split off this one since the process started, for refusals."""
+        """Regions that were split off this one since the process started. EpochNotMatch errors list them."""
         self._snapshot_floors: Callable[[], Mapping[PeerId, LogIndex]] | None = None
         self.awaited_merge: CommitMerge | None = None
         """The merge in the next log entry, if this entry must wait because the replica of the other region has not
@@ -309,7 +309,7 @@ class Replica:
             self.timestamp_floor.received(ts, now_ms, version)
 
     def propose_empty(self) -> None:
-        """Propose an entry without effect. When the entry without effect is committed, a quorum durably knows which
+        """Propose an entry without effect. When this entry is committed, a quorum durably knows which
         earlier entries are committed."""
         with suppress(ProposalDropped):
             self.node.propose(b"")
@@ -377,7 +377,7 @@ class Replica:
         """Advance the Raft clock by one tick, and answer the requests that have timed out."""
         self.node.tick()
         if self._campaign_ticks:
-            # A leader whose message arrived in this pass must not be disturbed.
+            # Stop campaigning as soon as Raft knows a leader, even if its message arrived only in this pass.
             self._campaign_ticks = 0 if self.node.basic_status().lead else self._campaign_ticks - 1
             if self._campaign_ticks % CAMPAIGN_EVERY_TICKS == 1 or self.timestamp_floor.inherits:
                 self.campaign_again()
@@ -421,7 +421,7 @@ class Replica:
     # ---- one pass of the loop ----------------------------------------------------------------------------------------
 
     def propose(self, effects: Effects, now_ms: int) -> None:
-        """Propose the gathered writes as few entries, as far as the pipeline has room."""
+        """Propose the gathered writes in as few entries as possible, until the pipeline is full."""
         proposals = self.proposals
         if not len(proposals):
             return
@@ -554,8 +554,8 @@ class Replica:
             self.timestamp_floor.begin(self.term, self.region, effects)
 
     def _lose_leadership(self, effects: Effects) -> None:
-        """Reply to all waiting clients. The next leader may still commit writes that were proposed, but never writes
-        that were not."""
+        """Reply to all waiting clients. The next leader may still commit writes that were proposed. All other waiting
+        writes have certainly failed."""
         self.lease.drop()
         self.proposals.has_timestamp_floor = False
         self._answer_all(self.pipeline.abandon(), errors.OutcomeUnknown(self.region_id), effects)

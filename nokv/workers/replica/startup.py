@@ -63,8 +63,9 @@ def make_empty_replica(engine: Engine, region: Region) -> None:
 def begin_log(log: RaftLog, region: Region) -> bool:
     """Begin the log of a region that was created by a split. Returns False if the log already exists.
 
-    The first record follows the entry that split the region and precedes all votes and entries of the new region. So if
-    a crash loses the first record of the log, the replica has promised nothing yet, and may begin again.
+    In the worker's log, the first record of the new region follows the split entry and precedes all votes and entries
+    of the new region. So if a crash loses the first record of the log, the replica has promised nothing yet, and may
+    begin again.
     """
     if log.last_index() > 0:
         return False
@@ -78,7 +79,7 @@ def finish_restore(engine: Engine, log: RaftLog, checkpoint_bytes: int) -> None:
     snapshot, but the data is incomplete.
 
     Raises:
-        CorruptionError: the log begins behind the applied index, and there is no snapshot for the gap.
+        CorruptionError: the log lacks the entries that follow the applied index, and there is no snapshot for the gap.
     """
     region = stored_region(engine, log.region_id)
     assert region is not None

@@ -151,7 +151,7 @@ class RegionStateMachine:
         return results
 
     def record_changes(self, recent: RecentChanges | None) -> None:
-        """Record all changes from now on, or none."""
+        """Record all further changes in `recent`. None stops the recording."""
         self.recent, self._writer = recent, self._engine if recent is None else recent.writer
 
     @property

@@ -27,14 +27,15 @@ REQUEST_EVERY_TICKS: Final = 3
 """Ticks between two requests. Group 0 may be electing a leader at the same time."""
 
 CHECK_VALID_MS: Final = 1000
-"""Time for which the first appearance of a future timestamp is remembered."""
+"""How long FutureTimestampCheck remembers when it first saw a future timestamp."""
 
 
 class FutureTimestampCheck:
     """Checks a client's timestamp that is far ahead of this node's clock. Times are monotonic milliseconds.
 
-    The clock of this node may be wrong. So a timestamp is refused only if the oracle has issued a lower one after the
-    timestamp was first seen. Earlier replies of the oracle do not count, because its clock may have jumped since.
+    The clock of this node may be wrong. So a timestamp is refused only if the oracle's time is still too far below it
+    in a reply that arrived after the timestamp was first seen. Earlier replies of the oracle do not count, because its
+    clock may have jumped since.
     """
 
     def __init__(self) -> None:

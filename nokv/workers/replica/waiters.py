@@ -22,8 +22,8 @@ class PendingWrite(Waiter, gc=False):
     assign_ts: bool = False
     """Whether the leader chooses the commit timestamp."""
     observes: bool = False
-    """Whether the write depends on the data at `start_ts`, so that it counts as a snapshot read there."""
+    """Whether the write depends on the data at `start_ts`, so that it counts as a snapshot read at `start_ts`."""
     work_bytes: int = 0
-    """Cost of applying the write, in bytes beyond the frame's length, for the limit of an entry."""
+    """Cost of applying the write, as extra bytes that count towards the size limit of an entry."""
     cost_bytes: int = 0
     """Length of the frame plus `work_bytes`. Set when the write is gathered."""

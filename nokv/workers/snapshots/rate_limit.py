@@ -8,15 +8,15 @@ from typing import Final
 NOTHING_DUE_MS: Final = 1 << 62
 """Due time if there is no work."""
 CATCH_UP_MS: Final = 20
-"""Maximum delay that is made up for. Timers and other work delay each piece a little. Without a correction for these
-delays, the average rate would be lower than configured."""
+"""Maximum delay for which the limiter compensates. Timers and other work delay each piece a little. Without a
+correction for these delays, the average rate would be lower than configured."""
 
 
 class RateLimit:
     """Determines when the next piece of background work may be done. Times are monotonic milliseconds."""
 
     def __init__(self, bytes_per_s: int, *, pause_ms_max: int) -> None:
-        """`pause_ms_max` is the longest pause after one piece. The longest pause ensures progress even at the lowest
+        """`pause_ms_max` is the longest pause after one piece. This cap ensures progress even at the lowest
         rate."""
         self.bytes_per_s = bytes_per_s
         """The allowed rate, which may be changed at any time."""

@@ -8,12 +8,11 @@ nokv.storage.snapshot describes how a crash at any step leaves the old state or 
   the overlap must be applied first. The exception is a replica whose region was merged into the snapshot's
   region. A replica of a merged region ends when Raft's decision to accept the snapshot is in the log, because
   this store will no longer apply the merge itself.
-- From its first chunk on, a snapshot reserves its range. No other replica gets keys of this range. A replica
-  that the snapshot will end remains until then.
-- Raft is offered a snapshot only when a checkpoint contains the complete snapshot. The last chunk is
-  acknowledged only after a checkpoint contains the complete snapshot. The last chunk is not even staged while a
-  replica that the snapshot replaces or ends can still apply entries. So the checkpoint with the complete
-  snapshot also contains the regions that these entries have split off.
+- From its first chunk on, a snapshot reserves its range. No other replica gets keys of this range. A replica of a
+  merged region stays until the snapshot ends it.
+- The receiver acknowledges the last chunk and offers the snapshot to Raft only after a checkpoint contains the complete
+  snapshot. The last chunk is not even staged while a replica that the snapshot replaces or ends can still apply
+  entries. So the checkpoint with the complete snapshot also contains the regions that these entries have split off.
 - While a checkpoint is running, chunks wait in memory: at most SNAPSHOT_WINDOW for each region.
 - After a restart, the transfer continues after the staged chunks, if the sender still exists.
 """
@@ -97,7 +96,7 @@ class IncomingSnapshot:
         self.offered = False
         """Whether the snapshot was offered to Raft."""
         self.ended_absorbed = False
-        """Whether the replicas that the snapshot ends have ended."""
+        """Whether the replicas of regions that were merged into the snapshot's region have been ended."""
         self.installer: SnapshotInstaller | None = None
         """Installs the snapshot. None until Raft has accepted the snapshot."""
 
@@ -152,8 +151,8 @@ class SnapshotReceiver:
 
     @property
     def receivers(self) -> Iterable[Replica]:
-        """The replicas that receive a snapshot. Replicas that receive a snapshot need a pass after `tick`, which may
-        have offered the snapshot to Raft."""
+        """The replicas that receive a snapshot. They need a pass after `tick`, which may have offered the snapshot to
+        Raft."""
         return [snapshot.replica for snapshot in self._incoming.values()]
 
     def snapshot_range(self, region_id: RegionId) -> Region | None:
@@ -174,7 +173,7 @@ class SnapshotReceiver:
         )
 
     def resume(self, replica: Replica, now_ms: int) -> None:
-        """Continue the transfer to a replica that starts, after the chunks that were staged for it.
+        """Resume the transfer to a starting replica with the first chunk that is not staged yet.
 
         The staged chunks do not count as durable. If a replica starts again because its
         move was cancelled, the chunks may still be in the open transaction.
@@ -325,8 +324,8 @@ class SnapshotReceiver:
                 self._ack_staged(snapshot)
 
     def tick(self, now_ms: int) -> None:
-        """Offer durable snapshots to Raft, begin to install accepted ones, repeat acknowledgements, and drop snapshots
-        that do not continue."""
+        """Offer durable snapshots to Raft, begin to install accepted ones, repeat acknowledgements, and drop stalled
+        snapshots."""
         for region_id, snapshot in tuple(self._incoming.items()):
             replica = snapshot.replica
             if snapshot.installer is not None:

@@ -2,13 +2,13 @@
 served.
 
 - A chunk has about raft.snapshot_piece_bytes.
-- Each replica gets at most one transfer at a time. A transfer reads one checkpoint, and ends with the
+- Each replica gets at most one transfer at a time. A transfer reads one checkpoint, and ends if the sender loses the
   leadership.
 - A transfer has at most SNAPSHOT_WINDOW chunks without an acknowledgement. One pass of the loop reads at most
   one chunk. No chunk is read ahead. Only the position of each chunk is kept in memory, so lost chunks can be
   read again.
-- The sender tells Raft if a transfer fails. If the transfer succeeds, Raft gets an acknowledgement of the
-  receiving replica itself.
+- The sender tells Raft if a transfer fails. If the transfer succeeds, the receiving replica itself sends the
+  acknowledgement to Raft.
 """
 
 from dataclasses import dataclass
@@ -40,8 +40,9 @@ from nokv.workers.transport.large_frame import LargeFrame
 RESEND_MS: Final = 1000
 """Time without an acknowledgement after which chunks are sent again."""
 SILENCE_MS_MAX: Final = 20_000
-"""Time without an acknowledgement after which a transfer fails. The checkpoint of a transfer prevents old pages from
-being used again, so a transfer must not wait for ever. A receiver's checkpoint takes less time even on a slow disk."""
+"""Time without an acknowledgement after which a transfer fails. While a transfer reads its checkpoint, the engine
+cannot reuse old pages, so a transfer must not wait for ever. A receiver's checkpoint takes less time even on a slow
+disk."""
 TRANSFERS_MAX: Final = 4
 """Maximum number of transfers of one worker at a time. Each transfer keeps a reader of the engine open, and all
 transfers share the allowed rate."""
@@ -110,7 +111,8 @@ class SnapshotSender:
         self._transfers: dict[tuple[RegionId, PeerId], Transfer] = {}
         self._last_number = 0
         self.wants_checkpoint = False
-        """Whether a transfer waits because the last checkpoint does not contain the present members."""
+        """Whether a transfer waits for a new checkpoint, because the last one lacks the receiving member or does not
+        match Raft's snapshot."""
 
         self.statistics = SenderStatistics()
 

@@ -6,8 +6,8 @@ socket looks as before. A protocol error occurs when only one side uses CURVE, w
 key of this store yet, or when another program used the port for a moment.
 
 - A store is reported as unreachable after FAILURES_MAX failed attempts in a row, until a handshake succeeds.
-- If a socket has lost its connection and does not announce another attempt between two calls of `update`,
-  libzmq has given it up.
+- A socket counts as given up by libzmq if it has lost its connection and reports no new attempt between two calls of
+  `update`.
 - No call blocks. libzmq pauses between its attempts, which limits the number of events.
 """
 

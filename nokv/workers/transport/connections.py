@@ -43,7 +43,8 @@ class Connections:
         self._given_up: dict[StoreId, StoreInfo] = {}
         """Stores whose socket is opened again at the next call of `update`."""
         self._refused: dict[StoreId, StoreInfo] = {}
-        """Store to which no connection is possible -> the description of the store for which this was found."""
+        """Store -> its description when `_refuse` last logged an error for it. This only suppresses repeated log lines,
+        and does not prevent further attempts to connect."""
 
     def follow(self, stores: Mapping[StoreId, StoreInfo]) -> None:
         """Keep connections to exactly these stores, at their current addresses."""
@@ -67,7 +68,7 @@ class Connections:
         return True
 
     def update(self) -> DialFigures:
-        """Return the figures of the connections, and open those again that libzmq has given up.
+        """Return the figures of the connections, and reopen the sockets that libzmq has given up.
 
         `update` is called once a second, which is also the pause between two attempts to open a socket.
         """
@@ -108,8 +109,8 @@ class Connections:
             self._refuse(info, DialFault.BAD_ADDRESS)
 
     def _refuse(self, info: StoreInfo, fault: DialFault) -> None:
-        """Open no socket to a store until its description changes. The reason why no socket is opened
-        is logged once."""
+        """Report to the monitor that a store's address or key is unusable. The error is logged only if the store's
+        description has changed since the last such error. The next call of `follow` tries to connect again."""
         if self._refused.get(info.id) != info:
             self._refused[info.id] = info
             log.error("store %d cannot be reached at %r: %s", info.id, info.peer_addr, fault.value)

@@ -5,8 +5,8 @@ messages for which neither clients nor replicas wait are combined with later one
 
 - A message to a replica whose store is unknown is dropped. Raft treats a dropped message like one that the
   network has lost.
-- The request id of each frame is the store of the sender, for receivers that do not know the sending replica
-  yet.
+- The request id field of each frame carries the sender's store id, so that a receiver can reply to a replica that it
+  does not know yet.
 - Snapshots are not sent as Raft messages but in chunks (snapshots/sender.py). If a snapshot cannot be sent, it
   is reported to Raft as failed.
 """
@@ -27,10 +27,11 @@ GROUP_MESSAGE_KINDS: Final = {
     MessageType.HEARTBEAT: GroupMessageKind.HEARTBEAT,
     MessageType.HEARTBEAT_RESP: GroupMessageKind.HEARTBEAT_RESP,
 }
-"""Messages that are sent within the group heartbeats (store_heartbeats.py), if the effects collect those."""
+"""Messages that are sent within the group heartbeats (store_heartbeats.py), if the Effects object collects group
+messages."""
 
 UNKNOWN_PEERS_MAX: Final = 64
-"""Maximum number of remembered replicas that are not members of the region according to the applied entries."""
+"""Maximum number of replicas outside the applied membership whose stores are remembered (`remember_store`)."""
 
 
 class RaftSender:
@@ -87,7 +88,7 @@ class RaftSender:
         matches = self._node.match_indexes()
         self._large_appends.tick(matches)
         voters = [peer.id for peer in region.peers if peer.role is PeerRole.VOTER]
-        if len(voters) != len(matches):  # no leader, or a joint configuration
+        if len(voters) != len(matches):  # not the leader, a joint configuration, or a learner
             voters = []
         self.batcher.choose_delayed(voters, matches, last_index)
 
@@ -122,8 +123,9 @@ class AppendBatcher:
     - Only appends at the end of the log are delayed, so a follower that catches up is not slowed down.
 
     Args:
-        own_id: the replica that sends. lazy_appends: maximum number of delayed appends to one follower. With a further
-            append, all delayed appends are sent. 0 disables delays.
+        own_id: the replica that sends.
+        lazy_appends: maximum number of delayed appends to one follower. With a further append, all delayed appends are
+            sent. 0 disables delays.
     """
 
     def __init__(self, own_id: PeerId, *, lazy_appends: int) -> None:
@@ -154,7 +156,7 @@ class AppendBatcher:
         return ()
 
     def commit_known(self, peer: PeerId) -> None:
-        """Record that another message tells this replica the commit index, so that no separate message is sent."""
+        """Record that another message carries the commit index to `peer`, so that no separate message is sent."""
         self._commits.pop(peer, None)
 
     def stop_delaying(self) -> None:
@@ -176,7 +178,8 @@ class AppendBatcher:
         """Choose the followers whose appends may be delayed. Called at each tick.
 
         Args:
-            voters: of the region. Empty if no message may be delayed: there is no leader, or a joint configuration.
+            voters: the region's voters. Empty if no entries may be delayed: on a follower, in a joint configuration, or
+                while the region has a learner.
             matches: how much of the log each replica is known to have.
             last_index: the end of the log.
         """
@@ -201,7 +204,7 @@ class LargeAppends:
 
     The size of an append is not the only criterion, because appends to a replica must arrive in order. If an append
     overtakes another one, the receiver rejects it, and the leader sends all entries after the last acknowledgement
-    again. So appends to a replica change the connection only when no append is on its way.
+    again. So appends to a replica switch connections only when none is in flight.
     """
 
     def __init__(self, matches: Callable[[], Mapping[PeerId, LogIndex]]) -> None:

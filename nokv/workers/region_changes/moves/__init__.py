@@ -1,7 +1,7 @@
 """Moves of replicas between the workers of one node.
 
 Each worker has its own log and its own engine, so a replica is moved by copying it. The replica is served during the
-copy. Only while the last entries of a replica are copied, requests wait for a few round trips and syncs. The node's
+copy. Requests wait only while the last entries are copied, which takes a few round trips and syncs. The node's
 manifest coordinates the move, and its catalog says which worker has the replica::
 
     manifest                       source worker                          target worker
@@ -22,10 +22,10 @@ A crash at any time leaves exactly one replica. Each worker stores a `MoveRecord
 no replica, in the same transaction as the data. When a worker starts, the manifest tells it which replicas the catalog
 assigns to it, and the worker completes or undoes interrupted moves (`recover_moves`):
 
-- Before the catalog names the target worker, the replica belongs to the source. After a restart, the source
-  serves the replica again, and the target deletes its copy.
-- After the catalog names the target worker, the replica belongs to the target, whose copy is complete and
-  durable by then. The source deletes its own data of the replica.
+- Until the catalog assigns the replica to the target worker, the replica belongs to the source. After a restart, the
+  source serves the replica again, and the target deletes its copy.
+- The catalog assigns the replica to the target only when the copy is complete and durable. From then on, the replica
+  belongs to the target. The source deletes its own data of the replica.
 - A worker that waits for the decision repeats its progress report in every tick. The worker waits as long as
   necessary, because neither a stopped replica nor a complete copy may be used before the decision.
 - If the target does not answer or refuses the copy, or if the region changes, the move ends, and the source

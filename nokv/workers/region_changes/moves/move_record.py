@@ -37,9 +37,9 @@ START_RECORDS: Final = 250
 """Number of records that a starting worker deletes between two checks of the size of the open transaction."""
 START_DIRTY_BYTES_MAX: Final = 512 << 10
 """Size of the open transaction after which a starting worker writes a checkpoint. The engine refuses a checkpoint
-unless the disk has space for all pages that it might write, and a refusal ends the process. So the transactions are
-small: some 10 MiB are needed. The disadvantage is a larger number of syncs: 300,000 records took 16 s instead of 7
-s on a busy disk."""
+unless the disk has space for all pages that it might write, and a refusal ends the process. With transactions this
+small, about 10 MiB of free space is enough. The disadvantage is a larger number of syncs: 300,000 records took 16 s
+instead of 7 s on a busy disk."""
 
 LOG_BYTES: Final = 1 << 20
 """Number of bytes of log entries that are copied at a time."""
@@ -104,7 +104,7 @@ def begin_copy(engine: Engine, wal: Wal, region: Region) -> RaftLog:
 
 
 def log_base(log: RaftLog) -> SnapshotMetadata:
-    """The entry before the first one of a log, and the members. The index of the preceding entry is 0 if no entry was
+    """The index and term that precede the first entry of a log, and the members. The index is 0 if no entry was
     ever removed from the log."""
     _hard_state, conf_state = log.initial_state()
     base = LogIndex(log.first_index() - 1)

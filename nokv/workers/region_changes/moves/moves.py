@@ -60,7 +60,7 @@ DISK_FULL: Final = "the disk is nearly full"
 BUSY: Final = "the region is being split or merged, or its members are being changed"
 
 NOT_LOGGED: Final = 1 << 62
-"""Value instead of a log position: the log will be deleted after the next checkpoint."""
+"""Placeholder for `_Deletion.log_position` until the region's log is deleted, after the next checkpoint."""
 
 
 @dataclass
@@ -80,7 +80,7 @@ class _Deletion:
     record: MoveRecord
     data: RangeDeletion
     log_position: int
-    """Position of the deletion of the region's log in the worker's log."""
+    """Position in the worker's log of the record that deletes the region's log."""
 
 
 class WorkerMoves:
@@ -168,7 +168,7 @@ class WorkerMoves:
 
     @property
     def wants_sync(self) -> bool:
-        """Whether the pause of a region lasts until the log is synced."""
+        """Whether a region that is paused for a move waits for a log sync."""
         return bool(self._incoming) and any(copy.wants_sync for copy in self._incoming.values())
 
     @property
@@ -182,8 +182,8 @@ class WorkerMoves:
     def occupies(self, region: Region) -> bool:
         """Whether a copy or the data of a former replica prevents a new replica of a region here.
 
-        A copy does so if its range overlaps the region's range, or if it belongs to the same region, because records
-        are found by the region's id.
+        A copy prevents the replica if their ranges overlap. It also does if both belong to the same region, because
+        records are found by the region's id.
         """
         if region.id in self._deletions:
             return True
@@ -346,7 +346,7 @@ class WorkerMoves:
         self._report(message.id, message.region_id, MoveStage.COPYING, effects, now_ms)
 
     def _advance(self, outgoing: OutgoingCopy, effects: Effects, now_ms: int) -> None:
-        """Open the checkpoint from which the replica is copied, or stop the replica, if its turn has come."""
+        """Open the checkpoint from which the replica is copied, and stop the replica when little is left to send."""
         try:
             outgoing.check()
             outgoing.open()
@@ -490,7 +490,7 @@ class WorkerMoves:
     # ---- output ----------------------------------------------------------------------------------------------------
 
     def _acknowledge(self, copy: IncomingCopy, effects: Effects, now_ms: int) -> None:
-        """Tell the source and the manifest how far an incoming copy is."""
+        """Report the progress of an incoming copy to the source and the manifest."""
         # a source that has stopped the replica ignores this refusal
         refused = DISK_FULL if self.disk_full and not copy.ready else ""
         self._send_ack(copy.source, CopyAck(copy.id, copy.region_id, copy.next_chunk, copy.durable, refused), effects)
@@ -517,8 +517,8 @@ class WorkerMoves:
         is_target: bool = False,
         copied_bytes: int = 0,
     ) -> None:
-        """Report progress to the manifest. Changes are reported at once, and moves that wait for a decision in each
-        tick."""
+        """Report progress to the manifest. A change is reported at once. A move that waits for a decision is reported
+        in each tick."""
         last = self._reported.get(region_id)
         if stage is MoveStage.COPYING and last is not None and last[0] is stage and now_ms - last[1] < REPORT_MS:
             return

@@ -82,7 +82,8 @@ class OutgoingCopy:
         self._host: Final = host
         self._view: View | None = None
         self._initial_commit: Final = replica.commit
-        """Commit index when the move began. Entries that a crash has undone are below this index."""
+        """Commit index when the move began. Any entries that must be applied again after a crash are at or below this
+        index."""
         self._extent: Final = extent_of(replica.region)
 
         # position of the next chunk
@@ -137,9 +138,9 @@ class OutgoingCopy:
     def open(self) -> None:
         """Open the last checkpoint, if it contains the region as it is now. REQUIRES: no checkpoint is running.
 
-        Waits until the replica has applied the entries that were committed when the move began. The entries that were
-        committed before the move may include a split that a crash has undone. The log of the new region is in this
-        worker, so no other worker can repeat the split.
+        Waits until the replica has applied the entries that were committed when the move began. These entries may
+        include a split that a crash has undone. The log of the new region is in this worker, so no other worker can
+        repeat the split.
         """
         behind = self.replica.applied < self._initial_commit and self.replica.can_catch_up
         if self._view is not None or self._next_number or behind:

@@ -80,7 +80,7 @@ class IncomingCopy:
 
     @property
     def wants_sync(self) -> bool:
-        """Whether the pause lasts until the log is synced."""
+        """Whether the paused region waits for a sync of this worker's log."""
         return bool(self._tail_position) and self._synced < self._tail_position
 
     @property

@@ -1,7 +1,7 @@
 """Control plane: the rules of group 0, the Raft group that decides what all regions must agree on.
 
 The manifest process of every store hosts a replica of group 0 (region id 0). So a cluster needs no separate placement
-driver or timestamp service, and it keeps both as long as a majority of the voters runs. The package `nokv.control` is
+driver or timestamp service, and both functions are available as long as a majority of the voters runs. This package is
 pure and deterministic: it has the state machine and the decisions of the leader. `nokv.manifest` runs the state machine
 and the decisions, and does the I/O.
 
@@ -45,15 +45,14 @@ Why no timestamp is issued twice
 Before a leader issues timestamps, it commits ExtendTsoWindow(until) in its own term, and it issues only below `until`.
 The leader learns that ExtendTsoWindow is committed by applying it. Let A and B be two leaders, B in the later term.
 
-1. B begins to issue only after it has applied an entry of its own term. When B has applied an entry of its own term, B
-   has applied all earlier entries too. By Raft's leader completeness, B's log includes every entry that A could know to
-   be committed.
+1. B begins to issue only after it has applied an entry of its own term. By then B has applied all earlier entries too.
+   By Raft's leader completeness, B's log includes every entry that A could know to be committed.
 2. So every window from which A has issued ends at or below the `tso_ahead` of B.
 3. B issues only at or above this `tso_ahead`. No clock is part of the argument.
 
 If A becomes the leader again before it has noticed B, it applies B's ExtendTsoWindow before it serves anything in its
-new term. The entry names the process that proposed it, so A's oracle stops, and A must start it again with the new
-`tso_ahead`. The comparison uses the proposer because two leaders can request the same `until`.
+new term. The entry names its proposer, so A sees that the window is not its own. A's oracle stops, and A must restart
+the oracle with the new `tso_ahead`. The comparison uses the proposer because two leaders can request the same `until`.
 
 Why timestamps also rise in real time
 -------------------------------------
@@ -63,11 +62,11 @@ timestamps only while it has the **leader lease** of group 0 (nokv.workers.repli
 elected until the lease ends.
 
 - The lease uses a clock that also counts the time in which the machine is suspended. The lease is checked with a
-  reading of this clock taken *after* the request arrived, best after the timestamps were issued. If the process is
+  reading of this clock taken *after* the request arrived, ideally after the timestamps were issued. If the process is
   suspended between this check and the reply, the client gets a late answer to an old request, which is correct: the
   timestamp was the newest one at some moment between request and reply.
-- No clock counts the time in which a hypervisor has paused a virtual machine. For virtual machines that a hypervisor
-  may pause, set `raft.leases=false`.
+- No clock counts the time in which a hypervisor has paused a virtual machine. If the hypervisor may pause your nodes,
+  set `raft.leases=false`.
 - Without a lease (switched off, or during a leader transfer), requests wait for a ReadIndex round that begins after
   they arrived, like reads.
 
@@ -92,8 +91,8 @@ Clocks
 The order of timestamps needs no clock. The physical part of timestamps exists so that the age of a lock and the expiry
 of a value can be computed. The oracle has its own clock, which never goes back. The oracle's clock follows the median
 of the wall clocks of group 0's voters, which they send in their heartbeats (nokv.manifest.group_zero.oracle). If the
-oracle followed only the clock of its leader, one store with a clock two hours ahead would expire the values of the next
-two hours as soon as it led.
+oracle followed only the clock of its leader, one store with a clock two hours ahead would, on becoming the leader,
+expire all values that are due in the next two hours.
 
 - The median is ahead of the oracle: the oracle's clock jumps to it. The cluster may have been off for a month.
 - The median is behind, after a change of the leader for example: the oracle's clock runs at half speed until the median
@@ -103,7 +102,7 @@ two hours as soon as it led.
   continues from its last window at normal speed. A new cluster starts with the clock of its leader.
 - Most clocks jump ahead by a year: the oracle follows, because this looks like a cluster that was off for a year.
   Values and locks that exist at that moment expire early, and transactions start again. Readings beyond the year 3084
-  (PHYSICAL_MS_MAX) are not followed, because a single one could use up the 46 bits for ever.
+  (PHYSICAL_MS_MAX) are not followed, because a single such reading could exhaust the 46 bits for ever.
 
 Jumps of the clocks are counted, and `status` and `doctor` name a node whose clock differs from the median.
 
@@ -116,8 +115,8 @@ value.
 
 Issued timestamps are multiples of 16 (TS_STEP). So S + 1 to S + 15 meet all three conditions. If the key already has a
 newer commit, a blind write may get a higher commit timestamp, up to 15 above the newest timestamp that the leader of
-the region knows to be issued (`ts_limit` in nokv.proto.command). A new leader of a region knows none, so it first
-requests a timestamp from the oracle (PEER_TSO), which is above all reads that earlier leaders have answered.
+the region knows to be issued (`ts_limit` in nokv.proto.command). A new leader of a region knows no issued timestamp, so
+it first requests one from the oracle (PEER_TSO). That timestamp is above all reads that earlier leaders have answered.
 
 Design decisions
 ----------------
@@ -130,7 +129,7 @@ Design decisions
 Modules
 -------
 Replicated state: `state` (the state machine), `directory`, `allocator` (ids), `store_lifecycle` (states of stores),
-`safe_point`. Leader of group 0: `tso` (the oracle), `voters` (which stores vote in group 0), `schedulers` (what should
-change, by a `cluster_view`), `operations` and `steps` (how these changes are carried out). Every store: `heartbeats`,
+`safe_point`. Leader of group 0: `tso` (the oracle), `voters` (which stores vote in group 0), `schedulers` (plan changes
+from a `cluster_view`), `operations` and `steps` (how these changes are carried out). Every store: `heartbeats`,
 `change_detector` and `resync_backoff`.
 """

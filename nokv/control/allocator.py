@@ -12,11 +12,12 @@ from nokv.proto.errors import InvalidArgument, LimitExceeded
 FIRST_ID: Final = 1
 
 IDS_COUNT_MAX: Final = 65_536
-"""Maximum number of ids in one allocation. Replicas check the maximum number of ids when they apply the entry, so it
-must not differ between nodes."""
+"""Maximum number of ids in one allocation. Replicas check this limit when they apply the entry, so it must not differ
+between nodes."""
 
 ID_MAX: Final = (1 << 63) - 1
-"""Highest id. So ids fit into signed integers of 64 bits. At a million ids a second they last for 290,000 years."""
+"""Highest id, chosen so that ids fit into signed integers of 64 bits. At a million ids a second they last for 290,000
+years."""
 
 
 class IdAllocator:

@@ -23,7 +23,8 @@ class ChangeDetector:
     def unchanged(self, name: object, *inputs: object) -> bool:
         """Whether the pass `name` can be skipped, because the inputs are the same as in the last call.
 
-        Objects are compared by identity, because their owners create new ones for each change, and numbers by value.
+        Numbers are compared by value. Other objects are compared by identity, because their owners create a new object
+        for each change.
         """
         old = self._inputs.get(name, ())
         self._inputs[name] = inputs

@@ -81,8 +81,8 @@ class RegionView(Struct, frozen=True):
 
     @property
     def pending_stores(self) -> tuple[StoreId, ...]:
-        """The stores on which pending operations create replicas. In an expected view, the peers of these replicas
-        have no id yet."""
+        """The stores on which pending operations create replicas. In `OperationQueue.expected_view`, the peers of these
+        replicas have no id yet."""
         return tuple(peer.store_id for peer in self.description.peers if not peer.id)
 
     @property

@@ -8,8 +8,8 @@ regions report changes.
   directory and its clients never disagree about which region is newer.
 - Leaders are hints. The hint with the highest term counts, and hints are not replicated.
 - Clients (`routes`, `first`) never see a gap after a split or a merge. The regions of a split are reported one
-  after the other. Until all new regions are listed, clients get the old region, whose leader names the new
-  ones.
+  after the other. Until all new regions are listed, clients get the old region. Its leader then tells them about the
+  new regions.
 """
 
 from collections.abc import Iterable, Iterator
@@ -187,7 +187,8 @@ class Directory:
         return overlapping
 
     def _covering(self, *changed: Region) -> _Outdated:
-        """The range around some regions, as clients see it, that no old or new region crosses."""
+        """The smallest range that contains the `changed` regions and cuts through no old or new region, with the routes
+        that clients get for it."""
         start, end = min(region.start for region in changed), _highest_end(region.end for region in changed)
         while True:
             routes = tuple(self._readable(start, end))
@@ -224,8 +225,8 @@ class Directory:
     def new_descriptions(self, reported: Iterable[Region]) -> tuple[Region, ...]:
         """The reported descriptions that would change the directory, in the order in which they must be proposed.
 
-        The descriptions are proposed in key order. The first region of a split must come before the other ones, because
-        its old description overlaps them.
+        The descriptions are proposed in key order. The first region of a split must be proposed first, because its old
+        description overlaps the other new regions.
         """
         fresh = [region for region in reported if region_fault(region) is None and self._is_newer(region)]
         return tuple(sorted(fresh, key=lambda region: (region.start, region.id)))

@@ -5,7 +5,7 @@ each store, `HeartbeatDelta` leaves out information that the receiver already ha
 measure the network.
 
 - Heartbeats are not replicated. A new leader of group 0 has complete information after one heartbeat interval.
-- Incarnations have no order, so the heartbeat that arrives last counts.
+- Incarnations have no order, so of two heartbeats from different incarnations, the one that arrives last wins.
 - Ages are measured with the clock of the receiver.
 """
 
@@ -154,9 +154,9 @@ class HeartbeatDelta:
 class RoundTrips:
     """Measures the round trip to each other store, in microseconds.
 
-    A heartbeat contains the sender's stopwatch. The receiver returns the value of the stopwatch in its next heartbeat,
-    with the time for which it has held the value. The sender computes the round trip from its own stopwatch, so the
-    stopwatches of two stores are never compared.
+    A heartbeat contains a reading of the sender's stopwatch. The receiver echoes this reading in its next heartbeat,
+    together with the time that has passed since the reading arrived. The sender computes the round trip from its own
+    stopwatch, so the stopwatches of two stores are never compared.
     """
 
     def __init__(self, store_id: StoreId, began_us: int = 0) -> None:
@@ -183,7 +183,8 @@ class RoundTrips:
         """Time at which this process sent the last heartbeat that the other store has received. 0 if that store has
         received none.
 
-        `at_us` and `now_ms` must be the same moment, on the stopwatch and on the clock of the result.
+        `at_us` and `now_ms` must be the same moment: `at_us` on the stopwatch, `now_ms` on the clock that the result
+        uses.
         """
         for store_id, sent_us, _held_us in heartbeat.echoes:
             if store_id == self._store_id and sent_us >= self._began_us:

@@ -6,8 +6,8 @@ replicas moved at once, the cluster could not serve requests. So the plans of sc
 - For each region, at most one operation of a kind is queued or running. A full queue drops further plans.
 - A tick starts at most `burst` operations. Two operations of one kind on one region are `cooldown_ms` apart.
 - A step is complete when the cluster has the state that the step describes (steps.py), whatever has caused this
-  state. Until the step is complete, its request is repeated every STEP_RETRY_MS. Replies only explain why the
-  step must wait, unless they say that a repetition cannot help.
+  state. Until the step is complete, its request is repeated every STEP_RETRY_MS. A reply normally only explains why the
+  step must wait. Only a permanent refusal ends the operation.
 - Every operation ends as done, cancelled or timed out.
 - The queue is not replicated. A new leader of group 0 starts with an empty queue, and its schedulers make new
   plans.
@@ -27,8 +27,8 @@ from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind, OperationState, OperationStatus, QueueStatus
 
 STEP_RETRY_MS: Final = 2_000
-"""Time between two requests for the same step. The time between two requests is as long as two heartbeat intervals, so
-that a success is known before the step is repeated."""
+"""Time between two requests for the same step. It equals two heartbeat intervals, so that a success is known before the
+step is repeated."""
 
 RUNNING_MAX: Final = 64
 """Maximum number of operations that run at the same time."""

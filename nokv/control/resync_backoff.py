@@ -1,8 +1,8 @@
-"""Decides when a sender of changes repeats its complete state.
+"""Decides when a process that normally sends only changes sends its complete state again.
 
 Heartbeats contain only what has changed, and a heartbeat can be lost. So the complete state is sent RESYNC_MS after a
-change, and then again after pauses that double up to RESYNC_MS_MAX. So an idle node with a thousand regions rarely
-sends its complete state.
+change, and then again after pauses that double up to RESYNC_MS_MAX. As a result, an idle node with a thousand regions
+rarely sends its complete state.
 """
 
 from typing import Final

@@ -6,8 +6,7 @@ safe point  Regions refuse reads and new transactions below the safe point. A re
             entry of its log.
 holder      A client that still needs to read old versions, for a long snapshot or a backup. A holder holds a timestamp
             for a limited time, and can renew this hold.
-cleared     A region is cleared up to T if no transaction that began below T has a lock in the region, or can still get
-            one.
+cleared     A region is cleared up to T if transactions that began below T have no lock in it and can get none.
 collection  Regions delete the versions that are invisible for reads at the collection's timestamp and above.
 
 Why there are two timestamps
@@ -48,8 +47,8 @@ from nokv.proto.ids import LATEST, RegionId, Ts, ts_of
 from nokv.proto.region import RegionEpoch
 
 HOLDERS_MAX: Final = 1024
-"""Maximum number of holders. Each renewal writes all holders, with about 40 bytes each. Replicas check the maximum
-number of holders when they apply the entry, so it must not differ between nodes."""
+"""Maximum number of holders. Each renewal writes all holders, with about 40 bytes each. Replicas check this limit when
+they apply the entry, so it must not differ between nodes."""
 
 NAME_BYTES_MAX: Final = 64
 """Maximum length of a holder's name."""
@@ -157,8 +156,8 @@ class SafePointSchedule:
         self._next_advance_ms = 0
 
     def record_reports(self, routes: Iterable[RegionRoute]) -> None:
-        """Record the timestamps up to which the regions that a store leads are cleared. Only newer reports replace
-        older ones."""
+        """For each region that a store leads, record up to which timestamp the region is cleared. Only newer reports
+        replace older ones."""
         for route in routes:
             known = self._reports.get(route.region.id)
             epoch = route.region.epoch
@@ -172,8 +171,8 @@ class SafePointSchedule:
     ) -> AdvanceSafePoint | None:
         """The command that raises the safe point, if it is due.
 
-        `tso_ahead` is the timestamp at which the oracle of the next leader could begin. The safe point stays below it,
-        so that no new transaction is too old from the start.
+        `tso_ahead` is the timestamp at which the oracle of the next leader could begin. The safe point stays below
+        `tso_ahead`, so that no new transaction starts below the safe point.
         """
         target_ms = clock_ms - self._lifetime_ms
         if not self._interval_ms or target_ms <= 0 or now_ms < self._next_advance_ms:
@@ -196,7 +195,7 @@ class SafePointSchedule:
         return AdvanceCollection(min(cleared, safe_point.ts))
 
     def cleared_ts(self, directory: Directory) -> Ts:
-        """The timestamp up to which every region is cleared. The timestamp is computed again only after changes."""
+        """The timestamp up to which every region is cleared. The result is cached until something changes."""
         if not self._changes.unchanged("cleared", directory, directory.changes, self._reports_version):
             whole = directory.fault() is None
             each = (self._cleared(region.id, region.epoch) for region in directory)

@@ -3,7 +3,7 @@
 The state changes only by applied log entries, so it survives the loss of any minority of the voters. The state is
 stored in the engine and kept in memory.
 
-- `apply` is deterministic. The same commands give the same state and replies on every replica, so it reads no
+- `apply` is deterministic. The same commands give the same state and replies on every replica, so `apply` reads no
   clock, no setting and no leader hint.
 - `apply` writes only to the open transaction of the engine. The caller writes the applied index to the same
   transaction.

@@ -42,8 +42,8 @@ class AddLearner(Struct, frozen=True):
 
 
 class Replace(Struct, frozen=True):
-    """The replica on `new` is a voter, and `gone` has no replica. One membership change is sufficient, unless `gone`
-    has the only voter. If `gone` has the only voter, two changes are necessary."""
+    """The replica on `new` is a voter, and `gone` has no replica. This takes one membership change, or two if `gone`
+    has the only voter."""
 
     new: StoreId
     gone: StoreId
@@ -263,7 +263,7 @@ def _leaves(store_id: StoreId, view: ClusterView) -> bool:
 
 
 def _change(region: RegionView, *changes: PeerChange) -> StepRequest:
-    """A membership change. A membership change without `changes` ends a joint configuration if there is one."""
+    """A request for a membership change. Without `changes`, the request ends a joint configuration if there is one."""
     body = encode_body(ChangePeersRequest(region.description.epoch, changes))
     return StepRequest(region.leader, region.id, Kind.CHANGE_PEERS, body)
 

@@ -56,7 +56,7 @@ refused."""
 
 
 def address_fault(store: StoreInfo) -> str:
-    """A description of the error in the addresses or the key of a store that wants to join, or "" if they are valid.
+    """Validate the addresses and the key of a store that wants to join. Return the error as text, or "".
 
     Addresses and keys are checked only before a command is proposed, so that the rules can change without affecting
     existing log entries.

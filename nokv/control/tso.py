@@ -25,7 +25,7 @@ TSO_WINDOW_MS: Final = 3_000
 leader changes."""
 
 TSO_COUNT_MAX: Final = 65_536
-"""Maximum number of timestamps in one reply. So many timestamps span 4 ms, which is much less than half a window."""
+"""Maximum number of timestamps in one reply. These timestamps span 4 ms, which is much less than half a window."""
 
 JUMP_MS: Final = 5_000
 """Maximum step between two readings of the wall clock. A larger step is an error of the clock, because the leader
@@ -45,8 +45,8 @@ has proposed more. A window that is forgotten and then committed is treated like
 is safe."""
 
 PHYSICAL_MS_MAX: Final = 1 << 45
-"""Readings of the wall clock from this value on (year 3084) are ignored. The highest accepted clock reading is half of
-the range of a timestamp, so the oracle can always continue above every accepted reading."""
+"""Readings of the wall clock from this value on (year 3084) are ignored. This limit is half of the range of a
+timestamp, so the oracle can always continue above every accepted reading."""
 
 TS_MAX: Final = ts_of(PHYSICAL_MS_MAX + (1 << 44))
 """Highest end of a window. Replicas refuse an ExtendTsoWindow above it."""
@@ -106,7 +106,7 @@ class Oracle:
         self._slew_rest_ms = 0
 
         self.correction_ms: int | None = 0
-        """The median of the voters' wall clocks minus the one of this store; None if too few clocks are known."""
+        """The median of the voters' wall clocks minus this store's wall clock; None if too few clocks are known."""
 
         self._grants = 0
         self._timestamps = 0
@@ -134,8 +134,8 @@ class Oracle:
     def lead(self, ahead_until: Ts) -> None:
         """Begin a leadership. `ahead_until` is the replicated `tso_ahead`.
 
-        REQUIRES: this replica has applied an entry of its own term, and so all entries of earlier terms. The oracle
-        issues nothing before a window is committed that was proposed after this call.
+        REQUIRES: this replica has applied an entry of its own term, and so all entries of earlier terms. After this
+        call, the oracle issues nothing until it has proposed a new window and that window is committed.
         """
         assert 0 <= ahead_until <= TS_MAX
         self._leading = True
@@ -181,9 +181,8 @@ class Oracle:
     def window_committed(self, until: Ts) -> None:
         """Handle an applied ExtendTsoWindow. Call this method in log order, and before further timestamps are issued.
 
-        If this oracle has not proposed the window, another leader has proposed it, and may have issued timestamps from
-        it. If another leader has proposed a window, this oracle stops, and `lead` must be called with the new
-        `tso_ahead`.
+        A window that this oracle has not proposed belongs to another leader, which may have issued timestamps from it.
+        Then this oracle stops, and `lead` must be called with the new `tso_ahead`.
         """
         if not self._leading or until <= self._window:
             return
@@ -267,8 +266,8 @@ class Oracle:
         """Advance the oracle's clock. If the corrected wall clock is ahead, the oracle's clock is set to it. If the
         wall clock is not ahead, the oracle's clock advances by half of the time that has passed.
 
-        Without a correction, the wall clock only measures how much time has passed. The first leader of a cluster is an
-        exception, because it starts with its own wall clock.
+        While `correction_ms` is None, the wall clock only measures how much time has passed. The first leader of a
+        cluster is an exception, because it starts with its own wall clock.
         """
         corrected_ms = now_physical_ms + (self.correction_ms or 0)
         if not 0 <= corrected_ms < PHYSICAL_MS_MAX:

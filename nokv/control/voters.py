@@ -1,13 +1,14 @@
 """Chooses the voters of group 0: which stores vote on the control plane, changed one step at a time.
 
 Every store has a replica of group 0. But if all stores voted, each timestamp window would wait for a majority of many
-stores, and stores that have left or are lost for good would still count. The rules, in order of priority:
+stores, and stores that have left or are lost for good would still count towards the quorum. The rules, in order of
+priority:
 
 1. Learners that are UP, alive and caught up become voters, up to `voters_max`, as long as this makes the number
   of voters odd. An even number survives no more failures than the odd number below it. So from one voter to
-  three, two learners are needed. Voters that are lost or have left do not count in this rule. So the successors
-  of lost voters are promoted before the lost voters are removed. If the lost voters were removed first, there
-  could be only two voters for a while, and a failure of either voter would stop group 0.
+  three, two learners are needed. Voters that are lost or have left do not count in this rule. As a result, the
+  successors of lost voters are promoted before the lost voters are removed. If the lost voters were removed first,
+  there could be only two voters for a while, and a failure of either voter would stop group 0.
 2. If all voters are leaving, one learner becomes a voter in any case.
 3. A store that is OFFLINE loses its vote. The replica of an OFFLINE store is removed when the store has ended
   and is silent.
@@ -30,12 +31,11 @@ from nokv.proto.region_changes import PeerChange, PeerChangeKind
 from nokv.proto.stores import StoreState
 
 CAUGHT_UP_ENTRIES: Final = 64
-"""Maximum number of entries that a learner may lack when it becomes a voter. A busy control plane writes so many
+"""Maximum number of entries that a learner may lack when it becomes a voter. A busy control plane writes this many
 entries in about a second."""
 
 SILENT_MS: Final = 4000
-"""Time without a heartbeat after which a store is not considered alive. The time until a store counts as lost is as
-long as four heartbeat intervals."""
+"""Time without a heartbeat after which a store is not considered alive. It equals four heartbeat intervals."""
 
 
 class GroupZeroMembers(Struct, frozen=True):

@@ -18,10 +18,10 @@ Guarantees
   majority. An error says whether the request may have been applied.
 - The requests of one connection take effect in their order. Consecutive reads are sent together, and so are
   consecutive SETs without a condition, which take effect at the same time.
-- The commands between MULTI and EXEC take effect together or not at all. As in Redis, a command that does not
-  fit the type of its value fails alone.
-- A request starts within 3 s after its arrival, or it is refused. The limit of 3 s begins again with each
-  reply. No request starts after its client has disconnected. So clients can repeat requests after a timeout.
+- The commands between MULTI and EXEC take effect together or not at all. As in Redis, a command on a value of the wrong
+  type fails without affecting the others.
+- A request starts within 3 s after its arrival, or it is refused. Each reply restarts these 3 s. No request starts
+  after its client has disconnected. So clients can repeat requests after a timeout.
 
 Unknown commands lead to the same error as in Redis.
 """

@@ -16,10 +16,9 @@ PREFIX: Final = b"\xff\xffdb"
 """Prefix of the keys of all databases except database 0. No UTF-8 text contains the bytes of this prefix."""
 PREFIX_END: Final = b"\xff\xffdc"
 CURSORS_MAX: Final = 65_536
-"""Maximum number of SCAN calls that can be continued. A SCAN call takes up to 0.5 KB, and the oldest calls are
-dropped."""
+"""Maximum number of stored SCAN cursors. A cursor takes up to 0.5 KB, and the oldest cursors are dropped."""
 CURSOR_BITS: Final = 52
-"""Number of bits of a cursor. JavaScript clients read a cursor as a float, which has no more bits."""
+"""Number of bits of a cursor. JavaScript clients read a cursor as a float, which cannot hold more bits exactly."""
 
 
 class Database:
@@ -39,7 +38,7 @@ class Database:
         return [(first, last) for first, last in parts if last is None or first < last]
 
     def names(self, keys: list[bytes]) -> list[bytes]:
-        """The keys as the clients of the database know them."""
+        """The keys without the prefix of the database, as its clients see them."""
         return [key.removeprefix(self.prefix) for key in keys] if self.prefix else keys
 
 

@@ -1,10 +1,10 @@
 """Lets transactions that read the same key run one after the other.
 
 A transaction locks the keys that it has read and runs again after a conflict. If many transactions read one busy key,
-only one commits at a time, and the last transactions would time out. Keys are taken in sorted order, which prevents
-deadlocks. The queues only improve speed. After a timeout, a transaction continues without its turn. A transaction with
-a single key waits until its deadline, because it could not read the key earlier without the queue either. Transactions
-of other gateways and of the SDK do not take part and may still conflict.
+only one commits at a time, and the last transactions would time out. A transaction queues for its keys in sorted order,
+which prevents deadlocks. The queues only improve speed. After a timeout, a transaction stops waiting and runs anyway. A
+transaction with a single key waits until its deadline, because it could not read the key earlier without the queue
+either. Transactions of other gateways and of the SDK do not take part and may still conflict.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ class KeyQueues:
 
     @asynccontextmanager
     async def at(self, keys: Collection[bytes], left_s: float) -> AsyncIterator[None]:
-        """Use these keys during the `with` block. Wait until no other transaction uses the keys, but at most `left_s`
+        """Reserve these keys for the `with` block. Wait until no other transaction uses the keys, but at most `left_s`
         seconds."""
         patience_s = left_s if len(keys) == 1 else min(left_s, PATIENCE_S)
         async with AsyncExitStack() as taken:

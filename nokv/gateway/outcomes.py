@@ -2,7 +2,8 @@
 died.
 
 Client libraries repeat a command only after errors that promise that it was not executed. So the gateway asks for the
-outcome before it replies. The question also ends the write: if it was not applied, it never will be.
+outcome before it replies. This query also settles the write: a write that was not applied by then will never be
+applied.
 """
 
 import asyncio
@@ -18,7 +19,8 @@ if TYPE_CHECKING:
     from nokv import AsyncClient
 
 OUTCOME_S: Final = 1.5
-"""Time for the question, after the deadline of the request. Most clients wait 5 s for a reply."""
+"""Timeout of the query for the outcome, in addition to the deadline of the request. Most clients wait 5 s for a
+reply."""
 LOST: Final = ErrorReply("ERR the command was executed, but its reply is lost: the cluster did not answer in time")
 
 
@@ -43,14 +45,15 @@ async def commit_ts_of(db: "AsyncClient", error: "nokv.NokvError") -> int:
     """The commit timestamp of the write that raised `error`.
 
     Raises:
-        NokvError: the write was not applied and never will be. `error` itself: this is still not known.
+        NokvError: the write was not applied and never will be. If the outcome is still unknown, `error` itself is
+            raised.
     """
 
     async def ask() -> int | None:
         return await db.resolve(error, timeout=OUTCOME_S)
 
     try:
-        # A new context has no `nokv.deadline`: that of the request has passed
+        # Use a new context without `nokv.deadline`, because the deadline of the request has passed
         commit_ts = await asyncio.create_task(ask(), context=Context())
     except nokv.NokvError:
         raise error from None

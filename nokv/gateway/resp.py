@@ -1,8 +1,8 @@
 """The server side of RESP, the Redis protocol: parses requests and formats replies.
 
-Existing libraries parse replies, and are not suitable for requests. Libraries for replies accept elements that a
-request must not contain, have no limits, and cannot parse inline commands, which people type into a socket. At most one
-incomplete request of REQUEST_BYTES_MAX is buffered. After a ProtocolError the connection has to be closed.
+Existing libraries parse replies, and are not suitable for requests. They accept elements that a request must not
+contain, have no limits, and cannot parse inline commands, which people type into a socket. At most one incomplete
+request of REQUEST_BYTES_MAX is buffered. After a ProtocolError the connection has to be closed.
 
 Sources: https://redis.io/docs/latest/develop/reference/protocol-spec/ and the error texts of Redis 7.
 """

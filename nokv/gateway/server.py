@@ -36,11 +36,10 @@ HTTP: Final = frozenset({b"POST", b"HOST:"})
 """Words at the beginning of HTTP requests. A connection that sends one is closed, because a web page could otherwise
 send commands as lines of a form."""
 WRITE_S: Final = 30.0
-"""Maximum time for which a client may read no reply while replies wait."""
+"""A client is disconnected if replies are waiting and it reads none for this long."""
 CLOSE_S: Final = REQUEST_S + OUTCOME_S + 0.5
 KEEPALIVE_S: Final = 300
-"""Silence after which TCP checks whether the client is still there. The time until TCP checks a silent client is the
-default of Redis."""
+"""Silence after which TCP checks whether the client is still there. The value is the default of Redis."""
 
 
 class Server:
@@ -85,7 +84,7 @@ class Server:
         return port
 
     async def close(self) -> None:
-        """Stop serving and close every connection. Requests that are being executed may end within CLOSE_S."""
+        """Stop serving and close every connection. Running requests get CLOSE_S to finish."""
         assert self._server is not None
         self._server.close()
         tasks = [connection.abort() for connection in self.connections.values()]

@@ -278,4 +278,5 @@ _SESSION_COMMANDS: Final[Mapping[bytes, Callable[[Session, Request], Awaitable[R
     b"RESET": Session._reset,
     b"QUIT": Session._quit,
 }
-"""Commands that are executed at once, also after MULTI. Only UNWATCH then waits for EXEC."""
+"""Commands that the session executes at once, even after MULTI. The exception is UNWATCH, which is queued after
+MULTI."""

@@ -1,9 +1,8 @@
-"""A transaction of Redis commands: the class shows the keys with the changes of earlier commands in the same
-transaction.
+"""A transaction of Redis commands. Each command sees the changes of earlier commands in the same transaction.
 
-The class has the methods of a client, so most commands work with both. The SDK's transaction alone has no add, cas or
-ttl, and reads keys one after the other. All reads see the snapshot of the transaction. Changes are written after the
-last command, and a refused command changes nothing.
+`RedisTransaction` has the methods of a client, so most commands work with either. The SDK's transaction alone has no
+add, cas or ttl, and reads keys one after the other. All reads see the snapshot of the transaction. Changes are written
+after the last command, and a refused command changes nothing.
 """
 
 import asyncio
@@ -77,7 +76,7 @@ class RedisTransaction:
             if key in self._expiries:
                 ttl_ms = max(1, self._expiries[key] - self.now_ms - commit_ms)
             await tx.put(key, value, ttl=_seconds(ttl_ms))
-        if self._changed:  # lock keys that were only read, because Redis clients cannot ask for it
+        if self._changed:  # also lock keys that were only read, because Redis clients cannot request locks
             await tx.lock(*self._keys)
 
     def state(self, keys: Iterable[bytes]) -> "dict[bytes, KeyState]":

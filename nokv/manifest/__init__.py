@@ -3,7 +3,7 @@
 Group 0 is the Raft group of the control plane; its rules are in `nokv.control`. A manifest process
 
 - answers clients that look for regions, timestamps, ids or the status of the node,
-- tells the workers which replicas they serve, and the router where they are,
+- tells the workers which replicas they serve, and tells the router which worker serves each replica,
 - exchanges a *store heartbeat* with all other manifest processes every second,
 - does the work of group 0's leader while its replica leads: it issues timestamps, advances the safe point, runs the
   schedulers, and lets stores join and leave.
@@ -19,13 +19,13 @@ run                 The time from one start of a node to its end. Runs are numbe
 
 Modules
 -------
-`core`              Receives messages and the time, and returns effects. It connects all other parts.
+`core`              Receives messages and the time, and returns effects. Connects all other modules.
 `__main__`          Opens the data directory, and starts the loop and the status page.
-`bootstrap`         Founds, joins or reopens the store; `identity` is the record of what it belongs to.
-`processes`         What workers and router report, and what they are told; `status` makes the node's status of it.
+`bootstrap`         Founds, joins or reopens the store; `identity` records its ids and number of workers.
+`processes`         Communicates with workers and router; `status` builds the node's status from their reports.
 `catalog`           The replicas on this store; `reconciliation` compares them with group 0's directory.
 `group_zero`        The replica of group 0, the work of its leader, and requests of region leaders.
-`stores`            Other stores: their addresses and runs, joining and leaving.
+`stores`            The addresses and runs of other stores, and how stores join and leave.
 `moves`             Replicas that move between the workers of this node.
 
 Like the core of a worker, `core` does no I/O and runs in `nokv.workers.loop`, so the simulator can run it with virtual

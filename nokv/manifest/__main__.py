@@ -48,14 +48,14 @@ from nokv.workers.transport.connections import Transport
 from nokv.workers.transport.sockets import MANIFEST_IDENTITY, open_context, open_link, open_peer_sender
 
 REGIONS_PER_WORKER: Final = 2
-"""Regions of a cluster without a topology file, for each worker. With two, a worker can give one away when it is
-busy."""
+"""Regions per worker in a cluster that is founded without a topology file. With two, a busy worker can move one region
+to another worker."""
 
 ANY_HOST: Final = ("0.0.0.0:", "*:")
-"""Beginnings of addresses that are bound on all interfaces. Other nodes cannot connect to them."""
+"""Prefixes of addresses that bind all interfaces. Other nodes cannot connect to such an address."""
 
 SWITCH_INTERVAL_S: Final = 0.0005
-"""How long the loop waits at most while the status thread has the interpreter. Python's default is 5 ms."""
+"""Longest time that the loop waits while the status thread holds the GIL. Python's default is 5 ms."""
 
 log = logging.getLogger("nokv.manifest")
 
@@ -107,8 +107,8 @@ def run(config: NodeConfig) -> bool:
         workers=config.node.workers,
         random_cluster_id=ClusterId(entropy.getrandbits(62) | 1),
         nonce=joined.nonce if joined is not None and joined.complete else entropy.randbytes(NONCE_BYTES),
-        # With --join, the store is never founded: it joins, or it has lost its data together with the record of
-        # joining.
+        # With --join, the store is never founded. Either it is joining, or it has lost its data, including the
+        # JoinRecord.
         is_new=not opened.directory.stamp.cluster_id and (joined is not None or not config.node.join),
     )
     for note in started.notes:

@@ -1,11 +1,11 @@
 """Opens a store: founds it from the topology at the first start, and relies on its stored state afterwards.
 
-If someone edited the topology file on one node, this node must not believe in other members, regions or workers than
-the rest of the cluster: two different sets of voters could elect two leaders. Addresses are an exception, because a
-wrong one only fails to connect. So the addresses of the file are tried first.
+If someone edited the topology file on one node, this node must still use the same members, regions and workers as the
+rest of the cluster: two different sets of voters could elect two leaders. Addresses are an exception, because a wrong
+one only fails to connect. So the addresses of the file are tried first.
 
-- Identity, catalog and the first state of group 0 become durable in one checkpoint. After a crash the store is founded
-  or it is not.
+- Identity, catalog and the first state of group 0 become durable in one checkpoint. So a crash never leaves a partly
+  founded store.
 - All founding stores derive the same state of group 0 from the same topology.
 - The replica of group 0 is durable before it takes part in anything.
 """
@@ -60,8 +60,8 @@ class Founding(Struct, frozen=True):
     joined: JoinRecord | None = None
     """Set if the store has joined an existing cluster. Then `stores` contains only the store itself."""
     bound: StoreInfo | None = None
-    """The addresses to which this store is bound, if `stores` has others for it. Those can be correct (a host name, a
-    mapped port) or out of date."""
+    """The addresses to which this store is bound, if they differ from its addresses in `stores`. The addresses in
+    `stores` can be correct (a host name, a mapped port) or out of date."""
     start: StoreStart = StoreStart()
     """The run of the node that begins now."""
 
@@ -138,7 +138,7 @@ def start(
 
     Args:
         nonce: identifies the data directory. Used if it has none yet.
-        is_new: False if the store had data before. Then an empty engine means that they are lost.
+        is_new: False if the store had data before. Then an empty engine means that the data is lost.
 
     Raises:
         IdentityError: the engine belongs to another store, cluster, number of workers or format. Nothing was changed.
@@ -234,8 +234,8 @@ def founding_group_zero(stores: Sequence[StoreInfo]) -> Region:
 
 
 def joining_group_zero(joined: JoinRecord) -> Region:
-    """Group 0 as it was when the store joined, with this store as a learner. It applies until the leader sends a
-    snapshot."""
+    """Group 0 as it was when the store joined, with this store as a learner. This membership applies until the leader
+    sends a snapshot."""
     assert joined.group_zero is not None
     if joined.group_zero.peer_on(joined.store_id) is not None:
         return joined.group_zero
@@ -246,10 +246,10 @@ def joining_group_zero(joined: JoinRecord) -> Region:
 def spread(
     regions: Sequence[Region], store_id: StoreId, workers: int, leaders: Mapping[RegionId, StoreId]
 ) -> tuple[tuple[Region, WorkerId], ...]:
-    """Distribute this store's regions over its workers, in key order, so that neighbours have different workers.
+    """Distribute this store's regions over its workers, in key order, so that adjacent regions get different workers.
 
     The regions that this store should lead come first. A leader costs several times as much as a follower, and if there
-    are as many stores as workers, a simple round over all regions would give all leaders to one worker.
+    are as many stores as workers, a plain round-robin over all regions would give all leaders to one worker.
     """
     assert workers > 0
     here = sorted((region for region in regions if region.peer_on(store_id) is not None), key=lambda r: r.start)
@@ -259,8 +259,8 @@ def spread(
 
 
 def differences(founding: Founding, control: ControlState) -> tuple[str, ...]:
-    """Warnings about stores and regions in the topology file that differ from the stored state. The file is ignored
-    there."""
+    """Warnings about stores and regions in the topology file that differ from the stored state. The stored state takes
+    precedence."""
     if not founding.cluster_id:
         return ()  # no topology file
     listed = {store.id for store in founding.stores}

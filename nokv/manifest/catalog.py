@@ -1,10 +1,11 @@
 """The catalog: the durable list of all replicas on this store, with the worker that serves each of them.
 
-With it, a region has the same worker after a restart. And a worker that finds no data for a region knows whether this
-is the first start of the replica or a loss of data.
+The catalog keeps a region on the same worker after a restart. It also tells a worker that finds no data for a region
+whether this is the first start of the replica or a loss of data.
 
 - Each region id has one entry for ever, because a removed replica leaves its tombstone.
-- Only `move` changes the worker of a replica. Its checkpoint decides which of the two copies is the replica.
+- Only `move` changes the worker of a replica. The checkpoint after `move` decides which of the two copies is the
+  replica.
 - The epoch of an entry never goes back, and its state changes only as `nokv.region.lifecycle` allows.
 - Changes are in the open transaction of the engine until the next checkpoint.
 """
@@ -35,7 +36,7 @@ class CatalogEntry(Struct, array_like=True, frozen=True):
 
     `confirmed`: the worker has reported the replica as durable. If it is missing later, data was lost. `first_leader`:
     the store that should lead the region first, 0 for none. `by_split`: the worker has created the replica itself, by a
-    split for example, and only its own data and logs can create it again.
+    split for example, and only the worker's own data and logs can create the replica again.
     """
 
     region: Region
@@ -123,8 +124,8 @@ class Catalog:
         )
 
     def placed_elsewhere(self, worker_id: WorkerId, workers: Container[int]) -> tuple[RegionId, ...]:
-        """Regions of which this worker must delete what it still has, because the replica is or was with another
-        worker.
+        """Regions whose replica is or was on another worker. This worker must delete any data that it still has for
+        them.
 
         A tombstone counts only if its worker is one of `workers`. If that worker does not exist any more, the region
         may have come back to another worker, and a crash may have undone its new entry.
@@ -175,7 +176,8 @@ class Catalog:
     def confirm(self, region_id: RegionId) -> bool:
         """Record that the worker has a durable replica. Returns False if that was known.
 
-        If a crash undoes this, the region counts as new again. That does no harm, because the worker finds its replica.
+        If a crash undoes the confirmation, the replica counts as new again. That does no harm, because the worker finds
+        its replica.
 
         Raises:
             CatalogError: there is no such replica.
@@ -202,10 +204,11 @@ class Catalog:
         return True
 
     def update(self, region: Region) -> bool:
-        """Take a newer description from the worker of a replica. Returns False if it is not newer.
+        """Record the description of a region that the replica's worker has reported. Returns False if it is not newer.
 
-        It can be another replica than the known one, with another peer id. This happens if the replica was removed and
-        added again, and a crash has undone the tombstone in the catalog, but not the data of the worker.
+        The description can name a different peer id for this store than the catalog does. This happens if the replica
+        was removed and added again, and a crash has undone the tombstone in the catalog, but not the data of the
+        worker.
 
         Raises:
             CatalogError: there is no such replica.

@@ -8,8 +8,8 @@ cluster. The core of the manifest does no I/O. Like the core of a worker, it get
 - Timestamps are issued like linearizable reads: under group 0's leader lease, which is checked again before the
   reply, or after a ReadIndex round that began after the request had arrived. So requests for timestamps use the
   replica's read queue.
-- Requests that only the leader of group 0 can answer are refused by other stores with NotLeader, which names
-  the leader. Requests of region leaders are forwarded instead (group_zero/grants.py).
+- If only the leader of group 0 can answer a request, other stores refuse it with NotLeader, which names the leader.
+  Requests of region leaders are forwarded instead (group_zero/grants.py).
 
 The rules of group 0 are in `nokv.control`.
 """
@@ -84,7 +84,7 @@ HEARTBEAT_MS_MIN: Final = 20
 """Shortest time between two store heartbeats, even if regions are split faster. Each heartbeat may list all regions."""
 
 STORE_GONE_MS: Final = 200
-"""Time between two messages that tell a refused process of a store to end."""
+"""Time between two messages that tell a refused run of a store (stores/runs.py) to stop."""
 
 
 class ManifestCore:
@@ -177,7 +177,7 @@ class ManifestCore:
         self._has_status_thread: Final = exchange is not None
         self._changes: Final = ChangeDetector()
         self._deferred_commands: list[control.ControlCommand] = []
-        """Commands for which group 0's log had no room."""
+        """Commands that wait until group 0's log accepts more proposals."""
         self._deferred_heartbeats: list[control.WorkerHeartbeat] = []
         """Worker heartbeats that arrived during a checkpoint, when the catalog could not be written."""
         self._reconcile_due = False
@@ -202,8 +202,7 @@ class ManifestCore:
         return 1
 
     def hello_to(self, store_id: StoreId) -> bytes:
-        """The frame that identifies this store. Every message to another store begins with the frame that identifies
-        the sender."""
+        """The frame that identifies this store. Every message to another store begins with this frame."""
         own, to = self.processes, StoreId(store_id % ALIAS_STEP)
         hello = control.PeerHello(VERSION, self.cluster_id, self.store_id, to, own.nonce, own.start)
         return encode(Kind.HELLO, 0, 0, encode_body(hello))
@@ -306,7 +305,7 @@ class ManifestCore:
             self.stop(now_ms)
 
     def _update_stores(self, *, changed: bool) -> None:
-        """Let the loop connect to other stores than before, if the list has changed."""
+        """If the list of stores has changed, let the loop update its connections."""
         if changed:
             self.stores, self.stores_changed = self._store_membership.reachable(), True
 
@@ -328,7 +327,7 @@ class ManifestCore:
         if not self._changes.unchanged("publish", directory, directory.description_changes) and replica.leads:
             # send appends at once, not only in the next tick
             replica.sender.flush(replica.region, replica.term, self.host.effects)
-        # Without `reads`, the request that needed a window has timed out.
+        # If `reads` is empty, the request that needed a window has timed out.
         if self._oracle.has_waiting_request and self._replica.reads and not self._replica.pipeline.full:
             self._oracle_driver.has_deferred_window = True  # proposed in the next pass, which begins at once
             self.host.touch(self._replica)
@@ -423,7 +422,7 @@ class ManifestCore:
         self.host.effects.refuse(address, encode(kind, frame.request_id, frame.region_id, body))
 
     def _admit(self, address: bytes, frame: Frame) -> bool:
-        """Whether a request may wait for its reply. A request that may not wait is refused by this method."""
+        """Whether a request may wait for its reply. If not, this method sends the refusal."""
         if (address, frame.request_id) in self.host.pending:
             self._answer(address, frame, errors.DuplicateRequest(frame.request_id))
         elif len(self.host.pending) >= self._config.limits.requests_waiting_max:
@@ -478,9 +477,9 @@ class ManifestCore:
         self.host.touch(self._replica)
 
     def _propose_all(self, commands: Sequence[control.ControlCommand]) -> None:
-        """Propose commands for which no client waits. If the log has no room for a command, it is proposed later.
+        """Propose commands for which no client waits. If the log accepts no more proposals, a command is deferred.
 
-        A command that was lost is proposed again, because its reason still exists.
+        A lost command is proposed again, because the condition that caused it still holds.
         """
         replica, wanted = self._replica, dict.fromkeys((*self._deferred_commands, *commands))
         self._deferred_commands = [
@@ -557,8 +556,8 @@ class ManifestCore:
         return own, *(stores.LogExtent(at, reported.get(WorkerId(worker), 0)) for worker, at in opened)
 
     def _decode_heartbeat(self, frame: Frame, key: bytes) -> control.StoreHeartbeat:
-        """Decode a heartbeat. The decoded heartbeat contains the sender's addresses, or the registered ones if `key`
-        is not the sender's key."""
+        """Decode a heartbeat. If `key` does not authenticate the sender as that store, the registered addresses replace
+        the announced ones."""
         heartbeat = _store_heartbeat.decode(frame.body)
         store = authenticated(heartbeat.store, key.decode(), self.machine.state.stores())
         return heartbeat if store is heartbeat.store else msgspec.structs.replace(heartbeat, store=store)

@@ -20,7 +20,8 @@ IDENTITY_FORMAT: Final = 1
 
 
 class StoreIdentity(Struct, array_like=True, frozen=True):
-    """What a data directory belongs to. `format` is the first field in every version, so that it can always be read."""
+    """The store and cluster that a data directory belongs to. `format` is the first field in every version, so that it
+    can always be read."""
 
     format: int
     cluster_id: ClusterId
@@ -29,7 +30,7 @@ class StoreIdentity(Struct, array_like=True, frozen=True):
     retired: bool = False
     """The store has left its cluster and cannot come back."""
     nonce: bytes = b""
-    """A random value of this data directory. It tells it from another directory that was started with the same store
+    """A random value that distinguishes this data directory from another directory that was started with the same store
     id."""
 
     def describe(self) -> str:
@@ -38,8 +39,8 @@ class StoreIdentity(Struct, array_like=True, frozen=True):
 
 
 class IdentityError(Exception):
-    """The data directory does not fit the way in which this node was started. Nothing was changed, and the text says
-    what to do."""
+    """The data directory does not match the settings with which this node was started. Nothing was changed, and the
+    text says what to do."""
 
 
 class UnknownFormatError(IdentityError):
@@ -117,7 +118,7 @@ class OtherClusterError(IdentityError):
 
 
 class OtherWorkersError(IdentityError):
-    """The regions are distributed over another number of workers."""
+    """The stored number of workers differs from the configured one."""
 
     def __init__(self, *, stored: int, wanted: int) -> None:
         super().__init__(
@@ -158,7 +159,7 @@ def write_identity(engine: Engine, identity: StoreIdentity) -> None:
 
 
 def write_workers(engine: Engine, identity: StoreIdentity, workers: int) -> None:
-    """Change the number of workers in the open transaction. REQUIRES: all regions have one of these workers."""
+    """Change the number of workers in the open transaction. REQUIRES: no region is on a removed worker."""
     assert workers > 0
     engine.put(
         ColumnFamily.META,
@@ -168,7 +169,8 @@ def write_workers(engine: Engine, identity: StoreIdentity, workers: int) -> None
 
 
 def write_nonce(engine: Engine, identity: StoreIdentity, nonce: bytes) -> StoreIdentity:
-    """Add a nonce in the open transaction. REQUIRES: the identity has none, because an older version has written it."""
+    """Add a nonce in the open transaction. REQUIRES: the identity has none, because an older version wrote the
+    identity."""
     assert nonce and not identity.nonce
     named = msgspec.structs.replace(identity, nonce=nonce)
     engine.put(ColumnFamily.META, STORE_IDENTITY_KEY, msgspec.msgpack.encode(named))

@@ -1,8 +1,8 @@
 """Communicates with the workers and the router of this node: handles their reports, sends them their regions and the
 list of stores, and stops them.
 
-Workers and router can restart at any time. The manifest alone must send them all information that they need, within one
-interval of its messages.
+Workers and router can restart at any time. After a restart, they must get everything that they need from the manifest,
+within one interval of its periodic messages.
 
 - Messages contain complete lists, and never only differences.
 - A worker gets its list of replicas each time it registers.
@@ -75,7 +75,7 @@ class Processes:
         self._next_push_ms = 0
         self._changes: Final = ChangeDetector()
         self._merged_since_ms: dict[RegionId, int] = {}
-        """Region -> time since which `merged_replicas` has found its replica."""
+        """Region -> time at which `merged_replicas` first returned the region's replica."""
         self._next_stores_ms = 0
         self._drain_until_ms = 0
         self._drained: set[WorkerId] = set()
@@ -83,8 +83,8 @@ class Processes:
     # ---- pushes ----------------------------------------------------------------------------------------------------
 
     def tick(self, effects: Effects, now_ms: int) -> None:
-        """Repeat the routing table and the list of stores, because a message may have met a full queue. A worker must
-        know a store to reply to it."""
+        """Repeat the routing table and the list of stores, because a full queue may have dropped a message. A worker
+        can reply only to stores that it knows."""
         if now_ms >= self._next_push_ms:
             self.push_routing(effects)
             self._next_push_ms = now_ms + self._config.manifest.routing_push_ms
@@ -163,7 +163,7 @@ class Processes:
     def _merged_leftovers(
         self, directory: Directory, regions: Sequence[control.RegionStatus], now_ms: int
     ) -> list[tuple[WorkerId, PeerRemoved]]:
-        """Replicas of merged regions that were found for at least MERGED_AFTER_MS, as (worker, message to this
+        """Replicas that `merged_replicas` has been returning for at least MERGED_AFTER_MS, as (worker, message to this
         worker)."""
         merged = merged_replicas(directory, regions, self._catalog)
         known_since_ms = self._merged_since_ms
@@ -200,9 +200,9 @@ class Processes:
     def heartbeat(self, heartbeat: control.WorkerHeartbeat, effects: Effects, now_ms: int, *, writable: bool) -> bool:
         """Update the catalog from the heartbeat of a worker. Returns whether the range of a region has changed.
 
-        Replicas that are not in the catalog were created by a split, or again after a removal that a crash has undone.
-        If the engine is not `writable` because of a checkpoint, the catalog is not updated. A skipped update is no
-        problem, because the next heartbeat contains the same information.
+        Replicas that are not in the catalog were created by a split, or were created again after a removal that a crash
+        has undone. If the engine is not `writable` because of a checkpoint, the catalog is not updated. A skipped
+        update is no problem, because the next heartbeat contains the same information.
         """
         if not self._status.record_worker(heartbeat, now_ms) or not writable:
             return False

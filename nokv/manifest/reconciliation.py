@@ -2,14 +2,15 @@
 
 Usually the log of a region creates and removes its replicas. But it cannot do so in these cases:
 
-- The region has a new learner on this store. Nobody here has its log.
+- The region has a new learner on this store. No replica on this store has the region's log.
 - The region was split off while a replica here was down, and that replica was restored from a later snapshot. So it
   never applies the split.
-- A replica here was removed, or its region was merged away, while it was down. Nobody sends it the entry.
+- A replica here was removed, or its region was merged away, while it was down. No leader sends that log entry to the
+  replica.
 
-A missing replica is created only when no replica on this store has any of its keys. Otherwise that replica may still
-apply the split, which creates it. The new replica has no data, so the leader sends a snapshot. If there is a tombstone,
-only a newer description of the region replaces it.
+A missing replica is created only when no replica on this store has any of its keys. A replica with such keys may still
+apply the split that creates the missing one. The new replica has no data, so the leader sends a snapshot. If there is a
+tombstone, only a newer description of the region replaces it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -65,7 +66,7 @@ def _has_keys_of(region: Region, status: RegionStatus) -> bool:
 
 
 def _may_create(region: Region, entry: CatalogEntry | None) -> bool:
-    """Whether the catalog allows an empty replica: there is neither one with data nor a newer tombstone."""
+    """Whether an empty replica may be created: the catalog has neither a replica with data nor a newer tombstone."""
     if entry is None:
         return True
     if entry.region.state is RegionState.TOMBSTONE:
@@ -77,7 +78,7 @@ def removed_replicas(directory: Directory, reported: Sequence[RegionStatus]) -> 
     """Replicas that are not in the directory's newer description of their region, as (worker, message to it).
 
     The leader of a region reports only changes that it has applied, so the removal is committed. The replica has missed
-    it, and nobody sends it entries any more.
+    its removal and receives no more entries.
     """
     removals = []
     for status in reported:
@@ -90,9 +91,9 @@ def removed_replicas(directory: Directory, reported: Sequence[RegionStatus]) -> 
 def merged_replicas(directory: Directory, reported: Sequence[RegionStatus], catalog: Catalog) -> list[RegionStatus]:
     """Replicas of regions that were merged away, if no log on this store will remove them.
 
-    Only the log of the target region says that it has taken the source. But the target may have been split since, so
-    that other regions have the keys now. A replica here that is behind may still apply the merge with its neighbour. So
-    a found replica waits as long as such a replica overlaps or touches it, and so does the next neighbour.
+    Only the log of the target region records the merge. The target may have been split since, so other regions may have
+    the source's keys now. A lagging replica on this store may still apply the merge and then needs the source. So a
+    merged replica is kept while it overlaps or touches a lagging replica, or another merged replica that is kept.
     """
     found, behind = list[RegionStatus](), list[Region]()
     for status in reported:
@@ -114,8 +115,7 @@ def _overlaps_or_touches(one: Region, other: Region) -> bool:
 
 
 def _is_merged(region: Region, directory: Directory) -> bool:
-    """Whether a region that is not in the directory does not exist any more: regions with higher versions have all its
-    keys."""
+    """Whether an unlisted region was merged away: regions with higher versions cover all its keys in the directory."""
     overlapping = [one for one in directory if one.overlaps(region)]
     return all(other.epoch.version > region.epoch.version for other in overlapping) and _covers(overlapping, region)
 
@@ -133,7 +133,8 @@ def _covers(overlapping: Sequence[Region], region: Region) -> bool:
 
 
 def place_replicas(missing: Iterable[Region], catalog: Catalog, workers: int) -> dict[WorkerId, list[AssignedRegion]]:
-    """Add missing replicas to the catalog, each on the worker with the fewest. Returns what to tell each worker.
+    """Add missing replicas to the catalog, each on the worker with the fewest replicas. Returns the new assignments of
+    each worker.
 
     If the region already has an entry, its worker stays the same.
     """

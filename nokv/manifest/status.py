@@ -4,7 +4,7 @@ The status must be available even if a worker hangs, so nothing here asks a work
 
 - Every worker is listed, even if it has never sent a heartbeat.
 - A worker that is silent for `down_after_ms` is "down" with pid 0, and its replicas do not count as leaders.
-- The supervisor knows more than that. If it says that the process has ended, the worker is "down" at once. If the
+- The supervisor's report takes precedence. If it says that the process has ended, the worker is "down" at once. If the
   process runs and is silent, it is "stalled" and keeps its pid.
 """
 
@@ -60,8 +60,8 @@ class GroupZeroStatus(Struct, frozen=True):
 
 
 class LeaderSeen(Struct, frozen=True):
-    """The leader of a region (0 for none) that a replica on this node knows. The region directory learns from these
-    reports who probably leads each region."""
+    """The leader of a region (0 for none) that a replica on this node knows. The directory takes its leader hints from
+    these reports."""
 
     region_id: RegionId
     leader_store: StoreId
@@ -69,7 +69,7 @@ class LeaderSeen(Struct, frozen=True):
 
 
 class _Worker:
-    """The last heartbeat of a worker, and the complete lists that its heartbeats have built."""
+    """The last heartbeat of a worker, and the complete lists that were accumulated from its heartbeats."""
 
     __slots__ = ("heartbeat", "loads", "region_loads", "regions", "restarts", "seen_ms", "statuses")
 
@@ -227,8 +227,8 @@ class NodeStatusBoard:
         return self._regions
 
     def _leader_of(self, status: RegionStatus) -> StoreId:
-        """The leader of a region, as its replica here knows it, 0 for none. It also leads regions that were just split
-        off."""
+        """The store that leads a region according to the replica here, 0 for none. For a region that was just split
+        off, this store counts as the leader."""
         return self._store_id if status.split_off else _store_of(status.region, status.leader_peer)
 
     def leads(self, now_ms: int) -> tuple[RegionRoute, ...]:
@@ -319,7 +319,8 @@ def oracle_stats(oracle: Oracle) -> OracleStats:
 
 
 def _without_worker(status: RegionStatus) -> RegionStatus:
-    """A replica whose worker is down. It is not a leader; the last known leader on another store stays."""
+    """The status of a replica whose worker is down. The replica no longer counts as the leader. A known leader on
+    another store is kept."""
     leader = PeerId(0) if status.leader_peer == status.peer_id else status.leader_peer
     return msgspec.structs.replace(status, role=DOWN, leader_peer=leader)
 

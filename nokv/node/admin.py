@@ -1,7 +1,7 @@
 """A client for administrative requests to single nodes: status, directory, replica hashes. Calls block.
 
 Status commands and checks must work while a cluster is half down, and must show each node's own state. So a request
-goes to one address, with one deadline, and is never retried or routed to another node, as `nokv.client` would do.
+goes to one address, with one deadline, and, unlike in `nokv.client`, is never retried or routed to another node.
 
 - Each request has a result: the reply, or an `AdminError`. No call waits longer than its timeout.
 """

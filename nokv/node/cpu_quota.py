@@ -1,7 +1,7 @@
 """Reads the CPU quota of a process: the time that it may use, in CPUs, whatever CPUs it runs on.
 
 A quota can be set for the cgroup of the process and for each of its parents: a container, its pod, a systemd slice. The
-lowest one counts. Both versions of cgroups are read, because some machines use both.
+lowest quota applies. Both versions of cgroups are read, because some machines use both.
 """
 
 import re

@@ -4,7 +4,7 @@ An administrative request waits in the queues of the router and the manifest. Th
 it answers when the node is overloaded, too.
 
 - No call waits longer than its timeout.
-- An answer counts only if it comes from the expected node and is newer than STATUS_FRESH_MS. Otherwise the caller
+- An answer is used only if it comes from the expected node and is newer than STATUS_FRESH_MS. Otherwise the caller
   sends an administrative request (admin.py).
 """
 
@@ -29,7 +29,7 @@ _decoder: Final = msgspec.msgpack.Decoder(StatusPage)
 def page_address(store: StoreInfo) -> str:
     """Address of the store's HTTP server, as host:port; "" if it is not known.
 
-    The topology file may name it. Otherwise it is the default: on loopback, two above the port for clients.
+    The topology file may contain the address. The default is loopback, with the client port plus 2.
     """
     if store.http_addr:
         return store.http_addr
@@ -43,7 +43,7 @@ def read_pages(addresses: Mapping[str, str], *, timeout_ms: int) -> dict[str, St
     """Read the status pages at `addresses` (client address to HTTP address). Returns the fresh ones by client address,
     after `timeout_ms` at the latest.
 
-    A page counts only if it belongs to the store with that client address.
+    A page is used only if it belongs to the store with that client address.
     """
     found: SimpleQueue[tuple[str, StatusPage | None]] = SimpleQueue()
     deadline = time.monotonic() + timeout_ms / 1000

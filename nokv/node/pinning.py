@@ -1,12 +1,13 @@
 """Assigns CPUs to workers, and reads which CPUs this machine has.
 
-A worker is one busy thread. On a CPU of its own it keeps its caches. But a pinned worker also waits for its CPU while
-others are idle, if something else runs there. So `auto` pins workers only to CPUs that were set apart for this node:
+A worker is one busy thread. On a CPU of its own it keeps its caches. But if another process uses that CPU, a pinned
+worker must wait even while other CPUs are idle. So `auto` pins workers only to CPUs that are reserved for this node.
+All of these conditions must hold:
 
 - The affinity mask leaves out CPUs of the machine, as with systemd's AllowedCPUs, taskset, or the static CPU manager of
-  Kubernetes. A quota only limits the time of a process, on whatever CPUs it runs, and sets none apart.
+  Kubernetes. A quota only limits the time of a process, on whatever CPUs it runs, and reserves no CPU.
 - There is a worker for each CPU of the mask. Otherwise several nodes with the same mask would take the same first CPUs.
-- No other node has pinned its workers to one of them.
+- No other node has pinned its workers to one of these CPUs.
 
 A plan contains only CPUs that this process may use, and a note that says what was decided and why.
 """
@@ -87,7 +88,7 @@ def plan(pin: str, workers: int, cpus: Cpus) -> PinPlan:
 
 
 def by_core(numbers: Sequence[int], core_of: Mapping[int, int]) -> list[int]:
-    """The CPUs, ordered so that the first CPU of every core comes before the second of any."""
+    """The CPUs, ordered so that every core's first hyper-thread comes before all second hyper-threads."""
     rank: dict[int, int] = {}
     taken: dict[int, int] = {}
     for cpu in sorted(numbers):
@@ -114,17 +115,18 @@ def _cpu_list(cpus: Sequence[int]) -> str:
 class PinnedCpus:
     """The CPUs to which the nodes on this machine have pinned their workers. A context manager.
 
-    A node takes the name of an abstract Unix socket for each CPU. Only one process can have a name, and the kernel
-    frees it when the process ends. Containers with their own network do not see the names of others.
+    A node reserves a CPU by binding an abstract Unix socket that is named after the CPU. Only one process can bind a
+    name, and the kernel frees the name when the process ends. Containers with their own network do not see the names of
+    others.
     """
 
     def __init__(self, prefix: str = "nokv-cpu-") -> None:
-        """Take no CPU yet. `prefix`: of the names of the sockets."""
+        """Start with no CPU reserved. `prefix`: the prefix of the socket names."""
         self._prefix = prefix
         self._names: list[socket.socket] = []
 
     def settle(self, pin: str, made: PinPlan) -> PinPlan:
-        """Take the CPUs of a plan. If another node has one of them, `auto` does not pin."""
+        """Reserve the CPUs of a plan. If another node has one of them, `auto` does not pin."""
         cpus = sorted({cpu for cpu in made.cpu_of if cpu is not None})
         taken = [cpu for cpu in cpus if not self._take(cpu)]
         if pin != "auto" or not taken:
@@ -213,8 +215,8 @@ class CpuInfo(Struct, frozen=True):
 
 
 def choose_on_one_numa_node(places: Sequence[CpuInfo], workers: int) -> tuple[int, ...]:
-    """CPUs for `workers` workers, on one NUMA node if one has enough CPUs, so that memory is near. Of several such
-    nodes, the one with the most cores is chosen. May return fewer CPUs than workers."""
+    """CPUs for `workers` workers, on one NUMA node if one has enough CPUs, so that memory access is local. Of several
+    such nodes, the one with the most cores is chosen. May return fewer CPUs than workers."""
     assert workers > 0
     by_node: dict[int, list[CpuInfo]] = {}
     for place in places:

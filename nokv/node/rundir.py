@@ -66,7 +66,7 @@ def make(path: Path) -> int:
         raise ConfigError("node.run_dir", f"{path} is open to others: chmod 700 {path}")
     handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        # The lock also keeps tools away that clean up temporary files.
+        # The lock also stops cleaners of temporary files from deleting the directory.
         fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         os.close(handle)

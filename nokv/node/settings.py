@@ -5,8 +5,8 @@ environment, flags. A source never hides the others; it only overrides the setti
 
 - An unknown setting is an error in every source. The error names the most similar known setting.
 - If the name of a setting ends in a unit, its value may have one: "200ms" for `tick_ms`, "64MiB" for `segment_bytes`.
-- Spaces and carriage returns around a text are dropped. Around the value of a variable quotes are dropped, too, because
-  `docker run --env-file` keeps them.
+- Spaces and carriage returns around a text are dropped. Quotes around the value of an environment variable are dropped,
+  too, because `docker run --env-file` keeps them.
 - Variables that Kubernetes sets for a service called nokv or nokv-... are not settings.
 """
 
@@ -55,7 +55,7 @@ class Layer(Struct, frozen=True):
     literal_data_dir: str = ""
     """`node.data_dir` as it is written, if spaces or quotes were dropped around it."""
     misnamed: tuple[str, ...] = ()
-    """A message for each variable that has no effect but almost the name of a setting, such as NOKV_DATA_DIR."""
+    """A message for each variable that has no effect but whose name resembles a setting, such as NOKV_DATA_DIR."""
 
 
 class Settings(Struct, frozen=True):
@@ -104,7 +104,7 @@ def load(
         sources.insert(1, "topology")
     config = _with_existing_data_dir(config, layers, cwd)
     check(config)
-    if not _has_data(config, cwd):  # a store that has data starts as before
+    if not _has_data(config, cwd):  # these checks must not stop a store that already has data
         if env.misnamed:
             raise ConfigError("", env.misnamed[0])
         _check_join(config)
@@ -112,7 +112,8 @@ def load(
 
 
 def _with_existing_data_dir(config: NodeConfig, layers: Sequence[Layer], cwd: Path) -> NodeConfig:
-    """Use the data directory under its literal name if only that exists: a node has written its data there."""
+    """Use `literal_data_dir` if that directory exists and the trimmed path does not: a node has written its data
+    there."""
     last = next((layer for layer in reversed(layers) if "node.data_dir" in layer.values), None)
     if last is None or not last.literal_data_dir:
         return config
@@ -242,10 +243,10 @@ _ALIASES: Final = {
 
 
 def _meant(name: str) -> str:
-    """The setting that a variable with a wrong name means, or "".
+    """The setting that a misspelled variable probably refers to, or "".
 
-    Outside of the section node, single words such as "client" do not count without their section: a variable like
-    NOKV_CLIENT may belong to another program.
+    A one-word key such as "client" matches only together with its section, except in the section `node`: a variable
+    like NOKV_CLIENT may belong to another program.
     """
     known = {_letters(path): path for path in schema()}
     for path in schema():
@@ -262,7 +263,7 @@ def _letters(name: str) -> str:
 
 
 def flag_layer(flags: Mapping[str, object], sets: Iterable[str]) -> Layer:
-    """The settings in flags and in --set SECTION.KEY=VALUE. The latter have priority.
+    """The settings in flags and in --set SECTION.KEY=VALUE. --set has priority.
 
     Raises:
         ConfigError: a --set has no "=".

@@ -176,7 +176,8 @@ class _Node:
             self._pinned.close()
 
     def _settle_pinning(self) -> None:
-        """Respect the CPUs of other nodes, and note in the effective configuration if `auto` does not pin."""
+        """Reserve the planned CPUs. If `auto` does not pin, for example because another node has one of these CPUs,
+        record that in the effective configuration."""
         pin = self._config.node.pin
         self._plan = self._pinned.settle(pin, self._plan)
         if pin == "auto" and None in self._plan.cpu_of:
@@ -334,7 +335,7 @@ class _Node:
                 self._log("info", f"{path} is {value}, was {before[path]}")
 
     def _write_effective(self, config: NodeConfig) -> None:
-        """Replace the file that the child processes read, so that none reads half of it."""
+        """Atomically replace the file that the child processes read, so that no child reads a partial file."""
         fresh = self._effective.with_suffix(".new")
         fresh.write_bytes(to_json(config))
         fresh.replace(self._effective)

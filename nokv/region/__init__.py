@@ -20,8 +20,8 @@ Invariants
 ----------
 - The regions of a cluster tile the key space: no gaps, no overlaps. `tiling_fault` checks that the regions of a
   topology tile the key space.
-- When keys get another region, that region has a higher version than the one that had them. So of two overlapping
-  regions, the one with the higher version is the current one, and two regions with equal versions never overlap.
+- When keys pass to another region, the new owner has a higher version than the old one. So of two overlapping regions,
+  the one with the higher version is the current one, and two regions with equal versions never overlap.
 - A `RouteTable` contains disjoint ranges, and each region id once. A `RouteTable` may have gaps; the caller asks the
   directory.
 - A replica never leaves the state TOMBSTONE. The state, range and applied index of a replica change in one storage
@@ -55,8 +55,8 @@ Region 1 covers everything and has version 1. The client has this route.
 
 Design decisions
 ----------------
-- Routes contain no leader terms. A client with a wrong leader gets NotLeader and corrects it; terms would be needed in
-  every reply to save that round trip.
+- Routes contain no leader terms. A client with a wrong leader gets NotLeader and corrects it; to save that round trip,
+  every reply would need a term.
 - This package does not decide when a region is split. `presplit` cuts an empty key space, and `split` cuts at the keys
   that it is given. The schedulers in `nokv.control.schedulers` choose regions and keys.
 

@@ -31,8 +31,8 @@ class RegionEvent(Enum):
     """The peer of the replica was removed from the region. The replica accepts no new requests and completes the
     current ones."""
     FROZEN = "frozen"
-    """The log of the replica contains the beginning of a merge into the neighbour. The data of the replica is final,
-    and the replica serves no requests."""
+    """The log of the replica contains a PrepareMerge for a merge into the adjacent region. The data of the replica is
+    final, and the replica serves no requests."""
     THAWED = "thawed"
     """The log of the replica contains the rollback of a merge. The replica serves requests again."""
     DESTROYED = "destroyed"

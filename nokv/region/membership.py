@@ -4,8 +4,8 @@ If several voters changed at once, the old and the new configuration could have 
 step changes one voter, or it goes through a *joint* configuration, in which both majorities must agree (Raft thesis,
 section 4.3). For example, a replica is replaced in one joint step.
 
-- A replica is added as a learner and promoted when it has caught up. A voter without data could cost the
-  quorum.
+- A replica is added as a learner and promoted when it has caught up. A voter without data could make the region lose
+  its quorum.
 - conf_ver rises by the number of replicas whose role changes, and again when a joint configuration ends.
 - The leader is never removed or demoted. A leader that is to be removed transfers its leadership first.
 - A step is refused if the voters that currently respond would be no majority after the step.
@@ -206,7 +206,7 @@ def conf_state_of(region: Region) -> ConfState:
 
 
 def was_removed(peer_id: PeerId, known: Region, newer: Region) -> bool:
-    """Whether `newer` proves that a replica, whose description of the region is `known`, was removed."""
+    """Whether `newer` proves that the peer was removed. `known` is the peer's own description of the region."""
     return newer.id == known.id and newer.epoch > known.epoch and newer.peer(peer_id) is None
 
 

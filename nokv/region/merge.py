@@ -7,10 +7,10 @@ Each region costs a Raft group on all of its stores, so small neighbours are mer
 - PrepareMerge freezes the source: its data is final until the target takes it or the merge is rolled back.
 - The target keeps its id, peers and log. The new version of the target is higher than both versions before, so
   the merged region is known to be newer than either region.
-- The source is frozen for one epoch of the target. If the target has changed after the source was frozen, the
-  merge has no effect, and the source can serve again.
-- Each step raises the version, so the epoch of a frozen region identifies one merge. The epoch of a frozen
-  region does not match the entries of other merges.
+- PrepareMerge names one epoch of the target, and the merge is valid only for that epoch. If the target has changed
+  after the source was frozen, the merge has no effect, and the source can serve again.
+- Each step raises the version, so the epoch of a frozen region identifies one merge. Log entries of other merges do not
+  match that epoch.
 - The functions are pure: the same regions give the same result on every replica.
 
 nokv.workers.region_changes carries out the steps.
@@ -124,7 +124,7 @@ def may_commit(merging: Merging, target: Region) -> bool:
 
 
 def never_commits(merging: Merging, target: Region) -> bool:
-    """Whether the target, as applied by a replica, can never take the source any more.
+    """Whether the merge can no longer commit, judged by the state that a replica of the target has applied.
 
     REQUIRES: the replica of the source on the same store is still frozen. So the applied entries did not include the
     CommitMerge, which would have removed the replica of the source. A later CommitMerge would be for an epoch that has
@@ -134,7 +134,7 @@ def never_commits(merging: Merging, target: Region) -> bool:
 
 
 def absorbed_with(absorbed: tuple[RegionId, ...], of_source: tuple[RegionId, ...], source: RegionId) -> tuple[int, ...]:
-    """The merged regions that the target remembers after it has taken `source`: each region once, the most recently
+    """The merged regions that the target remembers after it has absorbed `source`: each region once, the most recently
     merged one first."""
     known = dict.fromkeys((source, *of_source, *absorbed))
     return tuple(known)[:ABSORBED_MAX]

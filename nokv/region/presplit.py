@@ -1,10 +1,10 @@
 """Splits the key space of a new cluster before there is any data.
 
 A store with one region uses one core. Dividing the byte values into equal ranges would not help: text keys use a
-quarter of the values, so most regions would stay empty. Instead of equal ranges, keys are assumed to be an even mixture
-of three kinds: random bytes (hashes), random alphanumeric characters (names) and random lower-case hexadecimal digits
-(digests, UUIDs, and roughly decimal numbers). The split keys are quantiles of this mixture. So each of n regions gets
-at most 3/n of the keys of any one kind.
+quarter of the values, so most regions would stay empty. Instead, keys are assumed to be an even mixture of three kinds:
+random bytes (hashes), random alphanumeric characters (names) and random lower-case hexadecimal digits (digests, UUIDs,
+and roughly decimal numbers). The split keys are quantiles of this mixture. So each of n regions gets at most 3/n of the
+keys of any one kind.
 
 - The arithmetic is exact, so all machines get the same keys. The split keys ascend and are as short as
   possible.
@@ -21,9 +21,8 @@ REGIONS_MAX: Final = 4096
 """Maximum number of regions of a new cluster. Later splits can create more regions."""
 
 SLACK: Final = Fraction(1, 16)
-"""Maximum distance of a split key from its quantile, as a share of one region, if a distance makes the key shorter.
-The distance is possible at both ends of a region, so a region may in fact get (1 + 2 * SLACK) * 3/n of the keys of
-one kind."""
+"""A split key may deviate from its quantile by this share of one region, if that makes the key shorter. Both ends of a
+region can deviate, so a region may in fact get (1 + 2 * SLACK) * 3/n of the keys of one kind."""
 
 KINDS: Final[tuple[Sequence[int], ...]] = (
     tuple(range(256)),

@@ -144,7 +144,7 @@ class RouteTable:
         routes.
 
         An outdated route is better than none, because the leader of the outdated region names the regions that now have
-        the keys. Overlapping neighbours are removed. The same page of routes contains these neighbours again.
+        the keys. Overlapping neighbours are removed. The same page of routes has replacements for them.
         """
         filled = 0
         for route in routes if self.gaps() else ():
@@ -178,8 +178,8 @@ class RouteTable:
         """Add the regions of an EpochNotMatch. Returns whether the table changed. `learn_regions` explains
         `leader_store`.
 
-        An EpochNotMatch without regions changes nothing. An EpochNotMatch without regions only says that the node has
-        no replica of the region. The caller tries another peer, or calls `forget` and asks the directory.
+        An EpochNotMatch without regions changes nothing. It only says that the node has no replica of the region. The
+        caller tries another peer, or calls `forget` and asks the directory.
         """
         return self.learn_regions(detail.regions, leader_store) > 0
 

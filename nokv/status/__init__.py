@@ -8,7 +8,7 @@ thread of the manifest process reads the files and serves the results:
     manifest       --ClusterState-->   view.py           this node and all others, with their summaries
     view.py        ---------------->   server/           /api/v1/*, /metrics, health probes, the status page
 
-The summary travels in the manifest's heartbeats to the other nodes, so that every node can show the whole cluster.
+The manifest sends the summary to the other nodes in its heartbeats, so that every node can show the whole cluster.
 
     status_file.py     format of the status files; process_status.py: their content; buckets.py: latency histograms
     cluster_state.py   what the manifest knows about the cluster

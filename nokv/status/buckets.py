@@ -1,6 +1,6 @@
 """Latency histograms with fixed logarithmic buckets: cheap to fill, and they can be added up over processes and nodes.
 
-Values are whole microseconds. Each value below 8 has its own bucket. Above, each power of two is divided into 4
+Values are whole microseconds. Each value below 8 has its own bucket. From 8 on, each power of two is divided into 4
 buckets, so that the upper end of a bucket is at most a quarter above the true value. Values from 2^30 us (18 minutes)
 on are counted in the last bucket. Benchmarks use the finer buckets of nokv.cli.bench.histogram.
 """

@@ -17,8 +17,8 @@ from nokv.proto.stats import ChildStatus, NodeSummary, Problem
 CLUSTER_STATE_MS: Final = 500
 """Time between two updates of the state."""
 REGIONS_MAX: Final = 16_384
-"""Regions in a state, in key order. It bounds the time that the loop needs to build one. Further regions are counted,
-but not listed."""
+"""Maximum number of regions that a ClusterState lists, in key order. The limit bounds the time that the loop needs to
+build the state. Further regions are counted, but not listed."""
 
 
 class PeerNode(Struct, frozen=True):

@@ -1,9 +1,11 @@
 """Detects events by comparing the state of a node and its cluster with the previous one: nodes down, new leaders,
 splits.
 
-The supervisor writes its own events, such as restarts, into its status file. They are included here.
+The supervisor writes its own events, such as restarts, into its status file. This module adds them to the detected
+events.
 
-- A change makes one event. If many regions change at once, for example in an election, one event has their number.
+- A change makes one event. If many regions change at once, for example in an election, a single event reports how many
+  changed.
 - Event numbers of a store only increase.
 """
 
@@ -22,7 +24,8 @@ from nokv.status.process_status import RouterFigures
 EVENTS_MAX: Final = 512
 """Events that are kept: about 100 KiB."""
 LINES_MAX: Final = 8
-"""Changes of one kind that get an event each. If there are more at once, one event has their number."""
+"""Up to this many simultaneous changes of one kind get an event each. For more changes, a single event reports the
+count."""
 STORE_DOWN_MS: Final = 2500
 """Silence after which another store is shown as down: two heartbeats are lost and the third is late."""
 REFUSALS_EVERY_MS: Final = 10_000

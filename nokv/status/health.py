@@ -38,10 +38,10 @@ SETTLED_MS: Final = 10_000
 """A node that has been up for less time is still connecting to the others and catching up."""
 NODE_DOWN: Final = "node-down"
 REPORTS_MAX: Final = 2
-"""Reported problems that the sentence contains. `problems` has all of them."""
+"""Maximum number of reported problems in the one-sentence summary. `problems` has all of them."""
 ENDED_BY_DAMAGE: Final = frozenset({"code 6", "SIGBUS"})
-"""How a process ends whose data are damaged or lost (runtime.exit_codes.EXIT_DATA_DIR), or whose database was cut off
-while it was open."""
+"""Exit reasons that mean damaged or lost data: runtime.exit_codes.EXIT_DATA_DIR, or SIGBUS after the database file was
+truncated while it was open."""
 ROUTER_STARTS_MS: Final = 5_000
 """Uptime of a manifest after which a router that has not reported counts as down."""
 
@@ -77,11 +77,12 @@ class ProblemRow(Struct, frozen=True):
     remedy: str
     store_id: int = 0
     told_by: tuple[int, ...] = ()
-    """The stores that report it. Empty if it follows from which nodes answer."""
+    """The stores that report the problem. Empty if the problem is inferred from which nodes answer."""
 
     @property
     def sentence(self) -> str:
-        """The cause, and who reports it if it is not the affected store itself."""
+        """The cause as a sentence. It names the reporting stores, unless the affected store reports the problem
+        itself."""
         others = [store_id for store_id in self.told_by if store_id != self.store_id]
         return f"{self.cause} (reported by {_stores(others)})" if others else self.cause
 
@@ -97,7 +98,7 @@ class ClusterHealth(Struct, frozen=True):
     regions_without_leader: int
     under_replicated: int
     problems: tuple[ProblemRow, ...] = ()
-    """Why the cluster is not HEALTHY: first the reported problems, then those that follow from which nodes answer."""
+    """Why the cluster is not HEALTHY: first the reported problems, then those inferred from which nodes answer."""
     ready: bool = False
     """All nodes are up, and the control plane and every region have a leader, so all requests are served."""
 
@@ -151,8 +152,8 @@ def assess_health(
     routes: Sequence[RegionRoute],
     count: Count = count_unhealthy,
 ) -> ClusterHealth:
-    """Assess the health of the cluster of `stores`. `answers` has the status of each client address, or why there is
-    none."""
+    """Assess the health of the cluster of `stores`. `answers` maps each client address to the node's status, or to the
+    reason why there is no status."""
     rows = tuple(_row(store, reply_of(store, answers)) for store in stores)
     alive = frozenset(row.store_id for row in rows if row.state != "DOWN")
     found = count(routes, alive)

@@ -149,8 +149,8 @@ class Series:
         seconds = (view.wall_ms - self._wall_ms) / 1000 if self._wall_ms else 0.0
 
         def rate(name: str) -> float:
-            """Count only nodes that were there a second ago: the counters of a node that has returned include older
-            transactions."""
+            """The rate of transactions with this outcome. Only nodes that were alive a second ago are included, because
+            the counters of a node that has just returned include older transactions."""
             known = [(now, self._txns[store_id]) for store_id, now in txns.items() if store_id in self._txns]
             gained = sum(max(0, now.get(name, 0) - was.get(name, 0)) for now, was in known)
             return round(gained / seconds, 1) if seconds > 0 else 0.0

@@ -81,7 +81,8 @@ class NodeCollector(Collector):
         self._raft_by_process: Final = _raft_figures(self._statuses)
 
     def describe(self) -> list[Metric]:
-        """The registry asks for this when the collector is registered. The metrics are not known then."""
+        """The Prometheus registry calls this method when the collector is registered. The metrics are not known yet at
+        that time."""
         return []
 
     def collect(self) -> Iterator[Metric]:
@@ -398,8 +399,8 @@ def _raft_figures(statuses: Mapping[str, ProcessStatus]) -> dict[str, RaftFigure
 
 
 def _with_usual(ops: tuple[OpFigures, ...]) -> list[OpFigures]:
-    """Add the common kinds of requests, so that every worker has their series from its start and rates can be
-    computed."""
+    """Add the common kinds of requests, so that their time series exist from the start of each worker and Prometheus
+    can compute rates."""
     seen = {op.kind for op in ops}
     return [*ops, *(OpFigures(kind, {OK_OUTCOME: 0}, Histogram()) for kind in _USUAL if kind not in seen)]
 

@@ -36,9 +36,10 @@ from nokv.status.process_status import (
 SILENT_MS: Final = 2000
 """A running process is stalled when its status is this old."""
 BUSY_SHARE: Final = 0.95
-"""A loop that is busy for this share of its time is named as the cause of waiting requests."""
+"""If a loop is busy for this share of its time, the status names the loop as the reason why requests wait."""
 SUMMARY_REGIONS_MAX: Final = 512
-"""Regions in the summary of a node: those with the most traffic, as many as the heat map has rows."""
+"""Maximum number of regions in the summary of a node; those with the most traffic are chosen. The heat map has this
+many rows."""
 SUMMARY_EVENTS_MAX: Final = 32
 SUMMARY_HOT_MAX: Final = 8
 
@@ -216,8 +217,8 @@ class NodeMonitor:
     # ---- helpers ----------------------------------------------------------------------------------------------------
 
     def _child(self, name: str) -> ChildStatus:
-        """The state of a child according to the supervisor. Without a status of the supervisor, it follows from the
-        child's own."""
+        """The state of a child according to the supervisor. If the supervisor has written no status, the state is
+        derived from the child's own status."""
         for child in self.children():
             if _file_of(child.name) == name:
                 return child

@@ -1,15 +1,15 @@
 """Detects problems from the status files of this node. The node reports those that last for a while.
 
-A report that changed with every restart and every election would soon be ignored. So each kind of problem has a
-settling time (SETTLE_MS), and is reported from then on until it is gone. `nokv.status.health` combines the reports of
-all nodes.
+Operators would soon ignore a report that changed with every restart and every election. So a problem is reported only
+after it has lasted for the settling time of its kind (SETTLE_MS), and then until it is gone. `nokv.status.health`
+combines the reports of all nodes.
 
 To report another problem, make a `proto.stats.Problem` and pass it on:
 
 - In the manifest: call `NodeStatusBoard.set_problems("name of the part", problems)` whenever they change.
 - In a worker: write the observation into its status file (process_status.py) and evaluate it here, in `_problems`.
 
-It then appears in `nokv-node status` (exit code 3), `nokv-node top`, the status page and `/readyz?verbose`.
+The problem then appears in `nokv-node status` (exit code 3), `nokv-node top`, the status page and `/readyz?verbose`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -35,12 +35,11 @@ MISSING: Final = "missing-copies"
 """Regions have fewer replicas than configured."""
 
 CAUSED_BY_NODE_DOWN: Final = frozenset({UNREACHABLE, LAGGING})
-"""Problems that a store always has when its node is down. Then only that is reported."""
+"""Problems that a store always has when its node is down. In that case the health shows only that the node is down."""
 
 SETTLE_MS: Final = {UNREACHABLE: 5_000, REFUSES: 5_000, UNHEARD: 5_000, LAGGING: 0, MISSING: 120_000}
 """How long each kind must last until it is reported. A worker reports lagging replicas only after a while, so they
-need no further time. Missing replicas are added by the cluster itself, which begins 30 s after the last change of a
-region."""
+need no further time. The cluster adds missing replicas by itself, starting 30 s after the last change of a region."""
 SILENT_MS: Final = 15_000
 """A store that accepts connections but has sent nothing for this long cannot reach this store. Stores send a heartbeat
 each second."""
@@ -111,7 +110,8 @@ class ProblemDetector:
 
 
 def _voters_wanted(stores: int, replicas: int) -> int:
-    """The number of voters that a region can have with this number of stores. With too few stores it is odd."""
+    """The number of voters that a region can have with this number of stores. With fewer stores than `replicas`, the
+    result is rounded down to an odd number."""
     return replicas if stores >= replicas else stores - 1 + stores % 2
 
 

@@ -18,8 +18,8 @@ from nokv.proto.ids import StoreId, WorkerId
 from nokv.proto.stats import ChildStatus, Event, Histogram, HotKey, RegionTraffic, RouterStats, WorkerStats
 
 TRAFFIC_REGIONS_MAX: Final = 2048
-"""Regions in the status of a worker: those with the most traffic. Each takes about 40 bytes, so all take 80 KiB of a
-slot."""
+"""Maximum number of regions in the status of a worker; those with the most traffic are chosen. Each takes about 40
+bytes, so all take 80 KiB of a slot."""
 
 OK_OUTCOME: Final = 0
 """Outcome of a successful request. Other outcomes are the tags of nokv.proto.errors."""
@@ -65,7 +65,7 @@ class RaftFigures(Struct, array_like=True, frozen=True):
     commit: Histogram = Histogram()
     """Time from a proposal until it is applied, on the leader."""
     apply: Histogram = Histogram()
-    """Time to apply committed entries without a break."""
+    """Duration of one uninterrupted pass that applies committed entries."""
     sync: Histogram = Histogram()
     """Duration of an fdatasync of the log."""
     checkpoint: Histogram = Histogram()
@@ -79,7 +79,8 @@ class RaftFigures(Struct, array_like=True, frozen=True):
     """Requests that took `log.slow_ms` or longer."""
     snapshots: SnapshotFigures = SnapshotFigures()
     splits: int = 0
-    """Splits that leaders of this process have applied, so that each split is counted once in a cluster."""
+    """Splits that this process has applied as the region's leader. Followers do not count them, so the cluster counts
+    each split once."""
     merges: int = 0
     """Merges into regions that this process leads, counted in the same way."""
 
@@ -197,7 +198,7 @@ class ProcessStatus(Struct, array_like=True, frozen=True):
     """Time that its loop was busy since the start of the process; 0 if it has no such loop."""
     figures: Figures
     dials: DialFigures = DialFigures()
-    """Of workers and the manifest."""
+    """Only workers and the manifest report these figures."""
 
 
 def worker_name(index: int) -> str:

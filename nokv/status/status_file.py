@@ -86,12 +86,12 @@ class StatusFileWriter:
         _SLOT.pack_into(mapped, start, self._sequence, len(body), _checksum(self._sequence, body))
 
     def close(self) -> None:
-        """Unmap the file. It stays readable."""
+        """Unmap the file. Other processes can still read it."""
         self._map.close()
 
 
 class StatusFileReader:
-    """Reads the status file of one process. If nothing has changed, this only compares two integers."""
+    """Reads the status file of one process. If nothing has changed, a read only compares two integers."""
 
     def __init__(self, run_dir: str | Path, name: str) -> None:
         """The file need not exist yet."""

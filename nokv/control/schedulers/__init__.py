@@ -1,15 +1,15 @@
 """Schedulers: pure functions that look at the cluster and return the operations that they want.
 
-Each scheduler follows one simple rule. Because it depends only on a `ClusterView`, tests can show it any cluster. A
-scheduler is called as `scheduler(view, settings) -> plans`, and must keep to these rules:
+Each scheduler follows one simple rule. A scheduler depends only on a `ClusterView`, so tests can run it on any cluster.
+A scheduler is called as `scheduler(view, settings) -> plans`, and must keep to these rules:
 
 - The view shows pending operations as done, so a scheduler does not plan them again.
-- It plans nothing for a region that is busy, has no known leader, or was not reported lately (common.py).
-- It converges. Carrying out its plans makes it plan less, and soon nothing. So it moves something only if the receiver
-  is not worse off afterwards than the giver was before, and only if the difference is larger than measuring errors.
-- It returns at most BATCH plans. The next call is only a second later and has newer data.
+- A scheduler plans nothing for a region that is busy, has no known leader, or was not reported lately (common.py).
+- A scheduler converges: as its plans are carried out, it plans less, and soon nothing. So it moves load only if the
+  target ends up with no more load than the source had, and only if the difference exceeds the measurement error.
+- A scheduler returns at most BATCH plans. The next call is only a second later and has newer data.
 
-`tests/server/control/test_schedulers.py` runs the schedulers on model clusters and checks that they come to rest.
+`tests/server/control/test_schedulers.py` runs the schedulers on model clusters and checks that they converge.
 
 `repair` replaces replicas on stores that are gone or leaving, and `replica_count` adds replicas up to the configured
 number. `leader_balance`, `replica_balance` and `worker_balance` spread the load. `splits` and `merges` change regions.

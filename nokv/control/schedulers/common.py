@@ -10,26 +10,28 @@ from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import OperationKind
 
 BATCH: Final = 8
-"""Most plans that a scheduler returns at once: about as many as the queue starts in one or two ticks."""
+"""Maximum number of plans that a scheduler returns at once: about as many as the queue starts in one or two ticks."""
 
 FRESH_MS: Final = 10_000
 """A region or store without a report for longer than this is not changed, because its present state is unknown."""
 
 COPIES_MAX: Final = 8
-"""Most replicas that are created at the same time. Copying competes with requests for CPU, disk and network."""
+"""Maximum number of replicas that are created at the same time. Copying competes with requests for CPU, disk and
+network."""
 
 ROOM_BYTES: Final = 1 << 30
 """Free space that must remain on a store after it has received a replica, for its own growth and for further
 replicas."""
 
 COPY_TIMEOUT_PAUSE_MS: Final = 3_600_000
-"""A store that has not created a replica in time gets no further one for this time, unless it creates one. It may only
-be slow. But it could also be a store whose heartbeats arrive while no other store can reach it. Such a store never has
-data, so the schedulers would choose it again and again."""
+"""After a store has failed to create a replica in time, it gets no new replica for this long, or until it does create
+one. The store may only be slow. But it could also be a store whose heartbeats arrive while no other store can reach it.
+Such a store never has data, so the schedulers would choose it again and again."""
 
 LEARNER_STAYS_MS: Final = TIMEOUT_MS[OperationKind.REPLACE_PEER]
-"""A learner can belong to a replacement that is in progress, which needs an unchanged region. If the region has not
-changed for this time, the learner was left over or is there on purpose, and the region may be changed."""
+"""A region with a learner is left alone for this long after its last change, because the learner may belong to a
+replacement in progress. After this time the learner counts as left over or intentional, and the region may be
+changed."""
 
 
 def settled_regions(view: ClusterView) -> Iterator[RegionView]:
@@ -73,7 +75,8 @@ def had_copy_timeout(store: StoreView) -> bool:
 
 
 def pending_copies(view: ClusterView) -> int:
-    """How many replicas are being created, except on stores that had a timeout: those may never be created."""
+    """How many replicas are being created, except on stores that had a copy timeout, where the replicas may never be
+    created."""
     punctual = {id_ for id_, store in view.stores.items() if not had_copy_timeout(store)}
     return sum(len(punctual.intersection(region.pending_stores)) for region in view.regions.values() if region.busy)
 
@@ -97,8 +100,8 @@ def _settled(region: RegionView) -> bool:
 SETTLE_MS: Final = 10_000
 """Time after a move until the measured loads include its effect."""
 MIN_GAP: Final = 0.2
-"""Smallest difference between the busiest and the idlest process, as a share of the higher load. Smaller ones are
-noise."""
+"""Load is moved only if the busiest and the idlest process differ by at least this share of the higher load. Smaller
+differences are noise."""
 MIN_GAIN: Final = 0.03
 """Smallest improvement that justifies a move, as a share of the higher load."""
 US_PER_S: Final = 1_000_000

@@ -1,13 +1,13 @@
 """Spreads the leaders of regions over the stores.
 
 The leader does most of the work of a region, and the CPU of its store is usually the first limit. `limit_leaders` keeps
-stores below a maximum, `spread_leaders` makes their numbers equal, and `balance_leaders` makes them equal by number in
-an idle cluster, else by CPU time.
+stores below a maximum, `spread_leaders` equalises the leader counts, and `balance_leaders` equalises the leader counts
+in an idle cluster and the CPU time in a busy one.
 
-- It only transfers leaders, to voters on stores that accept them. The receiver ends up with fewer leaders than the
-  giver had, so the sum of squares never rises and the transfers come to an end.
-- The total CPU time decides between number and CPU time. Transfers do not change it, so the two modes cannot undo each
-  other's work.
+- These schedulers only transfer leaderships, to voters on stores that accept leaders. The target ends up with fewer
+  leaders than the source had, so the sum of the squared leader counts never rises and the transfers come to an end.
+- The cluster's total CPU time decides whether leaders are balanced by count or by CPU time. Transfers do not change
+  this total, so the two modes cannot undo each other's work.
 """
 
 from nokv.config import ScheduleSection
@@ -61,10 +61,10 @@ def balance_leaders(view: ClusterView, settings: ScheduleSection) -> list[Operat
 
 
 def is_idle(cost_us_per_s: float, settings: ScheduleSection) -> bool:
-    """Whether leaders are balanced by number, for this CPU time of all regions.
+    """Whether the total CPU time of all regions is so low that leaders are balanced by number.
 
-    Between this limit and `worker_busy_min` nothing is transferred. Otherwise a load near one limit would switch the
-    mode again and again.
+    The limit is half of `worker_busy_min`. Between this limit and `worker_busy_min` nothing is transferred. Otherwise a
+    load near one limit would switch the mode again and again.
     """
     return cost_us_per_s < settings.worker_busy_min * US_PER_S / 2
 
@@ -99,13 +99,13 @@ def _by_cost(view: ClusterView, costs: dict[StoreId, float], most: int) -> list[
 
 
 def _leading_costs(region: RegionView, target: StoreId, view: ClusterView) -> float:
-    """The CPU time that the leader of a region uses more than its replica on `target`."""
+    """How much more CPU time the leader of a region uses than the region's replica on `target`."""
     here, there = (view.stores[store_id].loads.get(region.id) for store_id in (region.leader, target))
     return 0.0 if here is None or there is None else here.cost_us_per_s - there.cost_us_per_s
 
 
 def _by_count(view: ClusterView, scheduler: str) -> list[OperationPlan]:
-    """Transfer leaders between stores whose numbers differ by at least two."""
+    """Transfer leaders between stores whose leader counts differ by at least two."""
     leads = dict(view.leader_counts)
     lowest = min((leads[id_] for id_, store in view.stores.items() if _takes_leaders(store)), default=None)
     if lowest is None or max(leads.values()) - lowest < 2:
@@ -132,12 +132,13 @@ def _by_count(view: ClusterView, scheduler: str) -> list[OperationPlan]:
 
 
 def _takes_leaders(store: StoreView) -> bool:
-    """Whether a store accepts leaders. One with a slow disk would transfer them to others at once."""
+    """Whether a store accepts leaders. A store with a slow disk would transfer them away at once."""
     return accepts_replicas(store) and not store.slow_disk
 
 
 def _least_loaded_voter(region: RegionView, view: ClusterView, leads: dict[StoreId, int]) -> StoreId | None:
-    """The voter's store with the fewest leaders, except the present leader; None if there is no other."""
+    """Of the stores with a voter of the region, the one with the fewest leaders. The current leader's store is
+    excluded. None if there is no other store."""
     others = [store_id for store_id in region.voters if store_id != region.leader and store_id in view.stores]
     others = [store_id for store_id in others if _takes_leaders(view.stores[store_id])]
     return min(others, key=lambda store_id: (leads[store_id], store_id), default=None)

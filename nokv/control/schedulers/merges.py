@@ -2,8 +2,8 @@
 
 Every region costs heartbeats, memory and an entry in each table, even if it is empty. Two neighbours are merged if
 
-- they have their replicas on the same stores, and all of these stores have sent a heartbeat lately: each of them is
-  asked before the merge begins;
+- they have their replicas on the same stores, and all of these stores have sent a heartbeat lately: each of these
+  stores is asked before the merge begins;
 - they were measured and have not changed for `merge_after_s`;
 - together they are far below the limits at which a region is split again.
 
@@ -23,7 +23,7 @@ from nokv.region.merge import merge_fault
 
 
 def merge_small(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
-    """Merge neighbours that are small and have few requests together."""
+    """Merge adjacent regions whose combined size and request rate are low."""
     unchanged = {region.id for region in settled_regions(view) if _is_unchanged(region, settings)}
     taken: set[int] = set()
     plans: list[OperationPlan] = []

@@ -6,9 +6,9 @@ administrator.
 - One replica of a region is replaced at a time, and the new one is added first. So a region never has fewer replicas
   than before. The exception is a leaving store when all other stores already have a replica.
 - A store is gone after `store_gone_s` without a heartbeat, and not earlier: copying replicas that come back is a waste.
-- A learner that an interrupted replacement has left behind takes the place of the lost replica. Its age alone is no
-  reason to remove it, because copying can take hours, and some learners are permanent. But if its store has not even
-  begun to copy in time, and another store accepts a replica, the learner is removed.
+- A learner that an interrupted replacement has left behind takes the place of the lost replica. A learner is not
+  removed for its age alone, because copying can take hours, and some learners are permanent. But if its store has not
+  even begun to copy in time, and another store accepts a replica, the learner is removed.
 """
 
 from collections.abc import Mapping, Set
@@ -35,8 +35,8 @@ from nokv.proto.region import PeerRole
 
 ABANDONED_MS: Final = 10_000
 """If a voter is lost and the region has had a learner for this time without changes, a replacement was interrupted by a
-change of group 0's leader. It may be completed even if an administrator is doing the same, because a region accepts
-only one change at a time."""
+change of group 0's leader. `repair` may complete the replacement even if an administrator is doing the same, because a
+region accepts only one change at a time."""
 
 
 def repair(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
@@ -73,8 +73,8 @@ def _is_sound(region: RegionView, sound: Set[StoreId]) -> bool:
 def _replacement_plan(
     region: RegionView, bad: dict[StoreId, str], stores: dict[StoreId, StoreView], weights: dict[StoreId, int]
 ) -> OperationPlan | None:
-    """Replace a replica on a bad store, None if there is none or no store accepts a new one. Updates `stores` and
-    `weights`."""
+    """Plan the replacement of a replica on a bad store. None if there is no such replica, or no store accepts a new
+    one. Updates `stores` and `weights`."""
     lost = [store_id for store_id in region.stores if store_id in bad or store_id not in stores]
     if not lost:
         return None
@@ -82,8 +82,8 @@ def _replacement_plan(
     gone = min(lost, key=lambda store_id: (bad.get(store_id) == "is leaving", store_id))
     if not possible:
         # If all other stores already have a replica, the one on the leaving store is removed without a replacement:
-        # the administrator who decommissioned the store has accepted that. Otherwise wait: another store may get
-        # space or come back. A store that is gone is waited for only if the region has more than two voters.
+        # the administrator who decommissioned the store has accepted that. Otherwise wait, because a store without a
+        # replica may get space or come back. If that store is gone, wait only if the region has more than two voters.
         others = [store for id_, store in stores.items() if id_ not in region.stores and not store.leaving]
         waits = any(store.id not in bad or len(region.voters) > 2 for store in others)
         if not waits and gone in stores and stores[gone].leaving and len(lost) < len(region.voters):
@@ -114,7 +114,7 @@ def _learner_plan(
     learners = [peer.store_id for peer in region.description.peers if peer.role is PeerRole.LEARNER]
     why_bad = {store_id: "is unknown" for store_id in region.stores if store_id not in stores} | bad
     lost = [store_id for store_id in region.voters if store_id in why_bad]
-    if lost:  # if the disk is full, the learner cannot replace the voter, but one on another store can
+    if lost:  # a learner on a full disk cannot replace the voter, but a learner on another store can
         why_bad = {id_: "is full" for id_ in learners if id_ in stores and stores[id_].disk_full} | why_bad
     dead = [store_id for store_id in learners if store_id in why_bad]
     if dead:

@@ -1,8 +1,8 @@
 """Moves replicas so that all stores hold about the same amount of data.
 
 The fullest disk limits how much a cluster can hold, and a new store is useful only when it has data. A replica moves
-only if the difference between the two stores is more than twice its size, with some slack. So the giver still holds
-more afterwards, and no replica ever moves back. Learners stay where they are.
+only if the difference between the two stores is more than twice its size, with some slack. So the source store still
+holds more afterwards, and no replica ever moves back. Learners stay where they are.
 """
 
 from collections.abc import Mapping
@@ -17,7 +17,7 @@ from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
 
 SLACK: Final = 20
-"""The slack is this fraction (1/20) of the data on the giver, because sizes are estimates."""
+"""The slack is the data on the source store divided by this number. Slack is needed because sizes are estimates."""
 
 
 def balance_replicas(view: ClusterView, _settings: ScheduleSection) -> list[OperationPlan]:

@@ -1,15 +1,15 @@
 """Adds replicas to regions that have fewer voters than `schedule.replicas`.
 
-A cluster that was founded by one node has one replica of each region. Nodes that join make it safer only when they get
-replicas.
+A cluster that was founded by one node has one replica of each region. Nodes that join add fault tolerance only when
+they get replicas.
 
 - Replicas are only added, never removed.
 - The number of voters grows to the next odd number in one operation. Two voters survive no more failures than one, and
   fail more often. So the new replicas first copy the data as learners and then become voters together.
 - A region that has just changed is left alone, because an administrator may be working on it.
-- An existing learner becomes a voter first. An operation that was interrupted by a change of group 0's leader leaves
-  one.
-- Regions with a replica on a store that is gone or leaving belong to `repair`.
+- An existing learner is promoted first. Such a learner remains when a change of group 0's leader interrupts an
+  operation.
+- Regions with a replica on a store that is gone or leaving are left to `repair`.
 """
 
 from collections.abc import Set
@@ -77,15 +77,15 @@ def _is_on(region: RegionView, stores: Set[StoreId]) -> bool:
 
 
 def _goal(stores: int, replicas: int) -> int:
-    """How many voters a region should have if so many stores are available."""
+    """How many voters a region should have if `stores` stores are available."""
     return replicas if stores >= replicas else stores - 1 + stores % 2
 
 
 def _new_voters(
     region: RegionView, stores: dict[StoreId, StoreView], weights: dict[StoreId, int], replicas: int
 ) -> list[StoreId]:
-    """The stores whose replicas become voters next, so that their number is odd again; none if there are too few
-    stores."""
+    """The stores whose replicas become voters next, so that the number of voters is odd again. Empty if there are too
+    few stores."""
     voters = region.voters
     begun = {
         id_

@@ -42,5 +42,5 @@ def split_by_load(view: ClusterView, settings: ScheduleSection) -> list[Operatio
 
 
 def _cuts(region: RegionView, key: bytes) -> bool:
-    """Whether `key` is still inside the region. It may have been measured before another split."""
+    """Whether `key` is still inside the region. The key may have been chosen before another split."""
     return bool(key) and region.description.start < key and region.description.covers(key)

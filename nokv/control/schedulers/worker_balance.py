@@ -4,9 +4,9 @@ One process serves a region, so a node with one busy worker and three idle ones 
 
 - CPU time is compared and not the number of requests, because requests differ in cost.
 - On each node one replica moves at a time, and the next plan waits until the new load is measured.
-- The receiver stays below the load that the busiest worker had. So the sum of squares falls with each move, and the
-  moves come to an end.
-- A replica that is the whole load of a worker does not move. `splits` divides its region.
+- The target worker stays below the load that the busiest worker had. So the sum of the squared loads falls with each
+  move, and the moves come to an end.
+- A replica that causes the whole load of a worker does not move. `splits` divides its region instead.
 """
 
 from nokv.config import ScheduleSection

@@ -129,7 +129,7 @@ def _listed(sessions: "Mapping[int, Session]", options: Request) -> "Collection[
 
 
 def checked_name(name: bytes, what: str) -> bytes:
-    """A name without spaces, so that it fits into the list of connections.
+    """Validate a name for CLIENT LIST, whose format allows no spaces. Return the name.
 
     Raises:
         CommandError: the name has other characters.

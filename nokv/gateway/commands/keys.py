@@ -151,7 +151,7 @@ async def scan(call: Call, request: Request) -> Reply:
 
 
 async def flushdb(call: Call, request: Request) -> Reply:
-    """FLUSHDB and FLUSHALL. FLUSHDB and FLUSHALL wait for the deletion, even with ASYNC."""
+    """FLUSHDB and FLUSHALL. Both wait for the deletion, even with ASYNC."""
     if len(request) > 2 or (len(request) == 2 and request[1].upper() not in (b"SYNC", b"ASYNC")):
         raise CommandError(SYNTAX_ERROR)
     everything = request[0].upper() == b"FLUSHALL"

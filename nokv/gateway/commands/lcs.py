@@ -1,7 +1,7 @@
 """LCS: the longest common subsequence of two values.
 
-The table of Redis (LCS of each prefix of the first value with each prefix of the second one) is kept as one integer per
-row, whose bits say where the length grows. So a row takes a few operations on integers instead of a loop.
+Redis computes a table with the LCS length for each pair of prefixes of the two values. Here each row of that table is
+one integer, whose bits mark where the length grows. So a row takes a few operations on integers instead of a loop.
 """
 
 from collections.abc import Sequence
@@ -12,11 +12,13 @@ from nokv.gateway.call import Call, Request
 from nokv.gateway.resp import Reply
 
 LCS_BYTES_MAX: Final = 16 * 1024
-"""Maximum size of both values together. The calculation takes up to 25 ms, in which other clients wait, and 8 MiB."""
+"""Maximum size of both values together. The calculation takes up to 8 MiB and 25 ms, and other clients wait
+meanwhile."""
 
 
 class Match(NamedTuple):
-    """Equal bytes of both values: from `first` on in the first value, and from `second` on in the second one."""
+    """A run of bytes that both values contain. It starts at offset `first` in the first value and at `second` in the
+    second."""
 
     first: int
     second: int
@@ -77,8 +79,8 @@ def matches_of(first: bytes, second: bytes) -> Sequence[Match]:
 
 
 def _growth(first: bytes, second: bytes) -> list[bytes]:
-    """For each prefix of `first`, the bits of `second` (the lowest bit first). Bit j is 0 if the subsequence with the
-    first j + 1 bytes of `second` is longer than the one with the first j bytes."""
+    """For each prefix of `first`, a row with one bit per byte of `second` (the lowest bit first). Bit j is 0 if the
+    subsequence with the first j + 1 bytes of `second` is longer than the one with the first j bytes."""
     places = dict.fromkeys(first, 0)
     for at, byte in enumerate(second):
         if byte in places:

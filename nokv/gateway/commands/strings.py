@@ -180,7 +180,7 @@ async def append(call: Call, request: Request) -> Reply:
 
 
 async def setrange(call: Call, request: Request) -> Reply:
-    """Overwrite a part of a value, after zero bytes if the value is shorter."""
+    """Overwrite a part of a value. A value that is shorter than the offset is first padded with zero bytes."""
     _name, key, position, part = request
     offset = number_in(position)
     if offset < 0:

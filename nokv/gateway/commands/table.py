@@ -42,7 +42,7 @@ class Batching(Enum):
 
 
 class Needs(Enum):
-    """The information about its keys that a command needs in a transaction."""
+    """What a transaction must read about a command's keys before the command runs."""
 
     NOTHING = 0
     VALUES = 1
@@ -151,9 +151,9 @@ class Commands:
         self._queues: Final = KeyQueues()
         self._cursors: Final = Cursors(random or Random())
         self._commit_ms = 0
-        """Time from the snapshot to the commit of the last transaction. Later transactions that keep an expiry are
-        corrected by the duration of the last transaction, so the errors of many transactions on one key do not add
-        up."""
+        """Time from the snapshot to the commit of the last transaction. When a transaction keeps the expiry of a key,
+        it subtracts this estimate from the remaining TTL. So the expiry does not drift over many transactions on one
+        key."""
 
     async def execute(self, session: "Session", requests: Sequence[Request]) -> list[Reply]:
         """Execute one request, or several with the same batching. Returns their replies."""
@@ -194,7 +194,7 @@ class Commands:
     async def _commit(
         self, session: "Session", requests: Sequence[tuple[Request, Database]], watched: Mapping[bytes, KeyState]
     ) -> Reply:
-        """Execute requests in a transaction of the SDK, and again after a conflict.
+        """Execute requests in a transaction of the SDK, and retry after a conflict.
 
         Raises:
             NokvError: the transaction failed. Nothing was written, unless the error says otherwise.
@@ -226,7 +226,7 @@ class Commands:
             async with self._queues.at(() if only_reads else keys, session.timer.left_s()):
                 tx = await self._db.run(attempt)
         except nokv.CommitUnknownError as error:
-            await commit_ts_of(self._db, error)  # it was committed, or this raises
+            await commit_ts_of(self._db, error)  # raises unless the transaction was committed
         else:
             if tx.commit_ts:
                 commit_ms = physical_ms(Ts(tx.commit_ts)) - physical_ms(Ts(tx.start_ts))

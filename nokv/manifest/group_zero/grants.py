@@ -4,12 +4,13 @@ A region leader in a worker does not know who leads group 0. It asks the manifes
 if its replica leads, and forwards the request otherwise. The answer goes directly to the region that asked.
 
 If no answer comes, because a connection is broken for example, the region leader asks the manifest of another store.
-That one *relays* the request: it replaces the address of the asker by its own, and forwards the answer when it arrives.
-Questions about transactions (PEER_TXN_STATUS) are relayed in the same way.
+That manifest *relays* the request: it replaces the requester's address with its own, and forwards the answer when it
+arrives. Questions about transactions (PEER_TXN_STATUS) are relayed in the same way.
 
-- A timestamp is issued like for a client, as a read under group 0's lease, and ids are allocated by a log entry.
-- A request is relayed only once, so it cannot go round in circles. Relayed frames have the request id RELAYED.
-- Nothing is repeated here, because the askers repeat their requests.
+- Region leaders are served like clients: a timestamp is issued as a read under group 0's lease, and ids are allocated
+  by a log entry.
+- A request is relayed only once, so it cannot loop. Relayed frames have the request id RELAYED.
+- This module never retries, because the region leaders repeat their requests.
 """
 
 from collections.abc import Callable
@@ -32,12 +33,12 @@ from nokv.workers.replica.replica import Replica
 RELAYED: Final = 1
 """Request id of frames that a manifest has forwarded for another store."""
 WAITING_MAX: Final = 4096
-"""Most relayed requests without an answer. The oldest are forgotten first."""
+"""Maximum number of relayed requests that wait for an answer. The oldest are forgotten first."""
 ANSWERS: Final = frozenset({Kind.PEER_TSO_GRANT, Kind.PEER_IDS_GRANT, Kind.PEER_TXN_STATUS_REPLY})
 """Frames that answer a relayed request."""
 
 GRANT_ADDRESS: Final = Layout(">cQQQQ")
-"""A region leader that waits for an answer, in the form of a client address: TIMESTAMP or IDS, store, region, term,
+"""Encodes a waiting region leader as a client address. The fields are TIMESTAMP or IDS, store, region, term,
 version."""
 TIMESTAMP: Final = b"L"
 IDS: Final = b"I"
@@ -79,7 +80,7 @@ class Grants:
             effects.to_store(leader, encode(frame.kind, 0 if is_own else RELAYED, GROUP_ZERO, body))
 
     def _serve(self, request: GrantRequest, now_ms: int) -> None:
-        """Pass the request to the replica like that of a client. `send` finds the reply by its address."""
+        """Pass the request to the replica as if a client had sent it. `send` finds the reply by its address."""
         replica, until_ms = self._replica, now_ms + GRANT_TIMEOUT_MS
         self._next_id += 1
         if isinstance(request, control.PeerTsoRequest):
@@ -127,14 +128,15 @@ class Relays:
     """Relayed requests that have no answer yet."""
 
     def __init__(self, store_id: StoreId, incarnation: Incarnation) -> None:
-        """`incarnation`: of this process, so that answers for an earlier process do not match."""
+        """`incarnation` identifies this process, so that answers for an earlier process do not match."""
         self._store_id: Final = store_id
         self._waiting: Final[dict[tuple[Kind, int], tuple[_Asker, ...]]] = {}
-        """The relayed requests, by the kind of the answer and a number that request and answer contain."""
+        """The relayed requests. The key is the kind of the answer and a number that both request and answer contain."""
         self._next_number = int(incarnation)
 
     def relay(self, request: GrantRequest) -> GrantRequest:
-        """The request with the address of this process. Its number replaces the term, which the answer repeats."""
+        """Return the request with this process as its sender. A new relay number replaces the term, because the answer
+        echoes that field."""
         store_id, region_id = request.store_id, request.region_id
         self._next_number += 1
         number = Term(self._next_number)

@@ -1,11 +1,12 @@
 """Drives the timestamp oracle: starts it when this replica leads group 0, proposes its windows, and sets its clock.
 
-If the oracle followed only the clock of its own store, one store with a clock hours ahead would expire the values of
-these hours as soon as it led, and timestamps never go back. So it follows the median clock of group 0's voters.
+If the oracle followed only the clock of its own store, a leader whose clock is hours ahead would at once expire all
+values that are due in those hours, and timestamps never go back. So the oracle follows the median clock of group 0's
+voters.
 
-- The oracle leads only while this replica serves reads in its term, and begins with the `tso_ahead` of that moment.
+- The oracle runs only while this replica serves reads in its term, and begins with the `tso_ahead` of that moment.
 - A minority of wrong clocks, ahead or behind, has no effect. While some clocks are unknown, a clock that is behind can
-  slow the oracle down, but none that is ahead is followed.
+  slow the oracle down, but the oracle never follows a wrong clock that is ahead.
 """
 
 from collections.abc import Callable, Iterable
@@ -20,8 +21,9 @@ from nokv.proto.region import PeerRole
 from nokv.workers.replica.replica import Replica
 
 CLOCKS_TIMEOUT_MS: Final = 2000
-"""How long a new leader waits until enough clocks are known: two heartbeats. Usually they are known when it is elected.
-If all stores have just started, the oracle would otherwise begin with the time at which the cluster was stopped."""
+"""How long a new leader waits until enough clocks are known: two heartbeats. Usually the clocks are known before the
+election. If all stores have just started, the oracle would otherwise begin with the time at which the cluster was
+stopped."""
 
 
 class OracleDriver:
@@ -59,8 +61,8 @@ class OracleDriver:
     def update(self, now_ms: int) -> None:
         """Start or stop the oracle, and propose a window if it needs one.
 
-        If the log has no room, windows and other commands take turns (see ManifestCore.propose). Otherwise one kind
-        could keep the other one out for ever.
+        If the log accepts no more proposals, windows and other commands take turns (see ManifestCore.before_propose).
+        Otherwise one kind could starve the other.
         """
         replica, oracle = self._replica, self._oracle
         self.has_deferred_window = False
@@ -90,10 +92,11 @@ class OracleDriver:
 
 
 def median_clock_ms(known_ms: Iterable[int], voters: int) -> int | None:
-    """The time according to the known clocks of all voters, None if only a minority is known.
+    """The cluster's time according to the known clocks of the voters. None unless a majority of the clocks is known.
 
-    It is the median, or the lower one of two in the middle. But if this clock and all above it could be a minority, a
-    lower one is taken: they could all be wrong, and timestamps that are ahead cannot be taken back.
+    The result is the median, or the lower of the two middle clocks. If that clock and all higher ones could be a
+    minority of the voters, they could all be wrong. Then a lower clock is used, because timestamps that are ahead
+    cannot be taken back.
     """
     clocks_ms = sorted(known_ms)
     if 2 * len(clocks_ms) <= voters:

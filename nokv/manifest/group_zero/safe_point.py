@@ -3,9 +3,9 @@
 Workers know neither group 0 nor the regions of other stores, and group 0's leader knows no locks.
 
 - The workers get the safe point every PUSH_MS, so that a worker that restarts learns it.
-- Only the leader of group 0 proposes changes, by the oracle's clock.
-- Workers ask what became of old transactions. The question goes to the leader of the region that has the transaction's
-  primary key. If that is unknown, it is dropped, because the worker repeats it.
+- Only the leader of group 0 proposes changes, and it uses the oracle's clock.
+- Workers ask for the status of old transactions. The question goes to the leader of the region that has the
+  transaction's primary key. If that leader is unknown, the question is dropped; the worker asks again.
 
 The rules are in `nokv.control.safe_point`, and `nokv.workers.gc` does the work in the regions.
 """
@@ -40,7 +40,7 @@ class SafePointDriver:
         *,
         workers: int,
     ) -> None:
-        """`incarnation`: of this process. A worker that sees a new one reports all of its replicas again."""
+        """`incarnation` identifies this process. When it changes, each worker reports all of its replicas again."""
         self._config: Final = config
         self._store_id: Final = store_id
         self._state: Final = state
@@ -72,7 +72,8 @@ class SafePointDriver:
             effects.local.append((worker_address(worker), encode(Kind.SAFE_POINTS, 0, 0, body)))
 
     def hold(self, request: control.HoldSafePointRequest) -> control.HoldSafePoint | errors.ErrorDetail:
-        """The command for a client's request, or why it is refused. REQUIRES: this replica leads."""
+        """Validate a request to hold or release the safe point. Return the command to propose, or an error. REQUIRES:
+        this replica leads."""
         refusal = hold_refusal(request.name)
         if refusal is not None:
             return refusal

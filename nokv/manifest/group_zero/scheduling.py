@@ -50,17 +50,17 @@ from nokv.workers.region_changes.scheduler_steps import outcome_frame
 from nokv.workers.replica.replica import Replica
 
 TERM_SHIFT: Final = 24
-"""The ids of operations begin with the leader's term, so no two leaders use the same id."""
+"""The high bits of an operation id are the leader's term, so no two leaders use the same id."""
 STEP_SHIFT: Final = 8
-"""The number of a step is the id of its operation, followed by its index."""
+"""The number of a step has the operation id in its high bits and the step's index in its low bits."""
 IMPAIRED_INTERVAL_MS: Final = 10_000
-"""Interval of the schedulers if nothing has changed and only `repair` and `add-replicas` are on, while a region has a
-problem that they might solve."""
+"""Time between scheduler passes while a region has a problem that `repair` or `add-replicas` might solve. It applies if
+only these two schedulers are on and nothing has changed."""
 HEALTHY_INTERVAL_MS: Final = 60_000
-"""Interval of the schedulers if nothing has changed, only these two are on, and no region has a problem."""
+"""Like IMPAIRED_INTERVAL_MS, but for a cluster in which no region has a problem."""
 INTERVAL_MS_PER_REGION: Final = 1
-"""Shortest interval of the schedulers for each region of the cluster. A pass takes about 10 us for each of them, in
-which no timestamps are issued."""
+"""The interval between scheduler passes is at least this value times the number of regions. A pass takes about 10 us
+per region, and no timestamps are issued during a pass."""
 
 _move_request: Final = msgspec.msgpack.Decoder(MoveWorkerRequest)
 _move_reply: Final = msgspec.msgpack.Decoder(MoveWorkerReply)
@@ -125,7 +125,7 @@ class SchedulerDriver:
             vacated = stores_to_vacate(view, settings)
             has_work = impaired_regions(view, vacated) or underreplicated_regions(view, settings)
             interval_ms = IMPAIRED_INTERVAL_MS if has_work else HEALTHY_INTERVAL_MS
-            self._skip_until_ms = now_ms + (0 if vacated else interval_ms)  # such a store may return at any time
+            self._skip_until_ms = now_ms + (0 if vacated else interval_ms)  # a gone store may return any time
         for name, scheduler in SCHEDULERS.items():
             if not self._enabled[name] or (name == "spread-leaders" and self._enabled["balance-leaders"]):
                 continue
@@ -136,7 +136,7 @@ class SchedulerDriver:
             self._send_step(operation, request, effects, now_ms)
 
     def _depends_on_loads(self) -> bool:
-        """Whether a scheduler is on whose result depends on loads, which always change.
+        """Whether the result of an enabled scheduler depends on loads, which always change.
 
         In an idle cluster, `balance-leaders` depends only on the number of leaders.
         """
@@ -180,8 +180,8 @@ class SchedulerDriver:
         self._copy_timeout_ms.clear()
 
     def _apply_settings(self, queue: OperationQueue, now_ms: int) -> None:
-        """Use new settings. A scheduler that an administrator has switched stays as it is, unless its own setting has
-        changed."""
+        """Use new settings. If an administrator has switched a scheduler on or off, that choice stays until the
+        scheduler's own setting changes."""
         before, settings = self._applied_settings, self.settings
         self._applied_settings, self._next_check_ms = settings, now_ms
         queue.set_limits(queue_max=settings.queue_max, burst=settings.burst, cooldown_ms=settings.cooldown_ms)
@@ -210,7 +210,7 @@ class SchedulerDriver:
     def _record_copies(self, operation: Operation, step: Step) -> None:
         """Record whether stores have created the replicas that they were given, or failed to do so in time.
 
-        If several replicas become voters together and this times out, only the stores without a replica have failed.
+        If a step that promotes several replicas times out, only the stores without a replica count as failed.
         """
         store_ids, now_ms = new_voters(step), operation.ended_ms
         if operation.state is OperationState.DONE:
@@ -310,7 +310,7 @@ class SchedulerDriver:
         queue, id_, at = self._queue, outcome.number >> STEP_SHIFT, outcome.number & ((1 << STEP_SHIFT) - 1)
         operation = None if queue is None else queue.running(id_)
         if queue is None or operation is None or operation.step_index != at:
-            return True  # the outcome of an earlier step, or for an earlier leader
+            return True  # the outcome belongs to an earlier step or an earlier leader
         if outcome.kind == Kind.ERROR:
             detail = errors.decode_error(outcome.body)
             queue.step_refused(id_, describe_refusal(detail), now_ms, final=is_final(detail))
@@ -363,7 +363,7 @@ class SchedulerDriver:
 
 
 def is_final(detail: errors.ErrorDetail) -> bool:
-    """Whether repeating a refused request cannot help."""
+    """Whether a refusal is permanent, so that a retry cannot succeed."""
     if isinstance(detail, errors.ChangeRefused):
         return detail.code == ChangeRefusalReason.IMPOSSIBLE
     return isinstance(

@@ -64,7 +64,7 @@ class ControlMachine:
         return [(Kind.OK, encode_body(self._reply(reply)))]
 
     def _reply(self, reply: ControlReply) -> object:
-        """The reply to the client for the result of its command."""
+        """Convert the result of a command into the reply to the client."""
         if isinstance(reply, StoreInfo):
             return JoinReply(reply.id, self.state.stores(), self.region)
         return DecommissionReply(reply.state) if isinstance(reply, StoreRecord) else reply

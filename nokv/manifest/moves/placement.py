@@ -1,7 +1,8 @@
 """Decides which replicas must move when the number of workers has changed.
 
 Moved data is copied, so as little as possible moves. With fewer workers, only the replicas of removed workers move.
-With more workers, each worker gives away what exceeds its share. Replicas that depend on each other stay together.
+With more workers, each worker gives up the replicas that exceed its share. Replicas that depend on each other stay
+together.
 """
 
 from collections.abc import Collection, Container, Mapping, Sequence
@@ -60,7 +61,7 @@ def plan_moves(
 
 
 def _assign(regions: Sequence[RegionId], counts: dict[WorkerId, int], moves: dict[RegionId, WorkerId]) -> None:
-    """Give all of these to the worker with the fewest replicas."""
+    """Assign all `regions` to the worker with the fewest replicas."""
     worker_id = min(counts, key=lambda one: (counts[one], one))
     counts[worker_id] += len(regions)
     moves.update(dict.fromkeys(regions, worker_id))

@@ -6,7 +6,7 @@ replica moves in these steps; each one is durable before the next one begins:
 1. The target gets a MoveRecord (nokv.workers.region_changes.moves.move_record), which reserves the range.
 2. The records are copied, in transactions of limited size, and then the complete log.
 3. The MoveRecord says that the copy is complete.
-4. The catalog names the target. This decides which copy is the replica.
+4. The catalog assigns the replica to the target. This write is the *decision*: it commits the move.
 5. The copy becomes the replica, and the source's data is deleted.
 
 A crash before step 4 leaves an incomplete copy, and a later one leaves the source's data. The next start deletes
@@ -16,7 +16,7 @@ repeated with any number of workers.
 - Memory is limited to one transaction of the engine and one part of a log.
 - Replicas that the catalog does not know yet, because the node stopped right after a split, move as well.
 - Some replicas of a worker depend on each other: two regions that are being merged, or the parent of a split and a new
-  region whose creation a crash has undone. These move together, with one decision, or not at all.
+  region whose creation a crash has undone. Such replicas move together, with one decision, or not at all.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -83,7 +83,7 @@ class Rehoming:
         checkpoint_bytes: int,
         note: Callable[[Progress], None] = lambda _progress: None,
     ) -> None:
-        """`engine` is the manifest's. `part` opens or creates the data of a worker; it is called once for each one.
+        """`engine` is the manifest's. `part` opens or creates the data of a worker, and is called once per worker.
 
         Raises:
             CorruptionError, UnknownFormatError: the manifest's records cannot be read.
@@ -134,7 +134,8 @@ class Rehoming:
     # ---- preparation -----------------------------------------------------------------------------------------------
 
     def _settle(self, worker_id: WorkerId, part: Part) -> None:
-        """Clean up after interrupted moves, and add to the catalog what the worker had no time to report."""
+        """Clean up after interrupted moves, and add to the catalog the changes that the worker did not report before it
+        stopped."""
         here = {region_id for region_id, placed in self._catalog.placement() if placed == worker_id}
         elsewhere = frozenset(self._catalog.placed_elsewhere(worker_id, self._parts))
         recover_moves(part.engine, part.wal, here=here, elsewhere=elsewhere, checkpoint_bytes=self._checkpoint_bytes)
@@ -232,7 +233,7 @@ class Rehoming:
         self._progress = msgspec.structs.replace(self._progress, moved=moved)
 
     def _copy(self, source: Part, target: Part, region: Region) -> None:
-        """Make a complete and durable copy, which is not the replica yet."""
+        """Make a complete and durable copy of a replica. The copy is not active yet."""
         log = begin_copy(target.engine, target.wal, region)
         records, size_bytes = 0, 0
         for family, key, value in replica_records(source.engine, region):
@@ -255,7 +256,8 @@ class Rehoming:
         )
 
     def _copy_orphans(self, source: Part, target: Part) -> None:
-        """Copy the logs of new regions whose creation a crash has undone. They must be where their parent's log is."""
+        """Copy the logs of new regions whose creation a crash has undone. These logs must be on the same worker as the
+        parent's log."""
         orphans = orphan_logs(source)
         for region_id in orphans:
             delete_log(target.wal, region_id)
@@ -265,8 +267,8 @@ class Rehoming:
             target.wal.sync()
 
     def _complete_move(self, source: Part, target: Part, region: Region, *, dropped: bool) -> None:
-        """Make the copy the replica, after the decision has become durable. If the source's directory is `dropped`
-        later, its data can stay."""
+        """Activate the copy after the decision has become durable, and delete the source's data. `dropped`: skip the
+        deletion, because the source's whole directory is removed later."""
         applied, term = stored_applied(source.engine, region.id)
         activate_copy(target.engine, region.id, MoveRecord(region.start, region.end, region, applied, term))
         if dropped:

@@ -1,7 +1,7 @@
 """`python -m nokv.manifest.moves.rehoming_main --config FILE`: moves the replicas of a stopped node to other workers.
 
-The supervisor runs it before all other processes, if the number of workers has changed. It prints its progress as lines
-of JSON; the last line has the totals. If it is killed, the next run continues.
+If the number of workers has changed, the supervisor runs this process before all others. The process prints its
+progress as lines of JSON; the last line has the totals. If the process is killed, the next run continues the work.
 """
 
 import argparse

@@ -3,13 +3,14 @@ replica.
 
 Schedulers and operators move replicas to spread the load, and a merge needs both regions on the same worker. The source
 worker copies the replica to the target worker (`nokv.workers.region_changes.moves`). When the copy is complete and the
-source has stopped serving, the catalog names the target. The checkpoint with this entry is the decision, so a crash at
-any time leaves one replica.
+source has stopped serving, the catalog assigns the replica to the target. The checkpoint with this entry is the
+*decision* that commits the move, so a crash at any time leaves one replica.
 
 - Workers learn the decision only from the durable catalog. During that checkpoint they get neither a decision nor an
   assignment for the region.
-- After a restart of this process, workers may report a move that it does not know. The catalog says how it has ended.
-  So a move begins only if the entry of the region is durable: the entry of a new region could still be lost.
+- After a restart of this process, workers may report a move that it does not know. The catalog then determines the
+  outcome of that move. So a move begins only if the entry of the region is durable: the entry of a new region could
+  still be lost.
 - After each attempt the region stays where it is for REST_MS.
 - If the region is being split, merged or changed, the move is tried again as long as somebody asks for it.
 """
@@ -36,7 +37,7 @@ from nokv.runtime.fault_sites import site
 from nokv.workers.effects import Effects
 
 QUEUE_MAX: Final = 64
-"""Most moves in the queue."""
+"""Maximum number of moves in the queue."""
 REST_MS: Final = 1000
 """Pause after an attempt, before the same region can move again."""
 BUSY_REST_MS: Final = 200
@@ -44,13 +45,13 @@ BUSY_REST_MS: Final = 200
 BUSY_RETRY_MS: Final = 5000
 """How long the move of a busy region is tried again after the last request for it."""
 BEGIN_RETRY_MS: Final = 500
-"""Interval in which the request to the source is repeated until it reports."""
+"""The request to the source worker is repeated at this interval until that worker reports."""
 SILENT_MS: Final = 10_000
 """A move is cancelled if the source does not report for this time."""
 STOPPED_MS_MAX: Final = 3000
 """A move is cancelled if the target is not ready this long after the source has stopped serving."""
 FAILURES_MAX: Final = 256
-"""Most regions for which the reason of the last failure is kept."""
+"""Maximum number of regions for which the reason of the last failure is kept."""
 
 
 class MoveCounters(msgspec.Struct):
@@ -75,7 +76,7 @@ class Move(msgspec.Struct):
     stopped_ms: int = 0
     ready: bool = False
     deciding: bool = False
-    """Whether the open transaction of the catalog names the target."""
+    """Whether the open transaction of the catalog assigns the replica to the target."""
     bytes: int = 0
 
 
@@ -85,7 +86,7 @@ class WorkerMoves:
     def __init__(
         self, catalog: Catalog, incarnation: Incarnation, workers: int, *, moved: Callable[[Effects], None]
     ) -> None:
-        """`moved` is called when a region has another worker, so that the router learns it."""
+        """`moved` is called after a region has moved to another worker, so that the router can be updated."""
         self._catalog: Final = catalog
         self._workers: Final = workers
         self._moved: Final = moved
@@ -115,7 +116,7 @@ class WorkerMoves:
     ) -> MoveWorkerReply | errors.ErrorDetail:
         """Move a region to another worker, or report the progress. A repeated request starts no second move.
 
-        `by_worker`: a worker of this node asks, for a merge.
+        `by_worker`: a worker of this node requests the move to prepare a merge.
         """
         entry = self._catalog.get(request.region_id)
         if entry is None or not entry.exists:
@@ -237,7 +238,7 @@ class WorkerMoves:
             self._decide(move, writable=writable)
 
     def _answer_by_catalog(self, report: MoveProgress, effects: Effects) -> None:
-        """Answer a report about another move than the current one. The catalog contains the decision about that
+        """Answer a report about a move that is not the current one. The catalog contains the decision about that
         move."""
         if self._current is not None and self._current.deciding and self._current.region_id == report.region_id:
             return  # the catalog is not durable yet
@@ -281,7 +282,7 @@ class WorkerMoves:
     # ---- the decision ----------------------------------------------------------------------------------------------
 
     def _decide(self, move: Move, *, writable: bool) -> None:
-        """Name the target in the catalog. The next checkpoint makes this the decision."""
+        """Assign the replica to the target worker in the catalog. The next checkpoint commits the move."""
         if not writable:
             return  # tried again in the next tick
         self._catalog.move(move.region_id, move.target)
@@ -310,7 +311,8 @@ class WorkerMoves:
         self._rest_until_ms[move.region_id] = now_ms + REST_MS
 
     def _send_decision(self, move: Move, effects: Effects, *, moved: bool) -> None:
-        """Tell the target first, because clients wait for its replica. A worker that does not get it asks."""
+        """Tell the target first, because clients wait for its replica. A worker that misses the decision asks for
+        it."""
         for worker_id in (move.target, move.source):
             self._send(worker_id, MoveDecision(move.id, move.region_id, moved), effects)
 

@@ -1,19 +1,20 @@
 """Chooses the address at which this node connects to each other store.
 
 A store can come back at another address while the registry, a topology file and other nodes still have the old one. The
-registry is updated only while group 0 has a leader, and to elect one, the moved store may be needed. So a node uses all
-addresses that it knows, the most reliable first:
+registry is updated only while group 0 has a leader, and the election may need the vote of the moved store. So a node
+uses all addresses that it knows, the most reliable first:
 
 1. the address that the store announces in its own heartbeats,
 2. an address that another store or a node of `--join` has reported (a *hint*),
 3. the address in the topology file of this start,
 4. the address in group 0's registry.
 
-- A new address is used at once. At the start none is new, so the file counts, or else the registry.
-- An address stays in use while the heartbeats of the store show that it receives ours. If they do not for TRY_MS, the
-  next known address is tried, in turn.
+- A newly learned address is used at once. At startup the node uses the address in the topology file, or else the one in
+  the registry.
+- An address stays in use while the heartbeats of the store show that it receives ours. After TRY_MS without such a
+  heartbeat, the node tries the next known address, round-robin.
 - Each announced address belongs to a run of the store. Runs are numbered, so a delayed announcement is recognised.
-- Only addresses are chosen here. They never decide which stores belong to the cluster.
+- This module only chooses addresses. An address never decides which stores belong to the cluster.
 """
 
 from collections.abc import Iterable, Sequence
@@ -24,7 +25,8 @@ from nokv.proto.ids import StoreId
 from nokv.proto.stores import StoreLocation, StoreStart
 
 TRY_MS: Final = 3000
-"""How long an address is tried: a connection and a heartbeat in each direction, each of them delayed once."""
+"""How long an address is tried. This is enough for a connection and a heartbeat in each direction, even if each is
+delayed once."""
 
 
 class _Entry:
@@ -66,7 +68,8 @@ class Addresses:
         self._entries: Final[dict[StoreId, _Entry]] = {}
 
     def announced(self, store: StoreInfo, start: StoreStart, now_ms: int, *, receives_ours: bool) -> bool:
-        """A store announces its address. Returns False if this comes from an earlier run and was delayed.
+        """Record the address that a store announces. Returns False if the announcement comes from an earlier run and
+        was delayed.
 
         `receives_ours`: the store has lately received a heartbeat that was sent to the address in use.
         """
@@ -82,8 +85,8 @@ class Addresses:
         return True
 
     def add_hints(self, others: Iterable[StoreLocation], now_ms: int) -> None:
-        """Add addresses that others have reported. One that the store has announced itself in the same run is
-        preferred."""
+        """Add addresses that others have reported. An address that the store itself has announced in the same run takes
+        precedence."""
         for at in others:
             entry = self._entry(at.store, now_ms)
             if at.start.count < entry.start.count:

@@ -1,7 +1,7 @@
 """Lets stores join and leave the cluster: answers the requests, and advances the stores step by step.
 
-Joining and leaving take many small steps, some of them minutes apart. Only the leader of group 0 takes them. A new
-leader continues from the replicated state and the store heartbeats, and repeats a step that was lost.
+Joining and leaving take many small steps, some of them minutes apart. Only the leader of group 0 performs these steps.
+A new leader continues from the replicated state and the store heartbeats, and repeats a step that was lost.
 
 The rules are in `nokv.control.store_lifecycle` and `nokv.control.voters`. The schedulers move the replicas, and
 `membership` ends the process of a store that has left.
@@ -54,7 +54,7 @@ KEY_NOT_LISTED: Final = (
 )
 """The key of a member gives permanent access to the peer plane, so a client must not be able to add it."""
 STEP_MS: Final = 500
-"""Time between two changes of group 0's members. Until then the last one is applied or lost."""
+"""Time between two changes of group 0's members. Within this time the previous change is applied or lost."""
 
 
 class StoreLifecycle:
@@ -84,14 +84,14 @@ class StoreLifecycle:
         self._may_join: Final = may_join
         self._next_step_ms = 0
         self._reverted_stores: set[StoreId] = set()
-        """Stores that have reported that their disk was set back, until the next `tick` proposes it."""
+        """Stores that have reported that their disk was set back. The next `tick` proposes to record this."""
 
     # ---- what is asked ---------------------------------------------------------------------------------------------
 
     def command(
         self, request: JoinRequest | DecommissionRequest, now_ms: int
     ) -> RegisterStore | ChangeStore | errors.ErrorDetail:
-        """The command for a request, or why it is refused."""
+        """Validate a request. Return the command to propose, or an error."""
         if not self._replica.leads:
             return self._replica.not_leader()
         if isinstance(request, DecommissionRequest):
@@ -126,15 +126,15 @@ class StoreLifecycle:
         return ChangeStore(store_id, StoreEvent.DECOMMISSION, request.forced)
 
     def _only_surplus_is_lost(self, refused: errors.StoreRefused, receivers: int) -> bool:
-        """Whether regions with more replicas than configured are the only reason for a refusal. They need no
-        replacement."""
+        """Whether regions with more replicas than configured are the only reason for a refusal. Their surplus replicas
+        need no replacement."""
         wanted = self.settings.replicas
         return refused.code == StoreRefusalReason.TOO_FEW_STORES and 0 < wanted <= receivers
 
     def readmit(
         self, request: ReadmitRequest, runs: Runs, now_ms: int
     ) -> ReadmitReply | errors.NotLeader | errors.StoreRefused:
-        """Whether a store whose disk was set back may start again: only when nobody relies on its old votes any
+        """Whether a store whose disk was set back may start again: only when no Raft group relies on its old votes any
         more."""
         store_id, record = request.store_id, self._state.store_record(request.store_id)
         if not self._replica.leads:
@@ -226,7 +226,7 @@ class StoreLifecycle:
     # ---- what is done ----------------------------------------------------------------------------------------------
 
     def registry_update(self, heartbeat: StoreHeartbeat) -> list[ControlCommand]:
-        """The command for a heartbeat that has news for the registry: another address, a new run, or the first
+        """The command that updates the registry if a heartbeat contains another address, a new run, or the first
         nonce."""
         store_id = heartbeat.store.id
         known, record = self._state.store(store_id), self._state.store_record(store_id) or StoreRecord()
@@ -240,7 +240,7 @@ class StoreLifecycle:
         return [PutStore(heartbeat.store, heartbeat.nonce, heartbeat.start, disk_reverted=False if is_back else None)]
 
     def tick(self) -> list[ControlCommand]:
-        """The commands for stores whose next state is due. Only the leader has any."""
+        """The commands for stores whose next state is due. Empty unless this replica leads."""
         if not self._replica.serves_reads:
             return []
         commands: list[ControlCommand] = []
@@ -272,8 +272,8 @@ class StoreLifecycle:
         return None
 
     def successor(self, now_ms: int) -> StoreId | None:
-        """The store that should take the leadership of group 0 from this one, None if it can stay or there is no
-        other."""
+        """The store that should take the leadership of group 0 from this one, None if this store can keep it or no
+        other store can take it."""
         return successor(self._members(now_ms)) if self._replica.leads else None
 
     def _members(self, now_ms: int) -> GroupZeroMembers:

@@ -1,12 +1,12 @@
 """Keeps this node's list of stores up to date, and ends the node when its own store has left the cluster.
 
 Stores join and leave while all nodes run, and every node follows the registry. A store that was removed while it was
-down does not know that. So the stores to which it sends heartbeats tell it (STORE_GONE). They do the same with a store
-that has lost its data, and with a run that was refused (runs.py).
+down does not know that. So other stores answer its heartbeats with STORE_REMOVED. They send the same message to a store
+that has lost its data, and to a run that was refused (runs.py).
 
 - Router, workers and this process always have the same list of stores.
 - A store ends only if group 0 allows it, according to its own replica or to another store.
-- The fact that it has left becomes durable before the process ends.
+- The process ends only after it has durably recorded that the store has left.
 """
 
 from typing import Final
@@ -30,11 +30,12 @@ from nokv.workers.effects import Effects
 EXTRA_STORE_MS: Final = 10_000
 """How long a connection to a store that is not in the registry stays open after its last heartbeat."""
 ALIAS_STEP: Final = 1 << 54
-"""Refused runs of a store get ids of their own, so that they can be connected beside the accepted run: the store id
-plus a multiple of this. No store has such a high id."""
+"""A refused run gets an alias id, so that this node can connect to both the refused and the accepted run. The alias is
+the store id plus a multiple of this value. No store has such a high id."""
 LAST_VOTE_MS: Final = 3000
-"""How long a store stays after it has lost its vote. If the others crash before they have stored that this is
-committed, they need the vote again. They store it with the next log entry, such as a window of the oracle."""
+"""How long a store keeps running after it has lost its vote. If the other voters crash before they have stored that the
+demotion is committed, they need this store's vote again. They store the commit index with the next log entry, such as a
+window of the oracle."""
 
 
 class StoreMembership:
@@ -98,8 +99,8 @@ class StoreMembership:
     def received_from(self, store: StoreInfo, effects: Effects, now_ms: int) -> bool:
         """Handle a heartbeat of a store. Returns whether a new connection is needed to answer it.
 
-        A store that has left the cluster is told so. A store that is not in the registry yet may be the leader of
-        group 0, which sends its registry only to stores that answer.
+        If the sender has left the cluster, this node tells it so. A store that is not in the registry yet may be the
+        leader of group 0, which sends its registry only to stores that answer.
         """
         gone = self._lifecycle.is_gone(store.id)
         if not gone and any(info.id == store.id for info in self._processes.stores):
@@ -118,7 +119,7 @@ class StoreMembership:
             return False
         if record.last is not None:
             return self.received_from(record.last, effects, now_ms)
-        # The store has not left, so this node was founded again under its id.
+        # The store has not left, so the sender has lost its data and was founded again with the same store id.
         if heartbeat.nonce and record.nonce not in (b"", heartbeat.nonce):
             gone = StoreRemoved(store_id, heartbeat.nonce)
             effects.to_store(store_id, encode(Kind.STORE_REMOVED, 0, GROUP_ZERO, encode_body(gone)))
@@ -158,8 +159,8 @@ class StoreMembership:
         self._must_end |= gone.store_id == self._own and not gone.nonce
 
     def must_end(self, now_ms: int, *, writable: bool) -> bool:
-        """Whether this store has left and the process must end. First this is written to the engine, if it is
-        `writable`."""
+        """Whether this store has left and the process must end. If the engine is `writable`, this method first records
+        there that the store has left."""
         if not self._lifecycle.can_end:
             self._can_end_since_ms = 0
         elif not self._can_end_since_ms:

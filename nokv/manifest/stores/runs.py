@@ -1,18 +1,19 @@
-"""Decides which run of a store counts if two processes use the same store id.
+"""Decides which run of a store is valid if two processes use the same store id.
 
 A disk can be copied, together with a virtual machine for example. If both copies start, both vote as the same member.
 Or an older copy replaces the disk, and the store has lost votes and writes that others rely on.
 
-Every run of a node has a number, which is counted on its disk, and a random token (nokv.storage.datadir). If another
-run of a store sends a heartbeat than the accepted one, it is
+Every run of a node has a number, which is counted on its disk, and a random token (nokv.storage.datadir). If a
+heartbeat comes from a run other than the accepted run of its store, that run is
 
 - *outdated*, if its number is not higher than that in the registry, or if one of its logs is shorter than before. Its
   disk was set back to an older state, or is a copy.
-- a *copy*, if the accepted run receives messages that were sent after the other run had appeared. So both run.
+- a *copy*, if the accepted run receives messages that were sent after the other run had appeared. So both runs are
+  alive.
 - the *next run*, if the accepted one is silent or is known to have ended. The node has restarted.
 
-Until this is known, a run with a higher number may continue, because it is nearly always a restart, and a run with a
-lower one is refused. If two runs could be the next one, the one at the registered address is accepted.
+Until one of these cases is established, a run with a higher number may continue, because it is nearly always a restart,
+and a run with a lower one is refused. If two runs could be the next one, the one at the registered address is accepted.
 
 Nothing here is replicated. A new process begins with the runs in the registry. Runs without a number are from an older
 version and are always accepted.
@@ -29,16 +30,16 @@ from nokv.proto.ids import StoreId
 from nokv.proto.stores import LogExtent, StoreLocation, StoreStart
 
 SILENT_MS: Final = 2500
-"""A run without a heartbeat for this time, two intervals, has ended."""
+"""A run counts as ended after this time without a heartbeat: a little more than two heartbeat intervals."""
 GONE_MS: Final = 2 * SILENT_MS
-"""After this time without a heartbeat, another run may have the store's replicas removed. A pause must not be
-enough."""
+"""After the accepted run has been silent for this long, another run may ask for the removal of the store's replicas. A
+mere pause of the accepted run must not allow that."""
 FORGET_MS: Final = 60_000
 """How long a copy is remembered after its last heartbeat."""
 
 
 class RunStatus(Enum):
-    """Whether the messages of a run count."""
+    """Whether the messages of a run are accepted."""
 
     ACCEPTED = auto()
     EXPECTED = auto()
@@ -52,9 +53,9 @@ class RunStatus(Enum):
 class RefusedRun(Struct, frozen=True):
     """A run that must end.
 
-    `is_outdated`: every store with the registry can see that, so any store may tell it to end. Otherwise only the
-    leader of group 0 does, because others may have seen the two runs in another order. `is_copy`: the accepted run is
-    alive too.
+    `is_outdated`: every store with the registry can see that the run is outdated, so any store may tell it to end.
+    Otherwise only the leader of group 0 does, because others may have seen the two runs in another order. `is_copy`:
+    the accepted run is alive too.
     """
 
     at: StoreLocation
@@ -124,7 +125,7 @@ class Runs:
         is_registered: bool = True,
         logs: Sequence[LogExtent] = (),
     ) -> RunStatus:
-        """Handle a heartbeat of a run. Returns whether the messages of this run count.
+        """Handle a heartbeat of a run. Returns whether the messages of this run are accepted.
 
         Args:
             echoed_ms: when this node sent the last heartbeat that the run has received, 0 if there is none.
@@ -168,7 +169,7 @@ class Runs:
     def update_registry(self, runs: Mapping[StoreId, StoreStart], now_ms: int) -> None:
         """Follow the registry. The leader of group 0 has decided about new runs there.
 
-        The registry may be behind: the run before the accepted one does not replace it.
+        The registry may lag behind. If it still has the predecessor of the accepted run, the accepted run stays.
         """
         for store_id, start in runs.items():
             known = self._stores.get(store_id)

@@ -2,16 +2,16 @@
 
 The cluster assigns the store's id. Steps:
 
-1. Write a random nonce to the data directory. It identifies the store if a step is repeated, also after a crash.
+1. Write a random nonce to the data directory. The nonce identifies the store if a step is repeated, also after a crash.
 2. Ask one of the given nodes for the addresses of all stores.
 3. Send the request to the leader of group 0, which registers the store.
-4. Write its reply to the data directory. Later starts find this record and ask nobody.
+4. Write its reply to the data directory. Later starts find this record and skip these steps.
 
 - No process starts before the record is complete.
 - A data directory that already belongs to a store does not join another cluster.
 - A store that has lost its data must not be founded again from the topology: it would vote a second time. So the other
-  stores are asked first whether they know it. Without a topology, `--join` has the same effect if every start has it:
-  a directory without data then joins and founds nothing.
+  stores are asked first whether they know the store. Without a topology, passing `--join` at every start gives the same
+  protection: a directory without data then joins and does not found a cluster.
 """
 
 import secrets
@@ -66,8 +66,8 @@ def must_join(config: NodeConfig, data: DataDir, admin: AdminClient) -> bool:
 
     Raises:
         ConfigError: `node.join` is not an address.
-        ProcessRefused: the data belong to a store of another cluster (exit code 6), or to one that has begun to join,
-            and `node.join` is missing (exit code 5).
+        ProcessRefused: the data belong to a store of another cluster (exit code 6), or the store has begun to join but
+            `node.join` is missing (exit code 5).
     """
     record = read_join_record(data.path)
     if record is not None and record.complete:
@@ -102,8 +102,8 @@ def _is_another_cluster(join: str, own: ClusterId, admin: AdminClient) -> bool:
 def refuse_lost_store(config: NodeConfig, data: DataDir, admin: AdminClient, stores: Iterable[StoreInfo]) -> None:
     """Refuse to found a store of the topology if another store knows that it had data before.
 
-    Stores that do not answer are starting or down. If one of them knows the lost store, it refuses its connections
-    later and tells it to stop (nokv.router.client_hello).
+    Stores that do not answer are starting or down. If one of them knows the lost store, it later refuses the lost
+    store's connections and tells that store to stop (nokv.router.client_hello).
 
     Raises:
         ProcessRefused: the store has lost its data (exit code 6).
@@ -124,8 +124,8 @@ def refuse_lost_store(config: NodeConfig, data: DataDir, admin: AdminClient, sto
 
 
 def with_assigned_id(config: NodeConfig, origins: Mapping[str, str], record: JoinRecord | None) -> NodeConfig:
-    """The configuration with the id that the cluster has assigned. If the settings contain another id, it stays, and
-    the data directory refuses it later."""
+    """The configuration with the id that the cluster has assigned. If the settings contain another id, that id is kept,
+    and the check of the data directory refuses it later."""
     if record is None or not record.complete or origins["node.store_id"] != DEFAULT_ORIGIN:
         return config
     node = msgspec.structs.replace(config.node, store_id=int(record.store_id))

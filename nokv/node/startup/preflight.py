@@ -2,8 +2,8 @@
 
 - If a store's data are missing, its processes must not start: they would begin with empty data, and the store would
   forget what it has acknowledged. This can happen if a volume is not mounted or files were deleted. The supervisor
-  checks it again before every restart of a process.
-- Data on a network file system cause a warning, not a refusal: with some servers it works, as long as they answer.
+  repeats this check before every restart of a process.
+- Data on a network file system cause a warning, not a refusal: some file servers work, as long as they respond.
 - Nothing is created or changed here.
 """
 
@@ -47,7 +47,7 @@ NETWORK_FILE_SYSTEMS: Final = frozenset(
         )
     }
 )
-"""Types whose files are on another machine, or shared with the host of a virtual machine."""
+"""File system types whose files are on another machine, or shared with the host of a virtual machine."""
 _PERMANENT: Final = frozenset({errno.EADDRINUSE, errno.EACCES})
 """Errors that do not go away without an operator."""
 
@@ -130,7 +130,7 @@ def warn_of_network_file_systems(folders: Iterable[Path], mounts: Iterable[tuple
     mounted file systems; by default those of this machine."""
     if mounts is None:
         mounts = [(mount.mountpoint, mount.fstype) for mount in psutil.disk_partitions(all=True)]
-    kinds = {Path(point): kind for point, kind in mounts}  # of several at one point, the last one is visible
+    kinds = {Path(point): kind for point, kind in mounts}  # the last mount at a mount point is the visible one
     found: dict[Path, Path] = {}
     for folder in folders:
         real = folder.resolve()

@@ -1,4 +1,5 @@
-"""Readmits a store whose data are older than its cluster knows, for example after a virtual machine was reset.
+"""Readmits a store whose data are older than the state that its cluster has seen, for example after a virtual machine
+was reset.
 
 Such a store has lost votes that it gave and writes that it acknowledged. If it continued, it could help to elect a
 leader that lacks acknowledged writes. So the manifest process detects this (nokv.manifest.stores.runs) and ends the
@@ -38,7 +39,7 @@ def wait(
 ) -> int | None:
     """Wait until the store may take part again.
 
-    Returns the number that its next run must be above, or None if the node was told to stop.
+    Returns a number that the store's next run number must exceed, or None if the node was told to stop.
 
     Args:
         token: identifies the run that has ended.

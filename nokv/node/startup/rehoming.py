@@ -1,7 +1,7 @@
 """Moves regions between workers if the number of workers has changed since the last run, before any process starts.
 
-A process of its own does the work (nokv.manifest.moves.rehoming_main). If it or the supervisor dies, nothing is lost,
-and the next start continues.
+A separate process does the work (nokv.manifest.moves.rehoming_main). If that process or the supervisor dies, nothing is
+lost, and the next start continues.
 """
 
 import os

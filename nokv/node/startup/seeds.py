@@ -1,8 +1,8 @@
 """Asks the nodes that `--join` names for their current addresses while the control plane has no leader.
 
 Stores with new addresses normally find each other through the control plane, which needs a leader to record them. If
-too many stores have moved at once, there is no leader, and these nodes are the only way to find them. A thread of the
-supervisor asks them and writes the addresses to a file that the manifest reads.
+too many stores have moved at once, there is no leader, and only the `--join` nodes can supply the new addresses. A
+thread of the supervisor asks these nodes and writes the addresses to a file that the manifest reads.
 """
 
 from collections.abc import Sequence

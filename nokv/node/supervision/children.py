@@ -1,7 +1,7 @@
 """Child processes of the supervisor: starts them, reads their output and collects their exit codes.
 
-`Child` is one process. `ChildSlot` is its place in the node: worker 3 keeps its name, CPU, restart count and unfinished
-log line when it is restarted. `Children` has all slots of the node.
+`Child` is one process. `ChildSlot` has the state that survives restarts: worker 3 keeps its name, CPU, restart count
+and unfinished log line when it is restarted. `Children` has all slots of the node.
 
 - Children are started as new programs, never as forks: an LMDB environment or a ZeroMQ context must not be used after
   a fork.
@@ -51,7 +51,8 @@ class Child:
     """A running process and the read end of its stderr."""
 
     def __init__(self, spec: ChildSpec, *, is_restart: bool = False) -> None:
-        """Start the process. A restart does not get the fault site of a test, so that it does not fail there again.
+        """Start the process. A restarted process does not inherit FAULT_SITE, so a test's injected fault does not fire
+        again.
 
         Raises:
             OSError: the program cannot be run.
@@ -76,7 +77,8 @@ class Child:
         return self._stderr.fileno()
 
     def read(self) -> bytes | None:
-        """What it has written to stderr: b"" at the end of the stream, None if there is nothing at the moment."""
+        """The new output on the child's stderr: b"" at the end of the stream, None if there is nothing at the
+        moment."""
         try:
             return os.read(self.fileno(), READ_BYTES)
         except BlockingIOError:
@@ -87,7 +89,7 @@ class Child:
         return self._process.pid
 
     def exit_code(self) -> int | None:
-        """None while it runs; negative: it was killed by that signal."""
+        """The exit code, None while the process runs. -N means that signal N killed the process."""
         return self._process.poll()
 
     def signal(self, number: int) -> None:
@@ -150,12 +152,12 @@ def before_exec() -> Callable[[], None]:
 
 
 READS_MAX: Final = 16
-"""Reads from one child before the others get their turn, so that a child that logs very much does not block the
+"""Maximum number of consecutive reads from one child, so that a child that logs very much does not block the
 supervisor."""
 
 
 class ChildSlot:
-    """The place of one child. `start_at_ms`: time of its next start, None: no start is planned."""
+    """The state of one child across restarts. `start_at_ms`: time of its next start, None: no start is planned."""
 
     def __init__(self, spec: ChildSpec, random: Random, *, as_text: bool) -> None:
         self.spec = spec
@@ -204,7 +206,7 @@ class ChildSlot:
         return None
 
     def start_failed(self, now_ms: int) -> int:
-        """Plan another attempt after `start` has raised. Returns its time."""
+        """Plan another attempt after `start` has raised. Returns the time of that attempt."""
         self.start_at_ms = self._policy.start_failed(now_ms).at_ms
         return self.start_at_ms
 

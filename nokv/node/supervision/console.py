@@ -1,13 +1,13 @@
 """Writes the node's log to stderr without ever failing or blocking for long.
 
-If the reader of the log ends, writes fail; if it stops reading, they block. Neither may stop the supervisor and with it
-a healthy node.
+If the reader of the log ends, writes fail; if it stops reading, they block. Neither case may stop the supervisor,
+because that would stop a healthy node.
 
-- A write waits at most WRITE_TIMEOUT_S for room.
+- A write waits at most WRITE_TIMEOUT_S for buffer space.
 - Lines are written completely or not at all. Lines that do not fit are dropped and counted, and the count is logged as
-  soon as there is room again.
-- The rest of a line that was partly written is kept here. In a Python file object, the interpreter would try to write
-  it when it exits, and would change the exit code.
+  soon as there is space again.
+- The rest of a line that was partly written is kept here. If a Python file object buffered that rest, the interpreter
+  would try to flush it at exit, and a failure would change the exit code.
 """
 
 import os
@@ -18,7 +18,7 @@ from typing import Final
 
 STDERR: Final = 2
 WRITE_TIMEOUT_S: Final = 0.1
-"""Longest time that a write waits for room. A reader that works normally has read the full pipe by then."""
+"""Longest time that a write waits for buffer space. A reader that works normally has read the full pipe by then."""
 
 
 class Console:
@@ -46,7 +46,7 @@ class Console:
                 self._lost_lines += 1
 
     def _write_line(self, line: str, give_up_s: float) -> bool:
-        """Write a line. Returns False if there was no room for any of it."""
+        """Write a line. Returns False if no byte of it could be written."""
         if self._rest:
             return False
         self._rest = whole = line.encode(errors="backslashreplace")
@@ -57,9 +57,9 @@ class Console:
         return True
 
     def _flush(self, give_up_s: float) -> None:
-        """Write the rest of a line, as far as there is room in time.
+        """Write the rest of a line, as far as possible until `give_up_s`.
 
-        If poll reports any room, there is room for PIPE_BUF bytes, so the write itself never blocks.
+        If poll reports the stream as writable, PIPE_BUF bytes fit, so the write itself never blocks.
         """
         while self._rest and self._room.poll(max(0.0, give_up_s - time.monotonic()) * 1000):
             try:
@@ -71,8 +71,8 @@ class Console:
 def _non_blocking(stream: int) -> int:
     """For a terminal, a second, non-blocking descriptor; else the stream itself.
 
-    A terminal reports room even if there is only a little, so a write to it could block. The first descriptor must stay
-    as it is, because the shell reads from it, too.
+    A terminal is reported as writable even if only a few bytes fit, so a write could block. The original descriptor
+    must stay blocking, because the shell reads from it, too.
     """
     try:
         return os.open(os.ttyname(stream), os.O_WRONLY | os.O_NOCTTY | os.O_NONBLOCK | os.O_CLOEXEC)

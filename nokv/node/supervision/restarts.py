@@ -2,11 +2,12 @@
 
 - The delay doubles from 50 ms to 2 s with each failure, and is shortened at random by up to half, so that several
   processes do not restart at the same time. After 10 s without a failure it begins at 50 ms again.
-- While the node has never been ready, a child that cannot start ends the node: at once if its exit code shows that a
+- While the node has never been ready, the node stops if a child cannot start: at once if its exit code shows that a
   restart does not help, else after START_ATTEMPTS_MAX failures.
 - Once the node has been ready, its children are restarted without a limit, also if the system cannot create a process:
-  it may be short of memory for a moment, and the other children work.
-- At any time, all processes end if the store has left its cluster, or if its data are older than its cluster knows.
+  the system may be short of memory for a moment, and the other children still work.
+- At any time, all processes end if the store has left its cluster, or if its data are older than the state that its
+  cluster has seen.
 """
 
 from random import Random
@@ -29,7 +30,7 @@ BACKOFF_MS_MAX: Final = 2000
 HEALTHY_MS: Final = 10_000
 START_ATTEMPTS_MAX: Final = 5
 PERMANENT_FAILURES: Final = frozenset({EXIT_USAGE, EXIT_CONFIG, EXIT_DATA_DIR, EXIT_PORT})
-"""Exit codes of causes that a restart does not remove."""
+"""Exit codes of failures that a restart does not fix."""
 
 
 class RestartAt(Struct, frozen=True):

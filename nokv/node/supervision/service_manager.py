@@ -4,9 +4,9 @@ The service manager then knows when the node is ready, does not stop it during a
 of its processes hangs although the supervisor works.
 
 Messages are datagrams with lines NAME=value to the socket $NOTIFY_SOCKET ("@" in front: an abstract socket). With
-$WATCHDOG_USEC, the service manager expects WATCHDOG=1 within this time. It is sent unless a child hangs. A child that
-has ended is restarted by the supervisor, and one that has not written a status yet is opening its data: neither is a
-reason to end the healthy processes.
+$WATCHDOG_USEC, the service manager expects WATCHDOG=1 within this time. The supervisor sends it unless a child hangs. A
+child that has ended does not count as hanging, because the supervisor restarts it. Nor does a child without a status,
+which is still opening its data. Neither is a reason to end the healthy processes.
 
 - Without $NOTIFY_SOCKET nothing is sent. A service manager that does not listen is no error.
 """
@@ -24,7 +24,7 @@ EXTEND_BY_US: Final = 30_000_000
 """Each message of a starting node extends its start timeout by this. The timeout ends the start after six missed
 messages."""
 LATE_MS: Final = 5_000
-"""A running process hangs if its status is older than this. It writes one each second."""
+"""A running process counts as hanging if its status is older than this. Each process writes a status every second."""
 PINGS: Final = 3
 """Watchdog messages in one watchdog interval, so that one may be late."""
 
@@ -57,7 +57,7 @@ class ServiceManager:
             self._send(f"STATUS={name}")
 
     def wait_ms(self, now_ms: int) -> int | None:
-        """Time until the next message is due; None: only a new phase causes one."""
+        """Time until the next message is due; None if no message is due before the next phase."""
         return max(0, self._next_ms - now_ms) if self._interval_ms() else None
 
     def tick(self, now_ms: int, running: Container[int] = ()) -> None:

@@ -1,7 +1,7 @@
 """Makes signals readable like a socket, so that the supervisor can wait for them together with its pipes.
 
-Work in a signal handler could meet half-changed state. Here the handler does nothing, and the main loop acts on the
-signal.
+A signal handler that did real work could see half-changed state. Here the handler does nothing, and the main loop acts
+on the signal.
 
 - Use it in the main thread only. The previous handlers and wakeup descriptor are restored at the end.
 """

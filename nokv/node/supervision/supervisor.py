@@ -6,8 +6,9 @@ Signals:
 - SIGHUP reads the settings that can change at run time again.
 - SIGUSR1 prints the stacks of all processes.
 
-To drain, the supervisor stops the manifest first, which has the workers transfer their leaderships and ends when that
-is done. Then it stops the others. Processes that still run at the drain timeout are killed.
+To drain, the supervisor stops the manifest first. The manifest tells the workers to transfer their leaderships, and
+ends when they are done. Then the supervisor stops the other processes. Processes that still run at the drain timeout
+are killed.
 
 - The supervisor has one thread and never waits for a child.
 - No child runs after `run` has returned.
@@ -195,8 +196,8 @@ class Supervisor:
     def _wait_for_data(self, slot: ChildSlot, missing_data: str, now_ms: int) -> None:
         """Do not start a child whose data are missing, and try again later.
 
-        The node does not end either: a service manager would start it again, and without its data that could be taken
-        for the first start of a new store.
+        The node does not end either. A service manager would start the node again, and a start without data could be
+        mistaken for the first start of a new store.
         """
         slot.start_failed(now_ms)
         self._waiting.add(slot.spec.name)
@@ -260,7 +261,7 @@ class Supervisor:
 
     def _on_stop(self, number: signal.Signals) -> None:
         if self.phase is Phase.STARTING:
-            self._check_ready(_now_ms())  # it may be ready by now, and must then drain
+            self._check_ready(_now_ms())  # the node may be ready by now, and must then drain
         deadline_ms = _now_ms() + self._drain_timeout_ms
         if self.phase is Phase.SERVING:
             self._log("info", f"{number.name}: draining, at most {self._drain_timeout_ms / 1000:g} s")

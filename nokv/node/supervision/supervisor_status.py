@@ -1,7 +1,7 @@
 """The supervisor's status file: which child processes run, and recent events such as restarts.
 
-The kernel tells the supervisor at once when a child ends. Through this file, status commands and the status page know
-it at once, too, and do not have to wait until the process's own status is outdated.
+The kernel tells the supervisor at once when a child ends. Through this file, status commands and the status page learn
+of the exit at once, too, and do not have to wait until the process's own status is outdated.
 
 - A change is written before the supervisor waits again, and at least one status is written each second.
 - If the file cannot be created, nothing is written and the node works as usual.

@@ -1,7 +1,7 @@
 """The replies of the HTTP server by path: JSON documents, health probes, metrics and the files of the status page.
 
 - All replies come from memory, so they take a bounded time.
-- /livez says whether the process should be kept. It depends neither on a quorum nor on disks.
+- /livez says whether the process should keep running. It depends neither on a quorum nor on disks.
 - /readyz says whether the node should receive requests.
 """
 
@@ -212,8 +212,8 @@ def readiness(sample: Sample | None) -> dict[str, str]:
 
 
 def _cluster_lines(sample: Sample | None) -> list[str]:
-    """The health of the cluster, for information. It must not decide whether this node receives requests: if it did,
-    all nodes would lose them at once."""
+    """The health of the cluster, for information. Readiness must not depend on the cluster's health, or all nodes would
+    stop receiving requests at once."""
     if sample is None or sample.view is None:
         return []
     health = sample.view.health

@@ -1,10 +1,12 @@
 """A small HTTP/1.1 server for GET, HEAD and one event stream. Every resource that a client uses is limited.
 
 The server must not disturb the manifest process, and a web site in the operator's browser must not reach the node
-through it. So it checks the Host header, forbids embedding in other pages, and has no method that changes anything.
+through it. So the server checks the Host header, forbids embedding in other pages, and has no method that changes
+anything.
 
-- A web site can have its own name resolve to this server (DNS rebinding), but not localhost or an address. So these are
-  allowed with any port, which differs from ours if the connection comes through a tunnel. Other names must be known.
+- A web site can make its own host name resolve to this server (DNS rebinding), but it cannot do so with localhost or an
+  IP address. So the Host header may contain localhost or an IP address with any port, because a tunnel can change the
+  port. Other host names must be configured or be the host of the listen address.
 - At most CONNECTIONS_MAX connections are open, STREAMS_MAX of them for event streams.
 - A request with its headers has at most HEAD_BYTES_MAX bytes.
 - Clients that are silent for IDLE_S or read too slowly are disconnected.
@@ -26,18 +28,19 @@ from nokv.status.server.api import STREAM_PATH, Response
 log = logging.getLogger("nokv.http")
 
 CONNECTIONS_MAX: Final = 64
-"""Open connections: some browsers with six connections each, and monitoring systems."""
+"""Maximum number of open connections: enough for some browsers with six connections each, and monitoring systems."""
 STREAMS_MAX: Final = 16
 """Open event streams: one for each open status page."""
 HEAD_BYTES_MAX: Final = 16 << 10
-"""Request line and headers."""
+"""Maximum size of the request line and the headers."""
 BODY_BYTES_MAX: Final = 16 << 10
 """Largest body of a request, which is ignored. A longer one ends the connection."""
 IDLE_S: Final = 30.0
 WRITE_S: Final = 10.0
 """Longest time to send a reply."""
 STREAM_BUFFER_BYTES_MAX: Final = 1 << 20
-"""Unsent bytes of an event stream. If a client reads too slowly, the stream is closed, and its browser reconnects."""
+"""Maximum number of unsent bytes of an event stream. If a client reads too slowly, the stream is closed, and its
+browser reconnects."""
 READ_BYTES: Final = 16 << 10
 
 _HEADERS: Final = [
@@ -187,7 +190,7 @@ class HttpServer:
         close: bool = False,
     ) -> None:
         headers = [*_HEADERS, ("Cache-Control", "no-cache" if response.etag else "no-store")]
-        if response.status != 304:  # there, they would describe the file that the client has
+        if response.status != 304:  # in a 304, these headers would describe the client's cached file
             headers += [("Content-Type", response.content_type), ("Content-Length", str(len(response.body)))]
         if response.etag:
             headers.append(("ETag", response.etag))
@@ -229,7 +232,8 @@ class HttpServer:
 async def close_connection(writer: asyncio.StreamWriter, patience_s: float) -> None:
     """Close a connection and return when its descriptor is free.
 
-    Unsent data have `patience_s` to leave. Otherwise a client that does not read would keep the connection for ever.
+    Unsent data are dropped after `patience_s`. Otherwise a client that does not read would keep the connection for
+    ever.
     """
     writer.close()
     giving_up = asyncio.get_running_loop().call_later(patience_s, writer.transport.abort)

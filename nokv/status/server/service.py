@@ -1,10 +1,10 @@
 """The status thread of the manifest process: reads the status files, updates the view of the cluster, and serves HTTP.
 
 The manifest's Raft loop must answer within its lease. So everything that reads files, formats text or talks to browsers
-runs on this thread, which has its own event loop. The two share only the `StatusExchange`.
+runs on this thread, which has its own event loop. This thread and the Raft loop share only the `StatusExchange`.
 
 - The thread never takes a lock that the Raft loop could wait for.
-- It runs without an HTTP server, too, because heartbeats and status replies need the node's summary.
+- The thread runs even without an HTTP server, because heartbeats and status replies need the node's summary.
 - If the address is in use, binding is tried again, and the node works meanwhile.
 """
 
@@ -150,7 +150,8 @@ class StatusService:
         self._ticks |= {event.kind for event in events if event.kind in ("leader", "region")}
 
     def _record(self, view: ClusterView, cluster: ClusterState, now_ms: int) -> None:
-        """Add an entry to the history each second. Send a stream message then, and when the health changes."""
+        """Add an entry to the history each second. Send a stream message with each entry, and when the health
+        changes."""
         api = self._api
         due = now_ms >= self._next_second_ms
         shown = f"{view.health.sentence} {[node.alive for node in view.nodes]}"

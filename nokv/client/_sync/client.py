@@ -66,12 +66,13 @@ R = TypeVar("R")
 class Client:
     """A client for any number of threads. Each thread has its own connections, made with its first call.
 
-    In the child of a fork, it connects again by itself. Transactions and scans that the parent has begun stay there.
+    In the child of a fork, it connects again by itself. Only the parent can continue transactions and scans that were
+    begun before the fork.
 
     Args:
         url: "nokv://host:port,host2?timeout=2s" or a ClientConfig. None takes $NOKV_URL, else nokv://127.0.0.1:6658.
-            See nokv.client.config for all options. Arguments given here override those in the URL. Times and numbers
-            may be texts as in the URL, e.g. "2s".
+            See nokv.client.config for all options. Arguments given here override those in the URL. Durations and
+            numbers may be strings as in the URL, e.g. "2s".
         timeout: seconds that a call may take, with all retries.
         txn_timeout: seconds that a transaction may take, with all attempts and the commit.
         connect_timeout: seconds within which a first node must answer.
@@ -246,7 +247,7 @@ class Client:
         read_mode: ReadModeName | None = None,
         max_staleness: float | None = None,
     ) -> bytes | D | None:
-        """The newest committed value of a key, or `default`. Linearizable in every mode, without `max_staleness`.
+        """The newest committed value of a key, or `default`. Linearizable unless `max_staleness` is given.
 
         Args:
             read_mode: "lease" (the default): the region's leader answers at once while it holds its lease.
@@ -282,7 +283,7 @@ class Client:
     def get_many(self, keys: Iterable[BytesLike]) -> dict[bytes, bytes]:
         """Values by key from one snapshot, in the order of `keys`. Keys without a value are missing.
 
-        Any number of keys is allowed. Each 16,384 of them have their own deadline.
+        Any number of keys is allowed. Each batch of 16,384 keys has its own deadline.
 
         Raises:
             NokvError: the request has failed.
@@ -307,7 +308,7 @@ class Client:
         the snapshot of the first one. The iterator belongs to one thread.
 
         Args:
-            after: continue behind this key, e.g. the last one that another scan returned.
+            after: continue after this key, e.g. the last one that another scan returned.
 
         Raises:
             UsageError: the range or a limit is invalid. While iterating: NokvError.
@@ -379,11 +380,11 @@ class Client:
 
         Args:
             since: return the changes above this timestamp, e.g. the `ts` of a snapshot or the `position` of another
-                watch. None: those after the begin of the `with` block, or of the iteration.
+                watch. None: the changes after the `with` block or the iteration starts.
             previous: also return the value that the key had before.
             progress: also return a change of the kind "progress" about once a second while nothing changes.
-            batches: return all changes with the same commit timestamp together, as a tuple. So each transaction is
-                complete.
+            batches: return all changes with the same commit timestamp together, as a tuple. So a transaction is never
+                split.
 
         Raises:
             UsageError: the range or `since` is invalid. While iterating: WatchCompactedError, NokvError.
@@ -392,7 +393,7 @@ class Client:
         return self._watches.watch(wanted, since, previous=previous, progress=progress, batches=batches)
 
     def now(self) -> int:
-        """A new timestamp of the oracle. Everything that was committed before this call is visible at it.
+        """A new timestamp from the oracle. A read at this timestamp sees everything committed before this call.
 
         Raises:
             NokvError: the request has failed.
@@ -410,7 +411,7 @@ class Client:
                 When the control plane elects a new leader, this clock jumps by up to `manifest.tso_window_ms` (3 s).
 
         Raises:
-            NokvError: `outcome` says whether it may have been applied.
+            NokvError: `outcome` says whether the write may have been applied.
         """
         key = checked_key(key, self._session.limits.key_bytes_max)
         value = checked_value(value, self._session.limits)
@@ -433,15 +434,15 @@ class Client:
     ) -> None:
         """Set several keys, all or none. If a key is given twice, the last value counts.
 
-        Any number of keys is allowed, and 16 MiB of keys and values. The deadline is extended by the client's timeout
-        for each further 10,000 keys. To write more, or faster, use `loader`.
+        Any number of keys is allowed, but keys and values together must not exceed 16 MiB. The deadline is extended by
+        the client's timeout for each further 10,000 keys. To write more, or faster, use `loader`.
 
         Args:
             ttl: seconds until all of them expire. None: they never do.
 
         Raises:
             LimitError: too many bytes.
-            CommitUnknownError: they may be set.
+            CommitUnknownError: the keys may have been set.
             NokvError: as for `put`.
         """
         limits = self._session.limits
@@ -455,7 +456,7 @@ class Client:
 
         Raises:
             LimitError: too many bytes.
-            CommitUnknownError: they may be removed.
+            CommitUnknownError: the values may have been removed.
             NokvError: as for `put`.
         """
         distinct = dict.fromkeys(map(checked_key, keys))
@@ -474,8 +475,8 @@ class Client:
     ) -> Loader:
         """A bulk load: its method `run` writes any number of pairs, with many requests in flight.
 
-        The pairs are not written together, and other clients see them at once. If it fails, `run` continues where it
-        stopped. Memory is bounded, so `pairs` may be a generator over a file of any size::
+        The load is not atomic: other clients see each pair as soon as it is written. After a failure, call `run` again
+        to continue. Memory is bounded, so `pairs` may be a generator over a file of any size::
 
             load = db.loader(pairs)
             load.run(on_progress=print)
@@ -492,9 +493,9 @@ class Client:
     def resolve(self, error: NokvError, *, timeout: float | None = None) -> int | None:
         """The commit timestamp of a write that raised `error`, or None if it was not applied and never will be.
 
-        This is for errors with the outcome "unknown" of a single write (`put`, `delete`, `add`, `cas`, ...), of
-        `put_many` and `delete_many`, or of a transaction. To see the value that the write has left, read it in
-        `snapshot(at=timestamp)`. The answer is available for 10 minutes (`gc.lifetime_ms`).
+        Use this after a single write (`put`, `delete`, `add`, `cas`, ...), `put_many`, `delete_many` or a transaction
+        fails with the outcome "unknown". To see the resulting value, read the key in `snapshot(at=timestamp)`.
+        `resolve` can determine the outcome of a write for 10 minutes (`gc.lifetime_ms`).
 
         Raises:
             UsageError: the error does not belong to one write.
@@ -512,7 +513,7 @@ class Client:
         """Remove every key of `start <= key < end` (None: no bound) with `prefix`. Returns their number.
 
         This removes the keys that the range has when the call begins, except those that are written meanwhile. It
-        deletes page by page. Each page has its own deadline and becomes visible by itself.
+        deletes page by page. Each page has its own deadline and is committed separately.
 
         Raises:
             UsageError: there is no range, or it is empty.
@@ -555,7 +556,7 @@ class Client:
         Raises:
             CommitUnknownError: the last attempt may be committed.
             NokvError: nothing was written before the deadline.
-            Exception: the function has raised it. Nothing was written.
+            Exception: any exception from the function. Nothing was written.
         """
         return self.attempts().run(function, *args, **kwargs)
 
@@ -564,9 +565,9 @@ class Client:
     ) -> Attempts:
         """Transactions to try until one has committed. Iterate over them, and use each in a `with` block.
 
-        The commit is at the end of the block, and only the loop can start the next attempt. So let both run to their
-        end and return after the loop. A `return` or `break` inside it loses a transaction that meets a conflict
-        (RuntimeWarning)::
+        The commit is at the end of the block, and only the loop can start the next attempt. So let the block and the
+        loop finish, and return after the loop. With a `return` or `break` inside the loop, a transaction that conflicts
+        is not retried and its writes are lost (RuntimeWarning)::
 
             for attempt in db.attempts():
                 with attempt as tx:
@@ -579,7 +580,8 @@ class Client:
             on_retry: called before each retry with the error and the number of the attempt that failed.
 
         Raises:
-            UsageError: `max_attempts` is below 1, or the client is closed. The last attempt's block: as for `run`.
+            UsageError: `max_attempts` is below 1, or the client is closed. The block of the last attempt raises the
+                same errors as `run`.
         """
         return Attempts(
             self._txn_parts,
@@ -635,8 +637,8 @@ class Client:
         """Set the key to `new` (None: delete it) if its value is `expect` (None: if it has no value).
 
         Args:
-            ttl: seconds until `new` expires. None: never. It may expire some seconds early, see `put`. So the holder of
-                a lease should renew it in good time and fence its writes, as `nokv.recipes.Lock` does.
+            ttl: seconds until `new` expires. None: never. The value may expire a few seconds early, see `put`. So the
+                holder of a lease should renew the lease early and fence its writes, as `nokv.recipes.Lock` does.
 
         Raises:
             NokvError: as for `put`.
@@ -653,8 +655,8 @@ class Client:
     def add(self, key: BytesLike, n: int = 1) -> int:
         """Add to a key that holds a decimal integer of 64 bits (no value counts as 0). Returns the sum.
 
-        The store does this, and the operations below, in one step. Retries never apply them twice. The key keeps its
-        expiry.
+        The store executes `add`, `min`, `max` and `append` atomically. Retries never apply them twice. The key keeps
+        its expiry.
 
         Raises:
             WrongTypeError: the value is not such an integer, or the sum does not fit.

@@ -3,7 +3,7 @@
 # ruff: noqa
 """`client.cluster`: nodes, regions and health of the cluster, and administrative changes.
 
-Requests for the status go to the manifest processes, not through workers, so busy nodes answer, too.
+Requests for the status go to the manifest processes, not to the workers, so even a busy node answers.
 """
 
 from collections.abc import Callable
@@ -132,7 +132,8 @@ class Cluster:
         """Move all replicas away from a store and remove it from the cluster. Returns its current state.
 
         This takes time; `stores` shows the progress. A repeated request is not an error. `force` decommissions the
-        store even if regions then have fewer replicas because all other stores have one, or a quorum is in danger.
+        store even if a region could lose its quorum, or must lose a replica because every other store already has a
+        replica of that region.
 
         Raises:
             StoreRefusedError: the store should not leave now; see `code`.
@@ -146,7 +147,7 @@ class Cluster:
         """Keep a store that is being decommissioned. Returns its current state.
 
         Raises:
-            StoreRefusedError: it has no replicas left, or there is no such store.
+            StoreRefusedError: the store has no replicas left, or does not exist.
             NokvError: as for a write.
         """
         with self._begin("cancel_decommission") as ctx:
@@ -156,7 +157,7 @@ class Cluster:
     # ---- schedulers -------------------------------------------------------------------------------------------------
 
     def operations(self, *, history: int = 32) -> OperationsReply:
-        """The changes that the leader of group 0 is making to regions by itself, and the last `history` finished ones.
+        """The automatic region changes that group 0's leader is running, and the last `history` finished ones.
 
         Raises:
             NokvError: as for a write.
@@ -178,7 +179,7 @@ class Cluster:
     def switch_scheduler(self, name: str, *, on: bool) -> tuple[SchedulerStatus, ...]:
         """Switch a scheduler on or off. Returns all schedulers.
 
-        This lasts until group 0 elects another leader, which starts with the configured schedulers.
+        The setting lasts until group 0 elects another leader, which starts with the configured schedulers.
 
         Raises:
             UsageError: there is no scheduler with this name.
@@ -191,7 +192,7 @@ class Cluster:
     # ---- regions ----------------------------------------------------------------------------------------------------
 
     def split(self, *keys: bytes) -> tuple[Region, ...]:
-        """Split regions so that one begins at each of `keys`. Returns the regions that were split, in key order.
+        """Split regions so that one begins at each of `keys`. Returns the resulting regions in key order.
 
         If a region begins at a key already, it is returned unchanged. After an error, some splits may have been made;
         calling it again makes the others.
@@ -209,9 +210,9 @@ class Cluster:
     def merge(self, source: int, target: int) -> Region:
         """Merge region `source` into its neighbour `target`. Returns the target, which then has the keys of both.
 
-        Both regions need replicas on the same stores. If a store serves them by two workers, the source's replica moves
-        to the target's worker first. During the merge, calls for the source's keys wait for some milliseconds. After an
-        error, the merge may still happen; calling it again returns the result.
+        Both regions need replicas on the same stores. If a store has the two replicas on different workers, the
+        source's replica moves to the target's worker first. During the merge, calls for the source's keys wait for some
+        milliseconds. After an error, the merge may still happen; calling it again returns the result.
 
         Raises:
             UsageError: there is no such region, or the two cannot be merged; the text says why.
@@ -221,7 +222,7 @@ class Cluster:
             return self._changes.merge(ctx, source, target)
 
     def transfer_leader(self, region: int, store: int) -> None:
-        """Transfer the leadership of a region to the replica on `store`. Returns when it leads.
+        """Transfer the leadership of a region to the replica on `store`. Returns when that replica is the leader.
 
         Raises:
             UsageError: there is no such region, or it has no replica on this store.
@@ -233,8 +234,9 @@ class Cluster:
     def move_worker(self, region: int, store: int, worker: int) -> None:
         """Move the replica of a region on `store` to another worker of that node. Returns when it is done.
 
-        The replica is copied in the background. If it leads, it transfers the leadership first; a single replica pauses
-        for some milliseconds. After an error, the move may still happen; calling it again returns when it is done.
+        The replica is copied in the background. A leader transfers its leadership first. A region with only one replica
+        pauses for a few milliseconds. After an error, the move may still happen; calling it again returns when it is
+        done.
 
         Raises:
             UsageError: there is no such store, replica or worker.
@@ -249,10 +251,10 @@ class Cluster:
     ) -> Region:
         """Add a replica of a region on `store`. Returns the changed region.
 
-        The new replica starts as a learner and gets a vote once it has caught up, unless `learner`. If the region has
-        fewer voters than the setting `schedule.replicas`, the scheduler promotes it in any case.
+        The new replica starts as a learner and becomes a voter once it has caught up, unless `learner` is set. If the
+        region has fewer voters than the setting `schedule.replicas`, the scheduler promotes the learner in any case.
 
-        `tell` receives a line of text for each step. After an error, calling it again continues.
+        `tell` receives a line of text for each step. After an error, a repeated call resumes the change.
 
         Raises:
             MembershipError: the region's leader refuses; see `code`.
@@ -288,7 +290,7 @@ class Cluster:
             return self._changes.replace_peer(ctx, region, from_store, to_store, tell)
 
     def _need_store(self, store_id: int) -> None:
-        """Refuse a store that does not exist. The region would count a replica there that can never be created."""
+        """Refuse a store that does not exist. Otherwise the region would get a member that can never be created."""
         if all(view.info.id != store_id for view in self.stores()):
             raise UsageError(f"there is no store {store_id}")
 

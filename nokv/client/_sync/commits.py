@@ -49,7 +49,7 @@ QUEUE_MAX: Final = 4096
 ROUND_MAX: Final = 256
 """Commits whose cleanup requests are sent together."""
 SHARED_ATTEMPTS_MAX: Final = 3
-"""Attempts of a shared request at a busy node. After that each commit sends its own, which may find another leader."""
+"""Attempts of a shared request at a busy node. Then each commit sends its own request, which may find a new leader."""
 CLEANUP_S: Final = 5.0
 """How long cleanup is retried. After that the locks have expired, or readers have resolved them."""
 HEARTBEAT_S: Final = HEARTBEAT_MS / 1000
@@ -94,8 +94,8 @@ class Commits:
         """Commit mutations of distinct keys of any regions, whatever the keys held before.
 
         Raises:
-            CommitUnknownError: they may be committed.
-            NokvError: they are not.
+            CommitUnknownError: the mutations may be committed.
+            NokvError: the mutations are not committed.
         """
         while True:
             start_ts = self._oracle.get_timestamp(ctx)
@@ -111,8 +111,8 @@ class Commits:
         """Commit a transaction. `machine.phase` tells the outcome, also if this raises.
 
         Raises:
-            CommitUnknownError: it may be committed.
-            NokvError: it is not.
+            CommitUnknownError: the transaction may be committed.
+            NokvError: the transaction is not committed.
         """
         error: NokvError | None = None
         try:
@@ -179,7 +179,7 @@ class Commits:
         return unknown
 
     def _clean_up_now(self, ctx: CallContext, machine: CommitMachine) -> None:
-        """Clean up in the caller. This slows it down to the speed of the cluster."""
+        """Clean up before returning, so that the caller cannot commit faster than the cluster cleans up."""
         try:
             while machine.has_cleanup and not self._run_round(ctx, machine):
                 pass  # continue at once, unless the last round asks for a delay
@@ -215,7 +215,7 @@ class Commits:
         ]
 
     def start(self, ctx: CallContext, machine: CommitMachine, addressed: AddressedRequest, due: float) -> Request:
-        """The request for the net. From here on it counts as sent."""
+        """Build the request for the net, and record in the machine that it is sent."""
         request = addressed.request
         machine.sent(request)
         ctx.attempts += 1
@@ -261,7 +261,7 @@ class Cleanup:
         self.ctx: Final = ctx
         self.machine: Final = machine
         self.sends_alone = False
-        """Whether its requests are not shared any more, because a shared one failed."""
+        """Whether this commit sends its own requests, because a request shared with other commits failed."""
 
 
 class CommitBatch:
@@ -400,8 +400,8 @@ class BackgroundCommits:
     def _take_shared_answer(self, batch: CommitBatch, answer: Answer) -> float:
         """Report the answer of a shared request. Returns how long to wait before the next round (seconds).
 
-        After a refusal the commits share a request again only if the node is busy. Otherwise each sends its own. That
-        finds the new leader, and separates the commits if one of them was the reason.
+        After a refusal the commits share a request again only if the node is busy. Otherwise each commit sends its own
+        request, which finds a new leader and isolates a commit that caused the refusal.
         """
         code, body = answer
         if code == _OK:
@@ -474,7 +474,7 @@ class BackgroundCommits:
     def _take_heartbeat_answer(
         self, schedule: HeartbeatSchedule, route: RegionRoute, store_id: StoreId, answer: Answer
     ) -> bool:
-        """Learn from an answer. Returns whether the routes must be refreshed.
+        """Handle the answer to a heartbeat. Returns whether the routes must be refreshed.
 
         While the commit waits for locks in other regions, only heartbeats notice that the primary's region was split
         or has a new leader.

@@ -4,12 +4,13 @@
 """Bulk loads: any number of pairs from an iterable, with many requests in flight and bounded memory.
 
 `put_many` writes all of its keys or none, which needs memory and locks for all of them. A loader takes the pairs in
-rounds of ROUND_PAIRS. Each request of a round commits up to 1,024 keys of one region by itself, without locks.
+rounds of ROUND_PAIRS. Each request of a round commits up to 1,024 keys of one region independently, without locks.
 
 - All requests of a round are sent together. The next round begins when every pair of the last one is stored, so the
-  last value of a key wins, and `written` counts the pairs from the first one without a gap.
-- A request without an answer is repeated with the same start timestamp and the same keys, or a part of them after a
-  split. So the store recognises it. Requests of one round may share a timestamp, because their keys are distinct.
+  last value of a key wins, and the first `written` pairs are always stored.
+- A request without an answer is repeated with the same start timestamp and the same keys (after a split, a subset of
+  them), so the store recognises the retry. Requests of one round may share a timestamp, because their keys are
+  distinct.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -33,7 +34,7 @@ from nokv.proto.kv import Mutation, MutationOp, OnePhaseRequest
 
 ROUND_PAIRS: Final = 16 * BATCH_KEYS_MAX
 ROUND_BYTES: Final = 8 << 20
-"""A loader holds this many pairs and bytes in memory, and one pair more. Larger rounds are hardly faster."""
+"""A loader holds at most ROUND_PAIRS pairs and ROUND_BYTES bytes, plus one pair. Larger rounds are hardly faster."""
 
 
 class LoaderParts(NamedTuple):
@@ -71,7 +72,7 @@ class Loader:
         # Volatile
         self.written = 0
         """The number of pairs that are stored, counted from the first one. Some of the next pairs may be stored, too.
-        To continue in another process, load the pairs behind them: `itertools.islice(pairs, written, None)`."""
+        To continue in another process, load the remaining pairs: `itertools.islice(pairs, written, None)`."""
         self._groups: list[_Group] = []
         """What is left of the current round."""
         self._taken = 0
@@ -93,7 +94,7 @@ class Loader:
             NokvError: a part of the pairs is stored, see `written`. Calling `run` again continues without a gap.
             TypeError: a pair is invalid. A new loader must continue.
             LimitError: a pair is too large. A new loader must continue.
-            Exception: the iterable has raised it. A new loader must continue.
+            Exception: any exception from the iterable. A new loader must continue.
         """
         if self._owner is not None:
             raise WrongThreadError("another task or thread runs this loader")
@@ -189,7 +190,7 @@ class Loader:
         now_ts = Ts(0)
         addressed = []
         for group in self._groups:
-            if not group.start_ts or (self._ttl_ms and not group.maybe_applied):  # the time of expiry may count from it
+            if not group.start_ts or (self._ttl_ms and not group.maybe_applied):  # the TTL may count from start_ts
                 now_ts = now_ts or parts.oracle.get_timestamp(ctx)
                 group.start_ts = now_ts
             by_key = {put.key: put for put in group.puts}

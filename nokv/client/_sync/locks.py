@@ -7,8 +7,8 @@ A client that dies during a commit leaves locks. The client that meets such a lo
 outcome of the transaction, and then commits or rolls back the lock.
 
 - Only the primary's region decides that a transaction is rolled back. Its decision is final.
-- Locks of live transactions are left alone. If the primary's region does not know the transaction, it counts as alive
-  until the lock expires, because prewrites are sent in parallel and the primary's may arrive last.
+- Locks of live transactions are left alone. If the primary's region has no record of a transaction, the transaction
+  counts as alive until the lock expires, because prewrites are sent in parallel and the primary's may arrive last.
 """
 
 from collections import OrderedDict
@@ -39,7 +39,8 @@ from nokv.proto.kv import (
 from nokv.proto.region import Region
 
 SMALL_TXN_KEYS: Final = 16
-"""Of transactions up to this size, only the locks that were met are resolved. Of larger ones, all in the region."""
+"""For a transaction up to this size, resolve only the locks that were met. For a larger one, resolve all its locks in
+the region."""
 OUTCOMES_MAX: Final = 2048
 """Outcomes of transactions to remember. A client that meets one lock of a transaction often meets others soon."""
 
@@ -62,7 +63,7 @@ class LiveLock(NamedTuple):
 
 
 class _TxnNotFound(NokvError):
-    """The primary's region does not know the transaction."""
+    """The primary's region has no record of the transaction."""
 
 
 class LockResolver:
@@ -79,7 +80,7 @@ class LockResolver:
     def resolve(self, ctx: CallContext, locks: Sequence[KeyIsLocked]) -> list[LiveLock]:
         """Resolve locks whose transactions are over. Returns the locks of live transactions.
 
-        A lock that a reader has pushed above its own timestamp counts as resolved.
+        A lock also counts as resolved if a reader has pushed its `min_commit_ts` above the read timestamp.
 
         Raises:
             NokvError: the deadline has passed, or a region refused and a retry cannot help.
@@ -121,9 +122,9 @@ class LockResolver:
     def ask(
         self, ctx: CallContext, *, primary: bytes, start_ts: Ts, read_ts: Ts, now_ts: Ts, rollback_if_missing: bool
     ) -> CheckTxnStatusReply | None:
-        """The status of a transaction in the primary's region. None if the region does not know it.
+        """The status of a transaction in the primary's region. None if the region has no record of it.
 
-        With `rollback_if_missing`, the region rolls back a transaction that it does not know, and says so.
+        With `rollback_if_missing`, the region rolls back such a transaction and reports the rollback.
         `lock_ttl_ms` of the reply is the time left at `now_ts`. It is at least 1 for a live lock.
 
         Raises:
@@ -178,11 +179,12 @@ class LockResolver:
             now_ts=now_ts,
             rollback_if_missing=left_ms < 0,
         )
-        # If the region does not know the transaction, the prewrite of the primary may still be on its way.
+        # If the region has no record of the transaction, the prewrite of the primary may still be on its way.
         return status if status is not None else CheckTxnStatusReply(TxnAction.NONE, Ts(0), max(1, left_ms))
 
     def _finish_met(self, ctx: CallContext, met: Sequence[KeyIsLocked], commit_ts: Ts) -> None:
-        """Resolve locks of one transaction, and all its other locks in these regions if it is large."""
+        """Resolve the given locks of one transaction. For a large transaction, resolve all its locks in these
+        regions."""
         start_ts = met[0].start_ts
         if 0 < met[0].txn_size <= SMALL_TXN_KEYS:
             self.finish(ctx, [lock.key for lock in met], start_ts, commit_ts)
@@ -215,7 +217,7 @@ class LockResolver:
 
 
 def _raise_if_not_found(detail: ErrorDetail) -> None:
-    """A lock of another transaction on the primary's key also means that this transaction has none there."""
+    """A lock of another transaction on the primary's key also means that this transaction has no lock there."""
     if isinstance(detail, TxnNotFound | KeyIsLocked):
         raise _TxnNotFound("the transaction is not known")
 
@@ -241,8 +243,8 @@ class Locks:
         return f"<{type(self).__name__} of {self._address}>"
 
     def status(self, primary: BytesLike, start_ts: int) -> TxnStatus:
-        """The status of a transaction in the primary's region. The region rolls back a transaction that it does not
-        know.
+        """The status of a transaction in the primary's region. If the region has no record of the transaction, it rolls
+        the transaction back.
 
         Raises:
             UsageError: `start_ts` is not a timestamp.

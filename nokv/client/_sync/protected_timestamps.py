@@ -3,11 +3,11 @@
 # ruff: noqa
 """Protects the timestamps of long reads from garbage collection.
 
-The safe point of garbage collection follows the clock at a distance of `gc.lifetime_ms`. A snapshot that is open longer
+The safe point of garbage collection lags `gc.lifetime_ms` behind the clock. A snapshot that is open longer
 would lose the versions that it reads. So after half of this time the client asks the control plane to hold the safe
-point. Most snapshots are shorter and cost the cluster nothing.
+point. Most snapshots end earlier and need no hold.
 
-- A client holds one timestamp under one name: the lowest of its open snapshots. The hold is renewed until they end.
+- A client has one named hold, at the lowest timestamp of its open snapshots. The hold is renewed until all of them end.
 - A snapshot that the program drops without closing it is not protected any more.
 - If the client dies, its hold expires.
 - A snapshot that could not be protected in time gets SnapshotTooOldError, never wrong data.
@@ -42,7 +42,7 @@ _decode: Final = msgspec.msgpack.Decoder(HoldSafePointReply).decode
 
 
 class Reader(NamedTuple):
-    """An object that reads at a timestamp, and when this must be protected (on the net's clock, in seconds)."""
+    """An object that reads at a timestamp, and when the timestamp needs a hold (on the net's clock, in seconds)."""
 
     ref: "weakref.ref[object]"
     ts: Ts
@@ -50,7 +50,7 @@ class Reader(NamedTuple):
 
 
 class Holds(Protocol):
-    """What a long read needs, so that garbage collection keeps the versions that it sees."""
+    """The interface through which a long read protects its versions from garbage collection."""
 
     def protect(self, reader: object, ts: Ts, *, old: bool = False) -> None: ...
     def release(self, reader: object) -> None: ...
@@ -89,7 +89,7 @@ class ProtectedTimestamps:
     def protect(self, reader: object, ts: Ts, *, old: bool = False) -> None:
         """Protect a timestamp until `release`, or until `reader` is garbage collected.
 
-        `old` timestamps were not issued just now, so they are protected at once.
+        `old` means that the timestamp was not issued just now, so it is protected without the grace period.
         """
         key = id(reader)
         ref = weakref.ref(reader, lambda _: self._readers.pop(key, None))
@@ -146,7 +146,7 @@ class ProtectedTimestamps:
                     self._readers.pop(key, None)  # its versions may be gone, so there is nothing to protect
             return False
         except NokvError as error:
-            # After a LimitError there may be room for another holder later.
+            # A LimitError is temporary: the control plane may accept another hold later.
             self._refused = not (error.retryable or error.outcome == "unknown" or isinstance(error, LimitError))
             txn_log.debug("cannot hold the safe point of garbage collection: %s", error)
             return False

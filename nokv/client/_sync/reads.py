@@ -3,8 +3,7 @@
 # ruff: noqa
 """Reads at a timestamp: one key, many keys, or a page of a scan.
 
-- Many keys and pages are read at a timestamp of the oracle. So they come from one snapshot, whatever regions they are
-  in.
+- Many keys and pages are read at a timestamp from the oracle, so they form one snapshot across regions.
 - Single keys are read at LATEST, which needs no timestamp unless the value has a TTL.
 - Whether a value has expired is decided by a timestamp that is issued after the call began, never by a clock.
 """
@@ -126,9 +125,9 @@ class Reads:
         )
 
     def get_many(self, ctx: CallContext, keys: Sequence[bytes], ts: Ts) -> dict[bytes, bytes]:
-        """The values of distinct keys, in their order, without keys that have no value.
+        """The values of distinct keys, in the order of `keys`. Keys without a value are missing.
 
-        All regions are asked at the same time. Those that refuse are asked again, also at the same time.
+        All regions are asked at the same time. Refused requests are also retried in parallel.
 
         Raises:
             NokvError: see RequestSender.call.
@@ -164,7 +163,7 @@ class Reads:
     def get_all(
         self, begin: Callable[[str], CallContext], keys: Sequence[bytes], ts: Ts | None = None
     ) -> dict[bytes, bytes]:
-        """As `get_many`, for any number of keys, at a new timestamp if none is given. Each part has its own deadline.
+        """As `get_many`, for any number of keys, at a new timestamp if none is given. Each batch has its own deadline.
 
         Raises:
             NokvError: see RequestSender.call.
@@ -202,7 +201,7 @@ class Reads:
     def _ask_regions(
         self, ctx: CallContext, keys: Sequence[bytes], ts: Ts, *, size: int
     ) -> "list[tuple[tuple[RegionRoute, StoreId, list[bytes]], tuple[int, bytes]]]":
-        """One attempt for all keys. Returns the keys of each request, up to `size`, with its answer."""
+        """Request all keys once, at most `size` in each request. Returns the keys and the answer of each request."""
         groups: list[tuple[RegionRoute, StoreId, list[bytes]]] = []
         requests: list[Request] = []
         for route, group in self._sender.group_by_region(ctx, keys):

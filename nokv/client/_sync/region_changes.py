@@ -4,7 +4,7 @@
 """Administrative changes of regions: split, merge, replicas, leaders and workers. The API is `Cluster`.
 
 Most changes take several steps at several nodes, and regions may change meanwhile. So each change reads the current
-state, asks for the next step, and repeats that until the result is there.
+state, asks for the next step, and repeats until the change is complete.
 
 - Each request names the region epochs that it was made for, or the wanted state. A repeated request has no second
   effect, and a change that was interrupted continues when it is requested again.
@@ -55,7 +55,7 @@ Tell = Callable[[str], None]
 SPLIT_KEYS_MAX: Final = 64
 """Split keys in one request. A region accepts no more."""
 MEMBERSHIP_RETRY_S: Final = 0.2
-"""Pause before a refused replica change is requested again. The leader has waited for a moment itself."""
+"""Pause before a refused replica change is requested again. The leader already waits briefly before it refuses."""
 JOINT_S: Final = 0.02
 """Pause while a region leaves a joint configuration, which takes a few round trips."""
 LEADER_POLL_S: Final = 0.1
@@ -64,7 +64,7 @@ LEADER_POLLS: Final = 20
 """Checks before the transfer is requested again. Raft gives up a transfer to a slow target after an election
 timeout."""
 MOVE_POLL_S: Final = 0.05
-"""Pause between two questions for the progress of a move."""
+"""Interval for polling the progress of a move."""
 DIFFERENT_WORKERS: Final = "workers"
 """`InvalidArgument.field` of a refused merge if a store serves the two regions by different workers."""
 
@@ -101,7 +101,7 @@ class RegionChanges:
         self._cache = cache
 
     def _current_region(self, ctx: CallContext, region_id: int) -> Region:
-        # Load the routes, but read the cache: it may have learned newer ones from other answers.
+        # Load the routes, then use the cache, not the reply: the cache may have newer routes from other answers.
         self._routes.load(ctx)
         for route in self._cache.routes():
             if route.region.id == region_id:
@@ -192,7 +192,7 @@ class RegionChanges:
     # ---- replicas ---------------------------------------------------------------------------------------------------
 
     def add_peer(self, ctx: CallContext, region_id: int, store_id: int, tell: Tell, *, learner: bool) -> Region:
-        """Add a replica as a learner, and give it a vote once it has caught up, unless `learner`."""
+        """Add a replica as a learner, and promote it once it has caught up, unless `learner` is set."""
         tell(f"adding a learner on store {store_id}")
         region = self._change_peers(ctx, region_id, [(_ADD, store_id)], tell)
         if not learner:
@@ -208,7 +208,7 @@ class RegionChanges:
     def replace_peer(
         self, ctx: CallContext, region_id: int, from_store: int, to_store: int, tell: Tell
     ) -> Region:
-        """Add a replica as a learner, then give it the vote of another one in a single step."""
+        """Add a replica as a learner, then promote it and remove the old replica in one membership change."""
         if from_store == to_store:
             raise ctx.failed(UsageError("a replica cannot replace itself"))
         region = self._current_region(ctx, region_id)
@@ -218,7 +218,7 @@ class RegionChanges:
         region = self._change_peers(ctx, region_id, [(_ADD, to_store)], tell)
         voters = [peer for peer in region.peers if peer.role is PeerRole.VOTER]
         if all(peer.store_id == from_store for peer in voters):
-            # A single voter can transfer its leadership only after the other replica has a vote.
+            # A single voter can transfer its leadership only after the new replica is a voter.
             tell(f"promoting the replica on store {to_store}")
             self._change_peers(ctx, region_id, [(_PROMOTE, to_store)], tell)
             return self.remove_peer(ctx, region_id, from_store, tell)

@@ -6,7 +6,7 @@
 Reads, writes, timestamps and lock resolution all use it, so routing and retries exist only here.
 
 - Each attempt carries the region epoch of the route that it was made for.
-- A repeated attempt asks for the same as the first one, or for a part of it.
+- A retry repeats the first request, or a part of that request.
 - Delays between attempts come from `routing/retry.py` and never exceed the deadline.
 """
 
@@ -141,7 +141,7 @@ class RequestSender:
                 self.pause(ctx, ctx.backoff())
 
     def leader_for(self, ctx: CallContext, route: RegionRoute) -> tuple[StoreId, Endpoint]:
-        """The store to ask for keys that were grouped by this route. If the route is outdated, the store refuses.
+        """The store that receives the request for the keys of this route. If the route is outdated, the store refuses.
 
         Raises:
             NokvError: as `find_leader`.
@@ -194,7 +194,7 @@ class RequestSender:
         answer: Answer,
         resolve_lock: ResolveLock | None = None,
     ) -> float:
-        """Learn from an attempt without a result. Returns how long to wait before the next one (seconds).
+        """Handle a failed attempt and update the cache. Returns how long to wait before the next attempt (seconds).
 
         Raises:
             NokvError: a retry cannot help.

@@ -27,8 +27,8 @@ PAGED_READS_MAX: Final = 3
 """Attempts to read a directory of several pages while regions change. After the last one the result is used as it
 is."""
 SEEDS_ROUNDS: Final = 3
-"""How often each seed is asked at least within the connect timeout. On a slow link, a connection is only complete after
-several round trips, and answers in a later round."""
+"""Each seed is asked at least this many times within the connect timeout. On a slow link, connecting takes several
+round trips, so a seed may answer only in a later round."""
 SEEDS_PAUSE_S: Final = 0.02
 """Pause between two rounds of asking all seeds."""
 
@@ -66,7 +66,7 @@ class RouteLoader:
         self._net.run_shared("routes", self._ask_nodes, due=ctx.deadline)
 
     def load(self, ctx: CallContext) -> RoutesReply:
-        """All stores and regions as the first node that answers knows them now.
+        """The current stores and regions, according to the first node that answers.
 
         Raises:
             ConnectError: no node answers.

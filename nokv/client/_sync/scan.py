@@ -101,7 +101,7 @@ class Scan(Iterator[KV]):
 class TxnScan(Iterator[KV]):
     """The result of a transaction's `scan`, for `for` in the thread of the transaction, while that is open.
 
-    Each key appears once, in order. An own write replaces the stored pair, and an own delete hides it.
+    Each key appears once, in order. A put of the transaction replaces the stored pair, and a delete hides the pair.
     """
 
     def __init__(
@@ -125,7 +125,7 @@ class TxnScan(Iterator[KV]):
         self._use = use
         self._reverse = reverse
         self._keys_only = keys_only
-        # Each own delete may hide a stored pair, so that many more are requested.
+        # Each delete of the transaction may hide a stored pair, so request one extra pair per delete.
         page = page if limit is None else min(page, limit + len(buffer))
         self._stored = Scan(
             begin, reads, oracle, wanted, ts=ts, limit=None, reverse=reverse, keys_only=keys_only, page=page
@@ -164,7 +164,7 @@ class TxnScan(Iterator[KV]):
         return self._peeked
 
     def _merge(self, stored: KV | None, own: Mutation | None) -> KV | None:
-        """Take the first of the two and continue after its key. Returns None for an own delete."""
+        """Take the stored pair or the buffered write, whichever comes first, and advance. Returns None for a delete."""
         if own is None or (stored is not None and stored.key != own.key and self._is_before(stored.key, own.key)):
             assert stored is not None
             self._peeked = None

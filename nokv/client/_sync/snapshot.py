@@ -69,7 +69,7 @@ class Snapshot:
         with self._begin("snapshot") as ctx:
             given, now = self._ts, self._oracle.get_timestamp(ctx)
             if given is not None and given > now:
-                # A read in the future would force later commits above it, where nobody sees them until then.
+                # A read in the future would push later commits above its timestamp and hide them until that time.
                 raise UsageError(f"timestamp {given} is in the future: the store's time is {now}")
             self._ts = now if given is None else given
             self._protected.protect(self, self._ts, old=given is not None)

@@ -169,7 +169,7 @@ class SpaceCalls(Generic[K, V]):
         """The value of a key, or `default`. `read_mode` and `max_staleness` are those of the client's `get`.
 
         Raises:
-            UsageError: one of the two is given in a transaction or snapshot.
+            UsageError: `read_mode` or `max_staleness` is given in a transaction or snapshot.
             CodecError: the stored bytes cannot be decoded.
             NokvError: as the client's `get`.
         """
@@ -224,7 +224,7 @@ class SpaceCalls(Generic[K, V]):
 
         Args:
             prefix: only keys whose encoding begins with these bytes (see `Tuple.prefix`).
-            after: continue behind this key, e.g. the last one of the previous page.
+            after: continue after this key, e.g. the last one of the previous page.
             errors: what to do with a pair that cannot be decoded. "strict": raise CodecError, which names the key.
                 "ignore": leave it out. A function: call it with the error, and leave the pair out.
 
@@ -469,7 +469,7 @@ class SpaceCalls(Generic[K, V]):
     def _decoded(self, codec: Codec[D], raw_key: bytes, raw: bytes) -> D:
         try:
             return codec.decode(raw)
-        except ValueError as error:  # also that of a codec of the program, e.g. JSONDecodeError
+        except ValueError as error:  # includes errors of custom codecs, e.g. JSONDecodeError
             raise CodecError(str(error), key=raw_key) from error
 
     def _change_decoder(self, errors: OnCodecError) -> Decode:
@@ -519,7 +519,7 @@ class SpaceCalls(Generic[K, V]):
         page: int,
         keys_only: bool = False,
     ) -> Iterator[KV]:
-        """The pairs to decode. If some may be left out, only the decoder can count up to `limit`."""
+        """The pairs to decode. If undecodable pairs may be skipped, the decoder applies `limit`, not the scan."""
         scan = self._target.scan
         if errors == "strict" or limit is None or limit <= 0:
             return scan(*wanted, limit=limit, reverse=reverse, keys_only=keys_only, page=page)

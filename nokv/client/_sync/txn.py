@@ -77,11 +77,12 @@ class Txn:
     """A transaction for a `with` block. It commits at the end of the block, and rolls back if the block raises.
 
     It belongs to the thread or task that enters the block. Some frameworks run the parts of one request in several
-    threads (e.g. FastAPI a dependency that yields and is not a coroutine). Begin the transaction in the function that
-    uses it.
+    threads (FastAPI does this with a dependency that yields and is not a coroutine). Begin the transaction in the
+    function that uses it.
 
-    This is one attempt. If another transaction wins a key, the commit raises ConflictError, or LockedError while that
-    one is still committing. Both are TransientErrors, after which `client.run` and `client.attempts` try again.
+    This is one attempt. If another transaction writes one of the keys first, the commit raises ConflictError, or
+    LockedError if the other transaction is still committing. Both are TransientErrors, after which `client.run` and
+    `client.attempts` try again.
     """
 
     def __init__(self, parts: TxnParts, *, deadline: float, attempt: int = 1, managed: bool = False) -> None:
@@ -169,12 +170,12 @@ class Txn:
         return None
 
     def commit(self) -> None:
-        """Commit before the end of the block. The transaction ends with this.
+        """Commit before the end of the block. This ends the transaction.
 
         Raises:
             ConflictError: another transaction has committed a key; nothing was written.
             LockedError: a younger transaction is committing a key; nothing was written.
-            CommitUnknownError: it may be committed; see `outcome`.
+            CommitUnknownError: the transaction may be committed; see `outcome`.
             UsageError: the transaction is managed by `run`, `attempts` or a decorator, which commit it.
             NokvError: nothing was written.
         """
@@ -260,8 +261,8 @@ class Txn:
     ) -> TxnScan:
         """Pairs of `start <= key < end` with `prefix`, in key order, with the transaction's own writes.
 
-        It also returns writes that are made during the iteration, if their keys are still ahead. See the client's
-        `scan`.
+        It also returns writes that are made during the iteration, if the scan has not passed their keys yet. See the
+        client's `scan`.
 
         Raises:
             UsageError: the range or a limit is invalid. While iterating: NokvError.
@@ -285,7 +286,7 @@ class Txn:
     # ---- writes -----------------------------------------------------------------------------------------------------
 
     def put(self, key: BytesLike, value: BytesLike, *, ttl: float | None = None) -> None:
-        """Set a key with the commit. The value expires `ttl` seconds after that.
+        """Set a key when the transaction commits. The value expires `ttl` seconds after the commit.
 
         Raises:
             LimitError: the key, the value or the transaction is too large.
@@ -299,7 +300,7 @@ class Txn:
     def put_many(
         self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: float | None = None
     ) -> None:
-        """Set keys with the commit.
+        """Set keys when the transaction commits.
 
         Raises:
             LimitError: as for `put`.
@@ -309,7 +310,7 @@ class Txn:
             self.put(key, value, ttl=ttl)
 
     def delete(self, key: BytesLike) -> None:
-        """Remove a key's value with the commit.
+        """Remove a key's value when the transaction commits.
 
         Raises:
             LimitError: as for `put`.
@@ -320,7 +321,7 @@ class Txn:
         self._buffer.write(Mutation(MutationOp.DELETE, checked_key(key)), limits)
 
     def delete_many(self, keys: Iterable[BytesLike]) -> None:
-        """Remove the values of keys with the commit.
+        """Remove the values of keys when the transaction commits.
 
         Raises:
             LimitError: as for `put`.
@@ -333,7 +334,7 @@ class Txn:
         """Make the commit fail if another transaction commits one of the keys meanwhile. The keys do not change.
 
         Snapshot isolation allows write skew: each of two transactions reads what the other one writes. To prevent it,
-        lock the keys that were read. The locks are taken with the commit, which may wait for the commit of an older
+        lock the keys that were read. The locks are taken during the commit, which may wait for the commit of an older
         transaction. See `commit` for the errors.
 
         Raises:
@@ -393,7 +394,7 @@ class Attempts(Iterator["Attempt"]):
 
     Use each of them in a `with` block. The block suppresses an error that the next attempt may avoid, so the loop must
     run to its end. After a `return` or `break` in the loop there is no next attempt. The block cannot see these
-    statements, so an iterator that is dropped before a due attempt issues a warning.
+    statements, so the iterator issues a warning if it is dropped while a retry is pending.
     """
 
     def __init__(
@@ -421,7 +422,8 @@ class Attempts(Iterator["Attempt"]):
         self._continues = True
         self._last: Attempt | None = None
         self._suppressed = ""
-        """The error of the last attempt until the next one starts. A text, because an exception refers to frames."""
+        """The error of the last attempt, until the next attempt starts. Kept as text: an exception keeps frames
+        alive."""
 
         # Checked last, because __del__ uses the fields above.
         if max_attempts is not None and not isinstance(max_attempts, int):
@@ -489,9 +491,10 @@ class Attempts(Iterator["Attempt"]):
         return True
 
     def __del__(self) -> None:
-        """Warn if the loop was left before a due attempt, perhaps without an error.
+        """Warn if the loop was left while a retry was pending, because the program may not have seen any error.
 
-        A finalizer cannot see an exception that leaves the loop, so the warning may come in addition to one.
+        A finalizer cannot see an exception that leaves the loop, so a program may get both the exception and the
+        warning.
         """
         if self._suppressed:
             text = (
@@ -507,7 +510,7 @@ class Attempt(Txn):
 
     def __init__(self, parts: TxnParts, attempts: Attempts, *, deadline: float, attempt: int) -> None:
         super().__init__(parts, deadline=deadline, attempt=attempt, managed=True)
-        self._attempts = weakref.ref(attempts)  # dropping the iterator must end it, even if this object still exists
+        self._attempts = weakref.ref(attempts)  # this object must not keep a dropped iterator alive
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -3,13 +3,13 @@
 # ruff: noqa
 """Writes: puts, deletes, and operations that the store evaluates.
 
-Inside one region they take one phase: one log entry commits a write without locks. Its start timestamp identifies it,
-so that the store recognises a repeated request and returns the first outcome.
+A write inside one region takes one phase: one log entry commits it without locks. The start timestamp identifies the
+write, so the store recognises a repeated request and returns the first outcome.
 
 - A write without an answer is repeated with the same start timestamp.
-- It gets a new start timestamp only if the store has answered that the old one wrote nothing and never will
-  (WriteConflict). For values with a TTL, this also happens if the store has refused every attempt, or before the first
-  attempt after a long wait. Regions may count the TTL from the start timestamp, so that must not be old.
+- A write gets a new start timestamp only after WriteConflict, which proves that nothing was or will be written at the
+  old timestamp. A write with a TTL also gets a new one if the store has refused every attempt, or if the first attempt
+  had to wait long. Regions may count the TTL from the start timestamp, so the timestamp must be recent.
 - Writes in several regions are transactions (`commits.py`), and so are those with more keys than one request may have.
 - An error with an unknown outcome names the write by a key and the start timestamp of the last attempt. Every earlier
   attempt had the same timestamp, or is known to have written nothing.
@@ -226,7 +226,7 @@ class Writes:
         """Delete the keys that the range has at one timestamp and that are not written after it. Returns their number.
 
         Each page is a separate write with its own deadline. All pages carry the timestamp of the first one. So keys
-        that are written meanwhile stay, and a repeated page finds what it has deleted.
+        that are written meanwhile stay, and a retried page recognises its own earlier deletes.
 
         Raises:
             NokvError: see RequestSender.call. Earlier pages have been deleted.
@@ -260,7 +260,8 @@ class Writes:
         """Commit mutations of distinct keys of one region, whatever the keys held before. Returns the commit timestamp.
 
         `pending_writes` is called for each attempt. It may leave out writes whose callers have ended, but never adds
-        one. So every earlier attempt had the keys of the last one, and the store recognises it by any of them.
+        one. So every earlier attempt had the keys of the last one, and the store recognises a retry by any of these
+        keys.
 
         Raises:
             ManyRegionsError: the keys lie in several regions, and nothing was written.
@@ -339,7 +340,7 @@ class Writes:
                     raise  # this start_ts was rolled back on the key, which no client does
                 # Another transaction locked the key meanwhile without changing it. Its commit timestamp is above all
                 # timestamps that the region's leader has seen. A new start_ts would also delete later writes, so keep
-                # this one and show the leader a newer timestamp instead.
+                # this one and advance the leader's timestamp with a read instead.
                 self._pause_before_retry(ctx, conflict)
                 self._read_at_new_timestamp(ctx, conflict.key)
             else:

@@ -3,11 +3,12 @@
 # ruff: noqa
 """A local copy of a space that a watch keeps up to date.
 
-The copy begins with a snapshot. The watch continues at its timestamp, so nothing is missed. If the program did not run
-for so long that the next changes were removed, the copy is read again.
+The copy begins with a snapshot. The watch starts at the snapshot's timestamp, so no change is missed. If the program
+pauses for so long that garbage collection removes unread changes, the copy is loaded again.
 
-How old the copy can be is measured without comparing clocks: the helper requests a timestamp of the cluster and notes
-when. As soon as the watch has passed this timestamp, the copy has everything that was committed before the request.
+The age of the copy is measured without comparing clocks: the helper requests a timestamp from the cluster and records
+the local time of the request. As soon as the watch has passed this timestamp, the copy has everything that was
+committed before the request.
 """
 
 import logging
@@ -37,7 +38,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 RETRY_S: Final = 0.5
-"""Pause after a failure that may pass. The request before it has waited for the cluster, too."""
+"""Pause after a transient failure. The failed request has already waited for the cluster."""
 MEASURE_S: Final = 0.25
 """Shortest time between two measurements of the age."""
 
@@ -51,9 +52,9 @@ class CachedSpace(LocalCopy[K, V]):
             prices["tea"]
 
     - Reading a key is about as fast as with any dict, and never fails or waits because of the cluster.
-    - `age` says how old the copy can be. `refresh` waits for a younger one.
+    - `age` says how old the copy can be. `refresh` waits until the copy has caught up.
     - A loop over `items()`, `keys()` or `values()` sees one moment of the store, with complete transactions.
-    - It cannot be changed: write to the space.
+    - The copy is read-only. Write to the space instead.
     - A value that the codec cannot read is left out, with a warning of the logger `nokv.recipes`.
     """
 
@@ -81,7 +82,7 @@ class CachedSpace(LocalCopy[K, V]):
         """Everything that was committed before this time is in the copy, on the helper's clock."""
         self._measured_ts = 0
         self._measured_at = -math.inf
-        """A timestamp, and when it was requested."""
+        """When `_measured_ts` was requested."""
         self._changes: Watch[tuple[Change[K, V], ...]] | None = None
         self._failure: NokvError | None = None
 
@@ -222,7 +223,7 @@ class CachedSpace(LocalCopy[K, V]):
                 self._measured_ts, self._measured_at = self._db.now(), began
 
     def _leave_out(self, error: CodecError) -> None:
-        """The previous value is outdated, too."""
+        """Log an undecodable pair and remove its key, because the previous value is outdated."""
         _log.warning("%r leaves out a pair: %s", self, error)
         try:
             key = self._space.decoded_key(error.key)

@@ -3,8 +3,9 @@
 # ruff: noqa
 """A stored value that expires unless its owner renews it. Locks, registrations and claims of jobs are leases.
 
-The store decides whether a lease has expired, by the clock of the cluster. The owner only estimates it: it counts from
-before the last renewal, and stops after SAFE_PART of the time. A new leader of the control plane may shorten the time.
+The store decides whether a lease has expired, by the clock of the cluster. The owner only estimates the expiry: it
+considers the lease valid for SAFE_PART of the TTL, counted from the start of the last renewal. A new leader of the
+control plane may make the lease expire early.
 """
 
 import logging
@@ -22,13 +23,13 @@ TTL_S: Final = 15.0
 """Default duration of a lease."""
 SAFE_PART: Final = 0.8
 RENEWALS: Final = 3
-"""How often a lease is renewed in its time."""
+"""Renewals per TTL."""
 
 _log: Final = logging.getLogger("nokv.recipes")
 
 
 class Lease:
-    """The value `value` of `key`, which must be different from those of other owners."""
+    """A lease stored as `value` under `key`. Each owner must use a different value."""
 
     def __init__(
         self,
@@ -69,7 +70,7 @@ class Lease:
         return not self._is_lost and self._helper.now() < self._until
 
     def renew(self) -> None:
-        """Let the lease last for its full time from now on.
+        """Extend the lease to a full TTL from now.
 
         Raises:
             LeaseLostError: it has expired, or somebody else has it.

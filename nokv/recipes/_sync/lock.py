@@ -4,8 +4,8 @@
 """Locks with leases and fencing tokens, and the election of a leader.
 
 The key of a lock has a value while somebody holds it: the token and the name of the owner. The token is the start
-timestamp of the transaction that took the lock. The store refuses a transaction if the key was written after its start,
-so each token is higher than all earlier ones.
+timestamp of the transaction that took the lock. The store refuses a transaction if the key was written after the
+transaction started, so each token is higher than all earlier ones.
 """
 
 import math
@@ -69,9 +69,9 @@ class Lock:
     # ---- taking and releasing ---------------------------------------------------------------------------------------
 
     def acquire(self, timeout: float | None = None) -> bool:
-        """Take the lock. Returns False if others had it for `timeout` seconds. None: wait as long as necessary.
+        """Take the lock. Returns False if it is not free within `timeout` seconds. None: wait as long as necessary.
 
-        If it fails with an unknown outcome, call it again, or the lock may be taken until it expires.
+        After an error with an unknown outcome, call `acquire` again. Otherwise the lock may stay held until it expires.
 
         Raises:
             UsageError: this object has the lock.
@@ -152,8 +152,8 @@ class Lock:
 
     @property
     def token(self) -> int:
-        """The fencing token: higher than those of all earlier holders. Pass it to other systems with each write, and
-        let them refuse lower ones than they have seen.
+        """The fencing token: higher than those of all earlier holders. Pass it to other systems with each write. They
+        should refuse a token that is lower than one they have seen.
 
         Raises:
             LeaseLostError: the lock was lost.
@@ -165,7 +165,7 @@ class Lock:
         return self._token
 
     def guard(self, tx: Txn) -> None:
-        """Let a transaction commit only if nobody else has got the lock before.
+        """Make the transaction fail if another owner takes the lock before the commit.
 
         Raises:
             LeaseLostError: the lock was lost.
@@ -213,7 +213,7 @@ class Election(Lock):
     def leaders(self) -> Iterator[str | None]:
         """The name of the current leader, and then of each new one, as they change. None: there is no leader.
 
-        After a TimeoutError it can be used further.
+        The iterator remains usable after a TimeoutError.
         """
         return _Leaders(self._db, self._key)
 

@@ -5,8 +5,8 @@
 
 Each job is a key, in the order in which the jobs were added. A worker takes the first job without a claim, and writes
 the claim: a lease. The same transaction reads the claims and writes the new one, so two workers never take a job at the
-same time. Only jobs in work have claims, and the store skips the keys of finished jobs. So the time to take a job does
-not grow with their number.
+same time. Only jobs in progress have claims, and the store skips the keys of finished jobs. So the time to take a job
+does not grow with the number of jobs.
 
     job:ID             the value
     claim:ID           the token of the worker that has the job; it expires
@@ -32,7 +32,7 @@ from nokv.recipes._sync.lease import TTL_S, Lease, checked_lease_ttl
 from nokv.recipes.blocking_helper import BlockingHelper
 
 CHOICE: Final = 32
-"""After a conflict with another worker, a worker takes one of so many jobs at random."""
+"""After a conflict with another worker, a worker picks at random among this many jobs."""
 
 ATTEMPT: Final = b":attempt"
 NO_JOB: Final = "the queue had no free job within the time"
@@ -68,7 +68,7 @@ class Job(Generic[V]):
         self.value = value
         """What was put into the queue."""
         self.attempt = attempt
-        """How often the job was taken, from 1. Finish a job that fails too often."""
+        """How often the job was taken, from 1. Use this to give up on a job that keeps failing."""
 
     @property
     def is_held(self) -> bool:
@@ -127,7 +127,7 @@ class Queue(Iterator[Job[V]]):
         """Nothing is sent yet.
 
         Args:
-            prefix: begins all keys of the queue. Nobody else may write them.
+            prefix: the prefix of all keys of the queue. Nobody else may write these keys.
             value: the codec of the jobs.
             ttl: seconds after which others can take the job of a worker that has died.
 
@@ -185,7 +185,7 @@ class Queue(Iterator[Job[V]]):
         """Claim the next job, and wait until there is one. Use the result in a `with` block.
 
         Raises:
-            TimeoutError: there was none for `timeout` seconds. None: wait as long as necessary.
+            TimeoutError: no job was available within `timeout` seconds. None: wait as long as necessary.
             CodecError: the codec cannot read the job. It stays in the queue, and is found again when its claim expires.
             NokvError: the cluster does not answer.
         """

@@ -27,7 +27,7 @@ class Registration(Generic[K, V]):
     The space is the registry: `items()` lists it, `watch()` tells changes, and `CachedSpace` keeps a local copy.
 
     - The entry is renewed in the background. After an outage or a pause it is written again.
-    - If another program registers the same key with another value, that one counts, and this registration ends.
+    - If another program registers the same key with another value, the other value wins, and this registration ends.
     """
 
     def __init__(self, space: Space[K, V], key: K, value: V, *, ttl: float = TTL_S) -> None:

@@ -306,9 +306,10 @@ class RawNode:
 
         The response of the append thread names the last entry even if the Ready has no entries. Suppose that entries of
         term 1 are being written when a leader of term 2 replaces them, and a leader of term 3 restores the entries of
-        term 1. The response to the first write would then seem to confirm entries whose last write is still in
-        progress. Therefore a response counts only in the term of its request, and each Ready of a new term requests
-        another response while any data is not durable.
+        term 1. The entries of term 1 are then written twice. The response to the first write would mark them as
+        durable, although term 2 overwrites them and their second write has not finished. Therefore a response counts
+        only in the term of its request, and each Ready of a new term requests another response while any data is not
+        durable.
         """
         raft = self._raft
         term, index = raft.log.last_id() if raft.log.unstable.entries else (Term(0), LogIndex(0))

@@ -71,7 +71,8 @@ IDENTITY_BYTES_MAX: Final = 255
 any length, as the id. A connection whose id exceeds this limit is not served, because each of its messages would
 contain the id."""
 UNROUTED_MS: Final = 100
-"""Interval of reports while the router has no routing. The manifest may connect later than the router starts."""
+"""Interval at which the router reports to the manifest until it receives its first routing table. The manifest may
+connect later than the router starts."""
 SPLIT_OFF_MAX: Final = 4096
 """Maximum number of regions that workers have split off and that no Routing lists yet. Workers cannot create this many
 regions in a second."""

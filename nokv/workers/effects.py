@@ -62,7 +62,7 @@ class Effects:
 
     @property
     def empty(self) -> bool:
-        """Whether these effects contain nothing. The next pass reuses an object without effects."""
+        """Whether these effects contain nothing. If so, `ReplicaHost` reuses this object in the next pass."""
         return not (
             self.peers
             or self.replies

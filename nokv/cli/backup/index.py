@@ -39,7 +39,8 @@ class Part(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Parent(Struct, frozen=True, forbid_unknown_fields=True):
-    """The parent of an incremental backup. `path` is relative to this folder, with links resolved."""
+    """The parent of an incremental backup. `path` is the parent's folder, relative to the folder of the incremental
+    backup. Symbolic links are resolved first."""
 
     path: str
     ts: int

@@ -138,7 +138,7 @@ def standard_input() -> BinaryIO:
         CommandError: stdin is closed. If this counted as empty, the command would store an empty value.
     """
     if sys.stdin is None or sys.stdin.closed:
-        raise CommandError("the standard input is closed: name a file, or connect it", EXIT_USAGE)
+        raise CommandError("the standard input is closed: name a file, or pipe the data into the command", EXIT_USAGE)
     return sys.stdin.buffer
 
 

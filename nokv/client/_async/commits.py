@@ -420,7 +420,8 @@ class BackgroundCommits:
     # ---- heartbeats -------------------------------------------------------------------------------------------------
 
     def start_heartbeats(self, machine: CommitMachine) -> None:
-        """Keep the locks of an open commit alive until `stop_heartbeats`. Calling it twice has no effect."""
+        """Keep the locks of an open commit alive until `stop_heartbeats`. A second call for the same commit has no
+        effect."""
         if machine in self._heartbeats:
             return
         self._heartbeats[machine] = HeartbeatSchedule(self._heartbeat_context(), self._net.now() + HEARTBEAT_S)

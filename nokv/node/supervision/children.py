@@ -7,7 +7,7 @@ and unfinished log line when it is restarted. `Children` has all slots of the no
   a fork.
 - Each child has its own process group, so Ctrl-C reaches only the supervisor, which then drains the node.
 - The kernel kills the children when the supervisor dies, however that happens.
-- SIGHUP and SIGUSR1 are ignored until the child handles them.
+- A child ignores SIGHUP and SIGUSR1 until it installs its handlers for them.
 - The last lines of a child are forwarded before its end is reported.
 """
 

@@ -54,7 +54,8 @@ class Lease:
 
     @property
     def trusts_clock(self) -> bool:
-        """Whether leases are enabled. If not, the clock may stop, so reads must not depend on it."""
+        """Whether leases are enabled. Operators disable leases where the clock can stop, as in a paused virtual
+        machine. Reads must then not depend on the clock."""
         return self._length_ms > 0
 
     def begin_round(self, term: Term, now_ms: int, *, asker: bytes = b"") -> bytes | None:

@@ -28,7 +28,11 @@ def shell(command: str, cwd: Path | None = None, **env: str) -> subprocess.Compl
         (f"{DATA} --version <&- 2>&-", 0, b""),
         (f"{NODE} config check gone.toml >&- 2>&-", 5, b""),
         (f"{DATA} --help > /dev/full", 1, b"error: the output cannot be written: No space left on device\n"),
-        (f"{DATA} put k {NOBODY} <&-", 2, b"error: the standard input is closed: name a file, or connect it\n"),
+        (
+            f"{DATA} put k {NOBODY} <&-",
+            2,
+            b"error: the standard input is closed: name a file, or pipe the data into the command\n",
+        ),
         (f"set -o pipefail; {DATA} --help | head -c 1", 0, b""),
         (f"{DATA} import $'caf\\xe9' {NOBODY}", 1, b"caf\\udce9"),
     ],

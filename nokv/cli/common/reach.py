@@ -94,7 +94,9 @@ class Reach:
         cluster = self.find(timeout_ms=timeout_ms)
         if not cluster.routes:
             known = ", ".join(store.client_addr for store in cluster.stores)
-            raise CommandError(f"no node returned the list of stores and regions; asked: {known}", EXIT_UNREACHABLE)
+            raise CommandError(
+                f"no node returned the list of stores and regions; known addresses: {known}", EXIT_UNREACHABLE
+            )
         return cluster
 
     def statuses(

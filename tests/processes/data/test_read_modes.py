@@ -40,15 +40,16 @@ def ask(cluster: LocalCluster, node: LocalNode, mode: ReadMode, deadline_ms: int
 
 
 def leader_and_followers(cluster: LocalCluster) -> tuple[LocalNode, list[LocalNode]]:
+    """Wait until one node answers and both others name it. After an isolation, a follower may not know it yet."""
     found: list[LocalNode] = []
 
-    def one_answers() -> bool:
-        found[:] = [
-            node for node in cluster.nodes if not isinstance(ask(cluster, node, ReadMode.LEASE), errors.NotLeader)
-        ]
-        return len(found) == 1
+    def all_know_the_leader() -> bool:
+        answers = {node: ask(cluster, node, ReadMode.LEASE) for node in cluster.nodes}
+        found[:] = [node for node, answer in answers.items() if not isinstance(answer, errors.NotLeader)]
+        named = {answer.leader_store for answer in answers.values() if isinstance(answer, errors.NotLeader)}
+        return len(found) == 1 and named == {found[0].store_id}
 
-    wait_until(one_answers, "one leader")
+    wait_until(all_know_the_leader, "one leader that both followers know")
     return found[0], [node for node in cluster.nodes if node is not found[0]]
 
 

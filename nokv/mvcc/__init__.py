@@ -22,7 +22,7 @@ Vocabulary
   gets a higher commit_ts than that version.
 - *safe point*: no read uses a timestamp below it, and no lock below it exists when garbage collection begins.
 
-Where the records are (bytes in records.py, keys in nokv.storage.keys)
+Where the records are (bytes in records/encoding.py, keys in nokv.storage.keys)
 ----------------------------------------------------------------------
     LOCK     key                the lock; a key has at most one
     WRITE    key, commit_ts     the commit record: kind, start_ts, and the value if it has at most 255 bytes

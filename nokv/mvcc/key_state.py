@@ -14,9 +14,8 @@ of calls possible:
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final
-
-from msgspec import Struct
 
 from nokv.mvcc.records import (
     NO_TS,
@@ -40,8 +39,12 @@ _DEFAULT: Final = ColumnFamily.DEFAULT
 ROLLED_BACK: Final = Ts(0)
 """The outcome of a transaction that was rolled back on a key."""
 
+StoredCommit = tuple[bytes, bytes]
+"""The key and the bytes of a commit record, as the engine returns them. Most reads need not decode the record."""
 
-class KeyState(Struct, frozen=True, gc=False):
+
+@dataclass
+class KeyState:
     """The state of one key for the transaction `start_ts`.
 
     `newest`: the newest commit of any kind. `outcome`: the outcome of the transaction on this key (see `outcome_of`).
@@ -167,12 +170,22 @@ def _first_commit_above(reader: Reader, encoded: bytes, start_ts: Ts) -> Ts | No
 # ---- commits and values ---------------------------------------------------------------------------------------------
 
 
-def newest_commit(reader: Reader, encoded: bytes, ts: Ts) -> tuple[Ts, CommitRecord] | None:
-    """The newest commit of the key at or below `ts`, of any kind: (commit_ts, record), or None."""
+def seek_commit(reader: Reader, encoded: bytes, ts: Ts) -> StoredCommit | None:
+    """The newest commit of the key at or below `ts`, of any kind, or None."""
     found = reader.seek(_WRITE, encoded if ts == LATEST else encoded + encode_ts(ts))
-    if found is None or not found[0].startswith(encoded):
-        return None
-    return decode_ts(found[0]), decode_commit(found[1])
+    return found if found is not None and found[0].startswith(encoded) else None
+
+
+def newest_commit(reader: Reader, encoded: bytes, ts: Ts) -> tuple[Ts, CommitRecord] | None:
+    """Like `seek_commit`, but decoded: (commit_ts, record), or None."""
+    found = seek_commit(reader, encoded, ts)
+    return None if found is None else (decode_ts(found[0]), decode_commit(found[1]))
+
+
+def visible_version(reader: Reader, encoded: bytes, commit: StoredCommit, ts: Ts) -> tuple[Ts, CommitRecord] | None:
+    """The PUT that a read at `ts` sees, given the newest commit at or below `ts`. None if the key has no value."""
+    version = newest_version(reader, encoded, (decode_ts(commit[0]), decode_commit(commit[1])))
+    return version if version is not None and version[1].has_value_at(ts) else None
 
 
 def newest_version(

@@ -16,13 +16,13 @@ expiry, the client reads again at the timestamp (nokv.client). Only reads of key
 from collections.abc import Sequence
 from typing import Final
 
-from nokv.mvcc.key_state import locked_error, newest_commit, newest_version, read_value
-from nokv.mvcc.records import LockRecord, WriteKind, decode_lock
+from nokv.mvcc.key_state import locked_error, read_value, seek_commit, visible_version
+from nokv.mvcc.records import LockRecord, WriteKind, decode_lock, permanent_short_value
 from nokv.proto.errors import KeyIsLocked, LimitExceeded
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import BatchGetReply, GetReply
 from nokv.storage.engine import ColumnFamily, Reader
-from nokv.storage.keys import encode_key
+from nokv.storage.keys import decode_ts, encode_key
 
 _LOCK: Final = ColumnFamily.LOCK
 
@@ -35,8 +35,14 @@ def get(reader: Reader, key: bytes, ts: Ts) -> GetReply | KeyIsLocked:
         lock = decode_lock(raw_lock)
         if blocks(lock, key, ts):
             return locked_error(key, lock)
-    version = newest_version(reader, encoded, newest_commit(reader, encoded, ts))
-    if version is None or not version[1].has_value_at(ts):
+    commit = seek_commit(reader, encoded, ts)
+    if commit is None:
+        return GetReply(None)
+    value = permanent_short_value(commit[1])
+    if value is not None:  # saves decoding the record: case `get-many` of the benchmarks
+        return GetReply(value, decode_ts(commit[0]))
+    version = visible_version(reader, encoded, commit, ts)
+    if version is None:
         return GetReply(None)
     return GetReply(read_value(reader, encoded, version[1]), version[0], version[1].expire_ms)
 

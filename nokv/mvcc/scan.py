@@ -14,9 +14,9 @@ evaluate.py clips the range to the region.
 from collections.abc import Generator, Iterator
 from typing import Final
 
-from nokv.mvcc.key_state import locked_error, newest_commit, newest_version, read_value
+from nokv.mvcc.key_state import StoredCommit, locked_error, read_value, seek_commit, visible_version
 from nokv.mvcc.reader import blocks
-from nokv.mvcc.records import CommitRecord, WriteKind, decode_commit, decode_lock
+from nokv.mvcc.records import decode_commit, decode_lock, is_permanent_put, permanent_short_value
 from nokv.mvcc.scan_index.range_index import RangeIndex
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, Ts
@@ -32,7 +32,7 @@ much as a few steps, and most keys have fewer versions."""
 _DEAD_MAX: Final = 16
 """Number of consecutive dead keys that a scan reads one by one before the index explores their neighbours."""
 
-Found = tuple[bytes, tuple[Ts, CommitRecord] | None, int]
+Found = tuple[bytes, StoredCommit | None, int]
 """An encoded key, its newest commit at or below the read timestamp, and the number of records read for it."""
 
 
@@ -77,7 +77,7 @@ def scan(
     for encoded, commit, cost in versions:
         if len(pairs) >= limit or size >= bytes_max or visited >= visited_max:
             return page(locks.nearer(encoded))
-        while locks.reached(encoded):
+        while locks.encoded and locks.reached(encoded):
             if visited >= visited_max:
                 return page(locks.encoded)
             blocked = locks.step()
@@ -85,13 +85,19 @@ def scan(
                 return blocked
             visited += 1
         visited += cost
-        version = newest_version(reader, encoded, commit)
-        if version is None or not version[1].has_value_at(ts) or (expiring_only and not version[1].expire_ms):
+        if commit is None:
             continue
+        value = permanent_short_value(commit[1])  # saves decoding the record: case `scan` of the benchmarks
+        if value is None or expiring_only:
+            version = visible_version(reader, encoded, commit, ts)
+            if version is None or (expiring_only and not version[1].expire_ms):
+                continue
+            if version[1].expire_ms:
+                expiries.append((len(pairs), version[1].expire_ms))
+            value = None if keys_only else read_value(reader, encoded, version[1])
+        elif keys_only:
+            value = None
         key = decode_key(encoded)
-        value = None if keys_only else read_value(reader, encoded, version[1])
-        if version[1].expire_ms:
-            expiries.append((len(pairs), version[1].expire_ms))
         pairs.append((key, value))
         size += len(key) + len(value or b"")
     while locks.encoded:
@@ -145,10 +151,10 @@ class _Skips:
         """Number of keys without a value that were read one by one since the last key with a value."""
         self.ts: Final = ts
 
-    def beyond(self, encoded: bytes, record: CommitRecord, *, reverse: bool = False) -> tuple[bytes, int]:
-        """The key at which the scan continues after a key with this commit, and the number of records that the search
-        has read. b"": the scan continues at the next key."""
-        if self._index is None or record.has_value_at(self.ts):
+    def beyond(self, encoded: bytes, raw: bytes, *, reverse: bool = False) -> tuple[bytes, int]:
+        """The key at which the scan continues after a key with this commit record, and the number of records that the
+        search has read. b"": the scan continues at the next key."""
+        if self._index is None or decode_commit(raw).has_value_at(self.ts):
             self.dead = 0
             return b"", 0
         if not self.dead:
@@ -176,29 +182,29 @@ def _step_up(reader: Reader, low: bytes, high: bytes, skips: _Skips) -> Generato
     for a key with many newer versions, and before a run of keys without a value."""
     current = b""
     decided = True
-    cost, ts = 0, skips.ts
-    for stored, raw in reader.scan(_WRITE, low, high):
+    cost, read_at = 0, encode_ts(skips.ts)
+    for commit in reader.scan(_WRITE, low, high):
+        stored, raw = commit
         encoded = stored[:-TS_BYTES]
         if encoded != current:
             if not decided:
                 yield current, None, cost
             current, decided, cost = encoded, False, 0
         cost += 1
-        if not decided and decode_ts(stored) <= ts:
+        if not decided and stored >= encoded + read_at:  # newer timestamps sort first
             decided = True
-            record = decode_commit(raw)
-            yield encoded, (decode_ts(stored), record), cost
-            if record.kind is WriteKind.PUT and not record.expire_ms:
+            yield encoded, commit, cost
+            if is_permanent_put(raw):
                 skips.dead = 0
                 continue
-            beyond, looked = skips.beyond(encoded, record)
+            beyond, looked = skips.beyond(encoded, raw)
             if looked:
                 yield encoded, None, looked
             if beyond:
                 return beyond
         elif cost > _STEPS_MAX:
             if not decided:
-                yield current, newest_commit(reader, current, ts), cost + 1
+                yield current, seek_commit(reader, current, skips.ts), cost + 1
             return after_versions(current)
     if not decided:
         yield current, None, cost
@@ -218,9 +224,8 @@ def _versions_down(reader: Reader, low: bytes, high: bytes, skips: _Skips) -> It
             continue
         found = reader.seek(_WRITE, encoded + encode_ts(ts))
         assert found is not None
-        record = decode_commit(found[1])
-        yield encoded, (decode_ts(found[0]), record), 2
-        beyond, looked = skips.beyond(encoded, record, reverse=True)
+        yield encoded, found, 2
+        beyond, looked = skips.beyond(encoded, found[1], reverse=True)
         if looked:
             yield encoded, None, looked
         bound = beyond or encoded

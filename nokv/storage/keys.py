@@ -60,6 +60,8 @@ _GROUPS_MAX: Final = KEY_BYTES_MAX // _GROUP + 1
 _MORE: Final = b"\xff"
 _PADDING: Final = tuple(bytes(_GROUP - used) for used in range(_GROUP))
 _LAST_MARKER: Final = tuple(bytes([0xFF - (_GROUP - used)]) for used in range(_GROUP))
+_ENDINGS: Final = {marker: padding + marker for padding, marker in zip(_PADDING, _LAST_MARKER, strict=True)}
+"""Last marker -> the padding and the marker."""
 _SPLIT: Final = tuple(Layout("8s" * groups).unpack for groups in range(_GROUPS_MAX + 1))
 _PACK_U32: Final = Layout(">I").pack
 _PACK_U64: Final = Layout(">Q").pack
@@ -90,11 +92,10 @@ def decode_key(encoded: bytes) -> bytes:
     """
     if not encoded or len(encoded) % (_GROUP + 1):
         raise CorruptionError(f"stored key {encoded.hex()} has a length that no encoded key has")
-    padding = 0xFF - encoded[-1]
-    markers = encoded[_GROUP :: _GROUP + 1]
-    if not 1 <= padding <= _GROUP or markers[:-1].count(0xFF) != len(markers) - 1:
+    ending = _ENDINGS.get(encoded[-1:])
+    if ending is None or encoded[_GROUP : -1 : _GROUP + 1].strip(_MORE):
         raise CorruptionError(f"stored key {encoded.hex()} has a wrong marker")
-    if encoded[-1 - padding : -1].count(0) != padding:
+    if not encoded.endswith(ending):
         raise CorruptionError(f"stored key {encoded.hex()} has bytes in its padding")
     return decode_own_key(encoded)
 

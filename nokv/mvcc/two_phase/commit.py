@@ -10,6 +10,8 @@ record is written; the other keys are committed later, by the client or by a rea
 resolve.py finishes the locks of transactions whose outcome is already known.
 """
 
+from typing import Final
+
 from nokv.mvcc.key_state import ROLLED_BACK, locked_error, newest_commit, outcome_of
 from nokv.mvcc.records import NO_TS, CommitRecord, LockRecord, WriteKind, decode_lock, encode_commit, encode_put
 from nokv.proto.errors import CommitTsTooLow, KeyIsLocked, LockNotFound, RolledBack, SnapshotTooOld
@@ -18,6 +20,9 @@ from nokv.proto.kv import CommitReply, CommitRequest
 from nokv.storage.engine import ColumnFamily, Engine, Reader
 from nokv.storage.keys import encode_key, encode_ts
 
+_LOCK: Final = ColumnFamily.LOCK
+_WRITE: Final = ColumnFamily.WRITE
+_PUT: Final = WriteKind.PUT
 CommitRefusal = KeyIsLocked | LockNotFound | RolledBack | CommitTsTooLow | SnapshotTooOld
 
 
@@ -33,7 +38,7 @@ def commit(engine: Engine, request: CommitRequest, *, collected: Ts = NO_TS) -> 
     ready: list[tuple[bytes, LockRecord]] = []
     for key in dict.fromkeys(request.keys):
         encoded = encode_key(key)
-        raw = engine.get(ColumnFamily.LOCK, encoded)
+        raw = engine.get(_LOCK, encoded)
         lock = None if raw is None else decode_lock(raw)
         if lock is not None and lock.start_ts == request.start_ts:
             if (low := check_commit_ts(key, lock, request.commit_ts)) is not None:
@@ -69,12 +74,12 @@ def expiry_ms(commit_ts: Ts, value_ttl_ms: int) -> int:
 def commit_lock(engine: Engine, encoded: bytes, lock: LockRecord, commit_ts: Ts) -> None:
     """Replace the lock by its commit record. A long value was stored by prewrite and is not moved."""
     assert check_commit_ts(b"", lock, commit_ts) is None
-    if lock.kind is WriteKind.PUT:
+    if lock.kind is _PUT:
         record = encode_put(lock.start_ts, lock.value, expire_ms=expiry_ms(commit_ts, lock.value_ttl_ms))
     else:
         record = encode_commit(CommitRecord(lock.kind, lock.start_ts, last_change=_last_change(engine, encoded, lock)))
-    engine.put(ColumnFamily.WRITE, encoded + encode_ts(commit_ts), record)
-    held = engine.delete(ColumnFamily.LOCK, encoded)
+    engine.put(_WRITE, encoded + encode_ts(commit_ts), record)
+    held = engine.delete(_LOCK, encoded)
     assert held
 
 

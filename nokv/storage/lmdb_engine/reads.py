@@ -21,6 +21,8 @@ _SEEDS: Final = tuple(
     for cf in ColumnFamily
 )
 """Checksums over column family and key length, from which the checksum of a value continues."""
+_RESIDUE: Final = extend(0, bytes(CHECKSUM_BYTES))
+"""The CRC of any bytes that are followed by their own CRC, such as no bytes followed by four zeros."""
 _CORRUPTION: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.PanicError)
 
 
@@ -33,11 +35,9 @@ def seal(cf: ColumnFamily, key: bytes, value: bytes) -> bytes:
 def unseal(cf: ColumnFamily, key: bytes, stored: bytes) -> bytes:
     """Extract the value from its stored form. Raises CorruptionError if the checksum does not match this key and
     value."""
-    value = stored[:-CHECKSUM_BYTES]
-    checksum: int = extend(extend(_SEEDS[cf][len(key)], key), value)
-    if checksum.to_bytes(CHECKSUM_BYTES, "little") != stored[-CHECKSUM_BYTES:]:
+    if extend(extend(_SEEDS[cf][len(key)], key), stored) != _RESIDUE or len(stored) < CHECKSUM_BYTES:
         raise CorruptionError(f"value of {cf.name} key {key.hex()} fails its checksum; {REJOIN_REMEDY}")
-    return value
+    return stored[:-CHECKSUM_BYTES]
 
 
 def translate(error: lmdb.Error, doing: str) -> StorageError:

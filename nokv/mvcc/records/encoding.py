@@ -24,42 +24,11 @@ Kinds, flags and tags are on disks and must not change. Decoding is strict and r
 """
 
 import struct
-from enum import IntEnum
 from typing import Final
 
-from msgspec import Struct
-
-from nokv.proto.ids import LATEST, Ts, physical_ms
+from nokv.mvcc.records.types import NO_TS, CommitRecord, LockRecord, TxnRecord, TxnRecordTag, WriteKind
+from nokv.proto.ids import Ts
 from nokv.storage.engine import CorruptionError
-
-NO_TS: Final = Ts(0)
-"""The value for "no timestamp", which is below every timestamp of the oracle."""
-SHORT_VALUE_BYTES_MAX: Final = 255
-"""Longest value that is stored in the lock and the commit record. For longer values, a second record costs less than
-copying the value from the lock into the commit record."""
-TTL_MS_MAX: Final = (1 << 32) - 1
-"""Highest TTL that a lock record can hold, which is 49 days."""
-TXN_SIZE_MAX: Final = (1 << 32) - 1
-
-
-class WriteKind(IntEnum):
-    """The effect of a lock or a commit on its key. The values of this enum are on disks, and equal to those of
-    proto.kv.MutationOp."""
-
-    PUT = 0
-    DELETE = 1
-    LOCK = 2
-    """The key was only locked and not changed. The commit of a LOCK is not a version, but conflicts like one."""
-
-
-class TxnRecordTag(IntEnum):
-    """Kinds of transaction records. The values of this enum are on disks, so they must not change."""
-
-    VALUE = 1
-    ROLLED_BACK = 2
-    REFUSED = 3
-    RAISED = 4
-
 
 _KIND_MASK: Final = 0x03
 _INLINE: Final = 0x04
@@ -71,75 +40,15 @@ _LOCK: Final = struct.Struct(">BBQIQIH")
 _COMMIT: Final = struct.Struct(">BQ")
 _U64: Final = struct.Struct(">Q")
 _KINDS: Final = tuple(WriteKind)
+_PUT: Final = WriteKind.PUT
+"""Python 3.11 needs over ten times as long to look up a member of an enum as a global name."""
+_COMMIT_BYTES: Final = _COMMIT.size
 _VALUE: Final = bytes([TxnRecordTag.VALUE])
 ROLLBACK_RECORD: Final = bytes([TxnRecordTag.ROLLED_BACK])
 """The transaction record of a rolled back transaction."""
 _REFUSED: Final = bytes([TxnRecordTag.REFUSED])
 _RAISED_RECORD: Final = bytes([TxnRecordTag.RAISED])
 _RAISED_HEAD_BYTES: Final = 1 + _U64.size
-
-
-class LockRecord(Struct, frozen=True, gc=False):
-    """A prewritten change whose transaction is undecided. `value` is None for a PUT of a long value, which is in the
-    transaction record. `value_ttl_ms` of a PUT is the time to live of the value after its commit. 0: the value does
-    not expire."""
-
-    kind: WriteKind
-    primary: bytes
-    start_ts: Ts
-    ttl_ms: int
-    min_commit_ts: Ts
-    txn_size: int
-    value: bytes | None = None
-    value_ttl_ms: int = 0
-
-
-class CommitRecord(Struct, frozen=True, gc=False):
-    """A committed change.
-
-    - Only a PUT has a `value`. If a PUT has no `value`, its value is in the transaction record.
-    - Only a LOCK has `last_change`: the commit timestamp of the newest PUT or DELETE beneath it, 0 for none.
-    - `raised`: the key already had a commit above start_ts, so a RAISED record points to this commit record.
-    - Only a PUT has `expire_ms`, the physical time of the oracle at which the value expires; 0: never.
-    """
-
-    kind: WriteKind
-    start_ts: Ts
-    value: bytes | None = None
-    last_change: Ts = NO_TS
-    raised: bool = False
-    expire_ms: int = 0
-
-    def check(self) -> None:
-        """Assert the rules above."""
-        assert self.expire_ms == 0 or self.kind is WriteKind.PUT
-        assert self.value is None or self.kind is WriteKind.PUT
-        assert self.last_change == 0 or self.kind is WriteKind.LOCK
-        assert self.value is None or len(self.value) <= SHORT_VALUE_BYTES_MAX
-
-    @property
-    def has_txn_record(self) -> bool:
-        """Whether there is a transaction record at (key, start_ts), which must be removed with this record."""
-        return self.raised or (self.kind is WriteKind.PUT and self.value is None)
-
-    def has_value_at(self, ts: Ts) -> bool:
-        """Whether a read at `ts` finds a value, given that this record is the newest version at `ts`.
-
-        A read at LATEST has no timestamp. So a read at LATEST returns even an expired value, together with the expiry
-        (see reader.py).
-        """
-        if self.kind is not WriteKind.PUT:
-            return False
-        return not self.expire_ms or ts == LATEST or physical_ms(ts) < self.expire_ms
-
-
-class TxnRecord(Struct, frozen=True, gc=False):
-    """A transaction record. `ts` is the seen_ts of a REFUSED record, the commit_ts of a RAISED record, and 0 in all
-    other records."""
-
-    tag: TxnRecordTag
-    ts: Ts = NO_TS
-    value: bytes | None = None
 
 
 # ---- locks ----------------------------------------------------------------------------------------------------------
@@ -167,22 +76,14 @@ def decode_lock(raw: bytes) -> LockRecord:
     primary_end = _LOCK.size + primary_bytes
     inline, expires = flags & _INLINE, flags & _EXPIRES
     value_at = primary_end + (_U64.size if expires else 0)
-    known = kind < len(_KINDS) and not flags & ~(_INLINE | _EXPIRES) and not (flags and kind != WriteKind.PUT)
+    known = kind < len(_KINDS) and not flags & ~(_INLINE | _EXPIRES) and not (flags and kind != _PUT)
     if not known or len(raw) < value_at or (not inline and len(raw) > value_at):
         raise CorruptionError(f"lock record {raw[:64].hex()} has an unknown shape")
     value_ttl_ms = int.from_bytes(raw[primary_end:value_at]) if expires else 0
     if expires and not value_ttl_ms:
         raise CorruptionError(f"lock record {raw[:64].hex()} lacks the lifetime of its value")
-    return LockRecord(
-        kind=_KINDS[kind],
-        primary=raw[_LOCK.size : primary_end],
-        start_ts=Ts(start_ts),
-        ttl_ms=ttl_ms,
-        min_commit_ts=Ts(min_commit_ts),
-        txn_size=txn_size,
-        value=raw[value_at:] if inline else None,
-        value_ttl_ms=value_ttl_ms,
-    )
+    primary, value = raw[_LOCK.size : primary_end], raw[value_at:] if inline else None
+    return LockRecord(_KINDS[kind], primary, start_ts, ttl_ms, min_commit_ts, txn_size, value, value_ttl_ms)
 
 
 # ---- commits --------------------------------------------------------------------------------------------------------
@@ -190,7 +91,7 @@ def decode_lock(raw: bytes) -> LockRecord:
 
 def encode_put(start_ts: Ts, value: bytes | None, *, raised: bool = False, expire_ms: int = 0) -> bytes:
     """The commit record of a PUT. `value` None: the value is in the transaction record."""
-    head = WriteKind.PUT | (_RAISED if raised else 0)
+    head = _PUT | (_RAISED if raised else 0)
     if expire_ms:
         inline = 0 if value is None else _INLINE
         return _COMMIT.pack(head | _EXPIRES | inline, start_ts) + _U64.pack(expire_ms) + (value or b"")
@@ -242,7 +143,7 @@ def is_permanent_put(raw: bytes) -> bool:
 
 def permanent_short_value(raw: bytes) -> bytes | None:
     """The value of a commit record that contains it and does not expire. None for any other commit record."""
-    return raw[_COMMIT.size :] if raw[0] & ~_RAISED == _INLINE else None
+    return raw[_COMMIT_BYTES:] if len(raw) >= _COMMIT_BYTES and raw[0] & ~_RAISED == _INLINE else None
 
 
 def is_deletion(raw: bytes) -> bool:

@@ -323,9 +323,11 @@ class Worker:
         return None
 
     def _peer_frame(self, frame: Frame, now_ms: int) -> None:
-        if frame.kind == Kind.RAFT:
-            self.host.receive(frame, now_ms)  # counts refusals itself
-            return
+        if frame.kind == Kind.RAFT or not self._take_for_worker(frame, now_ms):
+            self.host.receive(frame, now_ms)
+
+    def _take_for_worker(self, frame: Frame, now_ms: int) -> bool:
+        """Handle a frame of another store. Returns False if it is addressed to a replica instead."""
         if frame.kind in (Kind.PEER_TXN_STATUS, Kind.PEER_TXN_STATUS_REPLY):
             taken = self.gc.lock_cleanup.receive(frame, now_ms)
         elif frame.kind == Kind.PEER_MERGE:
@@ -343,9 +345,9 @@ class Worker:
             self.host.receive_group_heartbeats(frame, now_ms)  # counts refusals itself
             taken = True
         else:
-            self.host.receive(frame, now_ms)  # counts refusals itself
-            taken = True
+            return False
         self.host.statistics.peer_frames_refused += not taken
+        return True
 
     # ---- manifest ----------------------------------------------------------------------------------------------------
 

@@ -9,8 +9,8 @@ this wait, the answers of the regions arrive at different times and split the ca
 of a round also share one request for timestamps and one message to each node (`./run bench --compare versions`, cases
 `put-1c-8r` and `put-8c-8r`).
 
-- The limit of the wait is the duration of the last call, clamped between WAIT_S_MAX and SLOW_WAIT_S_MAX. A call without
-  an answer delays only the next round.
+- The limit of the wait is the duration of the last call, clamped between WAIT_LIMIT_S_MIN and WAIT_LIMIT_S_MAX. A call
+  without an answer delays only the next round.
 - A call is sent separately if it is the only call for its region, or if its deadline is near.
 - If the key of a call is locked, conflicts or is throttled, the call leaves the batch and is retried separately. After
   a refusal that concerns the whole batch, such as a full disk, all calls are retried separately.
@@ -40,9 +40,9 @@ BATCH_CALLS_MAX: Final = 256
 """Calls in one request. A region evaluates them in about a millisecond."""
 WAIT_CALLS_MIN: Final = 8
 """While this many calls are in progress, new ones wait for the next round."""
-WAIT_S_MAX: Final = 0.01
+WAIT_LIMIT_S_MIN: Final = 0.01
 """Longest wait for the next round while calls are fast: twice the time that a busy region takes for a write."""
-SLOW_WAIT_S_MAX: Final = 0.1
+WAIT_LIMIT_S_MAX: Final = 0.1
 """Longest wait while calls are slow. An overloaded cluster needs large batches most."""
 TIME_LEFT_S_MIN: Final = 2 * ATTEMPT_S
 """Calls with less time before their deadline are sent separately, because they need an earlier second attempt."""
@@ -254,7 +254,7 @@ class AsyncCoalescer(Generic[T, R]):
         loop = self._net.loop
         if self._round.unfinished and self._calls_in_progress >= WAIT_CALLS_MIN:
             if self._wait_timer is None:
-                wait_s = min(max(self._last_call_s, WAIT_S_MAX), SLOW_WAIT_S_MAX)
+                wait_s = min(max(self._last_call_s, WAIT_LIMIT_S_MIN), WAIT_LIMIT_S_MAX)
                 self._wait_timer = loop.call_later(wait_s, self._flush)
             return
         if self._wait_timer is not None:

@@ -29,6 +29,7 @@ from nokv.mvcc.key_state import newest_version
 from nokv.mvcc.records import NO_TS, WriteKind, decode_commit, is_deletion, is_lock, is_permanent_put
 from nokv.mvcc.scan_index.empty_ranges import PAGE_RANGES_MAX, RANGES_MAX, EmptyRange, EmptyRanges, Page, decode_page
 from nokv.proto.ids import LATEST, Ts, ts_of
+from nokv.proto.region import KEY_BYTES_MAX
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import (
     EMPTY_RANGES_KEY,
@@ -37,6 +38,7 @@ from nokv.storage.keys import (
     decode_empty_ranges_key,
     decode_ts,
     empty_ranges_key,
+    encode_key,
     prefix_bounds,
 )
 
@@ -65,7 +67,8 @@ INDEX_LIMITS: Final = IndexLimits()
 BEGIN: Final = b"\0"
 """A bound that is lower than every encoded key."""
 END: Final = b"\xff" * 452
-"""A bound that is higher than every encoded key."""
+"""A bound that is higher than every encoded key. Stored ranges contain it, so it must not change."""
+assert after_versions(encode_key(b"\xff" * KEY_BYTES_MAX)) < END
 
 _WRITE: Final = ColumnFamily.WRITE
 _META: Final = ColumnFamily.META

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.client.batching.async_coalescer import WAIT_CALLS_MIN, WAIT_S_MAX
+from nokv.client.batching.async_coalescer import WAIT_CALLS_MIN, WAIT_LIMIT_S_MIN
 from nokv.proto.errors import DiskFull, KeyIsLocked, ServerIsBusy
 from nokv.proto.frame import Kind
 from nokv.proto.ids import StoreId
@@ -115,7 +115,7 @@ def test_calls_without_an_answer_delay_only_the_next_round() -> None:
             await asyncio.gather(*stalled, return_exceptions=True)
             return took_s
 
-    assert sim.run(scenario()) < WAIT_S_MAX
+    assert sim.run(scenario()) < WAIT_LIMIT_S_MIN
 
 
 def test_a_batch_without_an_answer_delays_new_calls_only_briefly() -> None:
@@ -136,7 +136,7 @@ def test_a_batch_without_an_answer_delays_new_calls_only_briefly() -> None:
             await asyncio.gather(*first_calls, return_exceptions=True)
             return took_s
 
-    assert WAIT_S_MAX <= sim.run(scenario()) < WAIT_S_MAX + 10 * LATENCY_S
+    assert WAIT_LIMIT_S_MIN <= sim.run(scenario()) < WAIT_LIMIT_S_MIN + 10 * LATENCY_S
 
 
 def test_a_call_cancelled_before_its_batch_is_sent_writes_nothing() -> None:

@@ -55,6 +55,9 @@ class EtcdPeer:
         cpu_us = {kind: (ended[kind] - began[kind]) * 1e6 / count for kind in ended}
         return Sample(load.per_s, load.p50_ms, load.p99_ms, load.errors, cpu_us)
 
+    def check(self, layout: Layout) -> None:
+        """The data of etcd are not checked."""
+
     def stop(self) -> None:
         """Stop the cluster, if it runs."""
         if self._cluster is not None:

@@ -14,6 +14,7 @@ from nokv.cli.bench.clients import Launch, Watch, measure
 from nokv.cli.bench.command import BenchResult, summarise
 from nokv.cli.bench.load import LoadSpec
 from ops.bench.comparison.cases import Case, Layout
+from ops.bench.comparison.consistency import inconsistencies
 from ops.bench.comparison.processor_time import ProcessorTime
 from ops.bench.comparison.rounds import Period, Sample
 from ops.bench.version_process import ClusterSpec, Serving
@@ -129,6 +130,15 @@ class NokvPeer:
         )
         launch = Launch(self._version.command("client"), self._version.environ, watch)
         return summarise(spec, measure(spec, case.processes, launch), 0.0)
+
+    def check(self, layout: Layout) -> None:
+        """Check that the cluster has its keys, and that its replicas are equal.
+
+        Raises:
+            RuntimeError: the data are damaged.
+        """
+        if found := inconsistencies(self._serving.url, layout):
+            raise RuntimeError("\n".join([f"{self.name} has damaged data after the measurements:", *found]))
 
     def stop(self) -> None:
         """Stop the cluster, if it runs."""

@@ -57,7 +57,8 @@ def serve(spec: ClusterSpec) -> None:
 
     with LocalCluster(3, spec.workers, regions=spec.regions, data_dir=Path(spec.folder)) as cluster:
         with nokv.Client(cluster.url, timeout=30.0) as db:
-            pairs = ((key_of(number), bytes(spec.value_bytes)) for number in range(spec.keys))
+            # In key order, because in a large store each random key would change a page of its own.
+            pairs = ((key, bytes(spec.value_bytes)) for key in sorted(map(key_of, range(spec.keys))))
             if hasattr(db, "loader"):
                 db.loader(pairs).run()
             else:  # an older version

@@ -9,6 +9,8 @@ from xml.etree import ElementTree
 
 import pytest
 
+import nokv
+from nokv.testing.lost_writes.writers import key_of
 from ops.bench import compare_etcd, compare_versions
 from ops.bench.comparison.cases import CASES, Case, Layout, choose
 from ops.bench.comparison.plot import plot
@@ -17,7 +19,7 @@ from ops.bench.comparison.results import compare, median
 from ops.bench.comparison.rounds import Period, Sample, measure_rounds
 from ops.bench.etcd_load import Load, parse_report
 from ops.bench.hot_functions import Function, hottest
-from ops.bench.nokv_peer import parse_version
+from ops.bench.nokv_peer import NokvPeer, Version, parse_version
 
 ROOT = Path(__file__).parents[2]
 
@@ -44,6 +46,9 @@ class FakePeer:
         self._events.append(f"{self.name} {case.name}")
         return sample(100.0 * seed)
 
+    def check(self, layout: Layout) -> None:
+        self._events.append(f"{self.name} is checked")
+
     def stop(self) -> None:
         self._events.append(f"{self.name} stops")
 
@@ -55,7 +60,9 @@ def test_systems_alternate_within_a_round_and_change_places_after_it(tmp_path: P
     samples = measure_rounds(peers, cases, rounds=2, period=Period(1, 0), folder=tmp_path, log=lambda _line: None)
     first = ["nokv starts 1", "etcd starts 1", "nokv put-1c-1r", "etcd put-1c-1r", "nokv get-1c-1r"]
     second = ["etcd starts 1", "nokv starts 1", "etcd put-1c-1r", "nokv put-1c-1r", "nokv get-1c-1r"]
-    assert events == [*first, "etcd stops", "nokv stops", *second, "nokv stops", "etcd stops"]
+    first += ["nokv is checked", "etcd is checked", "etcd stops", "nokv stops"]
+    second += ["etcd is checked", "nokv is checked", "nokv stops", "etcd stops"]
+    assert events == first + second
     assert {case: list(of_case) for case, of_case in samples.items()} == {
         "put-1c-1r": ["nokv", "etcd"],
         "get-1c-1r": ["nokv"],
@@ -256,3 +263,18 @@ def test_two_versions_are_measured_in_one_run(tmp_path: Path, capsys: pytest.Cap
         assert report["ratios"][case]["new"]["cpu"] > 0
         cpu_us = report["medians"][case]["old"]["cpu_us"]
         assert min(cpu_us[kind] for kind in ("client", "router", "worker", "manifest")) > 0
+
+
+@pytest.mark.processes
+@pytest.mark.soak
+def test_a_lost_key_fails_the_check_after_the_measurements(tmp_path: Path) -> None:
+    peer, layout = NokvPeer(Version("nokv")), Layout(regions=2, workers=1, keys=100)
+    try:
+        url = peer.start(layout, tmp_path).url
+        peer.check(layout)
+        with nokv.Client(url) as db:
+            db.delete(key_of(7))
+        with pytest.raises(RuntimeError, match="1 of 100 keys have no value of 128 bytes"):
+            peer.check(layout)
+    finally:
+        peer.stop()

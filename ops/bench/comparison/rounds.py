@@ -1,7 +1,8 @@
 """Measures several systems in interleaved rounds, so that changes in the speed of the machine concern all of them.
 
 In a round, all systems run at the same time, and each case is measured on one after the other, while the others are
-idle. The order changes with each round. Every round starts with new clusters, since the places of leaders matter.
+idle. The order changes with each round. Every round starts with new clusters, since the places of leaders matter. The
+data of each cluster are checked after its last case.
 """
 
 import shutil
@@ -54,6 +55,10 @@ class Peer(Protocol):
 
     def measure(self, case: Case, period: Period, seed: int) -> Sample:
         """Measure one case."""
+        ...
+
+    def check(self, layout: Layout) -> None:
+        """Raise RuntimeError if the data of the cluster are damaged."""
         ...
 
     def stop(self) -> None:
@@ -112,4 +117,6 @@ def _measure_round(
                 for peer in peers:
                     if peer.has(case):
                         found[case.name, peer.name] = peer.measure(case, period, seed)
+            for peer in peers:
+                peer.check(layout)
     return found

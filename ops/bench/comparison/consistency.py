@@ -1,0 +1,26 @@
+"""Checks the data of a NoKV cluster after its measurements, because the speed of wrong results is of no interest."""
+
+from typing import Final
+
+import nokv
+from nokv.node.admin import Address, AdminClient
+from nokv.testing.lost_writes.audit import compare_replicas
+from nokv.testing.lost_writes.writers import key_of
+from ops.bench.comparison.cases import Layout
+
+READ_KEYS_MAX: Final = 100_000
+"""Of more keys, only so many are read, which takes a few seconds. Replicas are compared completely."""
+
+
+def inconsistencies(url: str, layout: Layout) -> list[str]:
+    """One line for each kind of damage: keys that lack a value of the right length, and replicas that differ."""
+    keys = [key_of(number) for number in range(0, layout.keys, -(-layout.keys // READ_KEYS_MAX))]
+    with nokv.Client(url, timeout=30.0) as db, AdminClient() as admin:
+        values = db.get_many(keys)  # also resolves the locks that clients have left
+        addresses = {store.info.id: Address(store.info.client_addr) for store in db.cluster.stores()}
+        regions = compare_replicas(admin, addresses, db.cluster.regions())
+    found = [f"replicas differ: {region.describe()}" for region in regions if not region.equal]
+    wrong = [key for key in keys if key not in values or len(values[key]) != layout.value_bytes]
+    if wrong:
+        found.append(f"{len(wrong)} of {len(keys)} keys have no value of {layout.value_bytes} bytes: {wrong[0]!r}, ...")
+    return found

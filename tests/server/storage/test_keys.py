@@ -1,5 +1,8 @@
 """The format of keys: order, round trips, strict decoding, length."""
 
+from contextlib import suppress
+from itertools import product
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -113,6 +116,15 @@ def test_decoding_accepts_only_encoded_keys(stored: bytes) -> None:
     except CorruptionError:
         return
     assert keys.encode_key(key) == stored
+
+
+@pytest.mark.parametrize("key", [b"", b"a", b"abcdefg", b"abcdefgh", b"\0" * 11, b"\xff" * 23])
+def test_an_encoded_key_with_any_changed_byte_is_corruption_or_another_encoded_key(key: bytes) -> None:
+    encoded = keys.encode_key(key)
+    for at, byte in product(range(len(encoded)), range(256)):
+        changed = encoded[:at] + bytes([byte]) + encoded[at + 1 :]
+        with suppress(CorruptionError):
+            assert keys.encode_key(keys.decode_key(changed)) == changed
 
 
 def test_encoded_region_ids_keep_their_order() -> None:

@@ -2,12 +2,14 @@
 
 - `--first-seed N` adds N to the parameter `seed` of each test that has one. A commit is judged by the same seeds every
   time, and `./run soak` tries new ones.
+- Of a test marked `sample(count)`, every commit runs `count` cases. The other cases get the mark `soak`.
 - Tests marked `pure_python` are skipped if the modules are compiled (docs/contributing/compiled-modules.md).
 - Long tests run first, so that no process is left alone with one at the end.
 - The garbage collector skips the collected tests, and runs seldom.
 """
 
 import gc
+from collections import defaultdict
 from typing import Final
 
 import pytest
@@ -43,7 +45,8 @@ LONG_FIRST: Final = (
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Shift the seeds, before tests are chosen by their markers, skip what cannot run, and sort the tests."""
+    """Shift the seeds and take samples before tests are chosen by their markers, skip what cannot run, and sort."""
+    mark_cases_outside_samples(items)
     compiled = variant() == "compiled"
     for item in items:
         if compiled and item.get_closest_marker("pure_python"):
@@ -54,6 +57,19 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             callspec.params["seed"] += config.getoption("first_seed")
     rank = {name: at for at, name in enumerate(LONG_FIRST)}
     items.sort(key=lambda item: rank.get(f"{item.path.parent.name}/{item.path.stem}", len(rank)))
+
+
+def mark_cases_outside_samples(items: list[pytest.Item]) -> None:
+    """Mark the cases that only `./run soak` runs. A sample is spread evenly over the cases of its test."""
+    cases_of: defaultdict[tuple[str, int], list[pytest.Item]] = defaultdict(list)
+    for item in items:
+        if sample := item.get_closest_marker("sample"):
+            cases_of[item.nodeid.partition("[")[0], sample.args[0]].append(item)
+    for (_test, count), cases in cases_of.items():
+        sampled = {(2 * part + 1) * len(cases) // (2 * count) for part in range(count)}
+        for at, case in enumerate(cases):
+            if at not in sampled:
+                case.add_marker("soak")
 
 
 def pytest_collection_finish() -> None:

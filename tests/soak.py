@@ -26,6 +26,8 @@ ROOT = Path(__file__).parents[1]
 SEED_MAX = 1_000_000_000
 TESTS_AT_ONCE = 4
 """Number of tests of one file that run together and share its cluster."""
+COMPUTATIONS_AT_ONCE = 40
+"""Number of tests without processes that run together, in about a minute. So an hour is enough for all of them."""
 STEP_S_MAX = 1200.0
 """Limit for one command. Most commands take less than a minute, so one that exceeds the limit hangs."""
 NO_TESTS = 5
@@ -99,18 +101,31 @@ def chaos(rng: Random) -> Iterator[Command]:
             yield ".venv/bin/python", "-m", "ops.cluster_tests", *program
 
 
+def long_computations(rng: Random) -> Iterator[Command]:
+    """Run each test without real processes that is marked `soak` once."""
+    names = tests_marked("soak and not processes")
+    rng.shuffle(names)
+    for at in range(0, len(names), COMPUTATIONS_AT_ONCE):
+        seed = f"--hypothesis-seed={rng.randrange(SEED_MAX)}"
+        yield ".venv/bin/pytest", "-q", seed, *sorted(names[at : at + COMPUTATIONS_AT_ONCE])
+
+
 def long_tests(rng: Random) -> Iterator[Command]:
-    """Run each test that is marked `soak` once."""
-    listing = ("-q", "--collect-only", "-m", "soak", *files_with("pytest.mark.soak"))
-    done = subprocess.run([".venv/bin/pytest", *listing], cwd=ROOT, capture_output=True, text=True, check=True)
-    found = [line for line in done.stdout.splitlines() if "::" in line]
+    """Run each test with real processes that is marked `soak` once."""
     pieces: list[list[str]] = []
-    for _file, group in groupby(found, key=lambda name: name.partition("::")[0]):
+    for _file, group in groupby(tests_marked("soak and processes"), key=lambda name: name.partition("::")[0]):
         names = list(group)
         pieces += [names[at : at + TESTS_AT_ONCE] for at in range(0, len(names), TESTS_AT_ONCE)]
     rng.shuffle(pieces)
     for names in pieces:
         yield ".venv/bin/pytest", "-q", *names
+
+
+def tests_marked(expression: str) -> list[str]:
+    """The names of the tests whose marks match an expression of pytest."""
+    command = (".venv/bin/pytest", "-q", "--collect-only", "-m", expression)
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
+    return [line for line in done.stdout.splitlines() if line.startswith("tests/") and "::" in line]
 
 
 def files_with(text: str) -> list[str]:
@@ -119,7 +134,13 @@ def files_with(text: str) -> list[str]:
     return [str(file.relative_to(ROOT)) for file in files if text in file.read_text(encoding="utf-8")]
 
 
-COMPUTING: Mapping[str, Kind] = {"simulator": simulator, "impaired": impaired, "raft": raft, "properties": properties}
+COMPUTING: Mapping[str, Kind] = {
+    "simulator": simulator,
+    "impaired": impaired,
+    "raft": raft,
+    "properties": properties,
+    "long computations": long_computations,
+}
 WITH_PROCESSES: Mapping[str, Kind] = {"chaos": chaos, "long tests": long_tests}
 
 

@@ -104,6 +104,7 @@ def test_with_one_of_three_nodes_down_writes_continue_in_a_degraded_cluster(
     assert str(found["sentence"]).endswith("writes OK")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [
@@ -207,6 +208,7 @@ def test_the_regions_command_lists_all_pages_of_the_directory(
     assert run(node, "nokv-node", ["regions", *url, "show", "99"]) == EXIT_DEGRADED
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("asked", [["merge", "1", "2"], ["move", "1", "--store", "1", "--worker", "1"]])
 def test_a_command_that_stops_waiting_says_that_the_change_may_still_happen(
     nodes: list[FakeNode], capsys: pytest.CaptureFixture[str], asked: list[str]

@@ -153,6 +153,7 @@ def test_every_option_of_start_belongs_to_an_existing_setting() -> None:
     assert set(FLAGS.values()) <= set(schema())
 
 
+@pytest.mark.soak
 def test_start_check_reports_invalid_settings(tmp_path: Path) -> None:
     ok = nokv_node("start", "--check", "--listen", "127.0.0.1:28461", "--peer-listen", "127.0.0.1:28462", cwd=tmp_path)
     assert (ok.returncode, ok.stderr) == (0, "configuration is sound\n")

@@ -59,6 +59,7 @@ def nokv_session_cluster():
 """
 
 
+@pytest.mark.soak
 def test_examples_of_tests_pass(node: LocalCluster, pytester: pytest.Pytester) -> None:
     """The examples share the cluster of this session. The death of a worker is the only fault in them."""
     assert node in running

@@ -20,6 +20,7 @@ def taken(requests: Requests) -> list[list[bytes]]:
     return found
 
 
+@pytest.mark.soak
 @given(st.lists(st.lists(st.binary(max_size=30), min_size=1, max_size=5), max_size=6), st.data())
 def test_the_parser_finds_the_same_requests_wherever_the_bytes_are_cut(
     sent: list[list[bytes]], data: st.DataObject

@@ -113,6 +113,7 @@ def test_all_files_and_scripts_use_the_ports_of_the_topology(tmp_path: Path, nod
         assert all(store.client_addr.endswith(":7658") for store in topology.stores)
 
 
+@pytest.mark.soak
 def test_a_new_store_replaces_one_that_has_lost_its_data(tmp_path: Path, node_command: str) -> None:
     """The new store first uses a port beside the old address. When the old store has left, it takes
     over the address."""

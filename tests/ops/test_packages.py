@@ -85,6 +85,7 @@ def test_manual_pages_are_valid_and_reproducible(pages: dict[str, Path], tmp_pat
         assert "EXIT STATUS" in done.stdout
 
 
+@pytest.mark.soak
 @pytest.mark.skipif(DPKG is None, reason="dpkg-deb is not installed")
 def test_the_debian_package_is_complete_and_runs(tmp_path: Path) -> None:
     run(sys.executable, "-c", BUILD, ROOT / "ops/debian", tmp_path / "made")

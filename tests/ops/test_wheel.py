@@ -18,7 +18,8 @@ from tests.sim.runner import Job, one
 
 ROOT = Path(__file__).parents[2]
 HOT = """
-mvcc/one_phase mvcc/reader mvcc/validate proto/command proto/frame raft/core raft/log raft/node
+mvcc/key_state mvcc/one_phase mvcc/reader mvcc/records/encoding mvcc/scan mvcc/validate
+proto/command proto/frame raft/core raft/log raft/node
 router/dispatch router/loop storage/lmdb_engine/engine storage/lmdb_engine/reads storage/wal/log workers/admission
 workers/loop workers/replica/proposals workers/replica/replica workers/replica/state_machine workers/replica_host
 """
@@ -78,6 +79,7 @@ def test_the_modules_that_each_request_passes_through_are_compiled() -> None:
     assert not any(file.endswith(("__init__.py", "__main__.py")) for file in compiled())
 
 
+@pytest.mark.soak
 def test_no_compiled_statement_assigns_a_name_and_reads_its_old_value() -> None:
     """In `value, rest = None, value`, mypyc takes the second `value` for None and raises an error."""
     found = [

@@ -2,6 +2,8 @@
 
 from random import Random
 
+import pytest
+
 from nokv.config import ScheduleSection
 from nokv.proto.ids import GROUP_ZERO
 from nokv.proto.region import PeerRole
@@ -22,6 +24,7 @@ def voters(world: World) -> dict[int, set[int]]:
     }
 
 
+@pytest.mark.soak
 def test_two_nodes_that_join_a_single_one_get_replicas_and_votes() -> None:
     """Without new replicas, all data would have only one copy for ever, although the cluster would count as healthy."""
     world = calm(regions=3, seconds=30, schedule=ScheduleSection(cooldown_ms=500))

@@ -96,6 +96,7 @@ def test_printing_a_trace_does_not_change_the_run(capsys: pytest.CaptureFixture[
     assert one(4, job).fingerprint != quiet.fingerprint
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("workload", sorted(set(USUAL)))
 def test_without_faults_operations_fail_only_because_of_conflicts(workload: str) -> None:
     """No operation has an unknown outcome either."""

@@ -68,6 +68,7 @@ def check(world: World, crashes: int) -> None:
     assert world.cluster.sites.hit == crashes
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("how", DEATHS)
 @pytest.mark.parametrize("name", [*MOVE_SITES, "move_record.end", "move_record.settle"])
 def test_a_move_completes_despite_two_crashes(name: str, how: str) -> None:
@@ -88,6 +89,7 @@ def test_a_move_completes_despite_two_crashes(name: str, how: str) -> None:
     check(world, 2)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("how", DEATHS)
 @pytest.mark.parametrize("name", REHOME_SITES)
 def test_a_start_with_another_number_of_workers_completes_despite_two_crashes(name: str, how: str) -> None:
@@ -108,6 +110,7 @@ def test_a_start_with_another_number_of_workers_completes_despite_two_crashes(na
     assert cluster.nodes[ONLY].rehomed > 2
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("how", DEATHS)
 @pytest.mark.parametrize("name", ["arrival.placed", "arrival.made"])
 def test_a_new_replica_is_created_despite_two_crashes(name: str, how: str) -> None:

@@ -69,6 +69,7 @@ async def test_the_screen_shows_problems_of_the_cluster_and_their_remedies() -> 
         assert "remedy: start it" in str(app.query_one("#health", Static).render())
 
 
+@pytest.mark.soak
 async def test_keys_sort_reverse_and_filter_the_rows_and_choose_columns() -> None:
     app = Top(source(), delay_s=0.2)
     async with app.run_test(size=(150, 30)) as pilot:
@@ -111,6 +112,7 @@ async def test_an_invalid_filter_is_reported_and_the_program_continues() -> None
         await until(app, lambda: "no column 'opps'" in text_of(app))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("key", "name", "words"), [("2", "regions", "-inf"), ("3", "txns", "|0.0|0.0|0.0|"), ("4", "nodes", "DOWN")]
 )

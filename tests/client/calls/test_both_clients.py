@@ -223,6 +223,7 @@ def test_the_client_finds_split_regions_and_new_leaders(db: AnyClient, cluster: 
     assert db.get_many([b"a", b"c"]) == {b"a": b"1", b"c": b"2"}
 
 
+@pytest.mark.sample(1)
 def test_a_write_with_a_lost_reply_is_applied_once(db: AnyClient, cluster: FakeCluster) -> None:
     cluster.fail_next(Kind.KV_ATOMIC, Fault.LOSE_REPLY)
     assert db.add(b"n", 5) == 5

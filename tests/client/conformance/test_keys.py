@@ -22,6 +22,7 @@ def pairs(keys: list[bytes]) -> list[KV]:
     return [KV(key, b"v" + key) for key in keys]
 
 
+@pytest.mark.sample(1)
 def test_regions_tile_the_key_space(db: Backend) -> None:
     regions = [route.region for route in db.wait(db.client.cluster.regions())]
     assert len(regions) >= REGIONS

@@ -28,6 +28,7 @@ def mover(db: Backend) -> Any:
     return transfer if isinstance(db.client, nokv.Client) else transfer_awaited
 
 
+@pytest.mark.sample(1)
 def test_a_transaction_over_several_regions_takes_effect_completely_or_not_at_all(db: Backend) -> None:
     for key in ACCOUNTS:
         db.put(key, b"100")
@@ -122,6 +123,7 @@ def test_concurrent_increments_are_all_counted(db: Backend) -> None:
     assert db.get(b"b") == b"40"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("other", [b"1", b"q"], ids=["one region", "two regions"])
 def test_the_time_to_live_in_a_transaction_begins_with_the_commit(db: Backend, other: bytes) -> None:
     steps = (lambda tx: tx.put(b"0", b"v", ttl=3.0), lambda _: db.pause(2.0), lambda tx: tx.put(other, b"w"))

@@ -39,6 +39,7 @@ def workers_of(db: nokv.Client, name: str) -> int:
     return len(list(db.scan(prefix=f"{name}:worker:".encode(), keys_only=True)))
 
 
+@pytest.mark.soak
 def test_each_worker_of_gunicorn_with_preload_connects_by_itself(db: nokv.Client, tmp_path: Path) -> None:
     socket = tmp_path / "http"
     arguments = (
@@ -63,6 +64,7 @@ def test_each_worker_of_gunicorn_with_preload_connects_by_itself(db: nokv.Client
     assert db.get(b"preload:requests") == b"%d" % answered
 
 
+@pytest.mark.soak
 def test_each_process_of_celery_connects_by_itself(
     db: nokv.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

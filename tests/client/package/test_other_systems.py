@@ -101,6 +101,7 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.soak
 @pytest.mark.xdist_group("wheels")
 @pytest.mark.parametrize(
     "platform",

@@ -87,6 +87,7 @@ def test_the_blocking_client_is_up_to_date_with_its_source() -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.soak
 def test_the_generator_detects_and_repairs_differences(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

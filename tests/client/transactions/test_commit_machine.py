@@ -71,6 +71,7 @@ class TwoPhases(CommitMachine):
 KINDS = [CommitMachine, TwoPhases]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("shape", SHAPES)
 def test_commits_are_atomic_with_every_pair_of_faults(shape: str, kind: type[CommitMachine]) -> None:
@@ -92,6 +93,7 @@ RUNS, RUNS_MAX = 1500, 6000
 """Commits of one seed. Rare endings may need more of them."""
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", range(4))
 def test_commits_are_atomic_with_many_random_faults(seed: int, kind: type[CommitMachine]) -> None:

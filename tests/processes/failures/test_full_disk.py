@@ -107,6 +107,7 @@ def test_with_too_little_free_space_only_writes_are_refused(disk: Path) -> None:
         wait_until(lambda: states(cluster) == {"up"}, "the state to clear by itself")
 
 
+@pytest.mark.soak
 def test_no_acknowledged_write_is_lost_when_the_file_system_is_full(disk: Path) -> None:
     """Some write fails with ENOSPC, then there is space again, and then all processes are killed."""
     with LocalCluster(nodes=1, workers=1, regions=1, data_dir=disk / "d", settings={**SETTINGS, **NO_MARK}) as cluster:

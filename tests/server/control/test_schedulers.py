@@ -449,6 +449,7 @@ def test_a_region_with_an_old_learner_can_be_changed() -> None:
     assert roles == [[PeerRole.VOTER] * 3 + [PeerRole.LEARNER]] * len(roles)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_new_store_gets_replicas_and_leaders(seed: int) -> None:
     model = Model(seed, stores=3, regions=24, replicas=3)
@@ -471,6 +472,7 @@ def voter_counts(model: Model) -> set[int]:
     return {len(region.peers) for region in model.regions.values()}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", SEEDS[:4])
 def test_regions_get_replicas_on_stores_that_join(seed: int) -> None:
     """One node founds the cluster, and others join."""
@@ -549,6 +551,7 @@ def busiest_share(model: Model) -> float:
     return max(loads.values()) / sum(loads.values())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_workers_of_a_node_share_its_load(seed: int) -> None:
     model = Model(seed, stores=1 + 2 * (seed % 2), regions=16, replicas=1 + 2 * (seed % 2), workers=4)
@@ -579,6 +582,7 @@ def test_replicas_of_an_idle_node_do_not_move() -> None:
 # ---- merges ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_small_neighbours_with_few_requests_are_merged(seed: int) -> None:
     model = Model(seed, stores=3, regions=20, replicas=3, workers=2)
@@ -621,6 +625,7 @@ def test_regions_with_a_replica_on_a_silent_store_are_not_merged() -> None:
 # ---- all together ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", SEEDS[:3])
 def test_all_schedulers_together_come_to_rest(seed: int) -> None:
     model = Model(seed, stores=3 + seed % 4, regions=3 + seed % 7, replicas=(3, 1, 2)[seed % 3], workers=1 + seed % 4)

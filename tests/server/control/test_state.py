@@ -327,6 +327,7 @@ commands = st.one_of(
 )
 
 
+@pytest.mark.soak
 @settings(max_examples=300, deadline=None)
 @given(log=st.lists(commands, max_size=30), restart_at=st.integers(0, 30))
 def test_replicas_engines_and_snapshots_agree_after_any_commands(log: list[ControlCommand], restart_at: int) -> None:

@@ -4,6 +4,7 @@ from collections.abc import Set
 from itertools import product
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -188,6 +189,7 @@ moves = st.builds(
 )
 
 
+@pytest.mark.soak
 @settings(max_examples=300, deadline=None)
 @given(log=st.lists(st.one_of(events, joins, moves), max_size=40), restart_at=st.integers(0, 40))
 def test_ids_are_never_used_again_and_addresses_never_shared_after_any_commands(

@@ -373,6 +373,7 @@ def test_the_model_gives_the_same_answers(sequence: list[Draw]) -> None:
         mirror.ask(ChangesRequest(E, b"", b"", after, until, 9, previous=bool(at & 1)), Ts(0), Ts(0))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_the_model_gives_the_same_answers_over_long_histories(seed: int) -> None:
     """In these histories, the safe point has passed many of the writes."""
@@ -394,6 +395,7 @@ def byte_of(rng: Random) -> int:
     return rng.randrange(256)
 
 
+@pytest.mark.soak
 @fast
 @given(draws)
 def test_an_answered_read_never_changes(sequence: list[Draw]) -> None:

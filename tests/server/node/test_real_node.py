@@ -42,6 +42,7 @@ def test_a_node_has_one_router_one_manifest_and_its_workers(single: LocalCluster
     assert [worker.pid for worker in status.workers] == [process.pid for process in node.children("worker")]
 
 
+@pytest.mark.soak
 def test_the_run_directory_is_found_before_the_router_has_reported(single: LocalCluster) -> None:
     """Commands that change settings need the run directory, and must work as soon as the node is ready."""
     answer = single.status(single.nodes[0])
@@ -51,6 +52,7 @@ def test_the_run_directory_is_found_before_the_router_has_reported(single: Local
     assert run_dir_of(found.router) == single.run_root / "n1"
 
 
+@pytest.mark.soak
 def test_the_first_log_lines_show_what_the_node_serves(single: LocalCluster) -> None:
     wait_until(lambda: "ready    2/2 workers" in single.nodes[0].log_path.read_text(), "the ready line")
     text = single.nodes[0].log_path.read_text()
@@ -65,6 +67,7 @@ def test_the_run_directory_is_private(single: LocalCluster) -> None:
     assert (run_dir / "pid").read_text().strip() == str(single.nodes[0].pid)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["worker", "router", "manifest"])
 def test_a_killed_process_is_restarted_and_no_data_are_lost(single: LocalCluster, kind: str) -> None:
     with nokv.Client(single.url, timeout=20.0) as db:
@@ -79,6 +82,7 @@ def test_a_killed_process_is_restarted_and_no_data_are_lost(single: LocalCluster
         assert all(db.get(b"%d-key" % number) == b"after" for number in range(40))
 
 
+@pytest.mark.soak
 def test_after_a_drain_and_a_restart_all_data_are_there(single: LocalCluster) -> None:
     node = single.nodes[0]
     with nokv.Client(single.url, timeout=20.0) as db:
@@ -113,6 +117,7 @@ def test_sigusr1_prints_the_stacks_of_all_processes(single: LocalCluster) -> Non
     assert node.is_running()
 
 
+@pytest.mark.soak
 def test_a_second_node_on_the_same_data_is_refused(single: LocalCluster) -> None:
     done = start_and_wait(
         *("--data-dir", str(single.data_root / "node-1")),
@@ -134,6 +139,7 @@ def test_a_port_in_use_is_reported_before_any_process_starts(tmp_path: Path, cap
     assert address in capfd.readouterr().err
 
 
+@pytest.mark.soak
 def test_another_store_id_on_the_same_data_is_refused(tmp_path: Path) -> None:
     with LocalCluster(nodes=1, data_dir=tmp_path) as cluster:
         topology = json.loads(cluster.topology_path.read_text())
@@ -150,6 +156,7 @@ def test_another_store_id_on_the_same_data_is_refused(tmp_path: Path) -> None:
         assert done.returncode == EXIT_DATA_DIR, done.stderr
 
 
+@pytest.mark.soak
 def test_the_regions_of_a_stopped_node_can_be_listed(single: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["regions", "--data-dir", str(single.data_root / "node-1"), "--json"]
     assert run(nokv_node, "nokv-node", arguments) == EXIT_DATA_DIR, "a running node's directory is locked"

@@ -234,6 +234,7 @@ def check_whole(member: Member, before: dict[int, Entry]) -> None:
     assert member.raft.log.last_index() == last + 1
 
 
+@pytest.mark.soak
 @settings(max_examples=500, deadline=None)
 @given(st.sampled_from(STATES), options, st.lists(messages(), min_size=1, max_size=5), st.booleans())
 def test_a_node_refuses_or_handles_any_message(

@@ -54,5 +54,6 @@ def test_numbers_of_regions_out_of_range_are_refused(count: int) -> None:
         split_keys(count)
 
 
+@pytest.mark.soak
 def test_the_largest_number_of_regions_has_distinct_split_keys() -> None:
     assert len(set(split_keys(REGIONS_MAX))) == REGIONS_MAX - 1

@@ -89,6 +89,7 @@ def any_route(draw: st.DrawFn) -> RegionRoute:
     )  # fmt: skip
 
 
+@pytest.mark.soak
 @settings(max_examples=300, deadline=None)
 @given(st.lists(any_route(), max_size=30))
 def test_the_table_gives_the_same_answers_as_a_simple_list(routes: list[RegionRoute]) -> None:

@@ -117,6 +117,7 @@ def feed(rng: random.Random, d: Dispatcher, shell: Shell, frames: int) -> None:
             shell.run_pass()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", [1, 2])
 def test_mutated_traffic_raises_nothing_and_memory_stays_bounded(seed: int) -> None:
     rng = random.Random(seed)
@@ -158,6 +159,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
     assert fingerprint() == fingerprint()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(5))
 def test_every_request_is_forwarded_once_or_answered_once(seed: int) -> None:
     """Clients send valid requests to workers that are sometimes full or missing. No request is lost or duplicated."""

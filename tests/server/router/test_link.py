@@ -41,6 +41,7 @@ def collect(receive: Callable[[], list[list[bytes]]], count: int) -> list[list[b
     return found
 
 
+@pytest.mark.soak
 def test_messages_of_any_shape_arrive_whole_and_in_order(path: str) -> None:
     random = Random(5)
     links, end = links_at(path, 10_000), end_at(path, waiting_max=10_000)

@@ -98,6 +98,7 @@ def test_requests_with_an_unknown_region_or_invalid_bytes_are_answered(rig: Rig)
     assert served(client, worker, get(6, 1)), "the connection must still work after an invalid message"
 
 
+@pytest.mark.soak
 def test_no_kind_is_accepted_on_the_wrong_plane(rig: Rig) -> None:
     """The test sends all 256 kinds from clients and from stores. A frame whose kind the sender may not use reaches no
     process of the node."""

@@ -161,6 +161,7 @@ def test_encode_writes_learners_keys_and_optional_addresses() -> None:
     assert again.stores[0].http_addr == "127.0.0.1:7000"
 
 
+@pytest.mark.soak
 @given(
     st.recursive(
         st.none() | st.integers() | st.text(max_size=8),

@@ -222,6 +222,7 @@ def test_the_longest_key_is_stored(engine: Engine) -> None:
     assert engine.seek_back(CF.WRITE, b"") == (key, b"v")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(8))
 def test_both_engines_agree_under_random_operations(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

@@ -80,6 +80,7 @@ def test_a_replica_can_lead_after_it_has_installed_a_snapshot() -> None:
     cluster.leader()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("who", ["receiver", "sender", "both"])
 def test_a_transfer_completes_despite_random_crashes_of_either_end(seed: int, who: str) -> None:

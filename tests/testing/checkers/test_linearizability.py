@@ -245,6 +245,7 @@ def exact(operation: RegisterOperation, state: State) -> RegisterOperation:
             return operation
 
 
+@pytest.mark.sample(1)
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize(
     ("operations", "keys", "clients", "unknown"),

@@ -83,6 +83,7 @@ def test_every_workload_is_tested_and_every_planted_bug_has_a_workload_that_find
     assert [make().name for make in WORKLOADS.values()] == list(WORKLOADS)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", SMALL)
 def test_a_correct_store_gives_no_anomaly(name: str) -> None:
     unknown = 0

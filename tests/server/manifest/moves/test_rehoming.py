@@ -293,6 +293,7 @@ def test_replicas_can_move_to_other_workers_and_back() -> None:
         store.check(workers)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("old", "new", "then"), [(3, 1, 1), (3, 2, 3), (2, 3, 3), (2, 4, 2), (3, 2, 4), (2, 3, 1)])
 def test_a_power_failure_after_any_step_loses_no_replica(old: int, new: int, then: int) -> None:
     whole = Store(old, 5)
@@ -313,6 +314,7 @@ def test_a_power_failure_after_any_step_loses_no_replica(old: int, new: int, the
         store.check(then)
 
 
+@pytest.mark.soak
 def test_two_power_failures_in_a_row_lose_no_replica() -> None:
     rng = Random(3)
     for _ in range(150):
@@ -490,6 +492,7 @@ def test_all_replicas_of_a_worker_move_together_during_a_merge() -> None:
     assert stored_region(store.parts[WorkerId(0)].engine, frozen.id) == frozen
 
 
+@pytest.mark.soak
 def test_a_power_failure_does_not_separate_dependent_regions() -> None:
     for cut in range(80):
         store = Store(3, 6)

@@ -233,6 +233,7 @@ def test_at_most_voters_max_stores_vote_and_the_others_are_learners() -> None:
         cores.until(lambda at=at: cores.core(at).machine.state.snapshot() == leader.machine.state.snapshot())
 
 
+@pytest.mark.soak
 def test_a_dead_voter_is_replaced_so_that_another_store_can_fail() -> None:
     """With the dead voter there would be four voters, and all three living ones would be needed."""
     cores = Cores()
@@ -318,6 +319,7 @@ def test_a_store_stays_while_it_has_replicas_and_can_cancel() -> None:
     cores.until(lambda: states_of(cores)[3] is StoreState.TOMBSTONE)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("dead", [False, True])
 def test_a_store_that_gets_a_late_replica_stays_until_that_is_moved(dead: bool) -> None:
     """The new learner could become the only replica of the region, and would be lost with the store."""
@@ -393,6 +395,7 @@ def test_an_empty_store_stays_while_another_one_needs_it_to_leave() -> None:
     assert "store 2, which leaves too" in refused.reason
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("curve", [False, True])
 def test_a_dead_store_is_removed_and_ends_when_it_comes_back(curve: bool) -> None:
     cores = Cores()

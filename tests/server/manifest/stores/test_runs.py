@@ -118,6 +118,7 @@ def test_a_run_with_a_lower_number_than_the_registered_one_is_refused() -> None:
     assert refused.is_outdated and not refused.is_copy
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("others", [(), (2,)])
 def test_a_store_whose_disk_was_set_back_ends_before_it_votes(others: tuple[int, ...]) -> None:
     """If the disks of two of three stores were set back at once, the third store detects it, although it cannot become

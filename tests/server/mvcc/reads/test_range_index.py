@@ -94,6 +94,7 @@ def check(store: Store, rng: Random, now: int) -> None:
             assert list(store.found(ts, reverse=reverse, indexed=True)) == plain, (ts, reverse)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(12))
 def test_scans_with_and_without_the_index_find_the_same(seed: int) -> None:
     """A random sequence has puts, values that expire, deletions, locks, collected records, installed snapshots,

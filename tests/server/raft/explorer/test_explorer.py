@@ -15,6 +15,7 @@ FOUND_LATE = {"read_without_quorum": 123, "stored_in_any_term": 213, "two_change
 """Planted bugs that few seeds find -> a seed that finds them, which is tried first."""
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seeds", explorer.batches(range(SEEDS)), ids=str)
 def test_random_runs_break_no_rule_of_raft(seeds: range) -> None:
     """In the second phase of each run, the group also recovers from all faults."""
@@ -26,6 +27,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
         assert World(seed).run() == World(seed).run()
 
 
+@pytest.mark.soak
 def test_random_runs_elect_commit_restart_and_change_the_configuration() -> None:
     """Few runs get stuck for a known reason."""
     outcomes = [World(seed).run() for seed in range(40)]

@@ -100,6 +100,7 @@ def one_segment() -> tuple[bytes, list[int], list[States]]:
     return files[name], [offset for _, offset in ends[:count]], states[:count]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("step", [pytest.param(1, marks=pytest.mark.soak), 11])
 def test_a_tail_torn_at_any_byte_is_cut_off(one_segment: tuple[bytes, list[int], list[States]], step: int) -> None:
     """`./run soak` tries every byte. Each commit tries some of the bytes, and another test tries every
@@ -191,6 +192,7 @@ def assert_refused(files: dict[str, bytes], segment: int, offset: int | None = N
     return text
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("part", range(4))
 def test_a_flipped_bit_is_refused_with_its_position(part: int) -> None:
     rng = random.Random(100 + part)

@@ -367,6 +367,7 @@ def test_expired_locks_are_resolved_without_a_reader_or_a_safe_point(committed: 
         assert get(cluster, key) == (b"locked" if committed else None)
 
 
+@pytest.mark.soak
 def test_locks_of_a_transaction_with_heartbeats_are_kept() -> None:
     """A heartbeat extends the time to live of the primary lock only.
 
@@ -386,6 +387,7 @@ def test_locks_of_a_transaction_with_heartbeats_are_kept() -> None:
     assert locks_left(cluster) == 0
 
 
+@pytest.mark.soak
 def test_expired_locks_wait_for_the_oracle_and_for_the_status_of_the_transaction() -> None:
     cluster = make_cluster()
     start = cluster.timestamp()

@@ -83,6 +83,7 @@ def test_an_idle_region_hibernates_and_sends_no_messages() -> None:
     assert cluster.sent[Kind.GROUP_HEARTBEATS] <= expected + 6
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(6))
 def test_group_heartbeats_are_in_time_while_a_worker_begins_to_hibernate(seed: int) -> None:
     """The ticks of the worker become long. Heartbeats that waited for the end of such a tick would wake all other
@@ -217,6 +218,7 @@ def mixed(*outdated: int, ticks: int = TICKS) -> tuple[Cluster, int]:
     return cluster, leader
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("ticks", [1, 5, 40])
 @pytest.mark.parametrize("outdated", [(1,), (2,), (1, 2, 3)])
 def test_a_region_with_older_nodes_hibernates_after_the_configured_ticks(outdated: tuple[int, ...], ticks: int) -> None:
@@ -434,6 +436,7 @@ def test_visits_without_work_do_not_wake_replicas() -> None:
     assert [cluster.core(store_id).hibernation.woken for store_id in (1, 2, 3)] == woken
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("delay_ms", [1, 40, 130, 260])
 def test_replicas_hibernate_on_slow_links(delay_ms: int) -> None:
     cluster = Cluster(config=CONFIG)
@@ -450,6 +453,7 @@ def test_replicas_hibernate_on_slow_links(delay_ms: int) -> None:
 # ---- failed leaders -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("how", ["crash", "cut", "pause"])
 def test_followers_wake_up_and_elect_a_leader_when_theirs_is_silent(how: str, seed: int) -> None:
@@ -531,6 +535,7 @@ def deliver(cluster: Cluster, store_id: int, source: int, *notes: GroupMessage, 
     cluster.run(1)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("outdated", [False, True])
 @pytest.mark.parametrize(
     "change",
@@ -587,6 +592,7 @@ def test_invalid_group_heartbeats_are_refused_and_counted() -> None:
     assert all_hibernate(cluster)
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("woken_after_ms", [0, 1, 250, 650, 5000])
 @pytest.mark.parametrize("delay_ms", [1, 150, 395])
 def test_a_voter_that_wakes_up_has_not_counted_too_many_ticks(woken_after_ms: int, delay_ms: int) -> None:

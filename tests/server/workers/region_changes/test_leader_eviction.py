@@ -77,6 +77,7 @@ def test_occasional_slow_syncs_cause_no_transfer() -> None:
     assert terms(cluster) == before
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("slow_ms", [300, 800])
 def test_a_store_with_a_slow_disk_loses_its_leaderships_and_gets_none_back(slow_ms: int) -> None:
     cluster = Cluster()
@@ -91,6 +92,7 @@ def test_a_store_with_a_slow_disk_loses_its_leaderships_and_gets_none_back(slow_
     assert cluster.core(leader).host.leader_eviction.slow
 
 
+@pytest.mark.soak
 def test_a_disk_counts_as_fast_again_after_a_longer_time() -> None:
     cluster = Cluster()
     leader = cluster.leader()
@@ -146,6 +148,7 @@ class TrueSyncs(Cluster):
         super()._run_once(store)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("slow_ms", [300, 700])
 def test_equally_slow_disks_cause_no_transfer(slow_ms: int) -> None:
     cluster = TrueSyncs()
@@ -157,6 +160,7 @@ def test_equally_slow_disks_cause_no_transfer(slow_ms: int) -> None:
     assert terms(cluster) == before
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("apart_ms", [0, 1000, 1900])
 def test_simultaneously_blocked_disks_cause_no_transfer(apart_ms: int) -> None:
     """A transfer of a leadership needs more syncs. If a follower's sync ends first, the follower has more of the log
@@ -227,6 +231,7 @@ def test_a_follower_with_a_full_disk_refers_clients_to_the_leader() -> None:
     assert refusal.leader_store == leader
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("full", [2, 3])
 def test_leaderships_stay_if_a_majority_of_the_disks_is_full(full: int) -> None:
     cluster = Cluster()

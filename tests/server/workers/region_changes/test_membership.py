@@ -178,6 +178,7 @@ def test_a_learner_does_not_count_for_the_quorum() -> None:
     assert cluster.read(b"company") == b"v"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_joint_configuration_survives_a_crash_of_all_stores(seed: int) -> None:
     """The next leader leaves the joint configuration."""

@@ -64,6 +64,7 @@ def check(cluster: MemberCluster, old: int) -> None:
     assert first == second == third
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("power", [False, True], ids=["kill", "power"])
 @pytest.mark.parametrize("who", ["leader", "follower", "all", "leader twice"])
 @pytest.mark.parametrize("name", MEMBER_SITES)

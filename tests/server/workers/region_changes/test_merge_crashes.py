@@ -44,6 +44,7 @@ def check_one_region(cluster: Cluster) -> None:
         assert get(cluster, key) == b"new"
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("who", ["leader", "follower", "all"])
 @pytest.mark.parametrize("name", [name for name in MERGE_SITES if name not in ("merge.rollback", "merge.supplied")])
 def test_a_merge_completes_despite_a_crash_at_each_step(name: str, who: str) -> None:

@@ -549,6 +549,7 @@ def test_new_leaders_of_both_regions_complete_a_merge() -> None:
     assert get(cluster, b"a") == b"old"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("who", ["one", "all"])
 def test_random_crashes_during_merges_and_splits_lose_no_data(seed: int, who: str) -> None:

@@ -306,6 +306,7 @@ def test_an_assigned_region_is_not_created_while_its_keys_belong_to_another_repl
     assert [replica.region_id for replica in replicas_on(cluster, leader)] == [1]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("who", ["one", "all"])
 def test_random_crashes_during_splits_lose_no_data(seed: int, who: str) -> None:

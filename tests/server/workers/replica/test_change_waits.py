@@ -1,5 +1,7 @@
 """Leaders answer clients that wait for changes, and record recent changes only while there are such clients."""
 
+import pytest
+
 from nokv.proto import errors, kv
 from nokv.proto.changes import AwaitChangeReply, AwaitChangeRequest, decode_await_reply
 from nokv.proto.frame import Kind
@@ -96,6 +98,7 @@ def test_a_split_answers_waiting_requests_and_refuses_those_with_the_old_epoch()
     assert isinstance(cluster.answer(wait(cluster)).detail, errors.EpochNotMatch)
 
 
+@pytest.mark.soak
 def test_nothing_is_recorded_without_clients_that_wait() -> None:
     cluster = Cluster()
     cluster.leader()

@@ -63,7 +63,7 @@ def mark_cases_outside_samples(items: list[pytest.Item]) -> None:
     """Mark the cases that only `./run soak` runs. A sample is spread evenly over the cases of its test."""
     cases_of: defaultdict[tuple[str, int], list[pytest.Item]] = defaultdict(list)
     for item in items:
-        if sample := item.get_closest_marker("sample"):
+        if (sample := item.get_closest_marker("sample")) and not item.get_closest_marker("soak"):
             cases_of[item.nodeid.partition("[")[0], sample.args[0]].append(item)
     for (_test, count), cases in cases_of.items():
         sampled = {(2 * part + 1) * len(cases) // (2 * count) for part in range(count)}

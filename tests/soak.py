@@ -103,29 +103,29 @@ def chaos(rng: Random) -> Iterator[Command]:
 
 def long_computations(rng: Random) -> Iterator[Command]:
     """Run each test without real processes that is marked `soak` once."""
-    names = tests_marked("soak and not processes")
-    rng.shuffle(names)
+    files = tests_marked("soak and not processes")
+    rng.shuffle(files)
+    names = [name for file in files for name in file]
     for at in range(0, len(names), COMPUTATIONS_AT_ONCE):
         seed = f"--hypothesis-seed={rng.randrange(SEED_MAX)}"
-        yield ".venv/bin/pytest", "-q", seed, *sorted(names[at : at + COMPUTATIONS_AT_ONCE])
+        yield ".venv/bin/pytest", "-q", seed, *names[at : at + COMPUTATIONS_AT_ONCE]
 
 
 def long_tests(rng: Random) -> Iterator[Command]:
     """Run each test with real processes that is marked `soak` once."""
-    pieces: list[list[str]] = []
-    for _file, group in groupby(tests_marked("soak and processes"), key=lambda name: name.partition("::")[0]):
-        names = list(group)
-        pieces += [names[at : at + TESTS_AT_ONCE] for at in range(0, len(names), TESTS_AT_ONCE)]
+    files = tests_marked("soak and processes")
+    pieces = [names[at : at + TESTS_AT_ONCE] for names in files for at in range(0, len(names), TESTS_AT_ONCE)]
     rng.shuffle(pieces)
     for names in pieces:
         yield ".venv/bin/pytest", "-q", *names
 
 
-def tests_marked(expression: str) -> list[str]:
-    """The names of the tests whose marks match an expression of pytest."""
+def tests_marked(expression: str) -> list[list[str]]:
+    """The names of the tests whose marks match an expression of pytest, grouped by file."""
     command = (".venv/bin/pytest", "-q", "--collect-only", "-m", expression)
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    return [line for line in done.stdout.splitlines() if line.startswith("tests/") and "::" in line]
+    names = [line for line in done.stdout.splitlines() if line.startswith("tests/") and "::" in line]
+    return [list(group) for _file, group in groupby(names, key=lambda name: name.partition("::")[0])]
 
 
 def files_with(text: str) -> list[str]:

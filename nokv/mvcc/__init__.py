@@ -23,7 +23,7 @@ Vocabulary
 - *safe point*: no read uses a timestamp below it, and no lock below it exists when garbage collection begins.
 
 Where the records are (bytes in records/encoding.py, keys in nokv.storage.keys)
-----------------------------------------------------------------------
+-------------------------------------------------------------------------------
     LOCK     key                the lock; a key has at most one
     WRITE    key, commit_ts     the commit record: kind, start_ts, and the value if it has at most 255 bytes
     DEFAULT  key, start_ts      the transaction record: a long value; or a rollback record; or, for a write that was

@@ -55,8 +55,14 @@ class ClientProcess:
             self._process.wait()
 
     def ask_to_stop(self) -> None:
-        """Send SIGTERM: the clients finish their operations and look up unknown outcomes."""
-        self._process.terminate()
+        """Send SIGTERM: the clients finish their operations and look up unknown outcomes.
+
+        A process that has no history file yet is killed instead. It has no operations, and cannot handle the signal.
+        """
+        if self._path.exists():
+            self._process.terminate()
+        else:
+            self.kill()
 
     def wait(self, timeout_s: float) -> int | None:
         """Wait for the exit code. None: it still ran after `timeout_s` and was killed."""

@@ -29,7 +29,7 @@ from nokv.mvcc.records import (
     encode_value_record,
 )
 from nokv.mvcc.two_phase.commit import expiry_ms
-from nokv.mvcc.two_phase.prewrite import KIND_OF, NEEDS_ABSENCE, is_short_put
+from nokv.mvcc.two_phase.prewrite import KIND_OF, NEEDS_ABSENCE
 from nokv.mvcc.two_phase.rollback import write_rollback_record
 from nokv.proto.errors import AlreadyExists, KeyIsLocked, SnapshotTooOld, WriteConflict
 from nokv.proto.ids import Ts
@@ -38,6 +38,7 @@ from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import encode_key, encode_ts
 
 _WRITE: Final = ColumnFamily.WRITE
+_PUT: Final = MutationOp.PUT
 OnePhaseRefusal = KeyIsLocked | WriteConflict | AlreadyExists | SnapshotTooOld
 
 
@@ -153,7 +154,10 @@ def _existence(
 
 def are_short_puts(request: OnePhaseRequest) -> bool:
     """Whether the request consists of puts of short values that do not expire."""
-    return all(map(is_short_put, request.mutations))
+    for mutation in request.mutations:
+        if mutation.op is not _PUT or mutation.ttl_ms or len(mutation.value) > SHORT_VALUE_BYTES_MAX:
+            return False
+    return True
 
 
 def commit_short_puts(engine: Engine, mutations: Sequence[Mutation], start_ts: Ts, commit_ts: Ts) -> bool:

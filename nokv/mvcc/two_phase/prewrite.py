@@ -6,7 +6,6 @@ it until the outcome of the primary is known (Percolator, figure 6).
 - An existing lock of the same transaction is not changed.
 """
 
-from collections.abc import Iterable
 from typing import Final
 
 from nokv.mvcc.key_state import KeyState, are_uncontended, locked_error, read_key_state
@@ -27,9 +26,6 @@ KIND_OF: Final = {
 NEEDS_ABSENCE: Final = frozenset({MutationOp.INSERT, MutationOp.CHECK_NOT_EXISTS})
 """Mutations that are refused if the key has a value."""
 
-_LOCK: Final = ColumnFamily.LOCK
-_PUT: Final = MutationOp.PUT
-
 
 def prewrite(
     engine: Engine, request: PrewriteRequest, *, commit_ts: Ts = NO_TS, safe_point: Ts = NO_TS
@@ -49,7 +45,8 @@ def prewrite(
         and not any(mutation.op in NEEDS_ABSENCE for mutation in request.mutations)
         and are_uncontended(engine, keys, request.start_ts)
     ):
-        _lock_all(engine, request, zip(request.mutations, keys, strict=True), min_commit_ts)
+        for mutation, key in zip(request.mutations, keys, strict=True):
+            _lock(engine, request, mutation, key, min_commit_ts)
         return PrewriteReply((), min_commit_ts) if request.assign_min_commit_ts else PrewriteReply()
     states = [read_key_state(engine, mutation.key, request.start_ts) for mutation in request.mutations]
     errors = [
@@ -62,8 +59,9 @@ def prewrite(
     missing = [pair for pair in zip(request.mutations, states, strict=True) if not pair[1].locked_by_self]
     if missing and request.start_ts < safe_point:
         return SnapshotTooOld(request.start_ts, safe_point)
-    locked = [(mutation, state.encoded) for mutation, state in missing if mutation.op in KIND_OF]
-    _lock_all(engine, request, locked, min_commit_ts)
+    for mutation, state in missing:
+        if mutation.op is not MutationOp.CHECK_NOT_EXISTS:
+            _lock(engine, request, mutation, state.encoded, min_commit_ts)
     if not request.assign_min_commit_ts:
         return PrewriteReply()
     # A repeated request returns the min_commit_ts of the existing locks, which is still safe: every read since the
@@ -86,31 +84,6 @@ def _refusal(reader: Reader, request: PrewriteRequest, mutation: Mutation, state
     return None
 
 
-def is_short_put(mutation: Mutation) -> bool:
-    """Whether a mutation puts a short value that does not expire."""
-    return mutation.op is _PUT and not mutation.ttl_ms and len(mutation.value) <= SHORT_VALUE_BYTES_MAX
-
-
-def _lock_all(
-    engine: Engine, request: PrewriteRequest, locked: Iterable[tuple[Mutation, bytes]], min_commit_ts: Ts
-) -> None:
-    """Write the locks of mutations, which are given with their encoded keys.
-
-    The locks of short puts differ only in the value at their end, so the rest is encoded once (case `put-many` of the
-    benchmarks).
-    """
-    without_value = encode_lock(
-        LockRecord(
-            WriteKind.PUT, request.primary, request.start_ts, request.lock_ttl_ms, min_commit_ts, request.txn_size, b""
-        )
-    )
-    for mutation, encoded in locked:
-        if is_short_put(mutation):
-            engine.put(_LOCK, encoded, without_value + mutation.value)
-        else:
-            _lock(engine, request, mutation, encoded, min_commit_ts)
-
-
 def _lock(engine: Engine, request: PrewriteRequest, mutation: Mutation, encoded: bytes, min_commit_ts: Ts) -> None:
     kind = KIND_OF[mutation.op]
     value = mutation.value if kind is WriteKind.PUT else None
@@ -127,4 +100,4 @@ def _lock(engine: Engine, request: PrewriteRequest, mutation: Mutation, encoded:
         value=value,
         value_ttl_ms=mutation.ttl_ms if kind is WriteKind.PUT else 0,
     )
-    engine.put(_LOCK, encoded, encode_lock(lock))
+    engine.put(ColumnFamily.LOCK, encoded, encode_lock(lock))

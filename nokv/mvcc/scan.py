@@ -16,7 +16,7 @@ from typing import Final
 
 from nokv.mvcc.key_state import StoredCommit, locked_error, read_value, seek_commit, visible_version
 from nokv.mvcc.reader import blocks
-from nokv.mvcc.records import decode_commit, decode_lock, is_permanent_put, permanent_short_value
+from nokv.mvcc.records import decode_commit, decode_lock, is_deletion, is_permanent_put, permanent_short_value
 from nokv.mvcc.scan_index.range_index import RangeIndex
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, Ts
@@ -154,7 +154,7 @@ class _Skips:
     def beyond(self, encoded: bytes, raw: bytes, *, reverse: bool = False) -> tuple[bytes, int]:
         """The key at which the scan continues after a key with this commit record, and the number of records that the
         search has read. b"": the scan continues at the next key."""
-        if self._index is None or decode_commit(raw).has_value_at(self.ts):
+        if self._index is None or _has_value(raw, self.ts):
             self.dead = 0
             return b"", 0
         if not self.dead:
@@ -166,6 +166,11 @@ class _Skips:
             return found, 0
         looked = self._index.explore(encoded)
         return skip(encoded, self.ts), looked
+
+
+def _has_value(raw: bytes, ts: Ts) -> bool:
+    """`CommitRecord.has_value_at` for the bytes of a record. Deletions and permanent values need not be decoded."""
+    return is_permanent_put(raw) or (not is_deletion(raw) and decode_commit(raw).has_value_at(ts))
 
 
 def _versions_up(reader: Reader, low: bytes, high: bytes, skips: _Skips) -> Iterator[Found]:

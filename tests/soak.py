@@ -27,7 +27,7 @@ SEED_MAX = 1_000_000_000
 TESTS_AT_ONCE = 4
 """Number of tests of one file that run together and share its cluster."""
 COMPUTATIONS_AT_ONCE = 40
-"""Number of tests without processes that run together, in about a minute. So an hour is enough for all of them."""
+"""Number of tests without processes that run together. They take about a minute."""
 STEP_S_MAX = 1200.0
 """Limit for one command. Most commands take less than a minute, so one that exceeds the limit hangs."""
 NO_TESTS = 5

@@ -1,6 +1,6 @@
 """The three kinds of records as objects: locks, commit records and transaction records.
 
-They are apart from their encoding, because a module with a Struct cannot be compiled
+Their encoding is in a separate module, because a module with a Struct cannot be compiled
 (docs/contributing/compiled-modules.md).
 """
 

@@ -9,7 +9,7 @@ from nokv.testing.lost_writes.writers import key_of
 from ops.bench.comparison.cases import Layout
 
 READ_KEYS_MAX: Final = 100_000
-"""Of more keys, only so many are read, which takes a few seconds. Replicas are compared completely."""
+"""Maximum number of keys that are read, which takes a few seconds. Replicas are compared completely."""
 SETTLE_S_PER_REGION: Final = 0.1
 """Further time to compare the replicas. Regions that apply an entry while they are compared need a second attempt."""
 

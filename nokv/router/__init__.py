@@ -13,6 +13,7 @@ region to the node's workers and its manifest, without decoding their bodies.
 - `client_hello`  checks the first frame of clients and peers: protocol, cluster and store ids (pure)
 - `auth`          decides which CURVE keys may connect (pure)
 - `curve`         key files and key pairs
+- `allow_lists`   follows changes of the lists of allowed keys
 - `sockets`       creates all sockets, with all options set explicitly
 - `link`          messages over a Unix socket between the router and each process of the node
 - `loop`          polls the sockets, reads, dispatches, and sends

@@ -17,15 +17,15 @@ import resource
 import select
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Final
 
 import zmq
 
 from nokv.config import NodeConfig
 from nokv.proto.control import Routing
-from nokv.router.auth import Allowed, Gate
-from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW, KeyFileError, allow_stamp, read_allow_list
+from nokv.router.allow_lists import AllowLists
+from nokv.router.auth import Gate
+from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW
 from nokv.router.dispatch import Dispatcher
 from nokv.router.link import LinkClosedError
 from nokv.router.refusals import RefusalLog
@@ -65,7 +65,7 @@ class Loop:
     ) -> None:
         """Create the loop and read the allow files. `status_file` is written once a second."""
         self._limits: Final = config.router
-        self._curve_dir: Final = config.curve.dir
+        self._allow_lists: Final = AllowLists(config.curve.dir) if config.curve.dir else None
         self._sockets: Final = sockets
         self._dispatcher: Final = dispatcher
         self._gate: Final = gate
@@ -80,10 +80,6 @@ class Loop:
         self._busy_ns = 0
         self._next_report_ms = 0
         self._connections = 0
-        self._allow_stamp: tuple[tuple[int, int, int], ...] = ()
-        self._refused_stamp: tuple[tuple[int, int, int], ...] = ()
-        self._listed: dict[str, tuple[Allowed, ...]] = {CLIENTS_ALLOW: (), PEERS_ALLOW: ()}
-        """The valid entries of the allow files, by the name of the file."""
         self._pushed_keys: Routing | None = None
 
         self._client_fd: Final = sockets.client.fileno()
@@ -291,35 +287,9 @@ class Loop:
         )
 
     def _read_allow_files(self) -> None:
-        """Read the allow files again if they have changed. If a file cannot be read, its old entries remain valid, and
-        the router tries again."""
-        if not self._curve_dir:
-            return
-        stamp = allow_stamp(self._curve_dir)
-        if stamp == self._allow_stamp:
-            return
-        is_new = stamp != self._refused_stamp
-        complete = True
-        for name, before in self._listed.items():
-            try:
-                found = read_allow_list(Path(self._curve_dir) / name, before)
-            except KeyFileError as error:
-                complete = False
-                if is_new:
-                    log.error("allowed keys not changed: %s", error)
-                continue
-            self._listed[name] = found.entries
-            if is_new:
-                for fault in found.faults:
-                    log.error("allowed keys: %s", fault)
-        clients, peers = self._listed[CLIENTS_ALLOW], self._listed[PEERS_ALLOW]
-        self._gate.set_files(clients, peers)
-        if complete:
-            self._allow_stamp = stamp
-        else:
-            self._refused_stamp = stamp
-        if is_new:
-            log.info("allowed keys: %d clients, %d peers", len(clients), len(peers))
+        lists = self._allow_lists
+        if lists is not None and lists.refresh():
+            self._gate.set_files(lists.entries[CLIENTS_ALLOW], lists.entries[PEERS_ALLOW])
 
     def _take_pushed_keys(self) -> None:
         routing = self._dispatcher.routing

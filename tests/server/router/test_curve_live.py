@@ -56,6 +56,12 @@ def gets_in(rig: Rig, keys: KeyPair | None, **options: object) -> bool:
     return answered
 
 
+def replace_clients(folder: Path, text: str) -> None:
+    """Replace the list in one step. Otherwise the router, which checks it every 20 ms, could find it empty twice."""
+    (folder / "new").write_text(text)
+    (folder / "new").replace(folder / CLIENTS_ALLOW)
+
+
 def test_both_planes_use_curve(rig: Rig) -> None:
     assert rig.keys is not None
     for plane, domain in ((rig.sockets.client, b"client"), (rig.sockets.peer, b"peer")):
@@ -145,7 +151,7 @@ def test_keys_can_be_added_and_removed_without_a_restart(rig: Rig, folder: Path)
     allow(folder / CLIENTS_ALLOW, STRANGER.public.decode())
     wait_until(lambda: gets_in(rig, STRANGER), "the router accepts the key that was added to the file")
 
-    (folder / CLIENTS_ALLOW).write_text("# nobody\n")
+    replace_clients(folder, "# nobody\n")
     wait_until(lambda: not gets_in(rig, CLIENT), "the router refuses the key that was removed from the file")
     manifest.send(*routing_message(routing(client_keys=(CLIENT.public.decode(),)))[1:])
     wait_until(lambda: gets_in(rig, CLIENT), "the router accepts the key from the manifest")
@@ -154,7 +160,7 @@ def test_keys_can_be_added_and_removed_without_a_restart(rig: Rig, folder: Path)
 
 def test_a_damaged_list_changes_nothing(rig: Rig, folder: Path, caplog: pytest.LogCaptureFixture) -> None:
     rig.manifest()
-    (folder / CLIENTS_ALLOW).write_text("garbage\n")
+    replace_clients(folder, "garbage\n")
     wait_until(lambda: "not changed" in caplog.text, "the router logs that the file is invalid")
     assert gets_in(rig, CLIENT)
 
@@ -163,7 +169,7 @@ def test_an_invalid_line_concerns_only_its_own_key(rig: Rig, folder: Path, caplo
     rig.manifest()
     allow(folder / CLIENTS_ALLOW, STRANGER.public.decode())
     wait_until(lambda: gets_in(rig, STRANGER), "the file is read again")
-    (folder / CLIENTS_ALLOW).write_text(f"{CLIENT.public.decode()}\n{STRANGER.public.decode()} UNTIL=2020-12-31\n")
+    replace_clients(folder, f"{CLIENT.public.decode()}\n{STRANGER.public.decode()} UNTIL=2020-12-31\n")
     wait_until(lambda: not gets_in(rig, STRANGER), "the key is withdrawn")
     assert gets_in(rig, CLIENT)
     assert "clients.allow:2: " in caplog.text
@@ -171,7 +177,7 @@ def test_an_invalid_line_concerns_only_its_own_key(rig: Rig, folder: Path, caplo
 
 def test_an_expired_key_is_refused(rig: Rig, folder: Path) -> None:
     rig.manifest()
-    (folder / CLIENTS_ALLOW).write_text("")
+    replace_clients(folder, "")
     allow(folder / CLIENTS_ALLOW, CLIENT.public.decode(), until=date(2020, 1, 1))
     allow(folder / CLIENTS_ALLOW, STRANGER.public.decode(), until=date(2100, 1, 1))
     wait_until(lambda: gets_in(rig, STRANGER), "the router accepts the key that is still valid")

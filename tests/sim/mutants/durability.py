@@ -94,7 +94,7 @@ def written_counts_as_durable() -> Patches:
     return [patch.object(ReplicaHost, "checkpoint_written", patched)]
 
 
-@mutant(faults="process", workload="registers", seed=6)
+@mutant(faults="process", workload="registers", seed=6, seconds=9)
 def segment_dropped_too_early() -> Patches:
     """A log segment is removed although some of its entries are still needed."""
 

@@ -25,7 +25,7 @@ def heartbeat_into_a_checkpoint() -> Patches:
     return [patch.object(Processes, "heartbeat", patched)]
 
 
-@mutant(faults="", workload="registers")
+@mutant(faults="", workload="registers", seed=18, seconds=8)
 def compaction_never_ends() -> Patches:
     """The log entry that truncates logs counts as pending for ever, so small writes are never proposed again."""
     complete = Pipeline.complete
@@ -46,7 +46,7 @@ def old_answer_of_the_oracle() -> Patches:
     return [patch.object(FutureTimestampCheck, "is_refuted", patched)]
 
 
-@mutant(faults="change-members,net", workload="bank", seed=62)
+@mutant(faults="change-members,net", workload="bank", seed=62, seconds=9)
 def delivery_of_a_snapshot_not_reported() -> Patches:
     """A leader never sends anything to a follower again if the follower's next entry is removed from the log while the
     follower receives a snapshot."""

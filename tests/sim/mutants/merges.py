@@ -58,7 +58,7 @@ def merging_forgotten_at_restart() -> Patches:
     return [patch.object(worker, "stored_region", patched)]
 
 
-@mutant(faults=CHANGES + ",net,process", workload="bank", seed=8)
+@mutant(faults=CHANGES + ",net,process", workload="bank", seed=123, seconds=8)
 def target_does_not_wait_for_the_source() -> Patches:
     """A store commits a merge although its replica of the source region lacks entries."""
 
@@ -78,7 +78,7 @@ def target_does_not_wait_for_the_source() -> Patches:
     ]
 
 
-@mutant(faults=CHANGES, workload="bank", seed=1)
+@mutant(faults=CHANGES, workload="bank", seed=1, seconds=5)
 def rollback_without_proof() -> Patches:
     """The leader of the source region rolls a merge back while the target region may still commit it."""
     return [patch.object(merges, "never_commits", lambda merging, target: True)]

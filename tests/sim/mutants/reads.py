@@ -17,7 +17,7 @@ from tests.sim.environment.process import LoopProcess
 from tests.sim.mutants.kinds import Patches, mutant
 
 
-@mutant(faults="transfer-cut,kill-client", workload="hot", seed=1)
+@mutant(faults="transfer-cut,kill-client", workload="hot", seed=96, seconds=8)
 def lease_kept_on_transfer() -> Patches:
     """A leader continues to use its lease after it has asked another replica to start an election."""
     return [patch.object(Lease, "void", lambda self, term: None)]
@@ -89,7 +89,7 @@ def votes_right_after_a_restart() -> Patches:
     return [patch.object(Replica, "step", patched)]
 
 
-@mutant(faults="isolate,partial,slow-link", workload="hot", seed=2)
+@mutant(faults="isolate,partial,slow-link", workload="hot", seed=2, seconds=5)
 def followers_answer_unproven() -> Patches:
     """A follower answers reads without asking the leader for the index that it must have applied."""
     add = ReadQueue.add

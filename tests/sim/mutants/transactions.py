@@ -20,7 +20,7 @@ from nokv.workers.replica.proposals import Proposals
 from tests.sim.mutants.kinds import Patches, mutant
 
 
-@mutant(faults="process,net", workload="bank")
+@mutant(faults="process,net", workload="bank", seed=96, seconds=8)
 def rollback_over_a_commit() -> Patches:
     """A rollback also removes the data of a committed transaction."""
     undo = rollback.rollback
@@ -51,7 +51,7 @@ def _forget(engine: Engine, key: bytes, start_ts: Ts) -> None:
         engine.delete(ColumnFamily.WRITE, encoded + keys.encode_ts(outcome))
 
 
-@mutant(faults="net", workload="bank", seed=1)
+@mutant(faults="net", workload="bank", seed=1, seconds=5)
 def commit_below_an_answered_read() -> Patches:
     """A one-phase write may commit below the timestamp of a snapshot that a client has already read."""
     return [
@@ -60,7 +60,7 @@ def commit_below_an_answered_read() -> Patches:
     ]
 
 
-@mutant(faults="net,process", workload="bank")
+@mutant(faults="net,process", workload="bank", seed=96, seconds=8)
 def locks_not_seen_by_readers() -> Patches:
     """Snapshot reads ignore locks whose transactions may have committed below them."""
 
@@ -70,7 +70,7 @@ def locks_not_seen_by_readers() -> Patches:
     return [patch.object(reader, "blocks", patched), patch("nokv.mvcc.scan.blocks", patched)]
 
 
-@mutant(faults="net", workload="counter", seed=1)
+@mutant(faults="net", workload="counter", seed=1, seconds=5)
 def retry_not_recognised() -> Patches:
     """A repeated write does not find the commit record of its first attempt."""
 
@@ -100,7 +100,7 @@ def locks_of_the_dead_stay() -> Patches:
     return [patch.object(LockCleanup, "scan_expired", lambda *_given: None)]
 
 
-@mutant(faults="", workload="registers", seed=3)
+@mutant(faults="", workload="registers", seed=3, seconds=9)
 def old_snapshots_are_not_refused() -> Patches:
     """A read below the safe point is not refused, although garbage collection has removed some of its versions."""
     read = vars(evaluate)["evaluate_read"]
@@ -111,7 +111,7 @@ def old_snapshots_are_not_refused() -> Patches:
     return [patch("nokv.workers.replica.state_machine.evaluate_read", patched)]
 
 
-@mutant(faults="", workload="lists", seed=1)
+@mutant(faults="", workload="lists", seed=1, seconds=9)
 def commit_timestamp_before_the_prewrites() -> Patches:
     """A client requests its commit timestamp before it has locked all of its keys. Readers above such an early commit
     timestamp may already have read the keys without seeing locks."""
@@ -128,7 +128,7 @@ def commit_timestamp_before_the_prewrites() -> Patches:
     return [patch.object(Commits, "_decide", hasty), patch.object(CommitMachine, "set_timestamp", taken)]
 
 
-@mutant(faults="", workload="lists", seed=14)
+@mutant(faults="", workload="lists", seed=14, seconds=9)
 def decision_below_a_fence() -> Patches:
     """The last region chooses a commit timestamp below the timestamps of reads in the other regions."""
     accepted = CommitMachine.accepted

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from nokv.client._sync.snapshot import Snapshot as Snapshot
     from nokv.client._sync.txn import Attempts as Attempts
     from nokv.client._sync.txn import Txn as Txn
-    from nokv.client.call_context import deadline as deadline
     from nokv.client.config import ClientConfig as ClientConfig
+    from nokv.client.deadline import deadline as deadline
     from nokv.client.errors import AlreadyExistsError as AlreadyExistsError
     from nokv.client.errors import AsyncCommitUnknownError as AsyncCommitUnknownError
     from nokv.client.errors import AuthError as AuthError
@@ -101,7 +101,7 @@ _HOMES: Final = {
         "Attempts",
         "Txn",
     ),
-    "nokv.client.call_context": ("deadline",),
+    "nokv.client.deadline": ("deadline",),
     "nokv.client.config": ("ClientConfig",),
     "nokv.client.errors": (
         "AlreadyExistsError",

@@ -24,6 +24,7 @@ Modules
     spaces/          typed views of keys, codecs
     watching/        the changes of a key range as they happen
     call_context     deadline and history of one call
+    deadline         one deadline for all calls of a block
 
 Terms
 -----

@@ -1,19 +1,14 @@
 """The state of one client call: its deadline, its failed attempts, and the error it ends with.
 
-All requests of a call share one deadline, also those for timestamps and locks. `with nokv.deadline(0.2):` shortens the
-deadline of every call inside the block.
+All requests of a call share one deadline, also those for timestamps and locks.
 
 - An error says truthfully whether the call may have changed anything (`maybe_applied`). The flag is set before an
   unanswered write is given up, and cleared only by an answer that proves that nothing was written.
 - Errors raised through `failed` and `expired` carry the region, the number of attempts and the elapsed time.
 """
 
-import math
-import sys
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from contextvars import ContextVar, Token
 from enum import Enum
 from itertools import count
 from random import Random
@@ -22,10 +17,9 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from nokv.client.connections.forks import restart_after_fork
-from nokv.client.errors import NokvError, ProtocolError, TimeoutError, UnavailableError, UsageError
+from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.errors import NokvError, ProtocolError, TimeoutError, UnavailableError
 from nokv.client.hooks import Hooks
-from nokv.client.limits import checked_seconds
 from nokv.client.routing.backoff import BACKOFF_S_MAX, Backoff
 from nokv.proto.frame import trace_text
 from nokv.proto.ids import RegionId, StoreId, Ts
@@ -49,57 +43,6 @@ T = TypeVar("T")
 
 Decode = Callable[[bytes], T]
 
-# ---- deadlines of blocks --------------------------------------------------------------------------------------------
-
-_deadline: ContextVar[float] = ContextVar("nokv_deadline", default=math.inf)
-
-
-class deadline:
-    """Limit all calls in the block to `seconds` in total. A nested block can only shorten the time.
-
-    The limit applies to the task or thread that enters the block.
-
-    Raises:
-        UsageError: `seconds` is negative.
-        TypeError: it is not a number.
-    """
-
-    __slots__ = ("_seconds", "_token")
-
-    def __init__(self, seconds: float) -> None:
-        if not checked_seconds("a deadline", seconds) >= 0:
-            raise UsageError(f"a deadline must be 0 or more seconds from now, not {seconds!r}")
-        self._seconds = seconds
-        self._token: Token[float] | None = None
-
-    def __enter__(self) -> None:
-        self._token = _deadline.set(min(_deadline.get(), _now() + self._seconds))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        assert self._token is not None
-        _deadline.reset(self._token)
-        self._token = None
-
-
-def block_deadline() -> float:
-    """When the innermost `deadline` block ends, on the clock of the running loop (else the monotonic clock)."""
-    return _deadline.get()
-
-
-def _now() -> float:
-    """The clock of calls made here: that of the running loop, which may be virtual, or the monotonic clock."""
-    asyncio = sys.modules.get("asyncio")
-    if asyncio is not None:
-        loop = asyncio._get_running_loop()
-        if loop is not None:
-            return float(loop.time())
-    return time.monotonic()
-
-
-# ---- calls ----------------------------------------------------------------------------------------------------------
-
 
 def new_trace_ids(random: Random) -> Iterator[int]:
     """Trace ids for the calls of one client. Any thread may take the next one.
@@ -113,7 +56,7 @@ def new_trace_ids(random: Random) -> Iterator[int]:
     return _TraceIds(twin)
 
 
-class _TraceIds(Iterator[int]):
+class _TraceIds(Forkable, Iterator[int]):
     def __init__(self, random: Random) -> None:
         self._ids = count(random.getrandbits(32))
         restart_after_fork(self)

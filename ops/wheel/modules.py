@@ -11,8 +11,21 @@ from collections.abc import Mapping, Set
 from pathlib import Path
 from typing import Final
 
-PACKAGES: Final = ("raft", "proto", "region", "storage", "mvcc", "workers", "router")
-"""Packages whose modules are compiled. Each request passes through them."""
+SERVER: Final = ("raft", "proto", "region", "storage", "mvcc", "workers", "router")
+CLIENT: Final = (
+    "client.call_context",
+    "client.batching",
+    "client.connections.async_net",
+    "client.connections.link",
+    *(
+        f"client.{flavour}.{name}"
+        for flavour in ("_async", "_sync")
+        for name in ("commits", "reads", "request_sender", "writes")
+    ),
+)
+"""Only modules without public classes: programs may extend and patch those, and get clear errors for wrong types."""
+PACKAGES: Final = SERVER + CLIENT
+"""Packages and modules that are compiled. Each request passes through them."""
 LIBRARY: Final = "nokv"
 """mypyc writes all compiled code to one library, nokv__mypyc.*.so beside the package. Each compiled module has a small
 library that refers to it. nokv/runtime/variant.py looks for this name."""

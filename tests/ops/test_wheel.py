@@ -12,12 +12,14 @@ from zipfile import ZipFile
 
 import pytest
 
+import nokv
 from nokv.runtime.variant import COMPILED_LIBRARY, variant
-from ops.wheel.modules import compiled_modules, python_only
+from ops.wheel.modules import CLIENT, compiled_modules, python_only
 from tests.sim.runner import Job, one
 
 ROOT = Path(__file__).parents[2]
 HOT = """
+client/_async/request_sender client/batching/async_coalescer client/call_context client/connections/async_net
 mvcc/key_state mvcc/one_phase mvcc/reader mvcc/records/encoding mvcc/scan mvcc/validate
 proto/command proto/frame raft/core raft/log raft/node
 router/dispatch router/loop storage/lmdb_engine/engine storage/lmdb_engine/reads storage/wal/log workers/admission
@@ -111,6 +113,12 @@ def test_an_assignment_that_reads_an_old_value_is_found() -> None:
     assert reads_what_it_assigned(bad) and not reads_what_it_assigned(good)
 
 
+def test_public_classes_of_the_client_are_not_compiled() -> None:
+    """Programs may extend and patch them."""
+    public = {getattr(getattr(nokv, name), "__module__", "") for name in nokv.__all__}
+    assert public.isdisjoint(f"nokv.{name}" for name in CLIENT)
+
+
 @pytest.mark.parametrize(
     ("file", "wanted"),
     [
@@ -130,9 +138,10 @@ def test_the_variant_is_compiled_if_python_would_load_the_library(
 
 @pytest.fixture(scope="module")
 def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A wheel whose packages raft and mvcc are compiled."""
+    """A wheel whose packages raft and mvcc and whose client are compiled."""
     folder = tmp_path_factory.mktemp("wheel")
-    subprocess.run([sys.executable, ROOT / "ops/wheel/build.py", folder, "--packages", "raft", "mvcc"], check=True)
+    packages = ("raft", "mvcc", *CLIENT)
+    subprocess.run([sys.executable, ROOT / "ops/wheel/build.py", folder, "--packages", *packages], check=True)
     (wheel,) = folder.glob("nokv-*.whl")
     with ZipFile(wheel) as archive:
         archive.extractall(folder)
@@ -153,10 +162,11 @@ def test_the_simulator_gives_identical_runs_with_compiled_modules(unpacked: Path
 
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
-def test_the_tests_of_transactions_pass_with_compiled_modules(unpacked: Path) -> None:
+@pytest.mark.parametrize("tests", ["tests/server/mvcc", "tests/client/connections/test_forks.py"])
+def test_the_tests_of_transactions_and_forks_pass_with_compiled_modules(unpacked: Path, tests: str) -> None:
     """They are run outside the project, so that Python finds the compiled modules first."""
     options = ("-q", "-p", "no:cacheprovider", f"--rootdir={ROOT}", "-c", str(ROOT / "pyproject.toml"))
-    run_in(unpacked, "-m", "pytest", *options, "-m", "not soak", str(ROOT / "tests/server/mvcc"))
+    run_in(unpacked, "-m", "pytest", *options, "-m", "not soak", str(ROOT / tests))
 
 
 @pytest.mark.soak

@@ -24,12 +24,13 @@ from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.txn import AsyncAttempts, AsyncTxn, OnRetry, TxnParts
 from nokv.client._async.writes import Writes, check_size
 from nokv.client.batching.async_oracle import AsyncOracle
-from nokv.client.call_context import CallContext, block_deadline, new_trace_ids
+from nokv.client.call_context import CallContext, new_trace_ids
 from nokv.client.config import ClientConfig, config_of
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.connection import Dial, Endpoint
 from nokv.client.connections.link import Session
 from nokv.client.connections.net import NetSettings
+from nokv.client.deadline import block_deadline
 from nokv.client.errors import AsyncCommitUnknownError, NokvError, ProtocolError, UsageError
 from nokv.client.hooks import Hooks, with_call_log
 from nokv.client.limits import (

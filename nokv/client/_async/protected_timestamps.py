@@ -20,7 +20,7 @@ from nokv.client._async.request_sender import RequestSender
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_background import AsyncBackgroundTask
 from nokv.client.connections.async_net import AsyncNet
-from nokv.client.connections.forks import restart_after_fork
+from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import Session
 from nokv.client.errors import LimitError, NokvError, SnapshotTooOldError
 from nokv.client.routing.retry import txn_log
@@ -53,7 +53,7 @@ class Holds(Protocol):
     def release(self, reader: object) -> None: ...
 
 
-class ProtectedTimestamps:
+class ProtectedTimestamps(Forkable):
     """The timestamps that one client reads at."""
 
     def __init__(self, net: AsyncNet, sender: RequestSender, session: Session, random: Random) -> None:

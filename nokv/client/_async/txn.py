@@ -21,9 +21,10 @@ from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
 from nokv.client._async.scan import AsyncTxnScan
 from nokv.client.batching.async_oracle import AsyncOracle
-from nokv.client.call_context import CallContext, block_deadline
+from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import AsyncNet, current_owner
 from nokv.client.connections.link import Session
+from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
     LimitError,
     NokvError,

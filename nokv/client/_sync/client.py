@@ -27,12 +27,13 @@ from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.txn import Attempts, Txn, OnRetry, TxnParts
 from nokv.client._sync.writes import Writes, check_size
 from nokv.client.batching.blocking_oracle import BlockingOracle
-from nokv.client.call_context import CallContext, block_deadline, new_trace_ids
+from nokv.client.call_context import CallContext, new_trace_ids
 from nokv.client.config import ClientConfig, config_of
 from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.connection import BlockingDial, Endpoint
 from nokv.client.connections.link import Session
 from nokv.client.connections.net import NetSettings
+from nokv.client.deadline import block_deadline
 from nokv.client.errors import CommitUnknownError, NokvError, ProtocolError, UsageError
 from nokv.client.hooks import Hooks, with_call_log
 from nokv.client.limits import (

@@ -30,7 +30,7 @@ from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.connection import Endpoint
-from nokv.client.connections.forks import restart_after_fork
+from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, Answer, Session
 from nokv.client.connections.net import Request
 from nokv.client.errors import ConflictError, LockedError, NokvError, ProtocolError, error_of
@@ -309,7 +309,7 @@ class HeartbeatSchedule:
         self.due = due
 
 
-class BackgroundCommits:
+class BackgroundCommits(Forkable):
     """The background work of one client's commits: cleanup after the decision, and heartbeats before it."""
 
     def __init__(

@@ -23,7 +23,7 @@ from nokv.client._sync.request_sender import RequestSender
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.connections.blocking_net import BlockingNet
-from nokv.client.connections.forks import restart_after_fork
+from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import Session
 from nokv.client.errors import LimitError, NokvError, SnapshotTooOldError
 from nokv.client.routing.retry import txn_log
@@ -56,7 +56,7 @@ class Holds(Protocol):
     def release(self, reader: object) -> None: ...
 
 
-class ProtectedTimestamps:
+class ProtectedTimestamps(Forkable):
     """The timestamps that one client reads at."""
 
     def __init__(self, net: BlockingNet, sender: RequestSender, session: Session, random: Random) -> None:

@@ -24,9 +24,10 @@ from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.reads import Reads
 from nokv.client._sync.scan import TxnScan
 from nokv.client.batching.blocking_oracle import BlockingOracle
-from nokv.client.call_context import CallContext, block_deadline
+from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import BlockingNet, current_owner
 from nokv.client.connections.link import Session
+from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
     LimitError,
     NokvError,

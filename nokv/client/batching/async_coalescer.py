@@ -27,7 +27,7 @@ from typing import Final, Generic, TypeVar
 
 from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.async_net import AsyncNet
-from nokv.client.connections.forks import restart_after_fork
+from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import EXPIRY_SLACK_S
 from nokv.client.errors import ClientClosedError, NokvError
 from nokv.client.routing.key_range import ManyRegionsError
@@ -185,7 +185,7 @@ SendOne = Callable[[CallContext, T], Awaitable[R]]
 """Sends one item as a separate request."""
 
 
-class AsyncCoalescer(Generic[T, R]):
+class AsyncCoalescer(Forkable, Generic[T, R]):
     """Batches the calls of one client that are of one kind: reads or writes."""
 
     def __init__(

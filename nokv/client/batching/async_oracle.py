@@ -14,7 +14,7 @@ import msgspec
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import AsyncNet
-from nokv.client.connections.forks import restart_after_fork
+from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import EXPIRY_SLACK_S
 from nokv.client.errors import ClientClosedError, NokvError, TimeoutError, UnavailableError
 from nokv.proto.control import TsoReply, TsoRequest
@@ -28,7 +28,7 @@ _decode: Final = msgspec.msgpack.Decoder(TsoReply).decode
 _Waiting = tuple["asyncio.Future[Ts | None]", CallContext]
 
 
-class AsyncOracle:
+class AsyncOracle(Forkable):
     """Timestamps for the calls of one client."""
 
     def __init__(self, net: AsyncNet, sender: RequestSender) -> None:

@@ -11,10 +11,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from nokv.client.connections.async_net import AsyncNet
-from nokv.client.connections.forks import restart_after_fork
+from nokv.client.connections.forks import Forkable, restart_after_fork
 
 
-class AsyncBackgroundTask:
+class AsyncBackgroundTask(Forkable):
     """Runs `main` after `wake`. `main` does all work and then calls `wait`, in a loop, until `wait` returns False."""
 
     def __init__(self, net: AsyncNet, main: Callable[[], Awaitable[None]]) -> None:

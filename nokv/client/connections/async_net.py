@@ -22,7 +22,7 @@ from typing import Final
 import zmq
 
 from nokv.client.connections.connection import Connection, Dial, Endpoint
-from nokv.client.connections.forks import restart_after_fork
+from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import EXPIRY_SLACK_S, NOT_YET, UNSENT, Answer, Link, LinkState, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings, Request
 from nokv.client.connections.zmq_connection import ZmqDialer
@@ -38,7 +38,7 @@ _log: Final = logging.getLogger("nokv.net")
 _READY: Final = LinkState.READY
 
 
-class AsyncNet:
+class AsyncNet(Forkable):
     """The connections of one AsyncClient."""
 
     def __init__(self, settings: NetSettings, session: Session, dial: Dial | None = None) -> None:

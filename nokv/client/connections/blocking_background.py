@@ -15,13 +15,13 @@ from collections.abc import Callable
 from typing import Final
 
 from nokv.client.connections.blocking_net import BlockingNet
-from nokv.client.connections.forks import restart_after_fork
+from nokv.client.connections.forks import Forkable, restart_after_fork
 
 IDLE_S: Final = 1.0
 """How long the thread waits for more work. Starting a thread takes about 100 µs."""
 
 
-class BlockingBackgroundTask:
+class BlockingBackgroundTask(Forkable):
     """Runs `main` after `wake`. `main` does all work and then calls `wait`, in a loop, until `wait` returns False."""
 
     def __init__(self, net: BlockingNet, main: Callable[[], None]) -> None:

@@ -30,7 +30,7 @@ import zmq
 
 from nokv.client.connections.connection import BlockingDial, Endpoint
 from nokv.client.connections.direct_connections import DirectConnections
-from nokv.client.connections.forks import restart_after_fork
+from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.latch import Latch
 from nokv.client.connections.link import UNSENT, Answer, Link, LinkState, Session
 from nokv.client.connections.net import BUSY, AnswerSlot, BuildBody, NetSettings, Request
@@ -90,7 +90,7 @@ class _ThreadState(threading.local):
         """Whether a request of this thread has a slot or waits for one."""
 
 
-class BlockingNet:
+class BlockingNet(Forkable):
     """The connections of one Client, separate for each thread."""
 
     def __init__(self, settings: NetSettings, session: Session, dial: BlockingDial | None = None) -> None:
@@ -316,7 +316,7 @@ class _Node:
         close_with(self, dealer, monitor)
 
 
-class SocketConnections:
+class SocketConnections(Forkable):
     """The ZeroMQ connections of one thread."""
 
     def __init__(
@@ -496,7 +496,7 @@ class SocketConnections:
         return str(node.link.refusal).encode()
 
 
-class _Owners(threading.local):
+class _Owners(threading.local, Forkable):
     """An object for each thread of this process."""
 
     def __init__(self) -> None:

@@ -9,16 +9,21 @@ that does not exist, and ids from a copied generator would occur twice.
   the finalizers of event loops and tasks would touch the parent's resources.
 """
 
+import gc
 import os
-from typing import Final, Protocol
+from typing import Final
 from weakref import WeakSet
 
 
-class Forkable(Protocol):
-    """An object with fields that are of no use after a fork."""
+class Forkable:
+    """An object with fields that are of no use after a fork.
+
+    A compiled class gets its support for weak references from this base class, so this module must stay Python.
+    """
 
     def begin_anew(self) -> None:
         """Set these fields as in a new object. Runs in the child, before the program continues there."""
+        raise NotImplementedError
 
 
 _watched: "Final[WeakSet[Forkable]]" = WeakSet()
@@ -44,7 +49,8 @@ def is_forked() -> bool:
 def _restart_all() -> None:
     _forks.append(os.getpid())
     for owner in list(_watched):
-        leave_to_parent(dict(vars(owner)))
+        # The fields of a compiled class are in no `__dict__`, but the garbage collector knows them.
+        leave_to_parent(dict(getattr(owner, "__dict__", {})), gc.get_referents(owner))
         owner.begin_anew()
 
 

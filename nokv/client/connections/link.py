@@ -169,7 +169,7 @@ class Link:
         header = HEADER.pack(MAGIC, VERSION, kind, trace, len(body), deadline_ms, request_id, region_id)
         self._outbox.append(header + body)
         if self._first_unsent > request_id:
-            self._first_unsent = request_id
+            self._first_unsent = float(request_id)
         self._pending[request_id] = (waiter, due)
 
     def forget(self, request_id: int) -> None:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from nokv.client.call_context import RegionAttempts
 from nokv.client.connections.connection import Endpoint
-from nokv.client.connections.forks import restart_after_fork
+from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import Session
 from nokv.client.errors import UsageError
 from nokv.proto.control import RegionRoute, RoutesReply, StoreInfo
@@ -200,7 +200,7 @@ class RegionCache:
             self._control = RegionRoute(replace(region, peers=peers), NO_STORE if leader == store_id else leader)
 
 
-class SharedRegionCache(RegionCache):
+class SharedRegionCache(RegionCache, Forkable):
     """The cache of a blocking client, which several threads use.
 
     A lock protects the route table. All other fields are replaced as a whole and never modified.

@@ -12,10 +12,11 @@ from nokv.client._async.locks import LockResolver, checked_ts
 from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.batching.async_oracle import AsyncOracle
-from nokv.client.call_context import CallContext, block_deadline
+from nokv.client.call_context import CallContext
 from nokv.client.config import ClientConfig
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.connection import Dial
+from nokv.client.deadline import block_deadline
 from nokv.client.errors import NokvError, TimeoutError, UsageError
 from nokv.client.results import Change
 from nokv.client.routing.key_range import KeyRange

@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from nokv.client.call_context import block_deadline
 from nokv.client.config import ClientConfig
 from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.connection import BlockingDial
-from nokv.client.connections.forks import restart_after_fork
+from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.deadline import block_deadline
 from nokv.client.errors import UsageError, WrongThreadError
 from nokv.client.routing.key_range import KeyRange
 from nokv.client.watching.delivery import Decode, Delivery
@@ -125,7 +125,7 @@ class Watch(Iterator[T]):
         return self._source
 
 
-class BlockingWatches:
+class BlockingWatches(Forkable):
     """Makes the watches of one client."""
 
     def __init__(self, net: BlockingNet, config: ClientConfig, dial: BlockingDial | None, *_others: object) -> None:

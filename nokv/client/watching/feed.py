@@ -20,7 +20,7 @@ from operator import attrgetter
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
-from nokv.client.connections.forks import restart_after_fork
+from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.errors import ClientClosedError, NokvError, SnapshotTooOldError, WatchCompactedError
 from nokv.client.results import Change
 from nokv.client.routing.backoff import Backoff
@@ -282,7 +282,7 @@ class Feed:
             del self._commits[:drop], self._times[:drop]
 
 
-class Feeds:
+class Feeds(Forkable):
     """The feeds of one client."""
 
     def __init__(self, parts: ReaderParts) -> None:

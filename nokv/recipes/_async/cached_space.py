@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Final, Self, TypeVar
 
 from nokv.client._async.client import AsyncClient
-from nokv.client.call_context import block_deadline
+from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
     ClientClosedError,
     CodecError,

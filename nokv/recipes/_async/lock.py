@@ -14,7 +14,8 @@ from typing import Self
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.txn import AsyncTxn
-from nokv.client.call_context import CLOCK_S, deadline
+from nokv.client.call_context import CLOCK_S
+from nokv.client.deadline import deadline
 from nokv.client.errors import NokvError, TimeoutError, UsageError
 from nokv.client.limits import BytesLike, checked_key, checked_seconds
 from nokv.client.results import Change

@@ -20,7 +20,8 @@ from typing import Final, Generic, NamedTuple, Self, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.txn import AsyncTxn
-from nokv.client.call_context import CLOCK_S, deadline
+from nokv.client.call_context import CLOCK_S
+from nokv.client.deadline import deadline
 from nokv.client.errors import CodecError, TimeoutError, UsageError
 from nokv.client.limits import BytesLike, as_bytes, checked_seconds
 from nokv.client.results import Change

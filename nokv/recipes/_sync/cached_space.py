@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import Final, Self, TypeVar
 
 from nokv.client._sync.client import Client
-from nokv.client.call_context import block_deadline
+from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
     ClientClosedError,
     CodecError,

@@ -12,7 +12,7 @@ import logging
 from typing import Final
 
 from nokv.client._sync.client import Client
-from nokv.client.call_context import deadline
+from nokv.client.deadline import deadline
 from nokv.client.errors import ClientClosedError, NokvError
 from nokv.client.limits import checked_seconds, checked_ttl
 from nokv.proto.region import printable

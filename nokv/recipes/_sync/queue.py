@@ -23,7 +23,8 @@ from typing import Final, Generic, NamedTuple, Self, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.txn import Txn
-from nokv.client.call_context import CLOCK_S, deadline
+from nokv.client.call_context import CLOCK_S
+from nokv.client.deadline import deadline
 from nokv.client.errors import CodecError, TimeoutError, UsageError
 from nokv.client.limits import BytesLike, as_bytes, checked_seconds
 from nokv.client.results import Change

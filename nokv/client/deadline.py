@@ -1,0 +1,56 @@
+"""`with nokv.deadline(0.2):` shortens the deadline of every call inside the block."""
+
+import math
+import sys
+import time
+from contextvars import ContextVar, Token
+from types import TracebackType
+
+from nokv.client.errors import UsageError
+from nokv.client.limits import checked_seconds
+
+_deadline: ContextVar[float] = ContextVar("nokv_deadline", default=math.inf)
+
+
+class deadline:
+    """Limit all calls in the block to `seconds` in total. A nested block can only shorten the time.
+
+    The limit applies to the task or thread that enters the block.
+
+    Raises:
+        UsageError: `seconds` is negative.
+        TypeError: it is not a number.
+    """
+
+    __slots__ = ("_seconds", "_token")
+
+    def __init__(self, seconds: float) -> None:
+        if not checked_seconds("a deadline", seconds) >= 0:
+            raise UsageError(f"a deadline must be 0 or more seconds from now, not {seconds!r}")
+        self._seconds = seconds
+        self._token: Token[float] | None = None
+
+    def __enter__(self) -> None:
+        self._token = _deadline.set(min(_deadline.get(), _now() + self._seconds))
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        assert self._token is not None
+        _deadline.reset(self._token)
+        self._token = None
+
+
+def block_deadline() -> float:
+    """When the innermost `deadline` block ends, on the clock of the running loop (else the monotonic clock)."""
+    return _deadline.get()
+
+
+def _now() -> float:
+    """The clock of calls made here: that of the running loop, which may be virtual, or the monotonic clock."""
+    asyncio = sys.modules.get("asyncio")
+    if asyncio is not None:
+        loop = asyncio._get_running_loop()
+        if loop is not None:
+            return float(loop.time())
+    return time.monotonic()

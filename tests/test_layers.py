@@ -252,6 +252,9 @@ PURE = [
 """Packages and modules whose results depend only on their arguments."""
 
 
+pytestmark = pytest.mark.xdist_group("layers")  # one process parses the sources for all tests
+
+
 def modules() -> dict[str, Path]:
     """Dotted name below nokv -> file, for every module of ours."""
     found = {}
@@ -279,9 +282,15 @@ def tree_of(name: str) -> ast.Module:
     return ast.parse(MODULES[name].read_text(), str(MODULES[name]))
 
 
+@cache
+def nodes_of(name: str) -> tuple[ast.AST, ...]:
+    """All nodes of a module's syntax tree."""
+    return tuple(ast.walk(tree_of(name)))
+
+
 def imports(name: str) -> Iterator[tuple[str, str, int]]:
     """(module, imported name or "", line) of every import in a module, with relative ones resolved."""
-    for node in ast.walk(tree_of(name)):
+    for node in nodes_of(name):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield alias.name, "", node.lineno
@@ -336,7 +345,7 @@ def test_pure_modules_have_no_side_effects() -> None:
         ]
         wrong += [
             f"{MODULES[name]}:{node.lineno} opens a file"
-            for node in ast.walk(tree_of(name))
+            for node in nodes_of(name)
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "open"
         ]
     assert not wrong, "\n".join(wrong)
@@ -366,7 +375,7 @@ def test_only_process_mains_catch_all_exceptions() -> None:
     """`except Exception` hides our own bugs; a process main may turn one into an exit code."""
     wrong = []
     for name in MODULES:
-        for node in ast.walk(tree_of(name)):
+        for node in nodes_of(name):
             if not isinstance(node, ast.ExceptHandler):
                 continue
             caught = node.type.id if isinstance(node.type, ast.Name) else ""
@@ -382,7 +391,7 @@ def test_no_module_uses_eval_exec_pickle_or_a_shell() -> None:
     wrong = []
     for name in MODULES:
         wrong += [f"{MODULES[name]}:{line} imports pickle" for module, _, line in imports(name) if module == "pickle"]
-        for node in ast.walk(tree_of(name)):
+        for node in nodes_of(name):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in ("eval", "exec"):
                 wrong.append(f"{MODULES[name]}:{node.lineno} calls {node.func.id}")
             if isinstance(node, ast.keyword) and node.arg == "shell":
@@ -392,7 +401,7 @@ def test_no_module_uses_eval_exec_pickle_or_a_shell() -> None:
 
 def test_only_module_command_starts_python_modules() -> None:
     """By nokv.node.supervision.children.module_command, which keeps the current directory out."""
-    users = [name for name in MODULES for node in ast.walk(tree_of(name)) if _is_text(node, "-m")]
+    users = [name for name in MODULES for node in nodes_of(name) if _is_text(node, "-m")]
     assert users == ["node.supervision.children"]
 
 

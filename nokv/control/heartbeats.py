@@ -5,7 +5,7 @@ each store, `HeartbeatDelta` leaves out information that the receiver already ha
 measure the network.
 
 - Heartbeats are not replicated. A new leader of group 0 has complete information after one heartbeat interval.
-- Incarnations have no order, so of two heartbeats from different incarnations, the one that arrives last wins.
+- Of two heartbeats from different runs of a node, the one that arrives last wins, because their clocks may differ.
 - Ages are measured with the clock of the receiver.
 """
 
@@ -73,11 +73,16 @@ class Heartbeats:
         return self._regions.get(region_id)
 
     def is_outdated(self, heartbeat: StoreHeartbeat) -> bool:
-        """Whether a later heartbeat of the same process has already arrived."""
-        known = self._stores.get(heartbeat.store.id)
-        if known is None or known.heartbeat.incarnation != heartbeat.incarnation:
+        """Whether a later heartbeat of the same process or the same run of the node has already arrived.
+
+        The manifest processes of one run share a clock, so their heartbeats have an order even across a restart.
+        """
+        seen = self._stores.get(heartbeat.store.id)
+        if seen is None:
             return False
-        return heartbeat.sent_us < known.heartbeat.sent_us
+        known, token = seen.heartbeat, heartbeat.start.token
+        same_clock = known.incarnation == heartbeat.incarnation or (bool(token) and known.start.token == token)
+        return same_clock and heartbeat.sent_us < known.sent_us
 
     def degraded_disks(self) -> tuple[StoreId, ...]:
         """Stores whose last heartbeat reports a disk that is slow or nearly full."""

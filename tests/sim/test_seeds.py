@@ -18,7 +18,10 @@ from tests.sim.world import Report
 SEEDS = 60
 """Number of seeds in every test run. `./run soak` uses new seeds each time."""
 BATCH = 10
-FOUND = (381, 668, 720, 964, 1039, 1135, 1186, 1197, 1271, 1289, 1326, 1425, 1587, 1661, 1702, 1931, 1932, 442563416)
+FOUND = (
+    381, 668, 720, 964, 1039, 1135, 1186, 1197, 1271, 1289, 1326, 1425, 1587, 1661, 1702, 1931, 1932,
+    125807622, 442563416,
+)  # fmt: skip
 """Further seeds that have found a bug."""
 FOUND_BY_JOBS = (
     (1, Job("bank", "net")),

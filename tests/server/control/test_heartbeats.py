@@ -1,5 +1,6 @@
 """The table with the last heartbeat of each store and the last report about each region."""
 
+import pytest
 from msgspec.structs import replace
 
 from nokv.control.directory import Directory
@@ -7,6 +8,7 @@ from nokv.control.heartbeats import Heartbeats, RegionSeen
 from nokv.proto.control import RegionRoute, StoreHeartbeat
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId
 from nokv.proto.stats import NodeStatus, RouterStats
+from nokv.proto.stores import StoreStart
 from tests.server.control.builders import region, store
 
 S1, S2 = StoreId(1), StoreId(2)
@@ -28,6 +30,19 @@ def test_the_last_heartbeat_of_each_store_is_kept() -> None:
     assert seen.seen_ms == 200
     assert [route.region.id for route in seen.heartbeat.leads] == [1, 2]
     assert heartbeats.store(S2) is None
+
+
+@pytest.mark.parametrize(
+    ("incarnation", "tokens", "outdated"),
+    [(1, (b"", b""), True), (2, (b"a", b"a"), True), (2, (b"a", b"b"), False), (2, (b"", b""), False)],
+    ids=["same process", "same run", "other run", "unknown runs"],
+)
+def test_a_delayed_heartbeat_is_outdated_if_its_clock_is_that_of_the_last_one(incarnation, tokens, outdated) -> None:
+    heartbeats = Heartbeats()
+    heartbeats.record(replace(heartbeat(1), sent_us=2000, start=StoreStart(1, tokens[0])), 100)
+    other = replace(heartbeat(1, incarnation=incarnation), start=StoreStart(1, tokens[1]))
+    assert heartbeats.is_outdated(replace(other, sent_us=1000)) == outdated
+    assert not heartbeats.is_outdated(replace(other, sent_us=3000))
 
 
 def test_the_clock_of_a_store_is_computed_from_its_last_heartbeat() -> None:

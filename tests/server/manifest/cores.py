@@ -104,11 +104,12 @@ class Cores:
 
     # ---- life ------------------------------------------------------------------------------------------------------
 
-    def start(self, at: int) -> None:
-        """Start a store with the data on its disk."""
+    def start(self, at: int, run: StoreStart | None = None) -> None:
+        """Start a store with the data on its disk. With `run`, only the manifest of that run starts again."""
         node, store_id = self.nodes[at], StoreId(at % 100 if at < 1000 else at)
-        node.starts += 1
-        run = StoreStart(node.starts, b"%d at %d" % (at, self.now_ms))
+        if run is None:
+            node.starts += 1
+            run = StoreStart(node.starts, b"%d at %d" % (at, self.now_ms))
         raft = RaftSection(
             log_retain_entries=8,
             log_lag_entries_max=24,

@@ -110,6 +110,25 @@ def test_a_copy_of_a_running_store_ends_and_the_store_continues() -> None:
     assert cores.nodes[3].core is not None
 
 
+def test_delayed_heartbeats_of_a_killed_manifest_do_not_look_like_an_older_disk() -> None:
+    cores = Cores()
+    cores.leader()
+    delayed = []
+    for _ in range(2000):
+        cores.run(1)
+        delayed += [message for _at, source, target, _address, message in cores.network if (source, target) == (3, 1)]
+    run = cores.core(3).processes.start
+    cores.crash(3)
+    cores.start(3, run)
+    cores.run(1500)
+
+    cores.nodes[1].inbox += [(b"P", message) for message in delayed]
+    cores.run(3000)
+
+    assert cores.nodes[3].core is not None
+    assert cores.core(1).heartbeats.store(S3).seen_ms > cores.now_ms - 1500
+
+
 def test_a_run_with_a_lower_number_than_the_registered_one_is_refused() -> None:
     runs = Runs({S3: SECOND}, 0)
     for now_ms in (100, 10 * SILENT_MS):

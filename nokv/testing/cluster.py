@@ -152,9 +152,9 @@ class LocalCluster:
                     node.address = Address(f"127.0.0.1:{own_port}", store.server_key)
         return network
 
-    def _node_at(self, port: int) -> int:
-        """The node with a process that has opened a connection from this port; 0: none."""
-        name = socket_name(port)
+    def _node_at(self, source_port: int, target_port: int) -> int:
+        """The node with a process that has opened the connection between these ports; 0: none."""
+        name = socket_name(source_port, target_port)
         if not any(has_socket(pid, name) for pid in self._store_of):  # a new process, perhaps
             self._store_of = {process.pid: node.store_id for node in self.nodes for process in node.processes()}
         return next((store_id for pid, store_id in self._store_of.items() if has_socket(pid, name)), 0)

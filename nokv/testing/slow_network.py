@@ -25,8 +25,8 @@ EVERYBODY: Final = frozenset({-1})
 class SlowNetwork:
     """The relays of a cluster."""
 
-    def __init__(self, node_of: Callable[[int], int]) -> None:
-        """Start the thread. `node_of`: the node whose process has opened a connection from this local port; 0: none."""
+    def __init__(self, node_of: Callable[[int, int], int]) -> None:
+        """Start the thread. `node_of(source_port, target_port)`: the node that has opened that connection; 0: none."""
         self._node_of = node_of
         self._delay_s = 0.0
         self._slow: Collection[int] = ()
@@ -98,7 +98,7 @@ class SlowNetwork:
             opened.append(far_writer)
             async with asyncio.TaskGroup() as group:
                 if for_nodes:
-                    group.create_task(self._find_source(writer.get_extra_info("peername")[1], ends))
+                    group.create_task(self._find_source(writer, ends))
                 for source, sink in ((reader, far_writer), (far_reader, writer)):
                     under_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(CHUNKS_MAX)
                     group.create_task(self._receive(source, under_way, ends))
@@ -109,9 +109,10 @@ class SlowNetwork:
             for one in opened:
                 one.transport.abort()
 
-    async def _find_source(self, port: int, ends: set[int]) -> None:
+    async def _find_source(self, writer: asyncio.StreamWriter, ends: set[int]) -> None:
         """Add the node that has opened a connection. The lookup is slow on a busy machine, so data passes meanwhile."""
-        ends.add(await self._loop.run_in_executor(self._finder, self._node_of, port))
+        ports = writer.get_extra_info("peername")[1], writer.get_extra_info("sockname")[1]
+        ends.add(await self._loop.run_in_executor(self._finder, self._node_of, *ports))
 
     async def _receive(
         self, source: asyncio.StreamReader, under_way: asyncio.Queue[tuple[float, bytes]], ends: set[int]
@@ -133,11 +134,14 @@ class SlowNetwork:
             await sink.drain()
 
 
-def socket_name(port: int) -> str:
-    """What Linux calls the socket that has opened a connection from this port of 127.0.0.1; "" if there is none."""
+def socket_name(source_port: int, target_port: int) -> str:
+    """What Linux calls the socket that has opened a connection between two ports of 127.0.0.1; "" if there is none.
+
+    Connections to other targets may have the same source port, and closed ones stay listed for a minute with inode 0.
+    """
     for line in Path("/proc/net/tcp").read_text().splitlines()[1:]:
-        fields = line.split()  # the second is the local address, the tenth the inode, see proc(5)
-        if fields[1].endswith(f":{port:04X}"):
+        fields = line.split()  # the second and third are the addresses, the tenth the inode, see proc(5)
+        if (fields[1][-4:], fields[2][-4:]) == (f"{source_port:04X}", f"{target_port:04X}") and fields[9] != "0":
             return f"socket:[{fields[9]}]"
     return ""
 

@@ -53,7 +53,7 @@ def round_trip_s(connection: socket.socket, data: bytes = b"x") -> float:
 
 def test_a_relay_delays_both_directions_and_keeps_all_data_in_order(echo: int) -> None:
     lease = PortLease(1)
-    network = SlowNetwork(lambda _port: 1)
+    network = SlowNetwork(lambda *_ports: 1)
     network.relay(lease.ports[0], 2, echo, for_nodes=True)
     with socket.create_connection(("127.0.0.1", lease.ports[0])) as connection:
         for slow in (EVERYBODY, {2}, {1}):
@@ -68,7 +68,7 @@ def test_a_relay_delays_both_directions_and_keeps_all_data_in_order(echo: int) -
 
 
 def test_a_delay_applies_to_the_connections_of_the_chosen_nodes() -> None:
-    network = SlowNetwork(lambda _port: 0)
+    network = SlowNetwork(lambda *_ports: 0)
     assert network.delay_s({1, 2}) == 0
     network.set_delay(DELAY_S)
     assert network.delay_s({1, 2}) == network.delay_s({0, 3}) == DELAY_S
@@ -80,8 +80,10 @@ def test_a_delay_applies_to_the_connections_of_the_chosen_nodes() -> None:
 def test_the_process_that_has_opened_a_connection_is_found(echo: int) -> None:
     with socket.create_connection(("127.0.0.1", echo)) as connection:
         port: int = connection.getsockname()[1]
-        assert has_socket(os.getpid(), socket_name(port))
-        assert not has_socket(os.getppid(), socket_name(port))
+        assert has_socket(os.getpid(), socket_name(port, echo))
+        assert not has_socket(os.getppid(), socket_name(port, echo))
+        assert socket_name(port, port) == "", "both ports must match"
+    assert socket_name(port, echo) == "", "a closed connection has no socket"
     assert not has_socket(os.getpid(), "socket:[0]")
 
 

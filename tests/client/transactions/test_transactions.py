@@ -866,6 +866,7 @@ def test_close_waits_until_secondaries_are_committed() -> None:
     sim.run(scenario())
 
 
+@pytest.mark.pure_python
 def test_a_full_cleanup_queue_makes_the_caller_clean_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the queue of the background cleanup is full, a commit returns only after its secondaries are committed."""
     monkeypatch.setattr(commits, "QUEUE_MAX", 0)

@@ -129,6 +129,8 @@ def test_a_hanging_worker_fills_only_its_own_queue(cluster: LocalCluster, node: 
                 for key in ours:
                     db.put(key, b"%d" % number)
             assert router.memory_info().rss < 300 << 20
+            # An idle worker ticks seldom, so a shorter suspension might delay no tick.
+            wait_until(lambda: cluster.status(node).node.workers[0].state == "stalled", "the worker to be reported")
         answered = {frame.request_id for frame in refused}
         answered |= {frame.request_id for frame in raw.answers(REQUESTS - len(refused), timeout_s=60.0)}
         assert answered == set(range(1, REQUESTS + 1)), "every request got one answer"

@@ -116,7 +116,8 @@ def test_an_assignment_that_reads_an_old_value_is_found() -> None:
 def test_public_classes_of_the_client_are_not_compiled() -> None:
     """Programs may extend and patch them."""
     public = {getattr(getattr(nokv, name), "__module__", "") for name in nokv.__all__}
-    assert public.isdisjoint(f"nokv.{name}" for name in CLIENT)
+    inside = tuple(f"nokv.{name}." for name in CLIENT)
+    assert [module for module in public if f"{module}.".startswith(inside)] == []
 
 
 @pytest.mark.parametrize(
@@ -138,7 +139,7 @@ def test_the_variant_is_compiled_if_python_would_load_the_library(
 
 @pytest.fixture(scope="module")
 def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A wheel whose packages raft and mvcc and whose client are compiled."""
+    """A wheel in which raft, mvcc and the inner modules of the client are compiled."""
     folder = tmp_path_factory.mktemp("wheel")
     packages = ("raft", "mvcc", *CLIENT)
     subprocess.run([sys.executable, ROOT / "ops/wheel/build.py", folder, "--packages", *packages], check=True)

@@ -23,7 +23,8 @@ CLIENT: Final = (
         for name in ("commits", "reads", "request_sender", "writes")
     ),
 )
-"""Only modules without public classes: programs may extend and patch those, and get clear errors for wrong types."""
+"""The inner modules of the client. Public classes stay Python, so that programs can extend and patch them, and get
+clear errors for arguments of a wrong type."""
 PACKAGES: Final = SERVER + CLIENT
 """Packages and modules that are compiled. Each request passes through them."""
 LIBRARY: Final = "nokv"

@@ -20,6 +20,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from nokv.mvcc.validate import observed_ts
 from nokv.proto.control import ReplicaHashReply, ReplicaHashRequest
 from nokv.proto.errors import (
     DeadlineExceeded,
@@ -32,7 +33,7 @@ from nokv.proto.errors import (
     decode_error,
 )
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import LATEST, Ts, physical_ms, ts_of
+from nokv.proto.ids import LATEST, TS_STEP, Ts, physical_ms, ts_of
 from nokv.proto.kv import (
     REPLY_DECODERS,
     REQUEST_OF,
@@ -40,6 +41,7 @@ from nokv.proto.kv import (
     DeleteRangeRequest,
     GcReply,
     GcRequest,
+    GetRequest,
     KvReply,
     KvRequest,
     ResolveLockReply,
@@ -115,6 +117,7 @@ class RpcBackend(Operations):
             LostAnswer: the effect of the request is unknown.
         """
         self._remember(request)
+        self._show_a_later_timestamp(request)
         kind = KIND_OF[type(request)]
         body = encode_body(msgspec.structs.replace(request, epoch=self._region.epoch))
         for _ in range(BUSY_TRIES):
@@ -135,6 +138,16 @@ class RpcBackend(Operations):
                 self._region = detail.regions[0]
                 body = encode_body(msgspec.structs.replace(request, epoch=self._region.epoch))
         raise LostAnswer(f"{kind.name}: {detail} {BUSY_TRIES} times")
+
+    def _show_a_later_timestamp(self, request: KvRequest) -> None:
+        """Play the part of the oracle, which is a day behind.
+
+        After a read at the last timestamp of a step, the writes of a region wait until its leader has seen a later one
+        (`Proposals.note_read`).
+        """
+        ts = observed_ts(request)
+        if ts % TS_STEP == TS_STEP - 1:
+            self.ask(GetRequest(FIRST_EPOCH, b"any", Ts(ts + 1)))
 
     # ---- the cluster ----
 

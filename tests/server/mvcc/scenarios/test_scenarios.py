@@ -1,6 +1,5 @@
 """Every scenario file passes on every engine and with tiny limits."""
 
-import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -28,14 +27,6 @@ NAMES = [f"{suite}:{case['name']}" for suite, case in ALL]
 @pytest.mark.parametrize("case", [case for _, case in ALL], ids=NAMES)
 def test_the_scenarios_pass_in_memory(case: dict[str, Any]) -> None:
     play_case(case, LocalBackend())
-
-
-def test_a_lock_with_the_highest_logical_part_expires_by_physical_time() -> None:
-    """The scenario itself uses a lower one, because a real cluster would wait for its oracle."""
-    (case,) = (case for _, case in ALL if case["name"] == "expiry-is-physical-and-strict")
-    text = json.dumps(case)
-    assert "100.262128" in text
-    play_case(json.loads(text.replace("100.262128", "100.262143")), LocalBackend())
 
 
 @pytest.mark.parametrize("ts", [1 << 46, "70368744177664.0", "$c+1"])

@@ -71,17 +71,19 @@ async def read_back(db: "nokv.AsyncClient", ledger: Ledger) -> list[Finding]:
 def compare_replicas(
     admin: AdminClient, addresses: dict[StoreId, Address], routes: Sequence[RegionRoute], *, settle_s: float = SETTLE_S
 ) -> list[RegionView]:
-    """The replicas of every region. Repeats until all are equal or `settle_s` seconds have passed."""
+    """The replicas of every region. Regions whose replicas differ are read again until they are equal.
+
+    The `settle_s` seconds for that begin after all regions were read once, which takes long if there are many.
+    """
+    views = [look_at_region(admin, addresses, route) for route in routes]
     deadline = time.monotonic() + settle_s
-    views: dict[int, RegionView] = {}
-    while True:
-        for route in routes:
-            known = views.get(route.region.id)
-            if known is None or not known.equal:
-                views[route.region.id] = look_at_region(admin, addresses, route)
-        if all(view.equal for view in views.values()) or time.monotonic() >= deadline:
-            return list(views.values())
+    while not all(view.equal for view in views) and time.monotonic() < deadline:
         time.sleep(POLL_S)
+        views = [
+            view if view.equal else look_at_region(admin, addresses, route)
+            for view, route in zip(views, routes, strict=True)
+        ]
+    return views
 
 
 def look_at_region(admin: AdminClient, addresses: dict[StoreId, Address], route: RegionRoute) -> RegionView:

@@ -4,14 +4,12 @@ from typing import Final
 
 import nokv
 from nokv.node.admin import Address, AdminClient
-from nokv.testing.lost_writes.audit import SETTLE_S, compare_replicas
+from nokv.testing.lost_writes.audit import compare_replicas
 from nokv.testing.lost_writes.writers import key_of
 from ops.bench.comparison.cases import Layout
 
 READ_KEYS_MAX: Final = 100_000
 """Maximum number of keys that are read, which takes a few seconds. Replicas are compared completely."""
-SETTLE_S_PER_REGION: Final = 0.1
-"""Further time to compare the replicas. Regions that apply an entry while they are compared need a second attempt."""
 
 
 def inconsistencies(url: str, layout: Layout) -> list[str]:
@@ -21,7 +19,7 @@ def inconsistencies(url: str, layout: Layout) -> list[str]:
         values = db.get_many(keys)  # also resolves the locks that clients have left
         addresses = {store.info.id: Address(store.info.client_addr) for store in db.cluster.stores()}
         routes = db.cluster.regions()
-        regions = compare_replicas(admin, addresses, routes, settle_s=SETTLE_S + SETTLE_S_PER_REGION * len(routes))
+        regions = compare_replicas(admin, addresses, routes)
     found = [f"replicas differ: {region.describe()}" for region in regions if not region.equal]
     wrong = [key for key in keys if key not in values or len(values[key]) != layout.value_bytes]
     if wrong:

@@ -19,6 +19,7 @@ from typing import Any, Final
 CHUNK_BYTES: Final = 64 << 10
 CHUNKS_MAX: Final = 1024
 """Chunks that a relay buffers for one connection. Further data waits in the sender, as on a real connection."""
+CLOSE_POLL_S: Final = 0.01
 EVERYBODY: Final = frozenset({-1})
 
 
@@ -81,11 +82,13 @@ class SlowNetwork:
         asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     async def _close(self) -> None:
+        # A connection that is being accepted has a task, but is among `_connections` only a few passes later.
+        while others := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in self._connections:
+                task.cancel()
+            await asyncio.wait(others, timeout=CLOSE_POLL_S)
         for server in self._servers:
             server.close()
-        for task in self._connections:
-            task.cancel()
-        await asyncio.gather(*self._connections, return_exceptions=True)
 
     # ---- a connection -----------------------------------------------------------------------------------------------
 

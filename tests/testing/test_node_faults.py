@@ -1,5 +1,6 @@
 """Relays that delay connections, and clocks that can be set wrong, without a node."""
 
+import asyncio
 import os
 import socket
 import subprocess
@@ -7,6 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -64,6 +66,19 @@ def test_a_relay_delays_both_directions_and_keeps_all_data_in_order(echo: int) -
         network.close()
         assert connection.recv(1) == b""
     network.close()
+    lease.close()
+
+
+def test_closing_the_relays_ends_a_connection_that_is_just_being_accepted(echo: int) -> None:
+    lease = PortLease(1)
+    for _ in range(50):
+        network = SlowNetwork(lambda *_ports: 1)
+        network.relay(lease.ports[0], 2, echo, for_nodes=True)
+        with socket.create_connection(("127.0.0.1", lease.ports[0]), timeout=10) as connection:
+            network.close()
+            assert not asyncio.all_tasks(network._loop)
+            with suppress(ConnectionResetError):
+                assert connection.recv(1) == b""
     lease.close()
 
 

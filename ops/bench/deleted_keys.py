@@ -1,13 +1,14 @@
 """`python ops/bench/deleted_keys.py`: measures how much deleted keys slow down scans until they are removed.
 
-The program starts one node with default settings, and writes ranges of `--keys` keys plus one more key at the end. It
-measures how long a scan needs to find its first row: first without deleted keys, then after all keys but the last one
-were deleted, in several ways, and again after a `kill -9` of the node. With `--jobs` it also completes as many jobs of
-a `nokv.recipes.Queue`, and measures how long a claim takes before and after.
+The program starts two separate nodes with default settings, and writes ranges of `--keys` keys plus one more key at the
+end. On one node it deletes all keys but the last one of each range, in several ways. It measures how long a scan needs
+to find its first row there, and again after a `kill -9` of that node. Scans of the other node, where nothing is
+deleted, alternate with these, because the speed of a machine changes. With `--jobs` it also completes as many jobs of a
+`nokv.recipes.Queue`, and measures how long a claim takes before and after.
 
 Each line shows the fastest, the median and the first of `--rounds` calls. The fastest ones are compared, because other
 work of the machine only makes calls slower. Exit code 0 if the first row takes at most `--rows-ratio` times as long as
-before, and a claim at most `--claims-ratio` times; else 3.
+on the other node, and a claim at most `--claims-ratio` times as long as before; else 3.
 """
 
 import argparse
@@ -25,11 +26,18 @@ from nokv.testing.cluster import LocalCluster
 
 BATCH: Final = 5000
 TTL_S: Final = 1.0
+INTACT: Final = "intact"
+"""The name of the range on the node where nothing is deleted."""
 
 
-def key_of(prefix: bytes, number: int) -> bytes:
+def prefix_of(name: str) -> bytes:
+    """What the keys of a range begin with."""
+    return name.encode() + b":"
+
+
+def key_of(name: str, number: int) -> bytes:
     """A key of a range."""
-    return prefix + b"%09d" % number
+    return prefix_of(name) + b"%09d" % number
 
 
 def batches(keys: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
@@ -82,8 +90,9 @@ def timed_ms(what: Callable[[], object]) -> float:
     return (time.perf_counter() - began) * 1000
 
 
-def first_row(db: nokv.Client, prefix: bytes, expected: bytes) -> Callable[[], None]:
-    """A function that scans until the first row."""
+def first_row(db: nokv.Client, name: str, number: int) -> Callable[[], None]:
+    """A function that scans a range until its first row, which must have this number."""
+    prefix, expected = prefix_of(name), key_of(name, number)
 
     def scan() -> None:
         found = next(iter(db.scan(prefix=prefix, limit=1)))
@@ -99,26 +108,35 @@ def show(name: str, times_ms: Sequence[float]) -> float:
     return fastest_ms
 
 
-def measure_rows(db: nokv.Client, ways: Sequence[str], keys: int, rounds: int) -> tuple[dict[str, bytes], float, float]:
-    """Delete keys in each way. Returns the prefixes, the time to the first row before, and the worst ratio to it."""
-    prefixes = {way: way.encode() + b":" for way in ways}
-    before: list[float] = []
-    for prefix in prefixes.values():
-        numbers = [key_of(prefix, number) for number in range(keys + 1)]
-        for some in batches(numbers):
-            db.put_many(dict.fromkeys(some, b"x" * 20))
-        before += [timed_ms(first_row(db, prefix, numbers[0])) for _ in range(rounds)]
-    usual_ms, worst = show("first row, nothing deleted", before), 0.0
-    for way, prefix in prefixes.items():
-        WAYS[way](db, [key_of(prefix, number) for number in range(keys)])
-        worst = max(worst, measure_row(db, way, prefix, keys, rounds) / usual_ms)
-    return prefixes, usual_ms, worst
+def fill(db: nokv.Client, name: str, keys: int) -> None:
+    """Write a range of `keys` keys and one more."""
+    for some in batches([key_of(name, number) for number in range(keys + 1)]):
+        db.put_many(dict.fromkeys(some, b"x" * 20))
 
 
-def measure_row(db: nokv.Client, way: str, prefix: bytes, keys: int, rounds: int) -> float:
-    """The time to the only row of a range."""
-    scan = first_row(db, prefix, key_of(prefix, keys))
-    return show(f"{keys} keys deleted {way}", [timed_ms(scan) for _ in range(rounds)])
+def measure_row(db: nokv.Client, intact: nokv.Client, way: str, keys: int, rounds: int) -> float:
+    """How much longer it takes to find the only row of a range than the first row of the intact one, as a ratio."""
+    scan, usual_scan = first_row(db, way, keys), first_row(intact, INTACT, 0)
+    times_ms, usual_ms = zip(*((timed_ms(scan), timed_ms(usual_scan)) for _ in range(rounds)), strict=True)
+    return show(f"{keys} keys deleted {way}", times_ms) / show("  nothing deleted", usual_ms)
+
+
+def measure_rows(cluster: LocalCluster, db: nokv.Client, ways: Sequence[str], keys: int, rounds: int) -> float:
+    """Delete keys in each way, and return the worst ratio of `measure_row` before and after a crash of the node."""
+    ratios = []
+    with LocalCluster(nodes=1, workers=1, regions=1) as other, nokv.Client(other.url, timeout=60.0) as intact:
+        fill(intact, INTACT, keys)
+        for way in ways:
+            fill(db, way, keys)
+        for way in ways:
+            WAYS[way](db, [key_of(way, number) for number in range(keys)])
+            ratios.append(measure_row(db, intact, way, keys, rounds))
+        cluster.nodes[0].kill()
+        cluster.start()
+        cluster.wait_ready()
+        print("after kill -9:")
+        ratios += [measure_row(db, intact, way, keys, rounds) for way in ways]
+    return max(ratios)
 
 
 def measure_queue(db: nokv.Client, jobs: int, rounds: int) -> float:
@@ -161,13 +179,7 @@ def main() -> int:
         if arguments.jobs:
             claims = measure_queue(db, arguments.jobs, arguments.rounds)
         if arguments.keys:
-            prefixes, usual_ms, worst = measure_rows(db, arguments.ways, arguments.keys, arguments.rounds)
-            cluster.nodes[0].kill()
-            cluster.start()
-            cluster.wait_ready()
-            print("after kill -9:")
-            for way, prefix in prefixes.items():
-                worst = max(worst, measure_row(db, way, prefix, arguments.keys, arguments.rounds) / usual_ms)
+            worst = measure_rows(cluster, db, arguments.ways, arguments.keys, arguments.rounds)
     return EXIT_FINE if worst <= arguments.rows_ratio and claims <= arguments.claims_ratio else EXIT_DEGRADED
 
 

@@ -81,7 +81,7 @@ def draw_healthy(seed: int, workload: str) -> Options:
 
 
 SPLITS_MAX: Final = 2
-"""Maximum number of regions. Each region makes every run take longer."""
+"""Maximum number of splits. Each region makes every run take longer."""
 
 
 class Probe:

@@ -261,7 +261,7 @@ class LimitsSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Longest duration of a transaction that writes, counted from its begin."""
     ts_ahead_ms_max: int = 60_000
     """Requests with a timestamp that is further ahead of all known clocks are refused: a read at such a timestamp would
-    move all later commits of its region into the future, or hold them until the oracle gets there."""
+    move all later commits of its region into the future, or delay them until that time."""
     routes_page_max: int = 1024
     """Regions in one answer to a client that asks for the directory."""
 

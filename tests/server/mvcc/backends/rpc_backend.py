@@ -117,7 +117,7 @@ class RpcBackend(Operations):
             LostAnswer: the effect of the request is unknown.
         """
         self._remember(request)
-        self._show_a_later_timestamp(request)
+        self._read_at_next_step(request)
         kind = KIND_OF[type(request)]
         body = encode_body(msgspec.structs.replace(request, epoch=self._region.epoch))
         for _ in range(BUSY_TRIES):
@@ -139,11 +139,10 @@ class RpcBackend(Operations):
                 body = encode_body(msgspec.structs.replace(request, epoch=self._region.epoch))
         raise LostAnswer(f"{kind.name}: {detail} {BUSY_TRIES} times")
 
-    def _show_a_later_timestamp(self, request: KvRequest) -> None:
-        """Play the part of the oracle, which is a day behind.
+    def _read_at_next_step(self, request: KvRequest) -> None:
+        """If the request reads at the last timestamp of a step (TS_STEP), first read at the next timestamp.
 
-        After a read at the last timestamp of a step, the writes of a region wait until its leader has seen a later one
-        (`Proposals.note_read`).
+        Otherwise writes would wait for a later timestamp of the oracle (`Proposals.note_read`), which is a day behind.
         """
         ts = observed_ts(request)
         if ts % TS_STEP == TS_STEP - 1:

@@ -211,8 +211,9 @@ def export_file(
 ) -> int:
     """Write all keys and values of one snapshot to FILE or the standard output.
 
-    Bytes that are not text are written as hex:... or b64:... Names that end in .gz are packed. Expiry times are not
-    exported: imported values do not expire. nokv-node backup keeps them.
+    Bytes that are not text are written as hex:... or b64:... In a table, text that a spreadsheet would take for a
+    formula gets a mark, which the import removes. Names that end in .gz are packed. Expiry times are not exported:
+    imported values do not expire. nokv-node backup keeps them.
     """
     from nokv.cli import transfer
 
@@ -238,8 +239,8 @@ def _encoding(_ctx: click.Context, _param: click.Parameter, name: str | None) ->
 @click.option("--format", "form", type=click.Choice(["ndjson", "csv"]), help="[default: by the content and the name]")
 @click.option("--ttl", type=click.FloatRange(min=0.001), help="Time until the values expire, in seconds.")
 @click.option("--skip", type=click.IntRange(min=0), default=0, metavar="ROWS", help="Rows that are written already.")
-@click.option("--key-column", default="key", show_default=True, help="Column of a table that has the keys.")
-@click.option("--value-column", default="value", show_default=True, help="Column of a table that has the values.")
+@click.option("--key-column", default="key", show_default=True, help="Column or JSON field that has the keys.")
+@click.option("--value-column", default="value", show_default=True, help="Column or JSON field that has the values.")
 @click.option("--encoding", callback=_encoding, help="Encoding of the file, such as cp850.  [default: recognised]")
 @_reaching
 def import_file(
@@ -258,6 +259,8 @@ def import_file(
 
     FILE is NDJSON or a table with the columns key and value (CSV), as programs save it: with any usual separator,
     encoding and order of columns, and packed with gzip or not. Texts that begin with hex: or b64: are read as bytes.
+    JSON may also be one array of objects. Other fields are ignored. A value that is not a string is stored as its JSON
+    text.
 
     The import ends at the first row that cannot be written, and tells how to continue after it has written all rows
     before it. If the cluster stops answering in between, the import waits for it up to 2 minutes.
@@ -268,8 +271,9 @@ def import_file(
     try:
         with transfer.opened_source(file) as opened, _client(url, timeout) as db:
             db.get(b"\0")  # fail at once if no cluster answers; after this check the import waits out outages
+            total = transfer.count_rows(opened, source)
             entries = transfer.read_entries(opened, source, lambda text: click.echo(f"note: {text}", err=True))
-            count = transfer.import_pairs(db, entries, ttl=ttl, skip=skip, total=transfer.count_rows(source))
+            count = transfer.import_pairs(db, entries, ttl=ttl, skip=skip, total=total)
     except transfer.ImportStopped as stopped:
         if as_json:
             _emit("nokv.import.v1", pairs=stopped.written, file=str(file) if file else None, error=stopped.message)

@@ -1,8 +1,8 @@
 """`nokv import` and `nokv export`: keys and values as NDJSON or CSV.
 
-NDJSON has one object per line, {"key": text, "value": text}. A table has the columns key and value, and is read as
-programs save it (see `nokv.cli.tables`). Text is plain, or has the prefix hex: or b64: (see `nokv.cli.common.output`).
-Expiry times are not exported; `nokv-node backup` keeps them.
+NDJSON has one object per line, {"key": text, "value": text}. A table has the columns key and value. Both are read as
+programs save them (see `nokv.cli.tables`). Text is plain, or has the prefix hex: or b64: (see
+`nokv.cli.common.output`). Expiry times are not exported; `nokv-node backup` keeps them.
 
 - An export is one snapshot.
 - An import writes in batches. It ends at the first row that cannot be written, after it has written all rows before it,
@@ -10,11 +10,12 @@ Expiry times are not exported; `nokv-node backup` keeps them.
 - An import waits for a cluster that stops answering, for example while a node restarts.
 """
 
-import csv
 import gzip
 import io
 import os
+import re
 import shutil
+import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -28,9 +29,11 @@ import msgspec
 import nokv
 from nokv.cli.common.entry import CommandError, client_failure, standard_input, standard_output, unread
 from nokv.cli.common.output import TextError as CodedTextError
-from nokv.cli.common.output import decode, encode
-from nokv.cli.tables.rows import HeaderError, read_table
-from nokv.cli.tables.text import PADDING, TextError, read_lines
+from nokv.cli.common.output import coded, decode, encode, one_line
+from nokv.cli.tables.cells import line_of, unmarked
+from nokv.cli.tables.json_rows import read_json_rows
+from nokv.cli.tables.rows import HeaderError, is_blank, read_table
+from nokv.cli.tables.text import TextError, read_lines
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNEXPECTED
 
 if TYPE_CHECKING:
@@ -50,8 +53,11 @@ Pair = tuple[bytes, bytes]
 _TABLES: Final = {".csv": ",", ".tsv": "\t", ".tab": "\t", ".txt": "\t"}
 """File extensions of tables, and the separator that an export uses for each. .txt is Excel's "Unicode text"."""
 _JSON: Final = frozenset({".ndjson", ".jsonl", ".json"})
+_JSON_START: Final = re.compile(r"\s*(\{|\[\s*(\{|\]?\s*$))")
 _STDIN: Final = frozenset({"-", "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0"})
 _STDOUT: Final = frozenset({"-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"})
+_DESCRIPTORS: Final = ("/dev/fd/", "/proc/self/fd/", "/dev/stderr")
+"""Paths of files that are open already, and so cannot be replaced."""
 
 
 class Source(NamedTuple):
@@ -86,19 +92,25 @@ def export_pairs(db: "Client", prefix: bytes | None, form: str, target: IO[str],
     """Write one snapshot of all keys, or of those with a prefix. Returns their number."""
     count = 0
     pairs = db.scan(prefix=prefix)
-    writer = csv.writer(target, delimiter=separator, lineterminator="\n")
     if form == "csv":
-        writer.writerow(HEADER)
+        target.write(line_of(HEADER, separator))
     for key, value in pairs:
         if unread():
             break
-        fields = (encode(key), encode(value))
-        if form == "csv":
-            writer.writerow(fields)
-        else:
-            target.write(msgspec.json.encode(dict(zip(HEADER, fields, strict=True))).decode() + "\n")
+        target.write(_table_line(key, value, separator) if form == "csv" else _json_line(key, value))
         count += 1
     return count
+
+
+def _table_line(key: bytes, value: bytes, separator: str) -> str:
+    fields = [encode(key), encode(value)]
+    if is_blank(fields):  # an import would skip the row
+        fields[0] = coded(key)
+    return line_of(fields, separator)
+
+
+def _json_line(key: bytes, value: bytes) -> str:
+    return one_line(msgspec.json.encode({"key": encode(key), "value": encode(value)}).decode()) + "\n"
 
 
 def form_of(path: Path | None, form: str | None) -> str:
@@ -135,7 +147,7 @@ def opened(path: Path | None) -> Iterator[IO[str]]:
             finally:
                 target.detach()
             return
-        if path.exists() and not path.is_file():  # /dev/null, a pipe
+        if str(path).startswith(_DESCRIPTORS) or (path.exists() and not path.is_file()):  # /dev/null, a pipe
             with open(path, "w", encoding="utf-8", newline="") as file:
                 yield file
             return
@@ -199,7 +211,7 @@ def read_entries(file: BinaryIO, source: Source, notice: Callable[[str], None] =
     """
     try:
         lines, form = _with_form(read_lines(file, source.encoding, notice=notice), source)
-        yield from _json_entries(lines) if form == "ndjson" else _table_entries(lines, source)
+        yield from _json_entries(lines, source) if form == "ndjson" else _table_entries(lines, source)
     except TextError as error:
         raise _bad(error.line, str(error)) from error
     except OSError as error:
@@ -210,8 +222,8 @@ def read_entries(file: BinaryIO, source: Source, notice: Callable[[str], None] =
 
 
 def _with_form(lines: Iterator[str], source: Source) -> tuple[Iterator[str], str]:
-    """The lines and their format. Unless a format is given, it is NDJSON if the first character is "{" or the file has
-    an NDJSON extension, and CSV otherwise."""
+    """The lines and their format. Unless a format is given, it is JSON if it begins with an object or an array of
+    objects or has a JSON extension, and CSV otherwise."""
     if source.form is not None:
         return lines, source.form
     seen = []
@@ -219,25 +231,13 @@ def _with_form(lines: Iterator[str], source: Source) -> tuple[Iterator[str], str
         seen.append(line)
         if line.strip():
             break
-    as_json = bool(seen) and seen[-1].lstrip().startswith(("{", "[{"))
+    as_json = bool(seen) and _JSON_START.match(seen[-1]) is not None
     return chain(seen, lines), "ndjson" if as_json or _ending(source.path) in _JSON else "csv"
 
 
-def _json_entries(lines: Iterable[str]) -> Iterator[Entry]:
-    decoder = msgspec.json.Decoder(dict[str, str])
-    for number, line in enumerate(lines, start=1):
-        if not line.strip(" \t\r\n" + PADDING):
-            continue
-        try:
-            fields = decoder.decode(line)
-        except msgspec.DecodeError as error:
-            yield Entry(number, None, str(error))
-            continue
-        if set(fields) == set(HEADER):
-            yield _entry(number, fields["key"], fields["value"])
-        else:
-            found = ", ".join(sorted(fields)) or "none"
-            yield Entry(number, None, f"needs exactly the fields key and value, has {found}")
+def _json_entries(lines: Iterator[str], source: Source) -> Iterator[Entry]:
+    for line, fields, fault in read_json_rows(lines, source.columns):
+        yield Entry(line, None, fault) if fault else _entry(line, *fields)
 
 
 def _table_entries(lines: Iterator[str], source: Source) -> Iterator[Entry]:
@@ -253,7 +253,7 @@ def _table_entries(lines: Iterator[str], source: Source) -> Iterator[Entry]:
         if "\0" in key or "\0" in value:
             yield Entry(line, None, "contains a zero byte: remove it, or write the text as hex: and hexadecimal digits")
         else:
-            yield _entry(line, key, value)
+            yield _entry(line, unmarked(key), unmarked(value))
 
 
 def _entry(line: int, key: str, value: str) -> Entry:
@@ -271,16 +271,24 @@ def _bad(line: int, why: str) -> CommandError:
 # ---- import ---------------------------------------------------------------------------------------------------------
 
 
-def count_rows(source: Source) -> int | None:
-    """The number of rows of a file, for the progress. None: the file is a pipe, or cannot be read to its end."""
-    path = Path("/dev/stdin") if source.path is None or str(source.path) in _STDIN else source.path
-    if not path.is_file():
+def count_rows(file: BinaryIO, source: Source) -> int | None:
+    """The number of rows of a file, for the progress. None: the file is a pipe, or cannot be read to its end.
+
+    The position of the file is kept. Opening its path again would not do: on macOS, /dev/stdin and /dev/fd/N share the
+    position with the open file.
+    """
+    try:
+        if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # on Windows, pipes claim to be seekable
+            return None
+        position = file.tell()
+    except OSError:
         return None
     try:
-        with path.open("rb") as file:
-            return sum(1 for _ in read_entries(file, source))
-    except (OSError, CommandError):
+        return sum(1 for _ in read_entries(file, source))
+    except CommandError:
         return None
+    finally:
+        file.seek(position)
 
 
 def import_pairs(

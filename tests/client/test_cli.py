@@ -187,4 +187,6 @@ def test_bytes_are_escaped_in_text_and_json() -> None:
     assert escaped(b"a\xffb\n\\") == "a\\xffb\\x0a\\\\"
     assert in_json("é".encode(), as_hex=False) == "é"
     assert in_json(b"hex:00", as_hex=False) == "hex:" + b"hex:00".hex()
-    assert in_json(b"a\n", as_hex=False) == "hex:610a"
+    assert in_json(b"a\n", as_hex=False) == "a\n"
+    assert in_json(b"a\x1b", as_hex=False) == "hex:611b"
+    assert escaped("山田\u3000太郎\u202e".encode()) == "山田\u3000太郎\\xe2\\x80\\xae"

@@ -3,7 +3,7 @@
 Bytes
     - A pipe gets the bytes as they are.
     - A terminal gets them escaped, so that data cannot control it.
-    - JSON gets text where the bytes are printable UTF-8, and "hex:..." otherwise.
+    - JSON gets text where the bytes are UTF-8 text (see `text_of`), and "hex:..." otherwise.
     - With --hex all bytes are hexadecimal, in both directions.
 
 JSON objects have `schema` (name and version of the shape) and `ts` (RFC 3339, UTC), one object per line, on stdout.
@@ -18,8 +18,10 @@ import base64
 import binascii
 import json
 import os
+import re
 import sys
 import time
+import unicodedata
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -58,7 +60,12 @@ def key_from_argument(text: str, *, as_hex: bool) -> bytes:
 def escaped(data: bytes) -> str:
     """Bytes for a terminal: printable text, everything else as \\xNN, backslashes doubled."""
     text = data.decode("utf-8", "backslashreplace") if b"\\" not in data else _with_backslashes(data)
-    return "".join(char if char.isprintable() else _escape(char) for char in text)
+    return "".join(char if _is_harmless(char) else _escape(char) for char in text)
+
+
+def _is_harmless(char: str) -> bool:
+    """Whether a terminal gets a character as it is. Japanese needs its space, Persian and emoji need the joiners."""
+    return char.isprintable() or char in "\u200c\u200d" or unicodedata.category(char) == "Zs"
 
 
 def _with_backslashes(data: bytes) -> str:
@@ -73,11 +80,13 @@ def in_json(data: bytes, *, as_hex: bool) -> str:
     """Bytes for JSON: text, or "hex:" and digits if text would not give the same bytes back."""
     if as_hex:
         return data.hex()
-    try:
-        text = data.decode()
-    except UnicodeDecodeError:
-        return f"hex:{data.hex()}"
-    return text if text.isprintable() and not text.startswith((HEX, B64)) else f"hex:{data.hex()}"
+    text = text_of(data)
+    return HEX + data.hex() if text is None else text
+
+
+def one_line(json_text: str) -> str:
+    """Escape the two characters that JSON allows in strings, but at which some programs split lines."""
+    return json_text.replace("\u2028", "\\u2028").replace("\u2029", "\\u2029")
 
 
 def write_line(fields: Sequence[bytes], *, as_hex: bool) -> None:
@@ -106,7 +115,7 @@ def emit_json(schema: str, fields: Mapping[str, object]) -> None:
         text = msgspec.json.encode(document).decode()
     except UnicodeEncodeError:  # the name of a file is not UTF-8: JSON can escape its bytes
         text = json.dumps(msgspec.to_builtins(document), separators=(",", ":"))
-    click.echo(text)
+    click.echo(one_line(text))
 
 
 def table(header: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
@@ -138,22 +147,32 @@ B64: Final = "b64:"
 SHORT_BYTES: Final = 32
 """Values longer than this are written as base64, which needs a third more bytes. Hexadecimal digits need twice as
 many."""
+_NOT_TEXT: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\ufffe\uffff]")
+"""Control characters other than tab and line breaks, and code points that are no characters."""
 
 
 class TextError(ValueError):
     """A prefix that is not followed by valid digits."""
 
 
-def encode(data: bytes) -> str:
-    """Encode bytes: as plain text if they are printable and do not look like a prefix."""
+def text_of(data: bytes) -> str | None:
+    """The bytes as plain text. None: they are not UTF-8, contain control characters, or begin with a prefix or a byte
+    order mark, which a reader would remove."""
     try:
         text = data.decode()
     except UnicodeDecodeError:
-        return _coded(data)
-    return text if text.isprintable() and not text.startswith((HEX, B64)) else _coded(data)
+        return None
+    return None if _NOT_TEXT.search(text) or text.startswith((HEX, B64, "\ufeff")) else text
 
 
-def _coded(data: bytes) -> str:
+def encode(data: bytes) -> str:
+    """Encode bytes: as plain text if possible."""
+    text = text_of(data)
+    return coded(data) if text is None else text
+
+
+def coded(data: bytes) -> str:
+    """Encode bytes with a prefix."""
     return HEX + data.hex() if len(data) <= SHORT_BYTES else B64 + base64.b64encode(data).decode()
 
 

@@ -86,6 +86,11 @@ def read_table(lines: Iterator[str], wanted: Sequence[str] = (), separator: str 
     )
 
 
+def is_blank(fields: Iterable[str]) -> bool:
+    """Whether a row is skipped because it has only white space."""
+    return not any(field.strip(_BLANK) for field in fields)
+
+
 class _Header(NamedTuple):
     """A possible header, with its first and last line."""
 
@@ -117,7 +122,7 @@ def _candidates(head: list[str], separator: str) -> Iterator[_Header]:
     reader = csv.reader(head, delimiter=separator)
     before = 0
     for row in reader:
-        if any(field.strip(_BLANK) for field in row):
+        if not is_blank(row):
             yield _Header(separator, row, before + 1, reader.line_num)
         before = reader.line_num
 
@@ -175,7 +180,7 @@ def _rows(lines: Iterator[str], begin: int, header: _Header, places: tuple[int, 
         except csv.Error as error:
             yield Row(line, [], _QUOTE_FAULT if "unexpected end" in str(error) else str(error))
             continue
-        if not any(field.strip(_BLANK) for field in fields):
+        if is_blank(fields):
             continue
         if fields[0].startswith(MARK):  # files were joined: each begins with a mark and a header
             fields[0] = fields[0].lstrip(MARK)
@@ -184,7 +189,7 @@ def _rows(lines: Iterator[str], begin: int, header: _Header, places: tuple[int, 
         fault = ""
         if len(fields) < least:
             fault = f"has {len(fields)} of {width} fields"
-        elif len(fields) > width and any(field.strip(_BLANK) for field in fields[width:]):
+        elif len(fields) > width and not is_blank(fields[width:]):
             separator = SEPARATORS.get(header.separator, header.separator)
             fault = f"has {len(fields)} fields, the header {width}: put a text that contains a {separator} in quotes"
         yield Row(line, fields, fault)

@@ -8,8 +8,6 @@ Filters (`-F`, `/`) are conditions separated by commas; all of them must hold:
 The name of a column is the same in -s, -f, -F and the CSV header. Its values have the unit in its title.
 """
 
-import csv
-import io
 import operator
 from collections.abc import Callable, Sequence
 from datetime import datetime
@@ -19,6 +17,7 @@ import msgspec
 from msgspec import Struct
 
 from nokv.cli.common.output import duration
+from nokv.cli.tables.cells import line_of
 from nokv.cli.top.events import Event
 from nokv.cli.top.rows import Board, NodeRow, RegionRow, TxnRow, WorkerRow
 
@@ -280,14 +279,9 @@ def _comparison(
 
 def as_csv(columns: Sequence[Column], rows: Sequence[Row], *, header: bool = True, ts: str = "") -> str:
     """The rows as CSV. Values are not rounded and have no units. `ts`: value of an additional first column."""
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    lead = ["ts"] if ts else []
-    if header:
-        writer.writerow([*lead, *(column.name for column in columns)])
-    for row in rows:
-        writer.writerow([*([ts] if ts else []), *(_plain(column.of(row)) for column in columns)])
-    return text.getvalue()
+    lines = [[*(["ts"] if ts else []), *(column.name for column in columns)]] if header else []
+    lines += ([*([ts] if ts else []), *(_plain(column.of(row)) for column in columns)] for row in rows)
+    return "".join(line_of(line, ",") for line in lines)
 
 
 def _plain(value: Value) -> str:

@@ -4,6 +4,7 @@ import gzip
 import io
 import os
 import re
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from threading import Thread
@@ -141,9 +142,13 @@ def importing(db: MemoryClient, tmp_path: Path, capsys: pytest.CaptureFixture[st
 @pytest.mark.parametrize(
     ("name", "content", "line", "reason"),
     [
-        ("x.ndjson", '{"key": "a", "value": "b"}\n\n{"key": "a"}\n', 3, "exactly the fields"),
+        ("x.ndjson", '{"key": "a", "value": "b"}\n\n{"key": "a"}\n', 3, "no field is called value: .* are key;"),
+        ("x.ndjson", '{"key": "a", "value": null}\n', 1, "value is null"),
+        ("x.ndjson", '{\n  "key": "a",\n', 1, "one object on each line"),
+        ("x.json", '[\n{"key": "a",\n"value": 1},\n\n{"key": "a"}]\n', 5, "no field is called value"),
+        ("x.json", '\n[{"key": "a", "value": 1},\n', 2, "in the array that begins here"),
         ("x.ndjson", "[1]\n", 1, "Expected `object`"),
-        ("x", '[{"key": "a"}]\n', 1, "Expected `object`"),
+        ("x", '[{"key": "a"}]\n', 1, "no field is called value"),
         ("x.ndjson", '{"key": "hex:z", "value": ""}\n', 1, "hex:z"),
         ("x.csv", "a,b\n", 1, "the columns are a, b, separated by comma"),
         ("x.csv", "\n\nname;people\nKöln;1,5\n", 3, "separated by semicolon: .*--key-column"),
@@ -223,6 +228,32 @@ def test_a_pipe_can_be_imported_by_its_path(db: MemoryClient) -> None:
     assert run(data, "nokv", ["import", f"/dev/fd/{reader}"]) == 0
     thread.join()
     os.close(reader)
+    assert dict(db.scan()) == {b"a": b"1", b"b": b"2"}
+
+
+def test_a_file_on_stdin_is_counted_and_read_from_its_position(
+    db: MemoryClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The rows are counted on the open file, because opening /dev/stdin on macOS shares its position."""
+    path = tmp_path / "rows"
+    path.write_text("key,value\nskipped,0\nkey,value\na,1\nb,2\n")
+    monkeypatch.setattr(transfer, "PROGRESS_S", 0)
+    with path.open() as file:
+        file.seek(len("key,value\nskipped,0\n"))
+        monkeypatch.setattr(sys, "stdin", file)
+        assert run(data, "nokv", ["import"]) == 0
+    assert "2 of 2 rows" in capsys.readouterr().err
+    assert dict(db.scan()) == {b"a": b"1", b"b": b"2"}
+
+
+@pytest.mark.parametrize("value", ['{"a": [1, "hex:ü"]}', "[]", "1.10", "12345678901234567890123", "true"])
+def test_a_json_value_that_is_no_string_is_stored_as_its_json_text(value: str) -> None:
+    assert read(f'{{"key": 7, "more": {{"key": null}}, "Value": {value} }}'.encode()) == {"7": value}
+
+
+def test_a_json_array_with_other_field_names_can_be_imported(db: MemoryClient, importing: Import) -> None:
+    content = '[\r\n  {"id": "a", "n": "1"},\r\n  {\r\n    "id": "b", "n": 2\r\n  }\r\n]\r\n'
+    assert importing(content, "--key-column", "id", "--value-column", "n", name="x")[0] == 0
     assert dict(db.scan()) == {b"a": b"1", b"b": b"2"}
 
 

@@ -10,13 +10,15 @@ from pathlib import Path
 import pytest
 from click import BadParameter
 from click.testing import CliRunner
-from hypothesis import given
+from hypothesis import given, seed
 from hypothesis import strategies as st
 
 import nokv
+from nokv.cli import transfer
 from nokv.cli.common.entry import run
 from nokv.cli.common.output import TextError, decode, encode
 from nokv.cli.data import data
+from nokv.testing import MemoryClient
 from nokv.testing.cluster import LocalCluster
 
 
@@ -37,7 +39,7 @@ def test_words_that_are_valid_base64_or_hexadecimal_stay_plain_text(word: str) -
     assert decode(word) == word.encode()
 
 
-@pytest.mark.parametrize("raw", [b"hex:00", b"b64:AA==", b"\x00", b"line\nbreak", b"\xff" * 100])
+@pytest.mark.parametrize("raw", [b"hex:00", b"b64:AA==", b"\x00", b"\x1b[2J", b"\xff" * 100])
 def test_ambiguous_bytes_are_encoded_with_a_prefix(raw: bytes) -> None:
     assert encode(raw).startswith(("hex:", "b64:"))
 
@@ -46,6 +48,64 @@ def test_ambiguous_bytes_are_encoded_with_a_prefix(raw: bytes) -> None:
 def test_invalid_digits_after_a_prefix_are_refused(text: str) -> None:
     with pytest.raises(TextError):
         decode(text)
+
+
+FORMS = [("ndjson", ""), ("csv", ","), ("csv", "\t")]
+
+
+def exported(pairs: dict[bytes, bytes], form: str, separator: str) -> str:
+    with MemoryClient() as db:
+        db.put_many(pairs)
+        target = io.StringIO(newline="")
+        transfer.export_pairs(db, None, form, target, separator=separator)  # type: ignore[arg-type]
+    return target.getvalue()
+
+
+def imported(content: str) -> dict[bytes, bytes]:
+    entries = list(transfer.read_entries(io.BytesIO(content.encode()), transfer.Source(None)))
+    assert [entry.fault for entry in entries if entry.fault] == []
+    return dict(entry.pair for entry in entries if entry.pair)
+
+
+PARTS = [*"=+-@'\",;| \t\r\n\0\x1a\x85\xa0\u2028\u3000\ufeff\uff1d1a{[", "'\xa0", "hex:", "b64:", "key", "value"]
+AWKWARD = st.lists(st.sampled_from(PARTS), max_size=5).map(lambda parts: "".join(parts).encode()) | st.binary(
+    max_size=4
+)
+
+
+@seed(1)
+@given(st.dictionaries(AWKWARD.filter(bool), AWKWARD, min_size=5, max_size=30))
+def test_any_pairs_return_unchanged_and_no_cell_is_a_formula(pairs: dict[bytes, bytes]) -> None:
+    for form, separator in FORMS:
+        content = exported(pairs, form, separator)
+        assert imported(content) == pairs
+        if form == "ndjson":
+            assert len(content.splitlines()) == len(pairs)
+            continue
+        for row in csv.reader(io.StringIO(content, newline=""), delimiter=separator):
+            for cell in row:
+                is_number = cell.rstrip("0123456789") == "-"
+                assert is_number or not (cell.lstrip().startswith(tuple("=+-@")) or cell.startswith(("\t", "\r")))
+
+
+@pytest.mark.parametrize(("form", "separator"), FORMS)
+@pytest.mark.parametrize("text", ["two\nlines", "a\r\nb", "a\tb", "12\xa0€", "山田\u3000太郎", "👩\u200d💻", "-1.5"])
+def test_text_is_exported_as_text(text: str, form: str, separator: str) -> None:
+    content = exported({b"k": text.encode()}, form, separator)
+    if form == "ndjson":
+        assert json.loads(content)["value"] == text
+    else:
+        assert list(csv.reader(io.StringIO(content, newline=""), delimiter=separator))[1] == ["k", text]
+
+
+def test_a_formula_stays_readable_after_its_mark() -> None:
+    content = exported({b"@a": b"=1+1", b"b": b"x;=1"}, "csv", ",")
+    assert content == "key,value\n'\xa0@a,'\xa0=1+1\nb,\"x;=1\"\n"
+
+
+@pytest.mark.parametrize("text", ["=1+1", "'=1+1", "''=1", "' =1", "'\xa0a", "\t=1"])
+def test_a_cell_without_the_mark_is_imported_as_it_is(text: str) -> None:
+    assert imported(f"key,value\nk,{text}\n") == {b"k": text.encode()}
 
 
 NOBODY = ["--url", "nokv://127.0.0.1:1", "--timeout", "0.2"]

@@ -2,7 +2,7 @@
 versions. So a page ends when it reaches a limit on pairs, bytes or records read, and says where the next page starts.
 The scan is complete only when `more` is False. An empty page does not mean the end of the range.
 
-- Every page makes progress.
+- Every page makes progress. The walks yield each key at most once, because a page may end before any yielded key.
 - A lock refuses the scan if the scan reaches its key before another limit ends the page. The first lock that
   refuses the scan, in scan direction, is reported.
 - The scan reads a limited number of records for each key, however many versions the key has. An index lets
@@ -75,7 +75,7 @@ def scan(
         return ScanReply(tuple(pairs), True, successor(key) if reverse else key, tuple(expiries))
 
     for encoded, commit, cost in versions:
-        if len(pairs) >= limit or size >= bytes_max or visited >= visited_max:
+        if len(pairs) >= limit or size >= bytes_max or visited + skips.explored >= visited_max:
             return page(locks.nearer(encoded))
         while locks.encoded and locks.reached(encoded):
             if visited >= visited_max:
@@ -90,7 +90,10 @@ def scan(
         value = permanent_short_value(commit[1])  # saves decoding the record: case `scan` of the benchmarks
         if value is None or expiring_only:
             version = visible_version(reader, encoded, commit, ts)
-            if version is None or (expiring_only and not version[1].expire_ms):
+            if version is None:
+                continue
+            skips.dead = 0  # the walk takes a committed LOCK for a dead key, whatever is below it
+            if expiring_only and not version[1].expire_ms:
                 continue
             if version[1].expire_ms:
                 expiries.append((len(pairs), version[1].expire_ms))
@@ -143,29 +146,30 @@ class Locks:
 class _Skips:
     """Finds the runs of dead keys that one scan can skip."""
 
-    __slots__ = ("_index", "dead", "ts")
+    __slots__ = ("_index", "dead", "explored", "ts")
 
     def __init__(self, index: RangeIndex | None, ts: Ts) -> None:
         self._index: Final = index
         self.dead = 0
         """Number of keys without a value that were read one by one since the last key with a value."""
+        self.explored = 0
+        """Number of records that the index has read for this scan."""
         self.ts: Final = ts
 
-    def beyond(self, encoded: bytes, raw: bytes, *, reverse: bool = False) -> tuple[bytes, int]:
-        """The key at which the scan continues after a key with this commit record, and the number of records that the
-        search has read. b"": the scan continues at the next key."""
+    def beyond(self, encoded: bytes, raw: bytes, *, reverse: bool = False) -> bytes:
+        """The key at which the scan continues after a key with this commit record. b"": at the next key."""
         if self._index is None or _has_value(raw, self.ts):
             self.dead = 0
-            return b"", 0
+            return b""
         if not self.dead:
             self._index.process_pending()
         self.dead += 1
         skip = self._index.ranges.skip_down if reverse else self._index.ranges.skip_up
         found = skip(encoded, self.ts)
         if found or self.dead < _DEAD_MAX:
-            return found, 0
-        looked = self._index.explore(encoded)
-        return skip(encoded, self.ts), looked
+            return found
+        self.explored += self._index.explore(encoded)
+        return skip(encoded, self.ts)
 
 
 def _has_value(raw: bytes, ts: Ts) -> bool:
@@ -202,9 +206,7 @@ def _step_up(reader: Reader, low: bytes, high: bytes, skips: _Skips) -> Generato
             if is_permanent_put(raw):
                 skips.dead = 0
                 continue
-            beyond, looked = skips.beyond(encoded, raw)
-            if looked:
-                yield encoded, None, looked
+            beyond = skips.beyond(encoded, raw)
             if beyond:
                 return beyond
         elif cost > _STEPS_MAX:
@@ -230,7 +232,4 @@ def _versions_down(reader: Reader, low: bytes, high: bytes, skips: _Skips) -> It
         found = reader.seek(_WRITE, encoded + encode_ts(ts))
         assert found is not None
         yield encoded, found, 2
-        beyond, looked = skips.beyond(encoded, found[1], reverse=True)
-        if looked:
-            yield encoded, None, looked
-        bound = beyond or encoded
+        bound = skips.beyond(encoded, found[1], reverse=True) or encoded

@@ -347,7 +347,7 @@ class ManifestSection(Struct, frozen=True, forbid_unknown_fields=True):
     register_ms: int = 200
     """Time between two attempts of a new worker to register."""
     tso_window_ms: int = 3000
-    """Time for which the control plane reserves timestamps in advance. After a change of its leader, timestamps may be
+    """Time for which the control plane reserves timestamps in advance. After a crash of its leader, timestamps may be
     ahead of the clock by as much."""
     tso_count_max: int = 65_536
     """Timestamps in one answer."""

@@ -84,7 +84,18 @@ Example: the leader of group 0 changes
     reconnects as a follower in term 5   ExtendTsoWindow(8000) is overwritten
 
 Timestamps between 1100 and 5000 are never used. With a window of 3 s, timestamps can be up to 3 s ahead of the clock
-after a change of the leader.
+after a crash of the leader.
+
+Why an orderly change of the leader does not move time
+------------------------------------------------------
+Before a leader transfers its leadership or ends, it stops its oracle and *releases* its window: it proposes
+ExtendTsoWindow(until, unused_from), with the highest `until` that it has proposed and the next timestamp that it would
+have issued. The next leader begins at `unused_from` if `until` is still the `tso_ahead`.
+
+- The oracle stops before the release is proposed, and starts again only after the release is applied or lost. So
+  nothing from `unused_from` on was issued from a window that precedes the release in the log.
+- Every later window ends above `until`. So a release is void before any leader issues a timestamp again.
+- If the release is lost, or the next leader does not know releases, that leader begins at `tso_ahead`.
 
 Clocks
 ------
@@ -95,7 +106,7 @@ oracle followed only the clock of its leader, one store with a clock two hours a
 expire all values that are due in the next two hours.
 
 - The median is ahead of the oracle: the oracle's clock jumps to it. The cluster may have been off for a month.
-- The median is behind, after a change of the leader for example: the oracle's clock runs at half speed until the median
+- The median is behind, after a crash of the leader for example: the oracle's clock runs at half speed until the median
   has caught up. The oracle's clock must not stand still. A quiet cluster would need hours to use up the 16,384
   timestamps of a millisecond, and until then no lock would expire.
 - Too few clocks are known, because the leader has just started: the oracle waits for up to two heartbeats, and then

@@ -48,6 +48,7 @@ from nokv.storage.keys import (
     CONTROL_STORE_PREFIX,
     CONTROL_STORE_STATE_PREFIX,
     CONTROL_TSO_KEY,
+    CONTROL_TSO_RELEASE_KEY,
     control_region_key,
     control_store_key,
     control_store_state_key,
@@ -70,6 +71,7 @@ _store_decoder: Final = msgspec.msgpack.Decoder(StoreInfo)
 _record_decoder: Final = msgspec.msgpack.Decoder(StoreRecord)
 _region_decoder: Final = msgspec.msgpack.Decoder(Region)
 _safe_point_decoder: Final = msgspec.msgpack.Decoder(SafePoint)
+_release_decoder: Final = msgspec.msgpack.Decoder(tuple[Ts, Ts])
 _int_decoder: Final = msgspec.msgpack.Decoder(int)
 
 
@@ -111,6 +113,7 @@ class ControlState:
 
         # Copies of the records in the engine
         self._tso_ahead = Ts(0)
+        self._release = (Ts(0), Ts(0))  # `until` and `unused_from` of the last released window
         self._ids = IdAllocator()
         self._stores: dict[StoreId, StoreInfo] = {}
         self._records: dict[StoreId, StoreRecord] = {}
@@ -128,6 +131,7 @@ class ControlState:
         tso_ahead, next_id = _read_int(engine, CONTROL_TSO_KEY, 0), _read_int(engine, CONTROL_NEXT_ID_KEY, FIRST_ID)
         assert tso_ahead >= self._tso_ahead and next_id >= self.next_id, "a snapshot is newer than what it replaces"
         self._tso_ahead = Ts(tso_ahead)
+        self._release = _read_release(engine)
         self._ids = IdAllocator(next_id)
         self._stores = {store.id: store for store in read_stores(engine)}
         self._records = read_store_records(engine)
@@ -167,6 +171,15 @@ class ControlState:
     def tso_ahead(self) -> Ts:
         """The highest `until` of all ExtendTsoWindow entries. `Oracle.lead` needs this value."""
         return self._tso_ahead
+
+    @property
+    def tso_unused_from(self) -> Ts:
+        """No timestamp at or above this one was issued. It is `tso_ahead`, unless the newest window was released.
+
+        Every later window raises `tso_ahead` and so voids the release, also on a node that does not know releases.
+        """
+        until, unused_from = self._release
+        return unused_from if until == self._tso_ahead else self._tso_ahead
 
     @property
     def next_id(self) -> int:
@@ -256,9 +269,14 @@ class ControlState:
     def _apply_tso_ahead(self, command: ExtendTsoWindow) -> InvalidArgument | None:
         if not 0 < command.until <= TS_MAX:
             return InvalidArgument("until", f"must be above 0 and at most {TS_MAX}")
+        if not 0 <= command.unused_from <= command.until:
+            return InvalidArgument("unused_from", f"must be 0 to {command.until}, not {command.unused_from}")
         if command.until > self._tso_ahead:
             self._tso_ahead = command.until
             self._put_int(CONTROL_TSO_KEY, command.until)
+        if command.unused_from:
+            self._release = (command.until, command.unused_from)
+            self._engine.put(_META, CONTROL_TSO_RELEASE_KEY, encode_body(self._release))
         return None
 
     def _apply_alloc_ids(self, command: AllocIds) -> AllocIdsReply | Refusal:
@@ -425,6 +443,11 @@ def read_safe_point(reader: Reader) -> SafePoint:
     """
     value = reader.get(_META, CONTROL_SAFE_POINT_KEY)
     return SafePoint() if value is None else _decode(_safe_point_decoder, CONTROL_SAFE_POINT_KEY, value)
+
+
+def _read_release(reader: Reader) -> tuple[Ts, Ts]:
+    value = reader.get(_META, CONTROL_TSO_RELEASE_KEY)
+    return (Ts(0), Ts(0)) if value is None else _decode(_release_decoder, CONTROL_TSO_RELEASE_KEY, value)
 
 
 def _read_int(reader: Reader, key: bytes, default: int) -> int:

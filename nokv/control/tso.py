@@ -5,7 +5,8 @@ for each timestamp would be safe, but cost a disk sync. So the leader commits a 
 issues timestamps below it without further entries.
 
 - Every timestamp is below the `until` of an ExtendTsoWindow that this leader has committed in this term, and at or
-  above the `tso_ahead` at the beginning of its leadership.
+  above the `tso_unused_from` at the beginning of its leadership.
+- Every proposed window ends above the `tso_ahead` at the beginning of the leadership.
 - Timestamps only rise and are multiples of TS_STEP, whatever the wall clock shows.
 
 The docstring of `nokv.control` proves that this is safe when leaders change, and says which lease the caller needs.
@@ -16,7 +17,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from nokv.proto.control import TsoReply
+from nokv.proto.control import ExtendTsoWindow, TsoReply
 from nokv.proto.errors import InvalidArgument
 from nokv.proto.ids import TS_LOGICAL_BITS, TS_STEP, Ts, physical_ms, ts_of
 
@@ -94,6 +95,8 @@ class Oracle:
         self._leading = False
         self._next = Ts(0)  # lowest timestamp that may be issued
         self._window = Ts(0)  # end of the window; all issued timestamps are below this value
+        self._inherited = Ts(0)  # end of the windows of earlier leaderships
+        self._reserved = Ts(0)  # highest end of all windows that are committed or that this leader has proposed
         self._proposed: deque[Ts] = deque(maxlen=PROPOSED_MAX)  # ends of proposed windows, ascending
         self._proposed_at_ms = 0  # oracle's clock at the last proposal
 
@@ -131,25 +134,40 @@ class Oracle:
         above this reading."""
         return self._clock_ms
 
-    def lead(self, ahead_until: Ts) -> None:
-        """Begin a leadership. `ahead_until` is the replicated `tso_ahead`.
+    def lead(self, ahead_until: Ts, unused_from: Ts | None = None) -> None:
+        """Begin a leadership. The arguments are the replicated `tso_ahead` and `tso_unused_from`.
 
         REQUIRES: this replica has applied an entry of its own term, and so all entries of earlier terms. After this
         call, the oracle issues nothing until it has proposed a new window and that window is committed.
         """
-        assert 0 <= ahead_until <= TS_MAX
+        first = ahead_until if unused_from is None else unused_from
+        assert 0 <= first <= ahead_until <= TS_MAX
         self._leading = True
-        self._next = Ts(-(-ahead_until // TS_STEP) * TS_STEP)
+        self._next = Ts(-(-first // TS_STEP) * TS_STEP)
         self._window = self._next
+        self._reserved = self._inherited = ahead_until
         self._proposed.clear()
         self._requested_ms, self._window_exhausted = None, False
-        self._clock_ms = physical_ms(ahead_until)
+        self._clock_ms = physical_ms(first)
         self._wall_ms = None
         self._slew_rest_ms = 0
 
     def stop(self) -> None:
         """End the leadership. The remaining timestamps of the window are never issued."""
         self._leading = False
+
+    def release(self) -> ExtendTsoWindow | None:
+        """End the leadership, and return the command that lets the next leader continue without a jump in time. None:
+        there is no window to release.
+
+        REQUIRES: `lead` is not called again while the command is in the log and not applied.
+        """
+        if not self._leading:
+            return None
+        self.stop()
+        if self._reserved == self._inherited:
+            return None
+        return ExtendTsoWindow(self._reserved, min(self._next_free(), self._reserved))
 
     # ---- windows ----------------------------------------------------------------------------------------------------
 
@@ -172,9 +190,10 @@ class Oracle:
         newest = self._proposed[-1] if self._proposed else self._window
         if newest - head >= half and self._clock_ms - self._proposed_at_ms < WINDOW_RETRY_MS:
             return None
-        until = ts_of(physical_ms(head) + 1 + self._window_ms)
+        until = ts_of(max(physical_ms(head) + self._window_ms, physical_ms(self._inherited)) + 1)
         assert self._window < until <= TS_MAX
         self._proposed.append(until)
+        self._reserved = max(self._reserved, until)
         self._proposed_at_ms = self._clock_ms
         return until
 
@@ -208,9 +227,16 @@ class Oracle:
 
     # ---- timestamps -------------------------------------------------------------------------------------------------
 
-    def refusal(self, count: int) -> InvalidArgument | None:
-        """The reason for refusing a request for `count` timestamps, or None if the request is valid."""
+    def refusal(self, count: int, above: int = 0) -> InvalidArgument | None:
+        """The reason for refusing a TsoRequest with these fields, or None if the request is valid."""
+        if not 0 <= above < ts_of(PHYSICAL_MS_MAX):
+            return InvalidArgument("above", f"must be at least 0 and below {ts_of(PHYSICAL_MS_MAX)}, not {above}")
         return InvalidArgument("count", "must be at least 1") if count < 1 else None
+
+    def advance(self, above: Ts) -> None:
+        """Move the clock forward if necessary, so that all further timestamps are higher than `above`."""
+        assert self._leading
+        self._clock_ms = max(self._clock_ms, physical_ms(above) + 1)
 
     def grant(self, now_physical_ms: int, count: int) -> TsoReply | None:
         """Issue up to `count` timestamps, which are all above every earlier one. None means that the request must wait

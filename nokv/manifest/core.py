@@ -282,7 +282,7 @@ class ManifestCore:
         self._tick_stores(now_ms)
         self._scheduler.tick(self.host.effects, now_ms)
         if self.processes.draining and self.processes.is_drained(now_ms):
-            self.stopped = True
+            self.stopped = self._oracle_driver.finish(now_ms)
 
     def _tick_stores(self, now_ms: int) -> None:
         """Follow changes of the registry. As the leader, also advance stores that join or leave."""
@@ -434,7 +434,7 @@ class ManifestCore:
         return False
 
     def _issue_timestamps(self, address: bytes, frame: Frame, request: control.TsoRequest, now_ms: int) -> None:
-        refusal = self._oracle.refusal(request.count)
+        refusal = self._oracle.refusal(request.count, request.above)
         if refusal is not None:
             self._answer(address, frame, refusal)
         elif self._admit(address, frame):

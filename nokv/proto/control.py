@@ -81,10 +81,15 @@ class RoutesReply(Struct, array_like=True, frozen=True):
     more: bool = False
 
 
-class TsoRequest(Struct, array_like=True, frozen=True):
-    """Ask group 0's leader for `count` timestamps. The reply may contain fewer timestamps, but at least one."""
+class TsoRequest(Struct, array_like=True, frozen=True, omit_defaults=True):
+    """Ask group 0's leader for `count` timestamps. The reply may contain fewer timestamps, but at least one.
+
+    `above`: the oracle first moves its clock past this timestamp. A restore needs this. Older nodes ignore the field,
+    so the sender must check the reply.
+    """
 
     count: int
+    above: Ts = Ts(0)
 
 
 class TsoReply(Struct, array_like=True, frozen=True):
@@ -231,11 +236,16 @@ class ChaosReply(Struct, array_like=True, frozen=True):
 # ---- group 0's log --------------------------------------------------------------------------------------------------
 
 
-class ExtendTsoWindow(Struct, array_like=True, frozen=True, tag=1):
+class ExtendTsoWindow(Struct, array_like=True, frozen=True, omit_defaults=True, tag=1):
     """The leader that has proposed this command may issue timestamps below `until`. Later leaders issue timestamps
-    from `until` on."""
+    from `until` on.
+
+    With `unused_from`, the leader releases its window instead: it has stopped, and no timestamp from `unused_from` on
+    was issued. The next leader may begin there. Older nodes ignore the field and begin at `until`, which is also safe.
+    """
 
     until: Ts
+    unused_from: Ts = Ts(0)
 
 
 class AllocIds(Struct, array_like=True, frozen=True, tag=2):

@@ -343,6 +343,12 @@ class RawNode:
         """Whether this node is a follower that knows its leader."""
         return self._raft.role is Role.FOLLOWER and bool(self._raft.lead)
 
+    @property
+    def is_transferring(self) -> bool:
+        """Whether this node leads and waits for its successor. It accepts no proposals meanwhile."""
+        state = self._raft.state
+        return isinstance(state, Leader) and state.transferee != NO_PEER
+
     def status(self) -> Status:
         """The full status, on a leader with the progress of its peers."""
         return status(self._raft)

@@ -8,6 +8,7 @@ Grammar (column family: key):
     META:     "F"                       format version
               "I"                       store identity
               "C" "t"                   group 0: upper end of the oracle's committed window
+              "C" "u"                   group 0: end of the last released window, and its first unused timestamp
               "C" "i"                   group 0: next id
               "C" "g"                   group 0: safe point and its holds
               "C" "s" u64(store_id)     group 0: a store's addresses
@@ -311,6 +312,7 @@ def decode_raft_region_id(meta_key: bytes) -> RegionId:
 # ---- META of the manifest process: group 0 (nokv.control) and the catalog (nokv.manifest) --------------------------
 
 CONTROL_TSO_KEY: Final = control_key(b"t")
+CONTROL_TSO_RELEASE_KEY: Final = control_key(b"u")
 CONTROL_NEXT_ID_KEY: Final = control_key(b"i")
 CONTROL_SAFE_POINT_KEY: Final = control_key(b"g")
 CONTROL_STORE_PREFIX: Final = control_key(b"s")

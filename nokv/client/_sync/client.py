@@ -409,7 +409,7 @@ class Client:
 
         Args:
             ttl: seconds until the value expires, counted from the commit by the oracle's clock. None: it never does.
-                When the control plane elects a new leader, this clock jumps by up to `manifest.tso_window_ms` (3 s).
+                When the leader of the control plane fails, this clock jumps by up to `manifest.tso_window_ms` (3 s).
 
         Raises:
             NokvError: `outcome` says whether the write may have been applied.

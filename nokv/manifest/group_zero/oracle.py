@@ -4,7 +4,8 @@ If the oracle followed only the clock of its own store, a leader whose clock is 
 values that are due in those hours, and timestamps never go back. So the oracle follows the median clock of group 0's
 voters.
 
-- The oracle runs only while this replica serves reads in its term, and begins with the `tso_ahead` of that moment.
+- The oracle runs only while this replica serves reads in its term, and begins with the state of that moment.
+- A leader that transfers its leadership or stops releases its window. If the transfer fails, the oracle starts again.
 - A minority of wrong clocks, ahead or behind, has no effect. While some clocks are unknown, a clock that is behind can
   slow the oracle down, but the oracle never follows a wrong clock that is ahead.
 """
@@ -24,6 +25,9 @@ CLOCKS_TIMEOUT_MS: Final = 2000
 """How long a new leader waits until enough clocks are known: two heartbeats. Usually the clocks are known before the
 election. If all stores have just started, the oracle would otherwise begin with the time at which the cluster was
 stopped."""
+
+RELEASE_TIMEOUT_MS: Final = 500
+"""How long a stopping leader waits for the commit of its release. Without a quorum, the commit never comes."""
 
 
 class OracleDriver:
@@ -50,6 +54,7 @@ class OracleDriver:
         """Whether a window must be proposed as soon as the log has room for it."""
         self._term = Term(0)
         self._not_leading_ms = 0  # the last time at which the replica did not serve reads
+        self._stop_by_ms: int | None = None  # set when the process is about to end
 
     def tick(self, wall_ms: int, now_ms: int) -> None:
         """Set the clock of the oracle. Called every `raft.tick_ms`."""
@@ -57,6 +62,14 @@ class OracleDriver:
         self._machine.wall_ms = wall_ms
         self._oracle.correction_ms = None if median_clock_ms is None else median_clock_ms - wall_ms
         self.update(now_ms)
+
+    def finish(self, now_ms: int) -> bool:
+        """Stop the oracle for ever and release its window. Returns whether the process may end."""
+        if self._stop_by_ms is None:
+            self._stop_by_ms = now_ms + RELEASE_TIMEOUT_MS
+            self._replica.hand_over()
+            self._touch(self._replica)
+        return not (self._machine.is_releasing and self._replica.leads) or now_ms >= self._stop_by_ms
 
     def update(self, now_ms: int) -> None:
         """Start or stop the oracle, and propose a window if it needs one.
@@ -72,11 +85,13 @@ class OracleDriver:
             return
         if self._term != replica.term:
             oracle.stop()
+            self._term, self._machine.is_releasing = replica.term, False  # all entries of earlier terms are settled
         if not oracle.leading:
+            if self._machine.is_releasing or self._stop_by_ms is not None or replica.node.is_transferring:
+                return
             if oracle.correction_ms is None and now_ms - self._not_leading_ms < CLOCKS_TIMEOUT_MS:
                 return
-            oracle.lead(self._machine.state.tso_ahead)
-            self._term = replica.term
+            oracle.lead(self._machine.state.tso_ahead, self._machine.state.tso_unused_from)
         until = oracle.wanted_window(self._machine.wall_ms)
         if until is not None:
             if not replica.propose_control(encode_body(control.ExtendTsoWindow(until)), None):

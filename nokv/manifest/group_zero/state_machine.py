@@ -3,6 +3,7 @@
 The interface is `nokv.workers.replica.state_machine.Machine`. All replicas refuse an entry without the marker CONTROL.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -37,6 +38,8 @@ class ControlMachine:
         self.merged_region = RegionId(0)
         self.wall_ms = 0
         """The last reading of the wall clock. The oracle gets the time only from here."""
+        self.is_releasing = False
+        """Whether this process has proposed the release of its window in this term, and has not applied it yet."""
 
         self.commands = 0
         self.refused = 0
@@ -75,10 +78,18 @@ class ControlMachine:
 
         This must happen when the entry is applied. The next entry may already allow this replica to serve reads again.
         """
-        if origin.incarnation == self._incarnation:
-            self.oracle.window_committed(window.until)
-        else:
+        if origin.incarnation != self._incarnation:
             self.oracle.stop()
+        elif window.unused_from:
+            self.is_releasing = False
+        else:
+            self.oracle.window_committed(window.until)
+
+    def hand_over(self, propose: Callable[[bytes], bool]) -> None:
+        """See Machine.hand_over. Stop the oracle and release the rest of its window, so that time does not jump."""
+        release = self.oracle.release()
+        if release is not None:
+            self.is_releasing = propose(encode_body(release))
 
     def waits_for(self, data: bytes) -> CommitMerge | None:
         """See Machine.waits_for. Group 0 is never merged."""
@@ -95,4 +106,6 @@ class ControlMachine:
         assert isinstance(request, TsoRequest)
         if not self.oracle.leading:
             return None
+        if request.above:
+            self.oracle.advance(request.above)
         return self.oracle.grant(self.wall_ms, request.count)

@@ -214,6 +214,12 @@ class Proposals:
         """Propose one control command of group 0. Returns False if Raft accepts no proposal now."""
         return self._propose_one(command.CONTROL, body, (waiter,) if waiter else ())
 
+    def propose_handover(self, body: bytes) -> bool:
+        """Like `propose_control`, but also if the pipeline is full: a leader cannot propose after its handover."""
+        sequence = self.pipeline.next_sequence()
+        origin = command.Origin(command.CONTROL, self.incarnation, sequence, NO_EPOCH.version, NO_EPOCH.conf_ver, Ts(0))
+        return self._append(sequence, command.encode_origin(origin) + body, ())
+
     def propose_admin(self, body: bytes, epoch: RegionEpoch, waiter: Waiter) -> bool:
         """Propose a change of the region that is valid in `epoch` only. Returns False if Raft accepts
         no proposal now."""

@@ -325,10 +325,16 @@ class Replica:
             if not self.node.hears(target.id):  # while Raft waits for the successor, the region accepts no writes
                 reason = f"store {to_store} has not answered lately, so it cannot become leader of {self.region_id}"
                 return errors.ServerIsBusy(reason, SILENT_RETRY_MS)
+            self.hand_over()
             self.lease.void(self.term)
             self.node.transfer_leader(target.id)
             self._transferring = True
         return None
+
+    def hand_over(self) -> None:
+        """Let the state machine propose what the next leader needs. Raft transfers the leadership only to a replica
+        that has these entries."""
+        self.machine.hand_over(self.proposals.propose_handover)
 
     def transfer_target(self, among: Region | None = None) -> StoreId | None:
         """The store of the best successor: a replica that responds, has not declined before, and lacks the fewest log

@@ -8,6 +8,7 @@ only in their state machines.
 - A refused command is a valid result. A StorageError is not, and stops the process.
 """
 
+from collections.abc import Callable
 from typing import Final, Protocol, assert_never
 
 import msgspec
@@ -93,6 +94,10 @@ class StateMachine(Protocol):
         """
         ...
 
+    def hand_over(self, propose: Callable[[bytes], bool]) -> None:
+        """Propose the control commands that the next leader needs. `propose` returns whether Raft has accepted one."""
+        ...
+
     def restored(self, region: Region) -> None:
         """Use the description of the region in a snapshot whose data was installed."""
         ...
@@ -166,6 +171,9 @@ class RegionStateMachine:
             return None
         change = decode_change(data)
         return change if isinstance(change, CommitMerge) and merge_entries.lacks_source(self._engine, change) else None
+
+    def hand_over(self, propose: Callable[[bytes], bool]) -> None:
+        """See StateMachine. The next leader of a region needs only the log."""
 
     def _is_stale(self, origin: Origin) -> bool:
         epoch = self.region.epoch

@@ -6,8 +6,9 @@ import pytest
 
 from nokv.manifest.group_zero.oracle import median_clock_ms
 from nokv.proto.control import TransferLeaderReply, TransferLeaderRequest, TsoReply, TsoRequest
+from nokv.proto.errors import InvalidArgument
 from nokv.proto.frame import Kind
-from nokv.proto.ids import StoreId, physical_ms
+from nokv.proto.ids import StoreId, physical_ms, ts_of
 from tests.server.manifest.cores import WALL_MS, Cores
 
 HOUR_MS = 3_600_000
@@ -64,6 +65,18 @@ def test_two_wrong_clocks_of_five_change_nothing_while_two_others_are_unknown() 
     for at in (1, 2, 3):
         cores.start(at)
     assert ahead_ms(cores) <= WINDOW_MS
+
+
+def test_a_request_can_move_the_oracle_above_a_timestamp_for_all_later_leaders() -> None:
+    cores = Cores(3)
+    above = ts_of(WALL_MS + MONTH_MS)
+    assert cores.ask(Kind.TSO, TsoRequest(1, above), TsoReply).first > above
+    cores.crash(cores.leader())
+    assert cores.ask(Kind.TSO, TsoRequest(1), TsoReply).first > above
+
+
+def test_a_request_cannot_use_up_the_range_of_timestamps() -> None:
+    assert isinstance(Cores(1).refusal(Kind.TSO, TsoRequest(1, ts_of(1 << 45))), InvalidArgument)
 
 
 @pytest.mark.parametrize("voters", range(1, 8))

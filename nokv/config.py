@@ -50,10 +50,6 @@ ENVELOPE_BYTES: Final = 64 * KIB
 LEASE_MS_MAX: Final = 900
 """Longest time for which a leader relies on others not to vote for anybody else after they have heard from it. It does
 not know their election timeouts, which differ while settings are changed node by node. The defaults fit."""
-MESSAGE_MS_MAX: Final = 256_000
-"""Longest time that one message may take: the largest log entry, 24 MiB, at 100 KiB/s. ZeroMQ's heartbeats must wait
-as long, because a message counts only when it has arrived completely, and the reply to a ping waits behind it. TCP
-finds a broken connection sooner, because it acknowledges each part."""
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 LOG_FORMATS: Final = ("auto", "text", "json")
 
@@ -274,7 +270,7 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     handshake_ms: int = 3000
     """Time in which a new connection must complete its handshake."""
     heartbeat_ms: int = 2000
-    """Time between two pings on an idle connection."""
+    """Time between two TCP keepalive probes on an idle connection to another store, rounded up to seconds."""
     heartbeat_timeout_ms: int = 8000
     """A connection to another store is closed when what it has sent is not acknowledged for this long. However slowly a
     large message travels, it does not count as silence."""
@@ -287,8 +283,10 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     client_send_hwm: int = 16
     """Messages that ZeroMQ queues for one client. The number is low because ZeroMQ counts messages and not bytes; the
     rest waits in `router.client_queue_bytes_max`."""
-    receive_hwm: int = 256
-    """Messages that ZeroMQ queues from one connection; then TCP slows the sender down."""
+    receive_hwm: int = 2048
+    """Messages that ZeroMQ queues from one connection; then TCP slows the sender down. Keep it at twice the
+    `max_inflight` of clients of earlier versions or above: they send ZeroMQ heartbeats, which can abort the router
+    while their queue is full."""
     link_hwm: int = 1024
     """Messages that wait in a worker while the router does not read; further ones are dropped."""
     link_send_hwm: int = 64
@@ -327,7 +325,7 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     auth_log_ms: int = 60_000
     """A refused address is logged at most once in this time."""
     keepalive_idle_s: int = 30
-    """Idle time before the first TCP keepalive probe."""
+    """Idle time before the router sends the first TCP keepalive probe."""
     reconnect_ms: int = 50
     """Time after which a lost connection to another node is first made again. It doubles with each attempt."""
     reconnect_ms_max: int = 1000

@@ -5,6 +5,9 @@ connection. A test reads the options back from the open sockets.
 - Sends and receives never block.
 - A new connection never replaces an existing one with the same routing id (ROUTER_HANDOVER is off).
 - Only this user can access the folder of the links to other processes.
+- No socket of NoKV uses ZMTP heartbeats; TCP keepalive finds dead connections. libzmq 4.3.5 aborts the process if it
+  sends or answers a heartbeat on a connection that broke while its receive queue was full (zeromq/libzmq#4364).
+  Answers cannot be turned off, so `receive_hwm` has room for all requests of an older client, which sends heartbeats.
 
 Known weakness: a connection may choose a routing id that libzmq is about to generate for another connection. If two
 connections have the same routing id, libzmq aborts the process. The generated ids start at a random 32-bit number that
@@ -18,7 +21,7 @@ from typing import Final
 
 import zmq
 
-from nokv.config import MESSAGE_MS_MAX, ConfigError, NodeConfig, RouterSection, link_path
+from nokv.config import ConfigError, NodeConfig, RouterSection, link_path
 from nokv.router.auth import CLIENT_DOMAIN, PEER_DOMAIN
 from nokv.router.curve import KeyPair
 from nokv.router.link import Links
@@ -123,9 +126,6 @@ def _open_plane(context: Context, limits: RouterSection, keys: KeyPair | None, d
     socket.immediate = 1
 
     socket.handshake_ivl = limits.handshake_ms
-    socket.heartbeat_ivl = limits.heartbeat_ms
-    socket.heartbeat_timeout = max(limits.heartbeat_timeout_ms, MESSAGE_MS_MAX)
-    socket.heartbeat_ttl = max(limits.heartbeat_timeout_ms, MESSAGE_MS_MAX)
     socket.reconnect_ivl = limits.reconnect_ms
     socket.reconnect_ivl_max = limits.reconnect_ms_max
     socket.tcp_keepalive = 1

@@ -5,13 +5,18 @@ has got an error. So each socket connects only once (RECONNECT_IVL -1) and drops
 
 - There is one context per process, and it is never terminated. Termination waits for sockets, so it would block the
   garbage collector if a client was dropped without being closed.
-- libzmq sends heartbeats by itself. If a heartbeat stays unacknowledged for STALL_MS, the kernel ends the half-open
-  connection, even while the program is busy. libzmq's own timeout must be longer: libzmq counts only complete messages
-  as traffic, and a large reply over a slow link takes minutes.
+- If data or TCP keepalive probes stay unacknowledged for STALL_MS, the kernel ends the half-open connection, even while
+  the program is busy. ZMTP heartbeats are not used, because they can abort either side (nokv.router.sockets).
+- The receive queue has no limit of its own, because each message in it answers a request of this client. Older nodes
+  send heartbeats, which could abort the program while the queue is full.
 """
 
 import os
+import sys
+from contextlib import suppress
 from ipaddress import ip_address
+from socket import IPPROTO_TCP
+from socket import socket as tcp_socket
 from typing import Final, NamedTuple
 from weakref import finalize
 
@@ -19,17 +24,19 @@ import zmq
 
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.forks import leave_to_parent
-from nokv.config import MESSAGE_MS_MAX
 from nokv.proto.frame import FRAME_BYTES_MAX
 from nokv.runtime.io_threads import IO_THREADS, affinity_of
 
-HEARTBEAT_MS: Final = 2_000
 STALL_MS: Final = 6_000
-"""A connection ends when the other machine has acknowledged nothing for this long: three heartbeats."""
+"""A connection ends when the other machine has acknowledged nothing for this long."""
 SEND_HWM: Final = 4_096
 """Messages in the socket's queue. `max_inflight` limits requests long before."""
-RECEIVE_HWM: Final = 4_096
-KEEPALIVE_IDLE_S: Final = 30
+KEEPALIVE_IDLE_S: Final = 2
+KEEPALIVE_INTERVAL_S: Final = 1
+KEEPALIVE_PROBES: Final = (STALL_MS // 1000 - KEEPALIVE_IDLE_S) // KEEPALIVE_INTERVAL_S
+TCP_RXT_CONNDROPTIME: Final = 0x80
+"""The socket option of macOS for the time of retransmissions, in seconds. libzmq's TCP_MAXRT has no effect there."""
+_ON_MACOS: Final[bool] = sys.platform == "darwin"
 
 POLLIN: Final = int(zmq.POLLIN)
 POLLOUT: Final = int(zmq.POLLOUT)
@@ -95,14 +102,14 @@ def open_socket(
     dealer.setsockopt(zmq.RECONNECT_IVL, -1)
     dealer.setsockopt(zmq.CONNECT_TIMEOUT, connect_ms)
     dealer.setsockopt(zmq.HANDSHAKE_IVL, connect_ms)
-    dealer.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_MS)
-    dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, MESSAGE_MS_MAX)
     dealer.setsockopt(zmq.TCP_MAXRT, STALL_MS)
     dealer.setsockopt(zmq.SNDHWM, SEND_HWM)
-    dealer.setsockopt(zmq.RCVHWM, RECEIVE_HWM)
+    dealer.setsockopt(zmq.RCVHWM, 0)
     dealer.setsockopt(zmq.MAXMSGSIZE, 2 * FRAME_BYTES_MAX)
     dealer.setsockopt(zmq.TCP_KEEPALIVE, 1)
     dealer.setsockopt(zmq.TCP_KEEPALIVE_IDLE, KEEPALIVE_IDLE_S)
+    dealer.setsockopt(zmq.TCP_KEEPALIVE_INTVL, KEEPALIVE_INTERVAL_S)
+    dealer.setsockopt(zmq.TCP_KEEPALIVE_CNT, KEEPALIVE_PROBES)
     if endpoint.address.startswith("["):
         dealer.setsockopt(zmq.IPV6, 1)
     if curve is not None:
@@ -162,12 +169,25 @@ def read_progress(monitor: "zmq.Socket[bytes]") -> Progress:
     """All that the monitor reports now, up to the end of the connection. Does not wait."""
     found = False
     while events_of(monitor) & POLLIN:
-        head, *_ = monitor.recv_multipart(zmq.NOBLOCK)
+        head, address = monitor.recv_multipart(zmq.NOBLOCK)
         event = zmq.Event(int.from_bytes(head[:2], "little"))
         if event not in _FOUND:
             return Progress(found, _ENDS.get(event, "connection ended"), event in _REFUSED_KEY)
         found = True
+        if event is zmq.Event.CONNECTED and _ON_MACOS:
+            _limit_retransmissions(int.from_bytes(head[2:6], "little"), int(address.rpartition(b":")[2]))
     return Progress(found)
+
+
+def _limit_retransmissions(descriptor: int, port: int) -> None:
+    """Apply STALL_MS on macOS. libzmq may have closed the descriptor meanwhile, and its number may have a new use."""
+    with suppress(OSError):
+        connection = tcp_socket(fileno=descriptor)
+        try:
+            if connection.getpeername()[1:2] == (port,):
+                connection.setsockopt(IPPROTO_TCP, TCP_RXT_CONNDROPTIME, STALL_MS // 1000)
+        finally:
+            connection.detach()
 
 
 def has_host_name(endpoint: Endpoint) -> bool:

@@ -1,13 +1,14 @@
 """Opens the link of a worker or manifest to its router, and the sockets to other stores.
 
-All defaults of libzmq that could block, hide errors or queue without limit are replaced.
+All defaults of libzmq that could block, hide errors or queue without limit are replaced. TCP keepalive finds dead
+connections, because ZMTP heartbeats can abort the receiver (nokv.router.sockets).
 """
 
 from typing import Final
 
 import zmq
 
-from nokv.config import MESSAGE_MS_MAX, NodeConfig, link_path
+from nokv.config import NodeConfig, link_path
 from nokv.proto.control import StoreInfo
 from nokv.router.curve import KeyPair
 from nokv.router.link import LinkEnd
@@ -21,6 +22,8 @@ LINK_RETRY_MS: Final = 20
 SOCKETS_MAX: Final = 4096
 """Maximum number of sockets of one process. A process has two connections to each of 255 other stores, and each
 connection has two sockets for its events."""
+KEEPALIVE_S_MAX: Final = 32_767
+"""Longest time between keepalive probes that Linux accepts."""
 Context = zmq.Context[zmq.Socket[bytes]]
 
 
@@ -61,14 +64,12 @@ def open_peer_sender(context: Context, config: NodeConfig, keys: KeyPair | None,
     socket.sndhwm = router.send_hwm
     socket.rcvhwm = 1  # no replies arrive on this connection
     socket.handshake_ivl = router.handshake_ms
-    socket.heartbeat_ivl = router.heartbeat_ms
-    socket.heartbeat_timeout = max(router.heartbeat_timeout_ms, MESSAGE_MS_MAX)
-    socket.tcp_maxrt = router.heartbeat_timeout_ms
+    socket.tcp_maxrt = router.heartbeat_timeout_ms  # also applies to keepalive probes
     socket.reconnect_ivl = router.reconnect_ms
     socket.reconnect_ivl_max = router.reconnect_ms_max
     socket.connect_timeout = router.handshake_ms
     socket.tcp_keepalive = 1
-    socket.tcp_keepalive_idle = router.keepalive_idle_s
+    socket.tcp_keepalive_idle = socket.tcp_keepalive_intvl = min(-(-router.heartbeat_ms // 1000), KEEPALIVE_S_MAX)
     socket.immediate = 1  # queue no messages while the store is disconnected, because they would be outdated
     if keys is not None:
         socket.curve_publickey, socket.curve_secretkey = keys.public, keys.secret

@@ -147,6 +147,11 @@ class Rig:
         shutil.rmtree(self.run_dir)
         assert not alive and self._failure is None
 
+    def pause(self) -> None:
+        """End the router's loop. Its sockets stay open."""
+        self.loop.stop()
+        self._thread.join(DEADLINE_S)
+
     @property
     def stats(self) -> RouterStats:
         return self.dispatcher.counters.statistics()

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 import zmq
+from zmq.utils.monitor import recv_monitor_message
 
-from nokv.config import MESSAGE_MS_MAX
 from nokv.proto.control import RouterReport, StoreInfo
 from nokv.proto.errors import EpochNotMatch, MalformedFrame, ProtocolMismatch, ServerIsBusy
 from nokv.proto.frame import Kind, Plane, encode, plane_allows, split
@@ -47,8 +47,7 @@ def test_every_relevant_option_is_set() -> None:
         assert plane.type == zmq.ROUTER
         assert plane.maxmsgsize == limits.message_bytes_max
         assert plane.handshake_ivl == limits.handshake_ms == 3000
-        assert plane.heartbeat_ivl == limits.heartbeat_ms
-        assert plane.heartbeat_timeout == plane.heartbeat_ttl == MESSAGE_MS_MAX
+        assert plane.heartbeat_ivl == 0
         assert plane.linger == limits.linger_ms
         assert plane.rcvhwm == limits.receive_hwm
         assert plane.backlog == limits.backlog
@@ -277,9 +276,29 @@ def test_a_message_above_the_limit_ends_its_connection_only() -> None:
         assert served(good, worker, get(3, 1))
 
 
+def test_connections_to_other_stores_use_keepalive_instead_of_heartbeats() -> None:
+    with Rig(heartbeat_ms=1500) as rig:
+        sender = open_peer_sender(rig.context, rig.config, None, StoreInfo(OTHER, "", rig.config.listen.peer))
+        assert (sender.heartbeat_ivl, sender.tcp_keepalive_idle, sender.tcp_keepalive_intvl) == (0, 2, 2)
+        assert sender.tcp_maxrt == rig.config.router.heartbeat_timeout_ms
+        sender.close()
+
+
+def test_all_requests_of_a_client_with_heartbeats_fit_into_its_receive_queue() -> None:
+    """libzmq does not read a connection whose queue is full, and can then abort. So the end of the connection must be
+    reported although the router has read none of the requests."""
+    with Rig() as rig:
+        client = rig.client(heartbeat_ivl=1, sndhwm=0, linger=int(DEADLINE_S * 1000))
+        wait_until(lambda: rig.stats.clients == 1, "the router has counted the client")
+        rig.pause()
+        for number in range(1024):  # the default of max_inflight
+            client.send(encode(Kind.PING, number + 1, 0))
+        client.close()
+        assert rig.sockets.client_events.poll(int(DEADLINE_S * 1000))
+        assert recv_monitor_message(rig.sockets.client_events)["event"] == zmq.EVENT_DISCONNECTED
+
+
 def test_a_message_between_stores_may_take_longer_than_the_heartbeat_timeout() -> None:
-    """The reply to a ping waits behind the long message. If a delayed reply to a ping counted as silence, the long
-    message would never arrive."""
     large = peer_hello() + raft(1, bytes(1 << 20))
     with Rig(heartbeat_ms=50, heartbeat_timeout_ms=300) as rig:
         rig.manifest()
@@ -302,7 +321,7 @@ def test_a_reply_may_take_longer_than_the_heartbeat_timeout() -> None:
             client.connect(f"tcp://{link.address}")
             client.send(get(1, 1))
             ((address, _request),) = receive_link(worker)
-            assert silent(client), "the client has no reply yet, and pings keep its connection open"
+            assert silent(client), "the client has no reply yet"
             reply = encode(Kind.OK, 1, 1, bytes(1 << 20))
             worker.send(address, reply)
             assert (receive(client), link.connections) == (reply, 1)

@@ -5,18 +5,27 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
+from nokv.client.connections.guard import Guard
+
 END_S: Final = 2.0
 """How long `join` waits. A request that is not answered may take longer."""
 
 
-class BlockingHelper:
+class BlockingHelper(Forkable):
     """Runs `main` once. `main` returns soon after `end` was called."""
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._changed = threading.Condition()
-        self._thread: threading.Thread | None = None
         self.is_ending = False
+        self.begin_anew()
+        restart_after_fork(self)
+
+    def begin_anew(self) -> None:
+        """See Forkable. The thread belongs to the parent."""
+        self._guard = Guard()
+        self._changed = self._guard.condition()
+        self._thread: threading.Thread | None = None
 
     @staticmethod
     def now() -> float:
@@ -30,18 +39,19 @@ class BlockingHelper:
 
     def notify(self) -> None:
         """Make every `wait_for` check its condition again."""
-        with self._changed:
+        with self._guard:
             self._changed.notify_all()
 
     def wait_for(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait until a condition holds or the helper is to end, at most `seconds`. Returns whether it holds."""
-        with self._changed:
+        with self._guard:
             timeout_s = min(max(0.0, seconds), threading.TIMEOUT_MAX)
             self._changed.wait_for(lambda: condition() or self.is_ending, timeout_s)
         return condition()
 
     def end(self) -> None:
         """Tell `main` to return."""
+        notice_fork()
         self.is_ending = True
         self.notify()
 

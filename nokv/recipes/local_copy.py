@@ -3,9 +3,10 @@
 Reads use the method of `dict` itself. Looking up that method through a subclass adds about 30 ns.
 """
 
-import threading
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, NoReturn, TypeVar
+
+from nokv.client.connections.guard import Guard
 
 if TYPE_CHECKING:
     from _collections_abc import dict_items, dict_keys, dict_values
@@ -20,7 +21,7 @@ class LocalCopy(dict[K, V]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._changing = threading.RLock()  # a signal handler may read during a read
+        self._changing = Guard()  # a signal handler may read during a read
 
     def copy(self) -> dict[K, V]:
         """All pairs of one moment."""

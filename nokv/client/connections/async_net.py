@@ -22,7 +22,7 @@ from typing import Final
 import zmq
 
 from nokv.client.connections.connection import Connection, Dial, Endpoint
-from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.connections.link import EXPIRY_SLACK_S, NOT_YET, UNSENT, Answer, Link, LinkState, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings, Request
 from nokv.client.connections.zmq_connection import ZmqDialer
@@ -87,6 +87,7 @@ class AsyncNet(Forkable):
             ClientClosedError: the client is closed.
             WrongThreadError: the client belongs to another event loop.
         """
+        notice_fork()
         loop = asyncio.get_running_loop()
         if loop is self._loop and not self._closing:
             return
@@ -416,6 +417,7 @@ class AsyncNet(Forkable):
 
     async def close(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for calls in flight, then end everything. Closing twice has no effect."""
+        notice_fork()
         if self._closing:
             return
         self._closing = True

@@ -16,6 +16,7 @@ from typing import Final
 
 from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.guard import Guard
 
 IDLE_S: Final = 1.0
 """How long the thread waits for more work. Starting a thread takes about 100 µs."""
@@ -38,15 +39,16 @@ class BlockingBackgroundTask(Forkable):
         self._running = threading.Lock()
         """Held while `main` runs. Taken in one step, because a signal handler may interrupt `wake` and call it, too."""
 
-        # Guarded by the condition
-        self._changed = threading.Condition()
+        # Protected by the guard
+        self._guard = Guard()
+        self._changed = self._guard.condition()
         self._idle = True
         self._has_work = False
         self._closing = False
 
     def wake(self) -> None:
         """Start the thread, or end its `wait`, because there is work."""
-        with self._changed:
+        with self._guard:
             self._has_work = True
             self._idle = False
             self._changed.notify_all()
@@ -57,7 +59,7 @@ class BlockingBackgroundTask(Forkable):
 
     def wait(self, seconds: float | None) -> bool:
         """Wait for the next `wake`, up to `seconds`. None: no work is left. Returns False if `main` must return."""
-        with self._changed:
+        with self._guard:
             if not self._has_work:
                 self._idle = seconds is None
                 self._changed.notify_all()
@@ -77,7 +79,7 @@ class BlockingBackgroundTask(Forkable):
         try:
             self._main()
         except BaseException:
-            with self._changed:
+            with self._guard:
                 self._end()
             raise
 
@@ -88,7 +90,7 @@ class BlockingBackgroundTask(Forkable):
 
     def _finish(self, timeout_s: float) -> None:
         """Let the thread finish its work for up to `timeout_s`."""
-        with self._changed:
+        with self._guard:
             if not self._idle:
                 self._has_work = True  # the thread may be sleeping
                 self._changed.notify_all()

@@ -30,7 +30,8 @@ import zmq
 
 from nokv.client.connections.connection import BlockingDial, Endpoint
 from nokv.client.connections.direct_connections import DirectConnections
-from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
+from nokv.client.connections.guard import Guard
 from nokv.client.connections.latch import Latch
 from nokv.client.connections.link import UNSENT, Answer, Link, LinkState, Session
 from nokv.client.connections.net import BUSY, AnswerSlot, BuildBody, NetSettings, Request
@@ -117,8 +118,8 @@ class BlockingNet(Forkable):
         self._slots: SimpleQueue[_Slot] = SimpleQueue()
         for _ in range(min(self._settings.max_inflight, THREADS_MAX)):
             self._slots.put(_Slot(weakref.ref(self._slots)))
-        self._guard = threading.RLock()
-        self._idle = threading.Condition(self._guard)
+        self._guard = Guard()
+        self._idle = self._guard.condition()
         self._calls = 0
         self._connections: weakref.WeakSet[_Connections] = weakref.WeakSet()
         """The connections of all threads. The set is weak, because connections end with their thread, and a thread may
@@ -140,6 +141,7 @@ class BlockingNet(Forkable):
         Raises:
             ClientClosedError: the client is closed.
         """
+        notice_fork()
         if self._closing:
             raise ClientClosedError("the client is closed")
 
@@ -275,6 +277,7 @@ class BlockingNet(Forkable):
         A signal handler does not wait for the interrupted call, because that call cannot continue until the handler
         returns.
         """
+        notice_fork()
         until = time.monotonic() + timeout_s
         own_calls = self._thread.calls
         with self._guard:
@@ -496,15 +499,20 @@ class SocketConnections(Forkable):
         return str(node.link.refusal).encode()
 
 
-class _Owners(threading.local, Forkable):
-    """An object for each thread of this process."""
-
+class _Owner(threading.local):
     def __init__(self) -> None:
         self.current = object()
 
+
+class _Owners(Forkable):
+    """An object for each thread of this process."""
+
+    def __init__(self) -> None:
+        self.begin_anew()
+
     def begin_anew(self) -> None:
         """See Forkable. Otherwise the child could continue a transaction of the parent, and both would commit it."""
-        self.current = object()
+        self.thread = _Owner()
 
 
 _owners: Final = _Owners()
@@ -514,4 +522,5 @@ restart_after_fork(_owners)
 def current_owner() -> object:
     """The current thread of this process. Iterators and transactions compare it with the thread that first used
     them."""
-    return _owners.current
+    notice_fork()
+    return _owners.thread.current

@@ -5,6 +5,8 @@ child only the forking thread exists. Sockets and event loops still belong to th
 that does not exist, and ids from a copied generator would occur twice.
 
 - `begin_anew` sets the volatile fields as in a new object. What the client has learned about the cluster stays.
+- uWSGI and other programs in C fork without running Python's hooks. So each call begins with `notice_fork`, which
+  compares the process id.
 - The child never touches what belongs to the parent, not even to close it. So the old fields stay referenced, because
   the finalizers of event loops and tasks would touch the parent's resources.
 """
@@ -14,6 +16,8 @@ import os
 from typing import Final
 from weakref import WeakSet
 
+from nokv.client.connections.guard import Guard
+
 
 class Forkable:
     """An object with fields that are of no use after a fork.
@@ -22,18 +26,32 @@ class Forkable:
     """
 
     def begin_anew(self) -> None:
-        """Set these fields as in a new object. Runs in the child, before the program continues there."""
+        """Set these fields as in a new object. Runs in the child, before the program uses a client there. It must not
+        make another Forkable."""
         raise NotImplementedError
 
 
 _watched: "Final[WeakSet[Forkable]]" = WeakSet()
 _inherited: Final[list[object]] = []
-_forks: Final[list[int]] = []
+_first_pid: Final = os.getpid()
+_pid = _first_pid
+"""The process to which the fields of the watched objects belong."""
+_restarts: Final[dict[int, Guard]] = {}
+"""A lock for each process, because the lock of the parent may be taken."""
 
 
 def restart_after_fork(owner: Forkable) -> None:
     """Call `owner.begin_anew()` in the child of each fork."""
+    notice_fork()  # an object that the child makes must not be reset later
     _watched.add(owner)
+
+
+def notice_fork() -> None:
+    """Reset all objects if this is the child of a fork and they were not reset yet."""
+    if os.getpid() != _pid:
+        with _restarts.setdefault(os.getpid(), Guard()):
+            if os.getpid() != _pid:  # another thread may have been faster
+                _restart_all()
 
 
 def leave_to_parent(*things: object) -> None:
@@ -43,16 +61,17 @@ def leave_to_parent(*things: object) -> None:
 
 def is_forked() -> bool:
     """Whether this process was forked after the client library was loaded."""
-    return bool(_forks)
+    return os.getpid() != _first_pid
 
 
 def _restart_all() -> None:
-    _forks.append(os.getpid())
+    global _pid
     for owner in list(_watched):
         # The fields of a compiled class are in no `__dict__`, but the garbage collector knows them.
         leave_to_parent(dict(getattr(owner, "__dict__", {})), gc.get_referents(owner))
         owner.begin_anew()
+    _pid = os.getpid()
 
 
 if hasattr(os, "register_at_fork"):  # Windows cannot fork
-    os.register_at_fork(after_in_child=_restart_all)
+    os.register_at_fork(after_in_child=notice_fork)

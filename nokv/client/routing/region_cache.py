@@ -12,7 +12,6 @@ each refusal corrects it.
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from threading import RLock
 from typing import Final
 
 from msgspec.structs import replace
@@ -20,6 +19,7 @@ from msgspec.structs import replace
 from nokv.client.call_context import RegionAttempts
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.guard import Guard
 from nokv.client.connections.link import Session
 from nokv.client.errors import UsageError
 from nokv.proto.control import RegionRoute, RoutesReply, StoreInfo
@@ -215,7 +215,7 @@ class SharedRegionCache(RegionCache, Forkable):
 
     def begin_anew(self) -> None:
         """See Forkable. The routes stay."""
-        self._lock = RLock()
+        self._lock = Guard()
 
     def _use(self, table: RouteTable) -> None:
         self._table = table

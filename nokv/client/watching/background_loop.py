@@ -6,6 +6,7 @@ The first watch imports this module, so a blocking client without watches does n
 import asyncio
 import concurrent.futures
 import math
+import os
 import threading
 import time
 from collections.abc import Coroutine
@@ -31,6 +32,7 @@ class BackgroundLoop:
         self._client = AsyncClient(config, dial=None if dial is None else _Dial(dial))
         self._thread = threading.Thread(target=self._loop.run_forever, name="nokv-watch", daemon=True)
         self._thread.start()
+        self._pid = os.getpid()
 
     def submit(self, work: Coroutine[Any, Any, R]) -> "concurrent.futures.Future[R]":
         """Run a coroutine in the loop.
@@ -51,7 +53,7 @@ class BackgroundLoop:
 
     def stop(self) -> None:
         """End the client and the thread."""
-        if not self._thread.is_alive():  # as in the child of a fork
+        if os.getpid() != self._pid or not self._thread.is_alive():
             return
         with suppress(Exception):  # the program does not know this client
             self.submit(self._client.close(0.0)).result(1.0)

@@ -9,7 +9,6 @@ with the first watch.
 - In the child of a fork, new watches get a new thread. Watches inherited from the parent raise WrongThreadError.
 """
 
-import threading
 import weakref
 from collections.abc import Callable, Iterator
 from types import TracebackType
@@ -18,7 +17,8 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from nokv.client.config import ClientConfig
 from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.connection import BlockingDial
-from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
+from nokv.client.connections.guard import Guard
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import UsageError, WrongThreadError
 from nokv.client.routing.key_range import KeyRange
@@ -111,11 +111,13 @@ class Watch(Iterator[T]):
 
     def close(self) -> None:
         """End the watch. An iteration that waits in another thread ends, too."""
+        notice_fork()
         self._closed = True
         if self._source is not None and self._background is self._watches.background:
             self._source.close()
 
     def _begun(self) -> "BackgroundSource":
+        notice_fork()
         if self._source is None:
             self._background = self._watches.started()
             self._source = self._make_source(self._background)
@@ -140,7 +142,7 @@ class BlockingWatches(Forkable):
     def begin_anew(self) -> None:
         """See Forkable. The thread belongs to the parent."""
         self.background: BackgroundLoop | None = None
-        self._lock = threading.RLock()
+        self._lock = Guard()
 
     def check(self) -> None:
         """Check that the client can be used.

@@ -7,6 +7,7 @@ import traceback
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
+from unittest import mock
 
 import pytest
 
@@ -14,6 +15,19 @@ import nokv
 from tests.client.fakes.fake_cluster import FakeCluster
 from tests.client.fakes.fake_nodes import FakeNodes
 from tests.processes.waiting import wait_until
+
+
+@pytest.fixture(autouse=True, params=["with hooks", "without hooks"])
+def kind_of_fork(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """uWSGI runs none of Python's fork hooks. Here the hook of the client runs, but sees the id of the parent."""
+    fork = os.fork
+
+    def fork_unnoticed() -> int:
+        with mock.patch("os.getpid", return_value=os.getpid()):
+            return fork()
+
+    if request.param == "without hooks":
+        monkeypatch.setattr(os, "fork", fork_unnoticed)
 
 
 def in_child(work: Callable[[], object]) -> str:

@@ -13,7 +13,10 @@ from contextlib import suppress
 from itertools import count
 from types import FrameType, TracebackType
 
+import pytest
+
 import nokv
+from nokv.client.connections.guard import Guard
 from tests.client.fakes.fake_nodes import FakeNodes
 
 
@@ -132,3 +135,24 @@ def test_real_signals_do_not_disturb_calls(nodes: FakeNodes) -> None:
         thread.join()
         signal.signal(signal.SIGUSR1, before)
         assert db.get(b"handler") == b"%d" % handled
+
+
+def test_a_guard_is_free_after_real_signals_whose_handler_raises() -> None:
+    """Only a real signal can arrive between `__enter__` and the block."""
+
+    def fail(_signal: int, _frame: object) -> None:
+        raise HandlerError
+
+    guard = Guard()
+    before = signal.signal(signal.SIGVTALRM, fail)
+    try:
+        for _ in range(50):
+            with suppress(HandlerError):
+                signal.setitimer(signal.ITIMER_VIRTUAL, 1e-4)
+                while True:
+                    with guard:
+                        pass
+            with pytest.raises(RuntimeError, match="un-acquired"):
+                guard.release()
+    finally:
+        signal.signal(signal.SIGVTALRM, before)

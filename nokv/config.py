@@ -680,7 +680,7 @@ def _check_node(node: NodeSection) -> None:
     _require(
         not (node.join and node.topology), "node.join", "a topology file founds a cluster: set only one of the two"
     )
-    link_bytes = len(f"{node.run_dir}/{LINK_NAME}".encode())
+    link_bytes = len(f"{node.run_dir}/{LINK_NAME}".encode(errors="surrogateescape"))
     _require(
         link_bytes <= IPC_PATH_BYTES_MAX,
         "node.run_dir",

@@ -217,7 +217,7 @@ def export_file(
     """
     from nokv.cli import transfer
 
-    start = None if prefix is None else transfer.prefix_of(prefix)
+    start = None if prefix is None else key_from_argument(prefix, as_hex=False)
     separator = transfer.separator_of(file)
     with _client(url, timeout) as db, transfer.opened(file) as target:
         count = transfer.export_pairs(db, start, transfer.form_of(file, form), target, separator=separator)
@@ -230,7 +230,7 @@ def _encoding(_ctx: click.Context, _param: click.Parameter, name: str | None) ->
             b"".decode(name)  # refuses codecs that do not make text
             codecs.getincrementaldecoder(name)
         return name
-    except LookupError:
+    except (LookupError, UnicodeError):
         raise click.BadParameter(f"{name!r} is not known; common ones are utf-8, utf-16, cp1252 and cp850") from None
 
 

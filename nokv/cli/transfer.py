@@ -176,14 +176,6 @@ def _new_file(path: Path, *, packed: bool) -> IO[str]:
 # ---- reading files --------------------------------------------------------------------------------------------------
 
 
-def prefix_of(text: str) -> bytes:
-    """The bytes of an argument. Raises click.BadParameter."""
-    try:
-        return decode(text)
-    except CodedTextError as error:
-        raise click.BadParameter(str(error)) from error
-
-
 @contextmanager
 def opened_source(path: Path | None) -> Iterator[BinaryIO]:
     """Open a file, a pipe or stdin for reading.

@@ -16,6 +16,7 @@ from typing import Final
 
 from nokv.config import IPC_PATH_BYTES_MAX, LINK_NAME, ConfigError
 from nokv.node import runtime_settings
+from nokv.runtime.text_files import is_utf8
 from nokv.status import status_file
 from nokv.storage.datadir import FOUND_FILE, JOIN_FILE
 
@@ -43,7 +44,7 @@ def choose(run_dir: str, data_dir: Path, environ: Mapping[str, str]) -> Path:
     runtime = environ.get("RUNTIME_DIRECTORY", "").partition(":")[0]
     candidates = [Path(base) / f"nokv-{name}" for base in (runtime, tempfile.gettempdir(), "/tmp") if base]
     for path in candidates:
-        if _fits(path):
+        if _fits(path) and is_utf8(str(path)):
             return path
     raise ConfigError("node.run_dir", "no folder with a path short enough for a socket was found: set one")
 

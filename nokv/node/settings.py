@@ -352,7 +352,7 @@ def convert(path: str, raw: object, wanted: Any, origin: str) -> object:
         value = _with_unit(path, value.strip())
     try:
         converted: object = msgspec.convert(value, wanted, strict=not isinstance(value, str))
-    except msgspec.ValidationError as error:
+    except (msgspec.ValidationError, UnicodeEncodeError) as error:
         raise ConfigError(path, f"{raw!r} ({origin}): {error}") from error
     return converted
 

@@ -41,6 +41,7 @@ from nokv.router.curve import KeyFileError, check_allow_files, node_keys
 from nokv.runtime import process
 from nokv.runtime.exit_codes import CHILD_OUTDATED, EXIT_CONFIG, EXIT_DATA_DIR, EXIT_FINE, EXIT_UNEXPECTED
 from nokv.runtime.process import ProcessRefused
+from nokv.runtime.text_files import is_utf8
 from nokv.status.process_status import worker_name
 from nokv.storage.datadir import ENDING_S, DataDir, DataDirRefusedError, begin_start, read_join_record
 from nokv.storage.engine import CorruptionError, StorageError
@@ -79,7 +80,7 @@ def resolve(config: NodeConfig, cpus: pinning.Cpus, environ: Mapping[str, str]) 
     """Complete the configuration for the child processes: absolute paths, number of workers, run directory, log format.
 
     Raises:
-        ConfigError: no run directory can be used.
+        ConfigError: no run directory can be used, or a path is not UTF-8.
     """
     data_dir = Path(config.node.data_dir).absolute()
     node = msgspec.structs.replace(
@@ -91,7 +92,11 @@ def resolve(config: NodeConfig, cpus: pinning.Cpus, environ: Mapping[str, str]) 
     )
     curve_dir = str(Path(config.curve.dir).absolute()) if config.curve.dir else ""
     curve = msgspec.structs.replace(config.curve, dir=curve_dir)
-    return msgspec.structs.replace(config, node=node, curve=curve, log=_resolve_log(config))
+    resolved = msgspec.structs.replace(config, node=node, curve=curve, log=_resolve_log(config))
+    for name, value in (*flatten(resolved).items(), ("node.data_dir", os.path.realpath(data_dir))):
+        if isinstance(value, str) and not is_utf8(value):  # settings and paths are sent in JSON and in messages
+            raise ConfigError(name, f"{os.fsencode(value)!r} is not UTF-8: rename it, or choose another one")
+    return resolved
 
 
 def _resolve_log(config: NodeConfig) -> LogSection:

@@ -21,6 +21,11 @@ def decode_text(data: bytes) -> str:
         raise NotTextError(f"not UTF-8 text in line {line}: save the file as UTF-8") from error
 
 
+def is_utf8(text: str) -> bool:
+    """Whether a path, argument or variable had valid UTF-8. Python decodes other bytes as surrogates."""
+    return not any("\ud800" <= char <= "\udfff" for char in text)
+
+
 def bare(value: str) -> str:
     """The value of a variable without spaces, carriage returns and one pair of quotes around it.
 

@@ -6,9 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import click
 import pytest
 
-from nokv.cli.common.entry import Outlet
+from nokv.cli.common.entry import Outlet, run
 
 NODE = f"{sys.executable} -m nokv.cli.node"
 DATA = f"{sys.executable} -m nokv.cli.data"
@@ -35,6 +36,7 @@ def shell(command: str, cwd: Path | None = None, **env: str) -> subprocess.Compl
         ),
         (f"set -o pipefail; {DATA} --help | head -c 1", 0, b""),
         (f"{DATA} import $'caf\\xe9' {NOBODY}", 1, b"caf\\udce9"),
+        (f"mkdir $'caf\\xe9'; cd caf*; {NODE} start --check", 5, b"caf\\xe9/nokv-data' is not UTF-8"),
     ],
 )
 def test_the_exit_code_is_correct_with_closed_and_broken_streams(
@@ -48,6 +50,14 @@ def test_the_exit_code_is_correct_with_closed_and_broken_streams(
 def test_the_url_in_the_environment_may_have_quotes_and_a_carriage_return(tmp_path: Path) -> None:
     done = shell(f"{DATA} get k --timeout 0.2", tmp_path, NOKV_URL='"nokv://127.0.0.1:1"\r')
     assert (done.returncode, b"127.0.0.1:1: " in done.stderr) == (4, True)
+
+
+def test_an_argument_that_cannot_be_encoded_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
+    group = click.Group(
+        commands=[click.Command("note", params=[click.Argument(["text"])], callback=lambda text: text.encode())]
+    )
+    assert run(group, "nokv", ["note", os.fsdecode(b"caf\xe9")]) == 2
+    assert "error: b'caf\\xe9' is not UTF-8" in capsys.readouterr().err
 
 
 def test_a_deleted_working_directory_is_reported(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ The parts cover the key space. `ts` is fixed when the backup begins. A backup is
 incremental backup names its parent by path and timestamp; both are checked when it is used.
 """
 
+import json
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
@@ -80,8 +81,8 @@ def parts_of(regions: Sequence[Region]) -> tuple[Part, ...]:
 
 
 def encode(index: BackupIndex) -> bytes:
-    """Encode the file."""
-    return msgspec.json.format(msgspec.json.encode(index), indent=2) + b"\n"
+    """Encode the file. Unlike msgspec, the json module can escape the path of a parent that is not UTF-8."""
+    return json.dumps(msgspec.to_builtins(index), indent=2).encode() + b"\n"
 
 
 def decode(path: str, data: bytes) -> BackupIndex:
@@ -91,7 +92,7 @@ def decode(path: str, data: bytes) -> BackupIndex:
         BackupDamagedError: it is invalid, has another format, or its parts do not cover the key space.
     """
     try:
-        index = msgspec.json.decode(data, type=BackupIndex)
+        index = msgspec.convert(json.loads(data), BackupIndex)
         bounds = [part.bounds() for part in index.parts]
     except (msgspec.DecodeError, ValueError) as error:
         raise BackupDamagedError(f"{path}: {error}") from error

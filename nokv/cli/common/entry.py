@@ -34,7 +34,7 @@ from nokv.runtime.exit_codes import (
     EXIT_USAGE,
     MEANINGS,
 )
-from nokv.runtime.text_files import bare
+from nokv.runtime.text_files import bare, is_utf8
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -244,6 +244,12 @@ def _run(group: click.Group, name: str, given: Sequence[str]) -> int:
     except OSError as error:
         click.echo(f"error: {_explained(error)}", err=True)
         return EXIT_UNEXPECTED
+    except UnicodeEncodeError as error:
+        if is_utf8(error.object):
+            raise
+        given_bytes = error.object.encode(errors="surrogateescape")
+        click.echo(f"error: {given_bytes!r} is not UTF-8: rename the path, or give the text in UTF-8", err=True)
+        return EXIT_USAGE
     except Exception as error:
         if type(error).__module__ != "zmq.error":
             raise

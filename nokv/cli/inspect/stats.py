@@ -99,7 +99,7 @@ def gateway_figures(place: str, timeout: float) -> dict[str, object]:
         answer = connection.getresponse()
         told = msgspec.json.decode(answer.read(ANSWER_BYTES_MAX), type=dict[str, dict[str, object]])
         return dict(_walk(told["redis"], ""))
-    except (OSError, http.client.HTTPException, msgspec.DecodeError, KeyError) as error:
+    except (OSError, http.client.HTTPException, msgspec.DecodeError, KeyError, UnicodeError) as error:
         raise CommandError(f"--redis {place}: no counters: {error}", EXIT_UNREACHABLE) from error
     finally:
         connection.close()

@@ -19,6 +19,7 @@ from nokv.node.local_nodes import LocalNodeProcess, run_dir_of
 from nokv.node.rundir import EFFECTIVE_NAME
 from nokv.node.settings import Settings, file_layer, flag_layer, flatten, load, merge, read_topology
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_FINE, EXIT_UNREACHABLE
+from nokv.runtime.text_files import NotTextError, decode_text
 from nokv.runtime.topology import Topology, key_text
 
 SET_POLL_S = 0.05
@@ -65,9 +66,9 @@ def check_file(file: Path) -> None:
             topology = read_topology(file)
             click.echo(f"{file}: {len(topology.stores)} stores, {len(topology.regions)} regions", err=True)
             return
-        merged, _origins = merge([file_layer(file.read_text(encoding="utf-8"), str(file))])
+        merged, _origins = merge([file_layer(decode_text(file.read_bytes()), str(file))])
         check(merged)
-    except (OSError, UnicodeDecodeError) as error:
+    except (OSError, NotTextError) as error:
         raise CommandError(f"{file}: {error}", EXIT_CONFIG) from error
     except ConfigError as error:
         raise CommandError(str(error), EXIT_CONFIG) from error

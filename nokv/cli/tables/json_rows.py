@@ -1,7 +1,8 @@
 """Reads JSON objects as the rows of a table: one object on each line (NDJSON), or one array of objects.
 
 - Fields that are not wanted are ignored. Names are compared exactly, or else without regard to case.
-- A string gives its text. An object, array, number or boolean gives its JSON text as the file has it.
+- A string gives its text. An object, array, number or boolean gives its JSON text as the file has it, but
+  without white space if the text has several lines.
 - null is refused, because it could mean an empty text, the text "null" or a missing value.
 """
 
@@ -70,11 +71,9 @@ def _row(line: int, text: bytes, wanted: Sequence[str]) -> Row:
     try:
         fields = _decode_object(text)
         return Row(line, [_text_of(fields, name) for name in wanted])
-    except msgspec.ValidationError as error:
-        return Row(line, [], str(error))
-    except (msgspec.DecodeError, RecursionError) as error:
-        return Row(line, [], f"{error}: {_TO_LINES}, as jq -c does")
-    except ValueError as error:
+    except msgspec.DecodeError as error:
+        return Row(line, [], f"{error}: {_TO_LINES}, as jq -c does" if "truncated" in str(error) else str(error))
+    except (ValueError, RecursionError) as error:
         return Row(line, [], str(error))
 
 
@@ -91,4 +90,6 @@ def _text_of(fields: Mapping[str, msgspec.Raw], name: str) -> str:
     text = bytes(fields[names[0]])
     if text == b"null":
         raise ValueError(f'the field {name} is null: write "" for an empty text, or remove the object')
-    return _decode_string(text) if text.startswith(b'"') else text.decode()
+    if text.startswith(b'"'):
+        return _decode_string(text)
+    return (msgspec.json.format(text, indent=-1) if b"\n" in text else text).decode()

@@ -65,7 +65,13 @@ class LmdbReader(LmdbReads):
         try:
             self._file_bytes = (where / DATA_FILE).stat().st_size
             self._env: Any = lmdb.open(
-                str(where), max_dbs=len(ColumnFamily), subdir=True, readonly=True, create=False, lock=False, map_size=0
+                os.fsencode(where),
+                max_dbs=len(ColumnFamily),
+                subdir=True,
+                readonly=True,
+                create=False,
+                lock=False,
+                map_size=0,
             )
         except OSError as error:
             raise_os_error(error, f"opening {where}")
@@ -118,7 +124,9 @@ def reader_table(path: str | os.PathLike[str]) -> list[ReaderSlot]:
     """
     check_file(Path(path) / DATA_FILE)
     try:
-        env = lmdb.open(str(path), max_dbs=len(ColumnFamily), subdir=True, readonly=True, create=False, lock=True)
+        env = lmdb.open(
+            os.fsencode(path), max_dbs=len(ColumnFamily), subdir=True, readonly=True, create=False, lock=True
+        )
     except lmdb.Error as error:
         raise translate(error, f"opening {path}") from error
     try:

@@ -168,6 +168,12 @@ def test_an_increment_can_be_read_only_with_its_own_parent(tmp_path: Path) -> No
         chain(loop)
 
 
+def test_the_path_of_a_parent_need_not_be_utf_8(tmp_path: Path) -> None:
+    make(tmp_path / "caf\udce9", [(b"a", b"1", 0)], ts=5)
+    increment = make(tmp_path / "one", [], ts=6, parent=Parent("../caf\udce9", 5))
+    assert [index.ts for _folder, index in chain(increment)] == [5, 6]
+
+
 async def test_the_parent_is_found_after_a_symbolic_link_to_it_has_changed(tmp_path: Path) -> None:
     """Operators often keep a link `latest`, and the folders may be behind a link to another disk."""
     (tmp_path / "disk" / "backups").mkdir(parents=True)

@@ -252,9 +252,9 @@ def test_a_json_value_that_is_no_string_is_stored_as_its_json_text(value: str) -
 
 
 def test_a_json_array_with_other_field_names_can_be_imported(db: MemoryClient, importing: Import) -> None:
-    content = '[\r\n  {"id": "a", "n": "1"},\r\n  {\r\n    "id": "b", "n": 2\r\n  }\r\n]\r\n'
+    content = '[\r\n  {"id": "a", "n": "1"},\r\n  {\r\n    "id": "b", "n": [\r\n  2.0]\r\n  }\r\n]\r\n'
     assert importing(content, "--key-column", "id", "--value-column", "n", name="x")[0] == 0
-    assert dict(db.scan()) == {b"a": b"1", b"b": b"2"}
+    assert dict(db.scan()) == {b"a": b"1", b"b": b"[2.0]"}
 
 
 class Restarting(MemoryClient):

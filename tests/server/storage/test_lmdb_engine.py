@@ -178,6 +178,12 @@ def test_a_reader_refuses_an_interrupted_commit_and_changes_no_file(tmp_path: Pa
     LmdbReader(tmp_path / "db").close()
 
 
+def test_a_reader_opens_a_path_that_is_not_utf_8(tmp_path: Path) -> None:
+    small_engine(tmp_path / "db").close()
+    with LmdbReader((tmp_path / "db").rename(tmp_path / "caf\udce9")) as reader:
+        assert reader.get(CF.WRITE, b"k") is None
+
+
 @pytest.mark.parametrize(
     ("content", "cause"),
     [

@@ -514,6 +514,7 @@ def advertised_limits(config: NodeConfig) -> dict[str, int]:
         "message_frames_max": config.router.message_frames_max,
         "gc_lifetime_ms": config.gc.lifetime_ms,
         "gc_hold_ttl_ms_max": config.gc.hold_ttl_ms_max,
+        "tso_window_ms": config.manifest.tso_window_ms,
     }
 
 

@@ -34,6 +34,7 @@ WORDS: Final = (
     (r"`async for`", "`for`"),
     (r"Awaitable[R]", "R"),
     (r"Awaitable[float]", "float"),
+    (r"Awaitable[None]", "None"),
     (r"anext", "next"),
     (r"check_async", "check_blocking"),
     (r"AsyncAttempt", "Attempt"),

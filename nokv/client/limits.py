@@ -36,6 +36,7 @@ class Limits(Struct, frozen=True):
     gc_lifetime_ms: int = 600_000
     gc_hold_ttl_ms_max: int = 3_600_000
     message_frames_max: int = 8192
+    tso_window_ms: int = 3000
 
     @classmethod
     def from_hello(cls, limits: Mapping[str, int]) -> "Limits":

@@ -250,3 +250,14 @@ def test_no_commit_gets_a_timestamp_that_the_oracle_issues_next() -> None:
         assert tx.commit_ts > snapshot.ts
         assert tx.commit_ts % TS_STEP
         assert db.now() > tx.commit_ts
+
+
+def test_a_step_before_the_commit_can_write_or_refuse_the_commit() -> None:
+    with MemoryClient() as db:
+        with db.begin() as tx:
+            tx.before_commit(lambda: tx.put(b"late", b"1"))
+        with pytest.raises(nokv.UsageError), db.begin() as tx:
+            tx.put(b"refused", b"1")
+            tx.before_commit(lambda: tx.put(b"", b"1"))
+        assert tx.outcome == "rolled_back"
+        assert dict(db.scan()) == {b"late": b"1"}

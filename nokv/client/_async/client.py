@@ -32,6 +32,7 @@ from nokv.client.connections.link import Session
 from nokv.client.connections.net import NetSettings
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import AsyncCommitUnknownError, NokvError, ProtocolError, UsageError
+from nokv.client.expiry_clock import ExpiryClock, elapsed_s
 from nokv.client.hooks import Hooks, with_call_log
 from nokv.client.limits import (
     BytesLike,
@@ -601,6 +602,10 @@ class AsyncClient:
         return AsyncCommitUnknownError(text, start_ts=start_ts, primary=primary, client=self)
 
     # ---- values that expire -----------------------------------------------------------------------------------------
+
+    def expiry_clock(self) -> ExpiryClock:
+        """A local clock for estimating when a value expires. It knows the cluster's settings after the first call."""
+        return ExpiryClock(elapsed_s, self._session.limits.tso_window_ms / 1000)
 
     async def ttl(self, key: BytesLike) -> float | None:
         """Seconds until a key's value expires, by the oracle's clock. None: never. 0.0: the key has no value.

@@ -102,6 +102,7 @@ class AsyncTxn:
         self._commit_ts = 0
         self._outcome: TxnState = "open"
         self._is_committing = False
+        self._before_commit: list[Callable[[], Awaitable[None]]] = []
 
     def __repr__(self) -> str:
         written = f", {len(self._buffer)} keys written" if len(self._buffer) else ""
@@ -344,6 +345,15 @@ class AsyncTxn:
         for key in list(map(checked_key, keys)):
             self._buffer.write(Mutation(MutationOp.LOCK, key), limits)
 
+    def before_commit(self, step: Callable[[], Awaitable[None]]) -> None:
+        """Call `step` when the commit begins. It may still use the transaction. If it raises, nothing is written.
+
+        Raises:
+            UsageError: the transaction has ended.
+        """
+        self._check_usable()
+        self._before_commit.append(step)
+
     # ---- internals --------------------------------------------------------------------------------------------------
 
     def _begin_call(self, name: str) -> CallContext:
@@ -361,6 +371,12 @@ class AsyncTxn:
 
     async def _commit(self) -> None:
         self._check_usable()
+        try:
+            while self._before_commit:
+                await self._before_commit.pop(0)()
+        except BaseException:
+            self._outcome = "rolled_back"
+            raise
         if not len(self._buffer):
             self._outcome = "committed"
             return

@@ -12,6 +12,7 @@ from random import Random
 from nokv.client._async.client import AsyncClient
 from nokv.client._sync.client import Client
 from nokv.client.connections.connection import Endpoint, Listener
+from nokv.client.expiry_clock import ExpiryClock
 from nokv.client.hooks import Hooks
 from nokv.testing.memory.store import ADDRESS, MemoryStore
 
@@ -46,6 +47,10 @@ class MemoryClient(Client):
         dial = _BlockingDial(self.store)
         super().__init__(URL, timeout=timeout, max_inflight=max_inflight, hooks=hooks, random=random, dial=dial)
 
+    def expiry_clock(self) -> ExpiryClock:
+        """The clock of the store."""
+        return self.store.expiry_clock
+
 
 class AsyncMemoryClient(AsyncClient):
     """`nokv.AsyncClient` on a store in memory, by default a new one. For one event loop."""
@@ -66,6 +71,10 @@ class AsyncMemoryClient(AsyncClient):
         self.store = _store(store, regions, splits, clock)
         dial = _AsyncDial(self.store)
         super().__init__(URL, timeout=timeout, max_inflight=max_inflight, hooks=hooks, random=random, dial=dial)
+
+    def expiry_clock(self) -> ExpiryClock:
+        """The clock of the store."""
+        return self.store.expiry_clock
 
 
 def _store(store: MemoryStore | None, regions: int, splits: Sequence[bytes], clock: Callable[[], float]) -> MemoryStore:

@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from nokv.client.expiry_clock import ExpiryClock
 from nokv.control.tso import Oracle
 from nokv.proto import kv
 from nokv.proto.changes import AwaitChangeReply, decode_await
@@ -85,6 +86,8 @@ class MemoryStore:
         if any(left >= right for left, right in pairwise(borders[:-1])):
             raise ValueError("splits are ascending keys, none of them empty")
         self._clock = clock
+        self.expiry_clock = ExpiryClock(clock, jump_s=0.0, is_manual=clock is not time.time)
+        """For its clients. The oracle in memory never crashes, so its clock does not jump."""
         self._lock = threading.Lock()
         self._fault: _Fault | None = None
         self._engine = MemoryEngine()

@@ -1,0 +1,23 @@
+"""What a program knows without a request about the clock by which values expire. Holders of leases need this."""
+
+import time
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+_CLOCK_ID: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", None)
+
+
+class ExpiryClock(NamedTuple):
+    """A local clock that runs at the rate of the oracle's clock."""
+
+    now: Callable[[], float]
+    """Seconds since any fixed time."""
+    jump_s: float
+    """How far the oracle's clock may jump ahead of `now` when the leader of the control plane crashes."""
+    is_manual: bool = False
+    """Whether a test moves the clock, so that sleeping does not lead to a given time."""
+
+
+def elapsed_s() -> float:
+    """A monotonic clock. On Linux it also counts the time in which the machine is suspended."""
+    return time.monotonic() if _CLOCK_ID is None else time.clock_gettime(_CLOCK_ID)

@@ -264,6 +264,7 @@ class ManifestCore:
     def after_tick(self, now_ms: int, wall_ms: int) -> None:
         """Do periodic work. Called every `raft.tick_ms`."""
         self._oracle_driver.tick(wall_ms, now_ms)
+        self._status.set_problems("oracle", self._oracle_driver.problems(self._config.manifest.tso_window_ms))
         self._propose_all(self._safe_point.tick(self.host.effects, now_ms))
         self.processes.tick(self.host.effects, now_ms)
         self.moves.tick(self.host.effects, now_ms, writable=not self.host.checkpointing)

@@ -156,6 +156,10 @@ def wall_fault(off_ms: int) -> str:
     return f"{abs(off_ms) / 1000:.1f} s {'ahead of' if off_ms > 0 else 'behind'} most nodes' clocks"
 
 
+ORACLE_CLOCK: Final = "oracle-clock"
+"""Kind of the problem that the oracle is far ahead of the nodes' clocks."""
+
+
 class GcStats(Struct, array_like=True, frozen=True, gc=False):
     """The state of garbage collection, according to this node's replica of group 0.
 

@@ -17,6 +17,7 @@ Restore
 - All blocks are checked before anything is written. An incremental backup is restored together with its parents.
 - Each batch contains keys of one region, and several batches are written at once. An interrupted restore continues when
   it is repeated.
-- A cluster that contains keys is refused unless `overwrite` is set.
-- A value keeps the time at which it expires, on the oracle's clock. Values that have expired are left out.
+- A cluster that contains keys is refused unless `overwrite` or `replace` is set.
+- A value keeps its remaining life (clocks.py). Values that have expired are left out.
+- Timestamps after a restore are above that of the backup, so fencing tokens continue to rise.
 """

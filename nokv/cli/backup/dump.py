@@ -8,7 +8,6 @@ the same number of blocks of its parents.
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +15,7 @@ import msgspec
 
 import nokv
 from nokv.cli.backup.blocks import Change
+from nokv.cli.backup.clocks import cluster_time
 from nokv.cli.backup.files import Folder, PartWriter, chain, state_in
 from nokv.cli.backup.index import CHAIN_MAX, FORMAT, BackupIndex, Parent, Part, parts_of
 from nokv.client.routing.key_range import successor
@@ -94,8 +94,8 @@ async def _index(db: "nokv.AsyncClient", folder: Folder, parents: list[tuple[Fol
         if any(folder.path.iterdir()):
             raise BackupRefusedError(f"{folder.path} is not empty and holds no backup: choose an empty folder")
         regions = [route.region for route in await db.cluster.regions()]
-        made = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        index = BackupIndex(FORMAT, cluster_id, await db.now(), made, nokv.__version__, parts_of(regions), parent)
+        now = await cluster_time(db)
+        index = BackupIndex(FORMAT, cluster_id, now.ts, now.made, nokv.__version__, parts_of(regions), parent)
         folder.write_index(index)
     if index.cluster_id != cluster_id:
         raise BackupRefusedError(f"{folder.path} is a backup of cluster {index.cluster_id}, not of {cluster_id}")

@@ -55,6 +55,7 @@ class BackupIndex(Struct, frozen=True, forbid_unknown_fields=True):
     ts: int
     """The oracle's timestamp at which all keys are read."""
     made: str
+    """The time of the nodes' clocks at `ts`, in UTC. A restore needs it for expiry times (clocks.py)."""
     nokv: str
     parts: tuple[Part, ...]
     parent: Parent | None = None

@@ -3,35 +3,46 @@
 Damage that is found half way would leave a cluster that is neither empty nor complete, so nothing is written before the
 whole chain is checked. Batches follow the regions as they were at the start; a batch that a split divides is written as
 a transaction. The order of batches does not matter, because each key is written once.
+
+The oracle is moved above the backup before the first write, because a later jump would expire the restored values.
 """
 
 import asyncio
-import time
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Final
 
 from msgspec import Struct
 
 import nokv
-from nokv.cli.backup.dump import BackupRefusedError, Pair, Progress
+from nokv.cli.backup.clocks import cluster_time, source_time_ms
+from nokv.cli.backup.dump import PAGE, BackupRefusedError, Pair, Progress
 from nokv.cli.backup.files import Folder, chain, state_in
 from nokv.cli.backup.index import BackupIndex
-from nokv.proto.ids import Ts, physical_ms
+from nokv.cli.common.output import duration
+from nokv.proto.ids import Ts, physical_ms, ts_of
 
 BATCH_KEYS: Final = 500
 BATCH_BYTES: Final = 512 << 10
 """Size of a batch, which is one log entry: large enough to share a sync, small enough not to delay other writes."""
+JUMP_MS_MAX: Final = 3_000
+"""Longest jump of the oracle that values of the cluster must tolerate. A crash of its leader causes the same jump."""
 
 
 class Restored(Struct, frozen=True):
     """The result of a restore: how many values were written, how many had expired and were skipped, and the timestamps
-    of the backups, beginning with the full backup."""
+    of the backups, beginning with the full backup.
+
+    `kept`, `deleted`: keys of the cluster that the backup lacks. `jump_ms`: how far the oracle was moved forward.
+    """
 
     keys: int
     value_bytes: int
     expired: int
     chain: tuple[int, ...]
+    kept: int
+    deleted: int
+    jump_ms: int
 
 
 def verify(path: Folder) -> list[tuple[Folder, BackupIndex]]:
@@ -49,59 +60,144 @@ def verify(path: Folder) -> list[tuple[Folder, BackupIndex]]:
 
 
 async def restore(
-    db: "nokv.AsyncClient", folder: Folder, *, jobs: int = 8, overwrite: bool = False, progress: Progress | None = None
+    db: "nokv.AsyncClient",
+    folder: Folder,
+    *,
+    jobs: int = 8,
+    overwrite: bool = False,
+    replace: bool = False,
+    reset_clock: bool = False,
+    progress: Progress | None = None,
 ) -> Restored:
     """Write the keys and values of a backup into a cluster.
 
     Args:
         jobs: number of batches written at once.
         overwrite: replace existing keys, and continue an interrupted restore. Keys that are not in the backup stay.
+        replace: like `overwrite`, but keys that are not in the backup are deleted.
+        reset_clock: do not move the oracle above the timestamp of the backup.
 
     Raises:
-        BackupRefusedError: the cluster contains keys.
+        BackupRefusedError: the cluster contains keys, or its oracle cannot be moved; nothing was changed.
         BackupDamagedError: the backup is damaged; nothing was restored.
         nokv.NokvError: the cluster failed.
         OSError: the disk failed.
     """
     assert jobs > 0
     indexes = await asyncio.to_thread(verify, folder)
-    if not overwrite and await _holds_keys(db):
-        raise BackupRefusedError("the cluster holds keys already: restore into an empty one, or give --overwrite")
+    newest = indexes[-1][1]
+    if not (overwrite or replace) and await _holds_keys(db):
+        raise BackupRefusedError(
+            "the cluster holds keys already: restore into an empty one, or give --overwrite (keeps keys that the "
+            "backup lacks) or --replace (deletes them)"
+        )
+    now = await cluster_time(db)
+    source_ms, target_ms = source_time_ms(newest, now.wall_ms), physical_ms(now.ts)
+    jump_ms = source_ms - target_ms + 1 if now.ts <= newest.ts and not reset_clock else 0
+    expired = 0
+
+    def live_pairs() -> Iterator[Pair]:
+        nonlocal expired
+        expired = 0
+        for pair in state_in(indexes, b"", b""):
+            if 0 < pair[2] <= source_ms:
+                expired += 1
+            else:
+                yield pair
+
+    kept = 0 if replace else await _count_kept(_extra_keys(db, live_pairs()), jump_ms)
+    if jump_ms:
+        await _advance_oracle(db, ts_of(source_ms))
+    deleted = await _delete(db, _extra_keys(db, live_pairs())) if replace else 0
+
     borders = [route.region.start for route in await db.cluster.regions()]
     report = progress or (lambda _file, _changes, _bytes: None)
-    source = batches(state_in(indexes, b"", b""), borders)
-    clock = OracleClock(physical_ms(Ts(await db.now())))
-    keys = value_bytes = expired = 0
+    source = batches(live_pairs(), borders)
+    shift_ms = 0 if jump_ms else target_ms - source_ms
+    keys = value_bytes = expired_meanwhile = 0
 
     async def work() -> None:
-        nonlocal keys, value_bytes, expired
+        nonlocal keys, value_bytes, expired_meanwhile
         for batch in source:
-            await db.put_many({key: value for key, value, expire_ms in batch if not expire_ms})
-            for key, value, expire_ms in batch:
-                left_ms = expire_ms - clock.now_ms() if expire_ms else 0
-                if left_ms > 0:  # values with an expiry time are written one by one
-                    await db.put(key, value, ttl=left_ms / 1000)
-                expired += expire_ms > 0 and left_ms <= 0
-            keys += len(batch)
+            written = await _write(db, batch, shift_ms)
+            keys += written
+            expired_meanwhile += len(batch) - written
             value_bytes += sum(len(key) + len(value) for key, value, _expire_ms in batch)
             report("restore", keys, value_bytes)
 
     async with asyncio.TaskGroup() as group:
         for _ in range(jobs):
             group.create_task(work())
-    return Restored(keys - expired, value_bytes, expired, tuple(index.ts for _folder, index in indexes))
+    timestamps = tuple(index.ts for _folder, index in indexes)
+    return Restored(keys, value_bytes, expired + expired_meanwhile, timestamps, kept, deleted, jump_ms)
 
 
-class OracleClock:
-    """Estimates the physical time of the oracle: its time at the start of the restore, plus the time that has passed
-    since."""
+async def _write(db: "nokv.AsyncClient", batch: Sequence[Pair], shift_ms: int) -> int:
+    """Write a batch in one commit, with its expiry times moved by `shift_ms`. Returns the number of values that had
+    not expired."""
+    if not any(expire_ms for _key, _value, expire_ms in batch):
+        await db.put_many({key: value for key, value, _expire_ms in batch})
+        return len(batch)
 
-    def __init__(self, physical_ms_now: int) -> None:
-        self._ahead_ms = physical_ms_now - time.monotonic_ns() // 1_000_000
+    async def put_all(tx: "nokv.AsyncTxn") -> int:  # unlike put_many, a transaction has a ttl for each key
+        now_ms, written = physical_ms(Ts(tx.start_ts)) - shift_ms, 0
+        for key, value, expire_ms in batch:
+            if 0 < expire_ms <= now_ms:
+                await tx.delete(key)  # as if the value had been written in time
+            else:
+                await tx.put(key, value, ttl=(expire_ms - now_ms) / 1000 if expire_ms else None)
+                written += 1
+        return written
 
-    def now_ms(self) -> int:
-        """Physical time in milliseconds. The error is at most one round trip."""
-        return self._ahead_ms + time.monotonic_ns() // 1_000_000
+    return await db.run(put_all)
+
+
+async def _advance_oracle(db: "nokv.AsyncClient", above: Ts) -> None:
+    try:
+        await db.cluster.advance_timestamps(above)
+    except nokv.UsageError as error:
+        raise BackupRefusedError(f"{error}; or give --reset-clock, with which fencing tokens go back") from error
+
+
+# ---- keys that the backup lacks -------------------------------------------------------------------------------------
+
+
+async def _extra_keys(db: "nokv.AsyncClient", pairs: Iterator[Pair]) -> AsyncIterator["nokv.KV"]:
+    """The keys of the cluster that are not among `pairs`, which are in key order."""
+    known = b""  # lower than every key
+    async for found in db.scan(keys_only=True, page=PAGE):
+        if known < found.key:
+            known = next((key for key, _value, _expire_ms in pairs if key >= found.key), b"")
+        if known != found.key:
+            yield found
+
+
+async def _count_kept(extra: AsyncIterator["nokv.KV"], jump_ms: int) -> int:
+    """Count the keys that stay. Raises BackupRefusedError if a jump of the oracle would cut their lives short."""
+    kept = 0
+    async for found in extra:
+        if found.expire_ms and jump_ms > JUMP_MS_MAX:
+            raise BackupRefusedError(
+                f"the backup's clock is {duration(jump_ms)} ahead of this cluster's, and following it would expire "
+                f"values early that the backup lacks, such as {found.key!r}: restore into an empty cluster, or give "
+                "--replace (deletes them) or --reset-clock (fencing tokens go back)"
+            )
+        kept += 1
+    return kept
+
+
+async def _delete(db: "nokv.AsyncClient", extra: AsyncIterator["nokv.KV"]) -> int:
+    """Delete keys in batches. Returns their number."""
+    batch: list[bytes] = []
+    deleted = 0
+    async for found in extra:
+        batch.append(found.key)
+        deleted += 1
+        if len(batch) == BATCH_KEYS:
+            await db.delete_many(batch)
+            batch = []
+    await db.delete_many(batch)
+    return deleted
 
 
 async def _holds_keys(db: "nokv.AsyncClient") -> bool:

@@ -22,7 +22,7 @@ from nokv.cli.backup.restore import restore as restore_backup
 from nokv.cli.backup.restore import verify
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import NODES, json_option, timeout_option
-from nokv.cli.common.output import emit_json
+from nokv.cli.common.output import duration, emit_json
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_UNREACHABLE
 
 T = TypeVar("T")
@@ -94,30 +94,63 @@ def backup(
 @click.option(
     "--overwrite",
     is_flag=True,
-    help="Write into a cluster that has keys already, also to continue an interrupted restore.",
+    help="Write into a cluster that has keys already, also to continue an interrupted restore. Keys that the backup "
+    "lacks stay.",
+)
+@click.option("--replace", is_flag=True, help="Like --overwrite, but delete the keys that the backup lacks.")
+@click.option(
+    "--reset-clock",
+    is_flag=True,
+    help="Keep this cluster's time even if the backup is ahead of it. Timestamps and fencing tokens then go back.",
 )
 @jobs_option
 @timeout_option(30.0)
 @json_option
-def restore(folder: Path, url: str | None, overwrite: bool, jobs: int, timeout: float, as_json: bool) -> int:
+def restore(
+    folder: Path,
+    url: str | None,
+    overwrite: bool,
+    replace: bool,
+    reset_clock: bool,
+    jobs: int,
+    timeout: float,
+    as_json: bool,
+) -> int:
     """Write a backup, and those that it builds on, into a cluster. All checksums are verified first."""
 
     async def work(progress: "Bars") -> Any:
         async with nokv.AsyncClient(url, timeout=timeout, client_name="nokv-restore") as db:
-            return await restore_backup(db, Folder(folder), jobs=jobs, overwrite=overwrite, progress=progress)
+            return await restore_backup(
+                db,
+                Folder(folder),
+                jobs=jobs,
+                overwrite=overwrite,
+                replace=replace,
+                reset_clock=reset_clock,
+                progress=progress,
+            )
 
     began = time.monotonic()
     with Bars("restore") as bars:
         done = run_or_refuse(work(bars))
     if as_json:
-        emit_json(
-            "nokv.restore.v1", {"folder": str(folder), "keys": done.keys, "expired": done.expired, "chain": done.chain}
-        )
+        fields = {"folder": str(folder), "keys": done.keys, "expired": done.expired, "chain": done.chain}
+        emit_json("nokv.restore.v1", {**fields, "kept": done.kept, "deleted": done.deleted, "jump_ms": done.jump_ms})
     else:
         gone = f", {done.expired:,} left out since they expired" if done.expired else ""
         took = time.monotonic() - began
         click.echo(f"{done.keys:,} keys, {done.value_bytes / MIB:.1f} MiB restored in {took:.1f} s{gone}")
+        if done.kept:
+            click.echo(f"kept {_keys(done.kept)} that the backup lacks; --replace deletes such keys")
+        if done.deleted:
+            click.echo(f"deleted {_keys(done.deleted)} that the backup lacks")
+        if done.jump_ms:
+            click.echo(f"moved the cluster's time {duration(done.jump_ms)} forward, past the timestamps of the backup")
     return EXIT_FINE
+
+
+def _keys(count: int) -> str:
+    return f"{count:,} key{'' if count == 1 else 's'}"
 
 
 def run_or_refuse(work: Coroutine[Any, Any, T]) -> T:

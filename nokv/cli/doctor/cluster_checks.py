@@ -8,7 +8,7 @@ from nokv.cli.doctor.facts import ClusterFacts, ReplicaFacts
 from nokv.cli.doctor.finding import Finding, fail, ok, unknown, warn
 from nokv.proto.control import RegionStatus, StatusReply, StoreInfo
 from nokv.proto.region import PeerRole, Region, printable
-from nokv.proto.stats import SERVING, NodeStatus, wall_fault
+from nokv.proto.stats import ORACLE_CLOCK, SERVING, NodeStatus, wall_fault
 from nokv.status.health import assess_health
 from nokv.storage.engine import REJOIN_REMEDY
 
@@ -272,12 +272,14 @@ def _clock(facts: ClusterFacts) -> list[Finding]:
         default=0,
     )
     found = []
-    if oracle_ahead_ms > facts.tso_window_ms + CLOCK_SLACK_MS:
+    nodes = [answer.node for answer in facts.answers.values() if isinstance(answer, StatusReply)]
+    is_reported = any(problem.kind == ORACLE_CLOCK for node in nodes for problem in node.problems)  # see _reported
+    if oracle_ahead_ms > facts.tso_window_ms + CLOCK_SLACK_MS and not is_reported:
         text = (
             f"the cluster's oracle is {oracle_ahead_ms / 1000:.1f} s ahead of the nodes' clocks, because one was ahead "
             "before; timestamps stay right, and locks and values expire later until the clocks reach it"
         )
-        found.append(warn("oracle-clock", text, "wait; nokv-node doctor shows the rest of the time"))
+        found.append(warn(ORACLE_CLOCK, text, "wait; nokv-node doctor shows the rest of the time"))
     offset_ms = facts.clock_offset_ms - oracle_ahead_ms
     if not -CLOCK_SLACK_MS <= offset_ms <= facts.tso_window_ms + CLOCK_SLACK_MS:
         side = "behind" if offset_ms > 0 else "ahead of"

@@ -18,10 +18,10 @@ from nokv.client.connections.net import Request
 from nokv.client.errors import UsageError, error_of
 from nokv.client.results import ClusterStatus, NodeView
 from nokv.client.routing.region_cache import RegionCache
-from nokv.proto.control import RegionRoute, StatusReply, StatusRequest, StoreInfo
+from nokv.proto.control import RegionRoute, StatusReply, StatusRequest, StoreInfo, TsoReply, TsoRequest
 from nokv.proto.errors import decode_error
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import GROUP_ZERO, StoreId
+from nokv.proto.ids import GROUP_ZERO, StoreId, Ts
 from nokv.proto.placement.scheduling import (
     OperationsReply,
     OperationsRequest,
@@ -45,6 +45,7 @@ STATUS_S: Final = 3.0
 
 _decode_operations: Final = msgspec.msgpack.Decoder(OperationsReply).decode
 _decode_schedulers: Final = msgspec.msgpack.Decoder(SchedulersReply).decode
+_decode_timestamps: Final = msgspec.msgpack.Decoder(TsoReply).decode
 _decode_stores: Final = msgspec.msgpack.Decoder(StoresReply).decode
 _decode_decommission: Final = msgspec.msgpack.Decoder(DecommissionReply).decode
 _decode_status: Final = msgspec.msgpack.Decoder(StatusReply).decode
@@ -110,6 +111,28 @@ class AsyncCluster:
         healthy = led and answering == len(nodes) and not leaderless
         state = "healthy" if healthy else "degraded" if answering else "unavailable"
         return ClusterStatus(state, nodes, len(routes.regions), leaderless)
+
+    async def advance_timestamps(self, above: int) -> int:
+        """Make all later timestamps of the cluster higher than `above`, and return the first of them.
+
+        A restore uses this so that fencing tokens continue to rise. It cannot be undone: if `above` is in the future,
+        the cluster's time jumps there, and values and locks that are due until then expire at once.
+
+        Raises:
+            UsageError: `above` is not a timestamp, or the leader of the control plane has a version without this call.
+            NokvError: as for a write.
+        """
+        with self._begin("advance_timestamps") as ctx:
+            if not 0 <= above < 1 << 63:
+                raise ctx.failed(UsageError(f"a timestamp is at least 0 and below 2**63, not {above!r}"))
+            body = encode_body(TsoRequest(1, Ts(above)))
+            first = (await self._sender.call_control(ctx, Kind.TSO, body, _decode_timestamps)).first
+            if first <= above:
+                text = (
+                    f"the control plane's leader is too old a version to move its timestamps above {above}: upgrade it"
+                )
+                raise ctx.failed(UsageError(text))
+            return first
 
     # ---- stores -----------------------------------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ from nokv.proto import control
 from nokv.proto.frame import encode_body
 from nokv.proto.ids import StoreId, Term
 from nokv.proto.region import PeerRole
+from nokv.proto.stats import ORACLE_CLOCK, Problem
 from nokv.workers.replica.replica import Replica
 
 CLOCKS_TIMEOUT_MS: Final = 2000
@@ -28,6 +29,10 @@ stopped."""
 
 RELEASE_TIMEOUT_MS: Final = 500
 """How long a stopping leader waits for the commit of its release. Without a quorum, the commit never comes."""
+
+AHEAD_MS_MAX: Final = 30_000
+"""How far the oracle may be ahead of the voters' clocks, beyond one window, until this is reported as a problem. Each
+crash of a leader adds up to a window, which the oracle makes up for within seconds."""
 
 
 class OracleDriver:
@@ -99,11 +104,34 @@ class OracleDriver:
                 self.has_deferred_window = True
             self._touch(replica)
 
+    def problems(self, window_ms: int) -> list[Problem]:
+        """The problem that the oracle is far ahead of the voters' clocks, if this node runs the oracle."""
+        ahead_ms = self._oracle.statistics().ahead_ms
+        if not self._oracle.leading or ahead_ms <= window_ms + AHEAD_MS_MAX:
+            return []
+        cause = (
+            f"the oracle is {_span(ahead_ms)} ahead of the nodes' clocks, because the clocks were ahead or a backup of "
+            "such a cluster was restored: values and locks live twice as long as their ttl"
+        )
+        remedy = (
+            f"if the clocks are behind, set them; else wait {_span(2 * ahead_ms)}, or restore a backup into a new "
+            "cluster with nokv-node restore --reset-clock (fencing tokens then go back)"
+        )
+        return [Problem(ORACLE_CLOCK, cause, remedy)]
+
     def _median_clock_ms(self, wall_ms: int, now_ms: int) -> int | None:
         """The median of the voters' clocks, as far as they are known now."""
         voters = [peer.store_id for peer in self._replica.region.peers if peer.role is not PeerRole.LEARNER]
         clocks = [wall_ms if voter == self._store_id else self._heartbeats.clock_ms(voter, now_ms) for voter in voters]
         return median_clock_ms([clock_ms for clock_ms in clocks if clock_ms is not None], len(voters))
+
+
+def _span(ms: int) -> str:
+    """A duration in the largest unit of which it has at least two."""
+    for unit, unit_ms in (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000)):
+        if ms >= 2 * unit_ms:
+            return f"{round(ms / unit_ms)} {unit}"
+    return f"{round(ms / 1000)} seconds"
 
 
 def median_clock_ms(known_ms: Iterable[int], voters: int) -> int | None:

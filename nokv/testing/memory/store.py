@@ -41,7 +41,7 @@ from nokv.proto.errors import (
 from nokv.proto.frame import VERSION, Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import TS_STEP, ClusterId, PeerId, RegionId, StoreId, Ts, physical_ms
 from nokv.proto.region import FIRST_EPOCH, Peer, Region, RegionEpoch
-from nokv.proto.stats import NodeStatus, RouterStats
+from nokv.proto.stats import NodeStatus, OracleStats, RouterStats
 from nokv.region.presplit import split_keys
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.testing.memory.leader import Leader
@@ -209,9 +209,11 @@ class MemoryStore:
         return AwaitChangeReply(leader.written_ts > request.after_ts or passed_ms >= request.wait_ms)
 
     def _timestamps(self, request: TsoRequest) -> msgspec.Struct:
-        refusal = self._oracle.refusal(request.count)
+        refusal = self._oracle.refusal(request.count, request.above)
         if refusal is not None:
             return refusal
+        if request.above:
+            self._oracle.advance(request.above)
         now_ms = round(self._clock() * 1000)  # rounding of float seconds may lose a millisecond
         reply = self._oracle.grant(now_ms, request.count)
         if reply is None:
@@ -259,6 +261,7 @@ class MemoryStore:
             regions=count,
             leaders=count,
             regions_without_leader=0,
+            oracle=OracleStats(leading=True, ahead_ms=self._oracle.statistics().ahead_ms),
         )
 
 

@@ -75,6 +75,19 @@ def test_a_request_can_move_the_oracle_above_a_timestamp_for_all_later_leaders()
     assert cores.ask(Kind.TSO, TsoRequest(1), TsoReply).first > above
 
 
+def test_the_leader_reports_an_oracle_that_is_far_ahead_until_the_clocks_reach_it() -> None:
+    cores = Cores(1)
+    cores.wall_off_ms[1] = MONTH_MS
+    ahead_ms(cores)
+    cores.wall_off_ms[1] = 0
+    cores.run(200)
+    (problem,) = cores.core(1).node_status(cores.now_ms).problems
+    assert "30 days ahead" in problem.cause and "--reset-clock" in problem.remedy
+    cores.wall_off_ms[1] = MONTH_MS - 2 * WINDOW_MS
+    cores.run(200)
+    assert not cores.core(1).node_status(cores.now_ms).problems
+
+
 def test_a_request_cannot_use_up_the_range_of_timestamps() -> None:
     assert isinstance(Cores(1).refusal(Kind.TSO, TsoRequest(1, ts_of(1 << 45))), InvalidArgument)
 

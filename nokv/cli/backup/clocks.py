@@ -1,0 +1,62 @@
+"""Translates times of the cluster of a backup into times of the cluster that restores it.
+
+Expiry times are on the oracle's clock. After a wrong wall clock, an oracle stays ahead of the real time, perhaps by a
+year. So expiry times cannot be copied: the lead of each oracle over its nodes' clocks must be taken into account.
+
+- A backup has the oracle's time in `ts` and the time of the nodes' clocks in `made`. The difference is the lead.
+- Real time that passes between backup and restore counts towards the life of a value.
+- A value never gets more life than it had left at the backup, whatever the clocks show.
+"""
+
+import time
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+
+import nokv
+from nokv.cli.backup.blocks import BackupDamagedError
+from nokv.cli.backup.index import BackupIndex
+from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.stats import WALL_OFF_MS_MAX
+
+MADE_FORMAT: Final = "%Y-%m-%dT%H:%M:%SZ"
+
+
+class ClusterTime(NamedTuple):
+    """A timestamp, and the time of the nodes' clocks when it was issued, in milliseconds since 1970."""
+
+    ts: Ts
+    wall_ms: int
+
+    @property
+    def made(self) -> str:
+        """The time of the nodes' clocks as `BackupIndex.made`."""
+        return datetime.fromtimestamp(self.wall_ms // 1000, UTC).strftime(MADE_FORMAT)
+
+
+async def cluster_time(db: "nokv.AsyncClient") -> ClusterTime:
+    """Read the time of a cluster. If the oracle's node gives no status, this machine's clock replaces the nodes'.
+
+    Raises:
+        nokv.NokvError: the cluster failed.
+    """
+    ts = Ts(await db.now())
+    local_ms = time.time_ns() // 1_000_000
+    nodes = [view.status for view in (await db.cluster.status()).nodes if view.status is not None]
+    ahead_ms = max((node.oracle.ahead_ms for node in nodes if node.oracle.leading), default=None)
+    return ClusterTime(ts, min(local_ms, physical_ms(ts)) if ahead_ms is None else physical_ms(ts) - ahead_ms)
+
+
+def source_time_ms(index: BackupIndex, wall_ms: int) -> int:
+    """The time that the oracle of the backup's cluster would show when the nodes' clocks show `wall_ms`.
+
+    Raises:
+        BackupDamagedError: `made` is not a time.
+    """
+    try:
+        made = datetime.strptime(index.made, MADE_FORMAT).replace(tzinfo=UTC)
+    except ValueError:
+        raise BackupDamagedError(f"the index has {index.made!r} as `made`, not a time like {MADE_FORMAT}") from None
+    backup_ms = physical_ms(Ts(index.ts))
+    lead_ms = backup_ms - int(made.timestamp()) * 1000
+    # `made` has whole seconds, and may come from the clock of the machine that ran the backup.
+    return max(backup_ms, wall_ms + (lead_ms if lead_ms > WALL_OFF_MS_MAX else 0))

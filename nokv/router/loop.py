@@ -11,6 +11,7 @@ all code that uses a socket or a clock, and dispatch.py makes all decisions.
   empty after its last use.
 """
 
+import errno
 import logging
 import os
 import resource
@@ -215,6 +216,8 @@ class Loop:
             elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL and value in _CONNECTION_FAULTS:
                 counters.auth_refused += 1
                 self._log_refusal(plane, "somebody", _CONNECTION_FAULTS[value], now_ms)
+            elif event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value == errno.ECONNRESET:
+                continue  # no refusal: `doctor` and load balancers check a port in this way
             elif event != zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # the ZAP handler has already counted this event
                 counters.handshakes_failed += 1
                 self._log_refusal(plane, "somebody", "not a ZeroMQ handshake, or not in time", now_ms, logging.INFO)

@@ -5,8 +5,10 @@ Nothing is changed, every request has a timeout, and a node that does not answer
 """
 
 import socket
+import struct
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from nokv.cli.doctor.cluster_checks import check_ranges
@@ -27,6 +29,8 @@ SETTLE_S: Final = 3.0
 """How long a gap or an overlap in the directory must last to be reported. Nodes of earlier versions list the parts of
 a split one after the other, which can take a second."""
 POLL_S: Final = 0.1
+GREETING_S: Final = 1.0
+"""Longest wait for the first byte from a port. A router sends it at once."""
 
 
 def cluster_facts(
@@ -99,10 +103,15 @@ def _directory(admin: AdminClient, addresses: Iterable[Address], timeout_ms: int
 
 
 def connection_error(address: str, timeout_s: float) -> str:
-    """Why no TCP connection can be made; "" if it can."""
+    """Why no TCP connection can be made; "" if it can. The connection is reset after the router's greeting, so that the
+    router does not count a failed handshake."""
     try:
         host, port = parse_address("address", address)
-        with socket.create_connection((host, port), timeout=timeout_s):
+        with socket.create_connection((host, port), timeout=timeout_s) as connection:
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            connection.settimeout(min(timeout_s, GREETING_S))
+            with suppress(OSError):
+                connection.recv(1)
             return ""
     except ConfigError as error:
         return error.reason

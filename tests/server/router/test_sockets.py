@@ -9,6 +9,7 @@ import pytest
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
+from nokv.cli.doctor.cluster_facts import connection_error
 from nokv.proto.control import RouterReport, StoreInfo
 from nokv.proto.errors import EpochNotMatch, MalformedFrame, ProtocolMismatch, ServerIsBusy
 from nokv.proto.frame import Kind, Plane, encode, plane_allows, split
@@ -264,6 +265,13 @@ def test_invalid_handshakes_are_dropped_in_time() -> None:
         wait_until(lambda: open_descriptors() <= base, "the descriptors of the closed connections are free")
         assert rig.stats.handshakes_failed >= 100
         assert served(good, worker, get(1, 1))
+
+
+def test_the_port_check_of_doctor_is_no_failed_handshake(rig: Rig) -> None:
+    assert connection_error(rig.config.listen.client, DEADLINE_S) == ""
+    rig.client()
+    wait_until(lambda: rig.stats.clients == 1, "only the client is connected")
+    assert rig.stats.handshakes_failed == 0
 
 
 def test_a_message_above_the_limit_ends_its_connection_only() -> None:

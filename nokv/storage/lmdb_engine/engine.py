@@ -335,6 +335,10 @@ class LmdbEngine(LmdbReads):
 
     def _environment(self, map_bytes: int, readers_max: int, *, sync: bool) -> Any:
         """Open LMDB's environment and its databases, which are created if they are missing."""
+        # py-lmdb 3 also has LMDB 1.0, which an environment variable or a later release can make the default. New files
+        # get the format of LMDB 0.9, which every allowed py-lmdb opens. Existing files keep their format.
+        is_new = not (self._path / DATA_FILE).exists()
+        engine: dict[str, Any] = {"lib_version": 0} if is_new and hasattr(lmdb.Environment, "lib_version") else {}
         env = lmdb.open(
             str(self._path),
             map_size=map_bytes + MAP_BYTES_SPARE,
@@ -346,6 +350,7 @@ class LmdbEngine(LmdbReads):
             writemap=False,
             map_async=False,
             lock=True,
+            **engine,
         )
         self._dbs = tuple(env.open_db(cf.name.lower().encode()) for cf in ColumnFamily)
         return env

@@ -2,11 +2,12 @@
 with SIGBUS and no message. LMDB does not check the file's length. It also treats an empty file as a new database, which
 hides the loss of data.
 
-A file begins with two meta pages, and the one with the higher transaction number is in use. Its fields, as LMDB 0.9
+A file begins with two meta pages, and the one with the higher transaction number is in use. Its fields, as LMDB
 writes them on a machine with 64 bits and little-endian integers::
 
-    meta page := header[16] u32(MAGIC) u32(version) address[8] map_bytes[8] tree tree last_page[8] transaction[8]
+    meta page := header u32(MAGIC) u32(version) address[8] map_bytes[8] tree tree last_page[8] transaction[8]
     tree      := u32(page bytes, in the first tree) rest[44]
+    header    := 16 bytes in LMDB 0.9, 24 bytes in LMDB 1.0
 """
 
 from pathlib import Path
@@ -18,7 +19,7 @@ from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, StorageError
 MAGIC: Final = 0xBEEFC0DE
 PAGE_BYTES_MAX: Final = 1 << 16
 ACCESS_REMEDY: Final = "run the command as the user who owns the data directory, or give the files back to that user"
-_META: Final = Layout("<16xI4x16xI44x48xQQ")
+_METAS: Final = tuple(Layout(f"<{header_bytes}xI4x16xI44x48xQQ") for header_bytes in (16, 24))
 
 
 def check_file(data_file: Path, head: bytes = b"") -> None:
@@ -41,7 +42,7 @@ def check_file(data_file: Path, head: bytes = b"") -> None:
         return
     except OSError as error:
         raise StorageError(f"{data_file} cannot be read: {error.strerror}; {ACCESS_REMEDY}") from error
-    needed_bytes = _needed_bytes(head)
+    needed_bytes = max(_needed_bytes(head, meta) for meta in _METAS)
     if not file_bytes:
         raise CorruptionError(f"{data_file} is empty: its data are lost; {REJOIN_REMEDY}")
     if not needed_bytes:
@@ -51,14 +52,14 @@ def check_file(data_file: Path, head: bytes = b"") -> None:
         raise CorruptionError(f"{text}; {REJOIN_REMEDY}")
 
 
-def _needed_bytes(head: bytes) -> int:
-    """The file size that the newer meta page requires. 0: `head` does not contain LMDB's meta pages."""
-    if len(head) < _META.size:
+def _needed_bytes(head: bytes, meta: Layout) -> int:
+    """The file size that the newer meta page requires. 0: `head` does not contain meta pages of this layout."""
+    if len(head) < meta.size:
         return 0
-    magic, page_bytes, last_page, transaction = _META.unpack_from(head)
-    if magic != MAGIC or not 0 < page_bytes <= PAGE_BYTES_MAX or len(head) < page_bytes + _META.size:
+    magic, page_bytes, last_page, transaction = meta.unpack_from(head)
+    if magic != MAGIC or not 0 < page_bytes <= PAGE_BYTES_MAX or len(head) < page_bytes + meta.size:
         return 0
-    other_magic, _bytes, other_last_page, other_transaction = _META.unpack_from(head, page_bytes)
+    other_magic, _bytes, other_last_page, other_transaction = meta.unpack_from(head, page_bytes)
     if other_magic != MAGIC:
         return 0
     last_used: int = other_last_page if other_transaction > transaction else last_page

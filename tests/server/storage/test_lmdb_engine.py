@@ -45,6 +45,31 @@ def test_only_checkpointed_writes_survive_a_crash(tmp_path: Path) -> None:
     again.close()
 
 
+two_formats = pytest.mark.skipif(not hasattr(lmdb.Environment, "lib_version"), reason="needs py-lmdb 3")
+
+
+@two_formats
+def test_new_files_have_the_format_of_lmdb_0_9_whatever_the_default_is(tmp_path: Path) -> None:
+    code = f"from {LmdbEngine.__module__} import LmdbEngine; LmdbEngine({str(tmp_path)!r}).close()"
+    subprocess.run([sys.executable, "-c", code], env={**os.environ, "LMDB_DEFAULT_LIB_VERSION": "1"}, check=True)
+    with lmdb.open(str(tmp_path)) as env:
+        assert env.lib_version()[0] == 0
+
+
+@two_formats
+def test_a_file_of_lmdb_1_is_opened_and_checked(tmp_path: Path) -> None:
+    lmdb.open(str(tmp_path), lib_version=1).close()
+    for number in range(3):
+        engine = small_engine(tmp_path)
+        assert len(list(engine.scan(CF.WRITE, b"", b""))) == number
+        engine.put(CF.WRITE, b"%d" % number, bytes(100 * KIB))
+        engine.checkpoint()
+        engine.close()
+    os.truncate(tmp_path / "data.mdb", 100 * KIB)
+    with pytest.raises(CorruptionError, match="was cut off"):
+        small_engine(tmp_path)
+
+
 def test_transaction_numbers_continue_when_the_engine_is_opened_again(tmp_path: Path) -> None:
     engine = LmdbEngine(tmp_path / "db")
     engine.put(CF.WRITE, b"a", b"1")

@@ -15,6 +15,7 @@ The standard streams may be in any state:
 """
 
 import codecs
+import errno
 import importlib
 import io
 import os
@@ -58,15 +59,18 @@ class Outlet(io.FileIO):
         while at < len(view) and not self.unread:
             try:
                 written: int | None = super().write(view[at:])
-            except BrokenPipeError:
-                self.unread = True
             except OSError as error:
-                self.unread, self.fault = True, error
+                self.unread, self.fault = True, None if is_closed_pipe(error) else error
             else:
                 if written is None:  # another process has made the pipe non-blocking
                     select.select([], [self], [])
                 at += written or 0
         return len(view)
+
+
+def is_closed_pipe(error: OSError) -> bool:
+    """Whether a write has failed because the reader of the pipe has ended. Windows reports this as EINVAL."""
+    return isinstance(error, BrokenPipeError) or (error.errno == errno.EINVAL and sys.platform == "win32")
 
 
 def prepare_streams() -> None:

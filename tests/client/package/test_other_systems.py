@@ -1,6 +1,7 @@
 """The client on Windows and macOS, where packages and modules that only nodes need are missing."""
 
 import asyncio
+import errno
 import runpy
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import pytest
 from packaging.requirements import Requirement
 
 import nokv
+from nokv.cli.common.entry import is_closed_pipe
 from tests.client.fakes.fake_nodes import FakeNodes
 
 ROOT = Path(__file__).parents[3]
@@ -118,6 +120,13 @@ def test_pip_on_linux_downloads_the_client_for_other_systems(wheels: Path, tmp_p
     assert done.returncode == 0, done.stderr
     names = {path.name.partition("-")[0] for path in tmp_path.iterdir()}
     assert names == {"nokv", *packages("win32")}
+
+
+@pytest.mark.parametrize("system", ["win32", "linux"])
+def test_an_invalid_argument_means_a_closed_pipe_only_on_windows(system: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "platform", system)
+    closed = [is_closed_pipe(OSError(number, "")) for number in (errno.EPIPE, errno.EINVAL, errno.ENOSPC)]
+    assert closed == [True, system == "win32", False]
 
 
 def test_nokv_node_names_the_alternatives_where_it_cannot_run() -> None:

@@ -19,14 +19,20 @@ from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from nokv.testing.cluster import LocalCluster as LocalCluster
+    from nokv.testing.harness import Harness as Harness
+    from nokv.testing.local_node import LocalNode as LocalNode
     from nokv.testing.memory.clients import AsyncMemoryClient as AsyncMemoryClient
     from nokv.testing.memory.clients import MemoryClient as MemoryClient
     from nokv.testing.memory.clock import ManualClock as ManualClock
     from nokv.testing.memory.store import MemoryStore as MemoryStore
 
+__all__ = ["AsyncMemoryClient", "Harness", "LocalCluster", "LocalNode", "ManualClock", "MemoryClient", "MemoryStore"]
+
 _HOME_OF: Final = {
     "AsyncMemoryClient": "nokv.testing.memory.clients",
+    "Harness": "nokv.testing.harness",
     "LocalCluster": "nokv.testing.cluster",
+    "LocalNode": "nokv.testing.local_node",
     "ManualClock": "nokv.testing.memory.clock",
     "MemoryClient": "nokv.testing.memory.clients",
     "MemoryStore": "nokv.testing.memory.store",

@@ -24,4 +24,5 @@ STOPSIGNAL SIGTERM
 # Some platforms restart an unhealthy container, which does not bring back a quorum: so not /readyz. Before the page is
 # served, a node may move regions between its workers, which takes long if there are many.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=1h --retries=3 \
-    CMD ["python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:6660/livez', timeout=2)"]
+    CMD ["python", "-c", \
+    "import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:6660/livez', timeout=2)"]

@@ -37,16 +37,14 @@ services:
     stop_grace_period: 30s
     restart: unless-stopped
     healthcheck:
-      test: ["CMD","python","-c","import urllib.request as r; r.urlopen('http://127.0.0.1:6660/readyz', timeout=2)"]
+      test: ["CMD","python","-c","import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:6660/readyz', timeout=2)"]
       interval: 5s
       timeout: 3s
       retries: 3
       start_period: 300s # the gateway waits for the nodes
   nokv-2:
     image: nokv:latest
-    build:
-      context: ../..
-      dockerfile: ops/docker/Dockerfile
+    pull_policy: never # the first service builds the image
     hostname: nokv-2
     entrypoint: ["serve_from_config", "/etc/nokv/topology.json", "2"]
     environment:
@@ -64,16 +62,14 @@ services:
     stop_grace_period: 30s
     restart: unless-stopped
     healthcheck:
-      test: ["CMD","python","-c","import urllib.request as r; r.urlopen('http://127.0.0.1:6670/readyz', timeout=2)"]
+      test: ["CMD","python","-c","import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:6670/readyz', timeout=2)"]
       interval: 5s
       timeout: 3s
       retries: 3
       start_period: 300s # the gateway waits for the nodes
   nokv-3:
     image: nokv:latest
-    build:
-      context: ../..
-      dockerfile: ops/docker/Dockerfile
+    pull_policy: never # the first service builds the image
     hostname: nokv-3
     entrypoint: ["serve_from_config", "/etc/nokv/topology.json", "3"]
     environment:
@@ -91,14 +87,14 @@ services:
     stop_grace_period: 30s
     restart: unless-stopped
     healthcheck:
-      test: ["CMD","python","-c","import urllib.request as r; r.urlopen('http://127.0.0.1:6680/readyz', timeout=2)"]
+      test: ["CMD","python","-c","import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:6680/readyz', timeout=2)"]
       interval: 5s
       timeout: 3s
       retries: 3
       start_period: 300s # the gateway waits for the nodes
   redis:
     image: nokv:latest
-    pull_policy: never # the services above build it
+    pull_policy: never # the first service builds the image
     entrypoint: ["nokv-node","redis","--topology","/etc/nokv/topology.json","--addr","0.0.0.0:6380","--insecure-bind"]
     volumes:
       - ../deploy/topology.json:/etc/nokv/topology.json:ro
@@ -110,7 +106,7 @@ services:
       nokv-3: {condition: service_healthy}
     restart: unless-stopped
     healthcheck:
-      test: ["CMD","python","-c","import urllib.request as r; r.urlopen('http://127.0.0.1:6381/metrics', timeout=2)"]
+      test: ["CMD","python","-c","import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:6381/metrics', timeout=2)"]
       interval: 5s
       timeout: 3s
       retries: 3

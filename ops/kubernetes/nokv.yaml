@@ -260,7 +260,10 @@ metadata:
 spec:
   serviceName: nokv
   replicas: 3
-  podManagementPolicy: Parallel
+  podManagementPolicy: Parallel # no pod is ready before a majority runs
+  # With Parallel, a rolling update can delete a healthy pod while another pod is down, whatever the disruption budget
+  # says. So pods get a changed template when ops/kubernetes/restart_pods restarts them.
+  updateStrategy: {type: OnDelete}
   minReadySeconds: 10 # during an update, a node catches up before the next one stops
   selector:
     matchLabels: {app: nokv}
@@ -305,16 +308,16 @@ spec:
           # Probes that restart the pod use /livez: a restart does not bring back a quorum. Before the page is served, a
           # node may move regions between its workers, which takes long if there are many.
           startupProbe:
-            exec: {command: ["python","-c","import urllib.request as r; r.urlopen('http://127.0.0.1:6660/livez', timeout=2)"]}
+            exec: {command: ["python","-c","import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:6660/livez', timeout=2)"]}
             periodSeconds: 2
             timeoutSeconds: 3
             failureThreshold: 1800
           readinessProbe:
-            exec: {command: ["python","-c","import urllib.request as r; r.urlopen('http://127.0.0.1:6660/readyz', timeout=2)"]}
+            exec: {command: ["python","-c","import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:6660/readyz', timeout=2)"]}
             periodSeconds: 5
             timeoutSeconds: 3
           livenessProbe:
-            exec: {command: ["python","-c","import urllib.request as r; r.urlopen('http://127.0.0.1:6660/livez', timeout=2)"]}
+            exec: {command: ["python","-c","import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:6660/livez', timeout=2)"]}
             periodSeconds: 10
             timeoutSeconds: 3
             failureThreshold: 6

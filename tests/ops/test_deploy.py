@@ -1,11 +1,13 @@
 """Scripts and files in ops/: they all use the same topology file, and they work."""
 
+import http.server
 import json
 import os
 import shutil
 import signal
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import msgspec
@@ -20,13 +22,13 @@ from nokv.proto.control import StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.runtime.topology import encode, presplit
 from nokv.testing.ports import PortLease
-from ops.render import compose, kubernetes
+from ops.render import compose, kubernetes, probe
 from tests.cli.top.sample_maker import STORES
 from tests.processes.waiting import retry, wait_until
 
 ROOT = Path(__file__).parents[2]
 OPS = ROOT / "ops"
-SCRIPTS = ("serve_from_config", "bootstrap_from_config", "run_local_cluster", "pin-cores")
+SCRIPTS = ("serve_from_config", "bootstrap_from_config", "run_local_cluster", "pin-cores", "kubernetes/restart_pods")
 NODE = f"{sys.executable} -m nokv.cli.node"
 
 
@@ -186,6 +188,8 @@ def test_the_yaml_files_have_the_expected_structure() -> None:
     assert {service["restart"] for service in services.values()} == {"unless-stopped"}, (
         "the containers start again after a reboot"
     )
+    sources = [service.get("pull_policy") or "build" * ("build" in service) for service in services.values()]
+    assert sources == ["build", "never", "never", "never"], "concurrent builds of one tag conflict"
     gateway = services.pop("redis")
     assert gateway["ports"] == ["127.0.0.1:6380:6380"] and set(gateway["depends_on"]) == set(services)
     assert gateway["entrypoint"][:2] == ["nokv-node", "redis"]
@@ -197,14 +201,64 @@ def test_the_yaml_files_have_the_expected_structure() -> None:
     kinds = {document["kind"]: document for document in documents}
     assert set(kinds) == {"ConfigMap", "Service", "PodDisruptionBudget", "StatefulSet"}
     spec = kinds["StatefulSet"]["spec"]
+    assert spec["updateStrategy"] == {"type": "OnDelete"}
     (container,) = spec["template"]["spec"]["containers"]
     assert container["resources"]["requests"] == container["resources"]["limits"]
     assert {"startupProbe", "readinessProbe", "livenessProbe"} <= set(container)
-    for probe, page in {"startupProbe": "/livez", "livenessProbe": "/livez", "readinessProbe": "/readyz"}.items():
-        assert page in container[probe]["exec"]["command"][-1], "a restart does not bring back a quorum"
+    for name, page in {"startupProbe": "/livez", "livenessProbe": "/livez", "readinessProbe": "/readyz"}.items():
+        assert page in container[name]["exec"]["command"][-1], "a restart does not bring back a quorum"
     inner = json.loads(kinds["ConfigMap"]["data"]["topology.json"])
     assert [store["client"] for store in inner["stores"]] == [f"nokv-{at}.nokv:6658" for at in range(3)]
     assert spec["replicas"] == 3 and kinds["Service"]["spec"]["clusterIP"] == "None"
+
+
+def test_health_probes_ignore_a_proxy() -> None:
+    paths = []
+
+    class Page(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            paths.append(self.path)
+            self.send_response(200)
+            self.end_headers()
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Page) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        _python, *arguments = json.loads(probe(server.server_port, "/livez"))
+        proxy = {"http_proxy": f"http://127.0.0.1:{server.server_port}"}
+        subprocess.run([sys.executable, *arguments], env=proxy, check=True)
+    assert paths == ["/livez"], "a proxy is asked for the whole URL"
+    assert json.loads(probe(6660, "/livez"))[-1] in (OPS / "docker" / "Dockerfile").read_text()
+
+
+KUBECTL = """#!/bin/sh
+case "$*" in
+    *spec.replicas* | *availableReplicas*) echo 3 ;;
+    "get pod"*) if [ -e "$PODS/$3" ]; then echo False; else echo True; fi ;;
+    "delete pod"*) echo "$3"; if [ "$3" = "$BROKEN" ]; then touch "$PODS/$3"; else rm -f "$PODS/$3"; fi ;;
+esac
+"""
+"""A pod is down while a file has its name. The pod $BROKEN does not come back."""
+
+
+@pytest.mark.parametrize(
+    ("down", "broken", "deleted", "code"),
+    [
+        ([], "", ["nokv-2", "nokv-1", "nokv-0"], 0),
+        (["nokv-0"], "", ["nokv-0", "nokv-2", "nokv-1"], 0),
+        (["nokv-0"], "nokv-0", ["nokv-0"], 4),
+        ([], "nokv-2", ["nokv-2"], 4),
+    ],
+)
+def test_no_healthy_pod_is_restarted_while_another_is_down(
+    tmp_path: Path, down: list[str], broken: str, deleted: list[str], code: int
+) -> None:
+    (tmp_path / "kubectl").write_text(KUBECTL)
+    (tmp_path / "kubectl").chmod(0o755)
+    for pod in down:
+        (tmp_path / pod).touch()
+    path = f"{tmp_path}:{os.environ['PATH']}"
+    done = script("kubernetes/restart_pods", PATH=path, PODS=str(tmp_path), BROKEN=broken, WAIT_S="0")
+    assert (done.stdout.split(), done.returncode) == (deleted, code)
 
 
 def test_with_keys_each_pod_gets_its_own_folder() -> None:

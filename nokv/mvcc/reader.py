@@ -35,6 +35,13 @@ def get(reader: Reader, key: bytes, ts: Ts) -> GetReply | KeyIsLocked:
         lock = decode_lock(raw_lock)
         if blocks(lock, key, ts):
             return locked_error(key, lock)
+        if ts == LATEST and lock.kind is not WriteKind.LOCK:
+            found = _committed(reader, encoded, ts)
+            return GetReply(found.value, found.commit_ts, found.expire_ms, lock.start_ts)
+    return _committed(reader, encoded, ts)
+
+
+def _committed(reader: Reader, encoded: bytes, ts: Ts) -> GetReply:
     commit = seek_commit(reader, encoded, ts)
     if commit is None:
         return GetReply(None)
@@ -56,6 +63,7 @@ def batch_get(
     """
     values: list[bytes | None] = []
     expires: list[int] = []
+    passed: list[Ts] = []
     size = 0
     for key in keys:
         answer = get(reader, key, ts)
@@ -63,10 +71,13 @@ def batch_get(
             return answer
         values.append(answer.value)
         expires.append(answer.expire_ms)
+        passed.append(answer.passed_ts)
         size += len(answer.value or b"")
         if size > bytes_max:
             return LimitExceeded("batch_get_bytes_max", bytes_max, size)
-    return BatchGetReply(tuple(values), tuple(expires) if ts == LATEST and any(expires) else ())
+    return BatchGetReply(
+        tuple(values), tuple(expires) if ts == LATEST and any(expires) else (), tuple(passed) if any(passed) else ()
+    )
 
 
 def blocks(lock: LockRecord, key: bytes, ts: Ts) -> bool:

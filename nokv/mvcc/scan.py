@@ -139,8 +139,12 @@ class Locks:
         key, lock = decode_key(self.encoded), decode_lock(self.raw)
         if blocks(lock, key, self._ts):
             return locked_error(key, lock)
-        self.encoded, self.raw = next(self._records, (b"", b""))
+        self.skip()
         return None
+
+    def skip(self) -> None:
+        """Move to the next lock, even if the current one blocks."""
+        self.encoded, self.raw = next(self._records, (b"", b""))
 
 
 class _Skips:

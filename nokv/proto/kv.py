@@ -61,11 +61,15 @@ class GetReply(Struct, array_like=True, frozen=True, gc=False):
     `expire_ms`: the physical time of the oracle at which the value expires; 0: never. The value in the reply
     to a read at LATEST may have expired already. So the reader compares the value's expiry with a timestamp that it
     requests after the reply.
+
+    `passed_ts`: the start_ts of a transaction that has locked the key as its primary, if a read at LATEST has passed
+    this lock; else 0. The transaction may still commit below timestamps that the oracle has issued before the read.
     """
 
     value: bytes | None
     commit_ts: Ts = Ts(0)
     expire_ms: int = 0
+    passed_ts: Ts = Ts(0)
 
 
 class BatchGetRequest(Struct, array_like=True, frozen=True):
@@ -80,11 +84,13 @@ class BatchGetRequest(Struct, array_like=True, frozen=True):
 class BatchGetReply(Struct, array_like=True, frozen=True):
     """Values in the order of the request's keys, None if not found.
 
-    `expires`: the expiry of each value for reads at LATEST (see GetReply). Empty if no value expires.
+    `expires`: the expiry of each value for reads at LATEST (see GetReply). Empty if no value expires. `passed`: the
+    `passed_ts` of each key (see GetReply). Empty if all are 0.
     """
 
     values: tuple[bytes | None, ...]
     expires: tuple[int, ...] = ()
+    passed: tuple[Ts, ...] = ()
 
 
 class ScanRequest(Struct, array_like=True, frozen=True, gc=False):
@@ -119,7 +125,8 @@ class ChangesRequest(Struct, array_like=True, frozen=True, gc=False):
     """Read the puts and deletes of `start <= key < end` with after_ts < commit_ts <= ts.
 
     The request is a snapshot read at `ts`: after the reply, no transaction commits in the range at or below `ts`. The
-    reply contains at most `limit` changes.
+    reply contains at most `limit` changes. With `after_ts` equal to `ts` the request is only a fence: it returns no
+    changes, and afterwards every read sees all commits of the range up to `ts`.
 
     `start_ts` continues a page that ended between the changes of one key: for the key `start`, the request reads only
     changes at or below `start_ts`. 0 means `ts`. `previous`: return the previous values as well. `recorder`: see

@@ -379,7 +379,8 @@ class AsyncClient:
 
         Args:
             since: return the changes above this timestamp, e.g. the `ts` of a snapshot or the `position` of another
-                watch. None: the changes after the `with` block or the iteration starts.
+                watch. None: the watch begins now, and returns every change that a later read does not see. The watch
+                of a blocking client begins in this call, and in asyncio it begins when its block is entered.
             previous: also return the value that the key had before.
             progress: also return a change of the kind "progress" about once a second while nothing changes.
             batches: return all changes with the same commit timestamp together, as a tuple. So a transaction is never
@@ -394,11 +395,13 @@ class AsyncClient:
     async def now(self) -> int:
         """A new timestamp from the oracle. A read at this timestamp sees everything committed before this call.
 
+        It can be the `since` of a watch: the watch returns every change that later reads of this client do not see.
+
         Raises:
             NokvError: the request has failed.
         """
         with self._begin("now") as ctx:
-            return await self._oracle.get_timestamp(ctx)
+            return self._reads.fences.give_out(await self._oracle.get_timestamp(ctx))
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 

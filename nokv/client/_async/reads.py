@@ -1,7 +1,7 @@
 """Reads at a timestamp: one key, many keys, or a page of a scan.
 
 - Many keys and pages are read at a timestamp from the oracle, so they form one snapshot across regions.
-- Single keys are read at LATEST, which needs no timestamp unless the value has a TTL.
+- Single keys are read at LATEST, which needs no timestamp unless the value has a TTL or `fences` needs one.
 - Whether a value has expired is decided by a timestamp that is issued after the call began, never by a clock.
 """
 
@@ -19,6 +19,7 @@ from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.link import Session
 from nokv.client.connections.net import Request
 from nokv.client.errors import LimitError
+from nokv.client.fences import Fences
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
@@ -64,7 +65,8 @@ class Reads:
         self._session = session
         self._oracle = oracle
         self._resolver = resolver
-        self._coalescer = AsyncCoalescer(net, cache, self._read_batch, self.read_version, writes=False)
+        self._coalescer = AsyncCoalescer(net, cache, self._read_batch, self._read_one, writes=False)
+        self.fences = Fences()
 
     async def get_newest(
         self, ctx: CallContext, key: bytes, mode: ReadMode = ReadMode.LEASE, staleness_ms: int = 0
@@ -78,10 +80,12 @@ class Reads:
         Raises:
             NokvError: see RequestSender.call.
         """
-        if mode:
+        if staleness_ms:
             found = await self.read_version(ctx, key, LATEST, mode, staleness_ms)
         else:
-            found = await self._coalescer.submit(ctx, key, key)
+            found = await self._read_one(ctx, key, mode) if mode else await self._coalescer.submit(ctx, key, key)
+            if 0 < found.passed_ts < self.fences.ts:
+                return await self.get(ctx, key, await self._oracle.get_timestamp(ctx))
         if not found.expire_ms:
             return found.value
         ts = await self._oracle.get_timestamp(ctx)
@@ -211,11 +215,19 @@ class Reads:
                 requests.append((endpoint, Kind.KV_BATCH_GET, route.region.id, body, due, ctx.trace))
         return list(zip(groups, await self._net.request_many(requests), strict=True))
 
+    async def _read_one(self, ctx: CallContext, key: bytes, mode: ReadMode = ReadMode.LEASE) -> GetReply:
+        """The newest version of a key."""
+        if self.fences.ts and self.fences.is_needed(self._cache.lookup(key)):
+            await self._fence(ctx, key)
+        return await self.read_version(ctx, key, LATEST, mode)
+
     async def _read_batch(
         self, ctx: CallContext, pending_keys: Callable[[], tuple[bytes, ...]], on_refusal: OnRefusal
     ) -> Mapping[bytes, GetReply]:
         """The newest versions of keys that concurrent calls read from one region."""
         keys = pending_keys()
+        if self.fences.ts and self.fences.is_needed(self._cache.lookup(keys[0])):
+            await self._fence(ctx, keys[0])
 
         def build(region: Region) -> bytes:
             if not region.covers_all(keys):
@@ -232,8 +244,23 @@ class Reads:
             on_refusal,
             resolve_lock=self._resolver.resolve_one,
         )
-        expires = reply.expires or (0,) * len(keys)
-        return {key: GetReply(value, Ts(0), at) for key, value, at in zip(keys, reply.values, expires, strict=True)}
+        none = (Ts(0),) * len(keys)
+        found = zip(keys, reply.values, reply.expires or none, reply.passed or none, strict=True)
+        return {key: GetReply(value, Ts(0), at, passed_ts) for key, value, at, passed_ts in found}
+
+    async def _fence(self, ctx: CallContext, key: bytes) -> None:
+        """Read nothing at a new timestamp, so that the region of the key commits only above it from now on."""
+        fenced = self.fences.fenced
+        ts = await self._oracle.get_timestamp(ctx)
+        asked: list[Region] = []
+
+        def build(region: Region) -> bytes:
+            asked.append(region)
+            return encode_body(ScanRequest(region.epoch, region.start, region.end, 0, ts))
+
+        own = ctx.child(ctx.name, self._net.now())
+        await self._sender.call(own, Kind.KV_SCAN, self._cache.lookup, key, build, _decode_scan)
+        fenced.add((asked[-1].id, asked[-1].epoch))
 
 
 def _chunks(keys: list[bytes], size: int) -> Iterator[list[bytes]]:

@@ -55,7 +55,7 @@ class AsyncSnapshot:
         Raises:
             UsageError: the block has not been entered yet.
         """
-        return self._entered_ts()
+        return self._reads.fences.give_out(self._entered_ts())
 
     async def __aenter__(self) -> "AsyncSnapshot":
         """Take the snapshot.

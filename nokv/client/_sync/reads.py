@@ -4,7 +4,7 @@
 """Reads at a timestamp: one key, many keys, or a page of a scan.
 
 - Many keys and pages are read at a timestamp from the oracle, so they form one snapshot across regions.
-- Single keys are read at LATEST, which needs no timestamp unless the value has a TTL.
+- Single keys are read at LATEST, which needs no timestamp unless the value has a TTL or `fences` needs one.
 - Whether a value has expired is decided by a timestamp that is issued after the call began, never by a clock.
 """
 
@@ -22,6 +22,7 @@ from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.link import Session
 from nokv.client.connections.net import Request
 from nokv.client.errors import LimitError
+from nokv.client.fences import Fences
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.region_cache import SharedRegionCache
 from nokv.client.routing.retry import OnRefusal
@@ -67,7 +68,8 @@ class Reads:
         self._session = session
         self._oracle = oracle
         self._resolver = resolver
-        self._coalescer = BlockingCoalescer(net, cache, self._read_batch, self.read_version, writes=False)
+        self._coalescer = BlockingCoalescer(net, cache, self._read_batch, self._read_one, writes=False)
+        self.fences = Fences()
 
     def get_newest(
         self, ctx: CallContext, key: bytes, mode: ReadMode = ReadMode.LEASE, staleness_ms: int = 0
@@ -81,10 +83,12 @@ class Reads:
         Raises:
             NokvError: see RequestSender.call.
         """
-        if mode:
+        if staleness_ms:
             found = self.read_version(ctx, key, LATEST, mode, staleness_ms)
         else:
-            found = self._coalescer.submit(ctx, key, key)
+            found = self._read_one(ctx, key, mode) if mode else self._coalescer.submit(ctx, key, key)
+            if 0 < found.passed_ts < self.fences.ts:
+                return self.get(ctx, key, self._oracle.get_timestamp(ctx))
         if not found.expire_ms:
             return found.value
         ts = self._oracle.get_timestamp(ctx)
@@ -214,11 +218,19 @@ class Reads:
                 requests.append((endpoint, Kind.KV_BATCH_GET, route.region.id, body, due, ctx.trace))
         return list(zip(groups, self._net.request_many(requests), strict=True))
 
+    def _read_one(self, ctx: CallContext, key: bytes, mode: ReadMode = ReadMode.LEASE) -> GetReply:
+        """The newest version of a key."""
+        if self.fences.ts and self.fences.is_needed(self._cache.lookup(key)):
+            self._fence(ctx, key)
+        return self.read_version(ctx, key, LATEST, mode)
+
     def _read_batch(
         self, ctx: CallContext, pending_keys: Callable[[], tuple[bytes, ...]], on_refusal: OnRefusal
     ) -> Mapping[bytes, GetReply]:
         """The newest versions of keys that concurrent calls read from one region."""
         keys = pending_keys()
+        if self.fences.ts and self.fences.is_needed(self._cache.lookup(keys[0])):
+            self._fence(ctx, keys[0])
 
         def build(region: Region) -> bytes:
             if not region.covers_all(keys):
@@ -235,8 +247,23 @@ class Reads:
             on_refusal,
             resolve_lock=self._resolver.resolve_one,
         )
-        expires = reply.expires or (0,) * len(keys)
-        return {key: GetReply(value, Ts(0), at) for key, value, at in zip(keys, reply.values, expires, strict=True)}
+        none = (Ts(0),) * len(keys)
+        found = zip(keys, reply.values, reply.expires or none, reply.passed or none, strict=True)
+        return {key: GetReply(value, Ts(0), at, passed_ts) for key, value, at, passed_ts in found}
+
+    def _fence(self, ctx: CallContext, key: bytes) -> None:
+        """Read nothing at a new timestamp, so that the region of the key commits only above it from now on."""
+        fenced = self.fences.fenced
+        ts = self._oracle.get_timestamp(ctx)
+        asked: list[Region] = []
+
+        def build(region: Region) -> bytes:
+            asked.append(region)
+            return encode_body(ScanRequest(region.epoch, region.start, region.end, 0, ts))
+
+        own = ctx.child(ctx.name, self._net.now())
+        self._sender.call(own, Kind.KV_SCAN, self._cache.lookup, key, build, _decode_scan)
+        fenced.add((asked[-1].id, asked[-1].epoch))
 
 
 def _chunks(keys: list[bytes], size: int) -> Iterator[list[bytes]]:

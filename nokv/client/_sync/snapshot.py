@@ -58,7 +58,7 @@ class Snapshot:
         Raises:
             UsageError: the block has not been entered yet.
         """
-        return self._entered_ts()
+        return self._reads.fences.give_out(self._entered_ts())
 
     def __enter__(self) -> "Snapshot":
         """Take the snapshot.

@@ -17,13 +17,13 @@ from nokv.client.config import ClientConfig
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.connection import Dial
 from nokv.client.deadline import block_deadline
-from nokv.client.errors import NokvError, TimeoutError, UsageError
+from nokv.client.errors import NokvError, SnapshotTooOldError, TimeoutError, UsageError, WatchCompactedError
 from nokv.client.results import Change
 from nokv.client.routing.key_range import KeyRange
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.watching.delivery import Commit, Decode, Delivery
 from nokv.client.watching.feed import IDLE_S, Feed, Feeds
-from nokv.client.watching.reader import ReaderParts
+from nokv.client.watching.reader import RangeReader, ReaderParts
 
 PROGRESS_S: Final = 1.0
 """How often a watch with `progress` returns if nothing changes."""
@@ -57,17 +57,18 @@ class ChangeSource:
         self.closed = False
 
     async def begin(self) -> None:
-        """Take the position at which the watch begins.
+        """Take the position at which the watch begins, and fence the range (see `nokv.client.fences`).
 
         Raises:
-            UsageError: the given timestamp is in the future. NokvError: the oracle does not answer.
+            UsageError: the given timestamp is in the future. NokvError: the oracle or a region does not answer.
         """
         if self.position or self.closed:
             return
         with self._parts.begin("watch") as ctx:
             ts = await self._parts.oracle.get_timestamp(ctx)
-        if self._since is not None and self._since > ts:
-            raise UsageError(f"timestamp {self._since} is in the future: the store's time is {ts}")
+            if self._since is not None and self._since > ts:
+                raise UsageError(f"timestamp {self._since} is in the future: the store's time is {ts}")
+            await RangeReader(self._parts, self._wanted, previous=False, call=ctx).fence(ts)
         self.position = ts if self._since is None else self._since
         self._told_at = self._parts.net.now()
 
@@ -122,9 +123,12 @@ class ChangeSource:
         idle_s = PROGRESS_S if self._progress else IDLE_S
         try:
             async with asyncio.timeout_at(None if due == math.inf else due):
-                await feed.wait(idle_s)
+                await feed.wait(self, idle_s)
         except builtins.TimeoutError:
             pass
+        except SnapshotTooOldError as error:
+            if not self.closed and self.position < max(error.safepoint, feed.end + 1):  # else only the feed is too old
+                raise _compacted(error, self.position) from None
         except NokvError:
             if not self.closed:
                 raise
@@ -136,6 +140,14 @@ class ChangeSource:
             if self._feed is not None:
                 self._feed.leave(self)
                 self._feed = None
+
+
+def _compacted(error: SnapshotTooOldError, position: int) -> WatchCompactedError:
+    text = (
+        f"garbage collection has removed changes after {position}: take a new snapshot, and watch from its timestamp; "
+        f"{error.safepoint} is the earliest timestamp at which a watch can begin"
+    )
+    return WatchCompactedError(text, position=position, earliest=error.safepoint)
 
 
 class AsyncWatch(AsyncIterator[T]):
@@ -164,7 +176,7 @@ class AsyncWatch(AsyncIterator[T]):
         return self._delivery.position(self._source.position)
 
     async def __aenter__(self) -> Self:
-        """Begin the watch. It returns every change that is committed after this, or after `since`.
+        """Begin the watch. It returns every change that a later read does not see, and all changes after `since`.
 
         Raises:
             UsageError: `since` is in the future. NokvError: the cluster cannot be reached.

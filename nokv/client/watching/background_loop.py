@@ -28,7 +28,7 @@ class BackgroundLoop:
     """A thread with an event loop and an asynchronous client."""
 
     def __init__(self, config: ClientConfig, dial: BlockingDial | None) -> None:
-        self._loop = asyncio.new_event_loop()
+        self._loop = asyncio.SelectorEventLoop()  # the default loop of Windows cannot wait for the sockets of ZeroMQ
         self._client = AsyncClient(config, dial=None if dial is None else _Dial(dial))
         self._thread = threading.Thread(target=self._loop.run_forever, name="nokv-watch", daemon=True)
         self._thread.start()

@@ -56,7 +56,9 @@ class Watch(Iterator[T]):
 
     def decoded(self, decode: Decode) -> "Watch[Any]":
         """The same watch for a space. `decode` returns None for changes to leave out."""
-        return Watch(self._watches, self._make_source, self._delivery.decoded(decode))
+        twin = Watch(self._watches, self._make_source, self._delivery.decoded(decode))
+        twin._background, twin._source = self._background, self._source
+        return twin
 
     @property
     def position(self) -> int:
@@ -71,7 +73,7 @@ class Watch(Iterator[T]):
         return self._delivery.position(source.position() if self._delivery.is_empty else 0)  # asks the other thread
 
     def __enter__(self) -> Self:
-        """Begin the watch. It returns every change that is committed after this, or after `since`.
+        """Begin the watch. A watch without `since` has begun already.
 
         Raises:
             UsageError: `since` is in the future. NokvError: the cluster cannot be reached.
@@ -166,12 +168,17 @@ class BlockingWatches(Forkable):
     def watch(
         self, wanted: KeyRange, since: int | None, *, previous: bool, progress: bool, batches: bool
     ) -> Watch[Any]:
-        """A new watch."""
+        """A new watch. Without `since` it begins at once, so that it misses nothing before its first use.
+
+        Raises:
+            NokvError: the cluster cannot be reached.
+        """
 
         def source(background: "BackgroundLoop") -> "BackgroundSource":
             return background.source(wanted, since, previous=previous, progress=progress)
 
-        return Watch(self, source, Delivery(batches=batches))
+        watch = Watch[Any](self, source, Delivery(batches=batches))
+        return watch.__enter__() if since is None else watch
 
     def _close(self, _timeout_s: float) -> None:
         background, self.background = self.background, None

@@ -7,8 +7,10 @@ same range that keep up share one feed, and each change is requested once.
 - A feed sends requests only while a watch waits. It stops when no watch has waited for LINGER_S.
 - A feed keeps a change until all its watches have taken it, but at most BUFFER_BYTES_MAX in total. A watch that falls
   behind further reads the changes again, in a feed that begins at its position.
+- A watch that is ahead of a feed joins it only if the feed is about to reach the watch. So no watch waits for the
+  backlog of another watch.
 - Transient failures are retried for as long as a watch waits. Any other error ends the feed and reaches all watches
-  that wait.
+  that wait. If only changes below its own position were collected, a watch continues in another feed.
 """
 
 import asyncio
@@ -21,7 +23,7 @@ from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
 from nokv.client.connections.forks import Forkable, restart_after_fork
-from nokv.client.errors import ClientClosedError, NokvError, SnapshotTooOldError, WatchCompactedError
+from nokv.client.errors import ClientClosedError, NokvError
 from nokv.client.results import Change
 from nokv.client.routing.backoff import Backoff
 from nokv.client.routing.key_range import KeyRange
@@ -42,6 +44,8 @@ TAKEN_BYTES_MAX: Final = 128 << 10
 """Bytes that a watch takes at once, or one larger transaction. A watch that stops reading keeps them in memory."""
 IDLE_S: Final = 5.0
 """How long a feed waits for a change before it reads the range anyway, to keep its position recent."""
+AHEAD_MS_MAX: Final = round(IDLE_S * 1000) + 1000
+"""How far a watch may be ahead of a feed that it joins. The end of an idle feed is up to IDLE_S old."""
 LINGER_S: Final = 1.0
 """How long a feed stays ready while its watches process changes. Most of them wait again soon."""
 PERIOD_S: Final = 0.005
@@ -73,8 +77,11 @@ class Reader(Protocol):
 class Feed:
     """The changes of one range from `begin` on."""
 
-    def __init__(self, parts: ReaderParts, wanted: KeyRange, position: int, *, previous: bool) -> None:
+    def __init__(
+        self, parts: ReaderParts, wanted: KeyRange, position: int, siblings: "_Siblings", *, previous: bool
+    ) -> None:
         # Constant
+        self._siblings = siblings  # keeps the entry in `Feeds` alive
         self._net = parts.net
         self._random = parts.random
         self._reader = RangeReader(parts, wanted, previous=previous)
@@ -99,19 +106,19 @@ class Feed:
         self._waited_at = 0.0
         """When the feed last waited for a change."""
         self.watches: WeakSet[Reader] = WeakSet()
-        self._waiting: dict[asyncio.Future[None], float] = {}
-        """For each watch that waits, how long it wants to wait without a change."""
+        self._waiting: dict[Reader, tuple[asyncio.Future[None], float]] = {}
+        """For each watch that waits, its future and how long it wants to wait without a change."""
+        self._idle_s = 0.0
+        """The shortest of these times when the current wait for a change began. 0: the feed does not wait."""
         self._task: asyncio.Task[None] | None = None
         self._lingering: asyncio.Future[None] | None = None
 
-    @property
-    def is_running(self) -> bool:
-        """Whether the feed is reading, so that its end is near the present."""
-        return self._task is not None
-
     def has(self, position: int) -> bool:
         """Whether a watch can continue here from `position`."""
-        return not self.failed and self.begin <= position and (position <= self.end or self.is_running)
+        if self.failed or position <= self.end:
+            return not self.failed and self.begin <= position
+        is_near = physical_ms(Ts(position - self.end)) <= AHEAD_MS_MAX
+        return is_near and self._task is not None and not self._is_behind
 
     def after(self, position: int) -> tuple[list[Commit], int]:
         """The next commits after a position, and the position after them. REQUIRES: `has(position)`."""
@@ -121,14 +128,16 @@ class Feed:
             del commits[max(1, bisect_right(list(accumulate(map(_size_bytes, commits))), TAKEN_BYTES_MAX)) :]
         return commits, max(position, self.end if first + len(commits) == len(self._commits) else commits[-1].ts)
 
-    async def wait(self, idle_s: float) -> None:
+    async def wait(self, watch: Reader, idle_s: float) -> None:
         """Wait until `end` has advanced. That happens with the next change, or after about `idle_s`.
 
         Raises:
-            WatchCompactedError: garbage collection has removed changes after `end`. NokvError: a retry cannot help.
+            SnapshotTooOldError: garbage collection has removed changes after `end`. NokvError: a retry cannot help.
         """
         waiter: asyncio.Future[None] = self._net.loop.create_future()
-        self._waiting[waiter] = idle_s
+        self._waiting[watch] = waiter, idle_s
+        if idle_s < self._idle_s:
+            self.read_now()
         if self._task is None:
             # The `deadline` block around one watch must not end requests that other watches share.
             self._task = self._net.loop.create_task(self._run(), context=Context())
@@ -138,18 +147,17 @@ class Feed:
         try:
             await waiter
         finally:
-            self._waiting.pop(waiter, None)
+            self._waiting.pop(watch, None)
 
     def read_now(self) -> None:
         """Read now, without waiting for a change."""
         self._reader.end_wait()
 
     def leave(self, watch: Reader) -> None:
-        """Remove a watch from the feed, and wake all waiting watches."""
+        """Remove a watch from the feed, and end its `wait`."""
         self.watches.discard(watch)
-        for waiter in self._waiting:
-            if not waiter.done():
-                waiter.set_result(None)
+        if watch in self._waiting and not (waiter := self._waiting[watch][0]).done():
+            waiter.set_result(None)
         if not self.watches:
             self.failed = True
             if self._task is not None:
@@ -164,8 +172,6 @@ class Feed:
         except asyncio.CancelledError:
             self._fail(ClientClosedError("the client was closed"))
             raise
-        except SnapshotTooOldError as error:
-            self._fail(_compacted(error, self.end))
         except NokvError as error:
             self._fail(error)
         except Exception as error:
@@ -184,7 +190,7 @@ class Feed:
 
     def _fail(self, error: Exception) -> None:
         self.failed = True
-        for waiter in self._waiting:
+        for waiter, _idle_s in self._waiting.values():
             if not waiter.done():
                 waiter.set_exception(error.copy() if isinstance(error, NokvError) else error)
 
@@ -197,8 +203,9 @@ class Feed:
             period_s = BUSY_PERIOD_S if self._is_busy else PERIOD_S
             await self._net.sleep(max(0.0, self._read_at + period_s - self._net.now()))
             if not self._is_busy or reader.has_new_leader or self._net.now() >= self._waited_at + WAIT_AGAIN_S:
+                self._idle_s = min((idle_s for _waiter, idle_s in self._waiting.values()), default=0.0)
                 await self._persist(lambda: reader.wait_for_change(end, self._pause_s()))
-                self._waited_at = self._net.now()
+                self._waited_at, self._idle_s = self._net.now(), 0.0
         began = self._net.now()
         window = await self._persist(lambda: reader.window(end, bytes_max=WINDOW_BYTES_MAX))
         changes, expired = self._in_order(window)
@@ -206,7 +213,7 @@ class Feed:
         self._add(_commits(changes, expired, values), window)
         self._read_at, self._is_busy = began, len(changes) > 1
         waiting, self._waiting = self._waiting, {}
-        for waiter in waiting:
+        for waiter, _idle_s in waiting.values():
             if not waiter.done():
                 waiter.set_result(None)
         await asyncio.sleep(0)  # lets watches call `wait` again before the feed ends
@@ -228,7 +235,7 @@ class Feed:
 
     def _pause_s(self) -> float:
         """How long to wait for a change: until the shortest idle interval of a watch ends, or a value expires."""
-        pause_s = min(self._waiting.values(), default=0.0)
+        pause_s = self._idle_s
         assert self._expiries is not None
         if self._expiries.next_ms is not None:
             passed_s = self._net.now() - self._read_at if self._read_at else 0.0
@@ -282,6 +289,10 @@ class Feed:
             del self._commits[:drop], self._times[:drop]
 
 
+_Siblings = WeakValueDictionary[int, Feed]
+"""The feeds of one range by their numbers."""
+
+
 class Feeds(Forkable):
     """The feeds of one client."""
 
@@ -292,29 +303,21 @@ class Feeds(Forkable):
 
     def begin_anew(self) -> None:
         """See Forkable. The feeds belong to the parent."""
-        self._feeds: dict[tuple[KeyRange, bool], WeakValueDictionary[int, Feed]] = {}
-        """The feeds of each range by their numbers."""
+        self._ranges: WeakValueDictionary[tuple[KeyRange, bool], _Siblings] = WeakValueDictionary()
+        """An entry ends with the last of its feeds."""
         self._made = 0
 
     def find(self, wanted: KeyRange, position: int, *, previous: bool) -> Feed:
         """The feed of the range that covers `position` and is furthest ahead, or a new feed."""
-        known = self._feeds.get((wanted, previous))
-        suitable = [feed for feed in known.values() if feed.has(position)] if known else []
+        siblings = self._ranges.get((wanted, previous))
+        if siblings is None:
+            siblings = self._ranges[wanted, previous] = WeakValueDictionary()
+        suitable = [feed for feed in siblings.values() if feed.has(position)]
         if suitable:
             return max(suitable, key=lambda feed: feed.end)
-        feed = Feed(self._parts, wanted, position, previous=previous)
-        self._feeds = {key: feeds for key, feeds in self._feeds.items() if feeds}
         self._made += 1
-        self._feeds.setdefault((wanted, previous), WeakValueDictionary())[self._made] = feed
+        feed = siblings[self._made] = Feed(self._parts, wanted, position, siblings, previous=previous)
         return feed
-
-
-def _compacted(error: SnapshotTooOldError, position: int) -> WatchCompactedError:
-    text = (
-        f"garbage collection has removed changes after {position}: take a new snapshot, and watch from its timestamp; "
-        f"{error.safepoint} is the earliest timestamp at which a watch can begin"
-    )
-    return WatchCompactedError(text, position=position, earliest=error.safepoint)
 
 
 def _commits(changes: list[KeyChange], expired: list[Expiry], values: dict[Expiry, bytes]) -> list[Commit]:

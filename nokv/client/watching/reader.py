@@ -68,11 +68,24 @@ class ReaderParts(NamedTuple):
     timeout_s: float
 
 
+class _Part(NamedTuple):
+    """The keys of a range that lie in one region, and the leader of the region."""
+
+    route: RegionRoute
+    store_id: StoreId
+    endpoint: Endpoint
+    keys: KeyRange
+
+
 class RangeReader:
     """Reads one range. Not for concurrent calls."""
 
-    def __init__(self, parts: ReaderParts, wanted: KeyRange, *, previous: bool) -> None:
+    def __init__(
+        self, parts: ReaderParts, wanted: KeyRange, *, previous: bool, call: CallContext | None = None
+    ) -> None:
+        """`call`: the call of the program that waits for this reader, if there is one."""
         # Constant
+        self._call = call
         self._client = parts
         self._wanted = wanted
         self._previous = previous
@@ -92,10 +105,33 @@ class RangeReader:
         self._wait_ended: asyncio.Future[None] | None = None
 
     def context(self) -> CallContext:
-        """The state of a call that no hook is told about, because the program has not made it."""
+        """The state of one request. No hook is told about it, because the program has not made it."""
         client = self._client
         now = client.net.now()
+        if self._call is not None:
+            return self._call.child("watch", now)
         return CallContext("watch", now=now, deadline=now + client.timeout_s, random=client.random)
+
+    async def _divide(self) -> list[_Part]:
+        """Divide the range at the borders of its regions, and distribute the parts over lanes."""
+        client, ctx = self._client, self.context()
+        start, end = self._wanted.start, self._wanted.end
+        parts: list[_Part] = []
+        by_store: dict[StoreId, list[KeyRange]] = {}
+        while True:
+            route, store_id, endpoint = await client.sender.find_leader(ctx, client.cache.lookup, start)
+            region = route.region
+            is_last = not region.end or (bool(end) and end <= region.end)
+            keys = KeyRange(start, end if is_last else region.end)
+            parts.append(_Part(route, store_id, endpoint, keys))
+            by_store.setdefault(store_id, []).append(keys)
+            if is_last:
+                break
+            start = region.end
+        self._lanes = [
+            led[at::REGIONS_ABREAST] for led in by_store.values() for at in range(min(REGIONS_ABREAST, len(led)))
+        ]
+        return parts
 
     # ---- waiting ----------------------------------------------------------------------------------------------------
 
@@ -125,38 +161,22 @@ class RangeReader:
 
     async def _start_waits(self, after: Ts, seconds: float) -> None:
         """Send a wait request to each region that has none pending."""
-        client, ctx = self._client, self.context()
-        start, end = self._wanted.start, self._wanted.end
-        parts: dict[StoreId, list[KeyRange]] = {}
         keys: set[_WaitKey] = set()
-        while True:
-            route, store_id, endpoint = await client.sender.find_leader(ctx, client.cache.lookup, start)
-            region = route.region
-            is_last = not region.end or (bool(end) and end <= region.end)
-            part = KeyRange(start, end if is_last else region.end)
-            parts.setdefault(store_id, []).append(part)
-            key = region.id, region.epoch, store_id
+        for part in await self._divide():
+            key = part.route.region.id, part.route.region.epoch, part.store_id
             keys.add(key)
             if key not in self._waits:
-                wait = self._wait_in(route, store_id, endpoint, part, after, seconds)
-                self._waits[key] = client.net.loop.create_task(wait)
-            if is_last:
-                break
-            start = region.end
-        self._lanes = [
-            led[at::REGIONS_ABREAST] for led in parts.values() for at in range(min(REGIONS_ABREAST, len(led)))
-        ]
+                self._waits[key] = self._client.net.loop.create_task(self._wait_in(part, after, seconds))
         self._asked, self.has_new_leader = keys, False
         for key in self._waits.keys() - keys:
             self._waits.pop(key).cancel()
 
-    async def _wait_in(
-        self, route: RegionRoute, store_id: StoreId, endpoint: Endpoint, part: KeyRange, after: Ts, seconds: float
-    ) -> bool:
+    async def _wait_in(self, part: _Part, after: Ts, seconds: float) -> bool:
         """Wait in one region. Returns whether there may be a change."""
+        route, store_id, endpoint, keys = part
         net, region = self._client.net, route.region
         began = net.now()
-        request = AwaitChangeRequest(region.epoch, part.start, part.end, after, round(seconds * 1000))
+        request = AwaitChangeRequest(region.epoch, keys.start, keys.end, after, round(seconds * 1000))
         due = began + seconds + ANSWER_SLACK_S
         answers = await net.request_many(((endpoint, Kind.KV_AWAIT_CHANGE, region.id, encode_body(request), due, 0),))
         if answers[0][0] != Kind.OK:
@@ -176,6 +196,16 @@ class RangeReader:
         self._waits.clear()
 
     # ---- reading ----------------------------------------------------------------------------------------------------
+
+    async def fence(self, ts: Ts) -> None:
+        """Read all regions at `ts`. Afterwards, every change that a read does not see commits above `ts`.
+
+        Raises:
+            NokvError: a region does not answer.
+        """
+        await self._divide()
+        window = Window(ts, ts, bytes_max=0)
+        await _together([self._read_parts(lane, window, {}) for lane in self._lanes])
 
     async def window(self, after: Ts, *, bytes_max: int) -> Window:
         """The changes above `after`, up to now if they fit into `bytes_max`.

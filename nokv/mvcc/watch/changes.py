@@ -59,8 +59,10 @@ def changes(
     """
     low, high = encode_bounds(start, end)
     after_ts, ts = request.after_ts, request.ts
-    recorded = None if recent is None else recent.commits(low, high, after_ts)
     locks = Locks(reader, low, high, ts, reverse=False)
+    if after_ts == ts:
+        return _fence(locks, limits)
+    recorded = None if recent is None else recent.commits(low, high, after_ts)
     page = _Page(reader, limits, limit=request.limit, previous=request.previous)
     if recorded is None:
         candidates = _search(reader, low, high, after_ts)
@@ -90,6 +92,21 @@ def changes(
             return blocked
         page.visited += 1
     return ChangesReply(tuple(page.changes))
+
+
+def _fence(locks: Locks, limits: Limits) -> ChangesReply | KeyIsLocked:
+    """Only the lock on a primary refuses a fence, because reads at LATEST pass it. All reads stop at other locks."""
+    visited = 0
+    while locks.encoded:
+        if visited >= limits.scan_visited_max:
+            return ChangesReply((), more=True, resume=decode_key(locks.encoded))
+        blocked = locks.step()
+        if blocked is not None:
+            if blocked.key == blocked.primary:
+                return blocked
+            locks.skip()
+        visited += 1
+    return ChangesReply(())
 
 
 class _Page:

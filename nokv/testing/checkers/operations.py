@@ -5,6 +5,8 @@ names to keys and integers to values. An operation is an immutable value: in an 
 defaults, in the answer they are set. Add new fields at the end with defaults, so that recorded histories stay readable.
 """
 
+from typing import Literal
+
 from msgspec import Struct
 
 # ---- registers: single keys, linearizable ---------------------------------------------------------------------------
@@ -176,6 +178,16 @@ class Follow(Struct, frozen=True, tag="follow", omit_defaults=True):
     commits: tuple[SeenCommit, ...] = ()
 
 
+class GetAfterStart(Struct, frozen=True, tag="get-after-start", omit_defaults=True):
+    """Take the position at which a watch of a key starts, and then get the key. `source`: whether the position is that
+    of a new watch, or the result of `now`. `number`: the value that was read."""
+
+    key: str
+    source: Literal["watch", "now"]
+    position: int = 0
+    number: int | None = None
+
+
 Operation = (
     Get
     | Put
@@ -192,4 +204,5 @@ Operation = (
     | ScanKeys
     | WriteTogether
     | Follow
+    | GetAfterStart
 )

@@ -8,17 +8,19 @@ other changes of its transaction; and each value that expires is reported at its
   values.
 - The expiry of a value follows from its commit timestamp. The watch must report the expiry at exactly that time, unless
   the key was written again first.
+- A get that follows the start of a watch must see every change up to the position at which the watch has started.
 
 A watcher that has lost its position, for example to garbage collection, continues as another watcher.
 """
 
 from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
+from itertools import pairwise
 
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call, Outcome
-from nokv.testing.checkers.operations import Follow, SeenChange, SeenCommit, WriteTogether
+from nokv.testing.checkers.operations import Follow, GetAfterStart, SeenChange, SeenCommit, WriteTogether
 
 Writes = dict[int, tuple[Call, WriteTogether]]
 """The writes of a history by their numbers."""
@@ -28,18 +30,21 @@ def check_watches(calls: Iterable[Call]) -> list[Anomaly]:
     """Return all violations in what watchers have seen."""
     writes: Writes = {}
     watchers: dict[int, list[tuple[Call, Follow]]] = {}
+    gets: list[GetAfterStart] = []
     for call in calls:
         match call.operation:
             case WriteTogether() as write:
                 writes[write.number] = call, write
             case Follow() as follow if call.told:
                 watchers.setdefault(follow.watcher, []).append((call, follow))
+            case GetAfterStart() as get if call.told:
+                gets.append(get)
             case _:
                 pass
     everything = {
         commit.ts: commit for follows in watchers.values() for _call, follow in follows for commit in follow.commits
     }
-    found: list[Anomaly] = []
+    found = [Anomaly(name, proof) for name, proof in _gaps(gets, everything.values())]
     for watcher, follows in watchers.items():
         seen = [commit for _call, follow in follows for commit in follow.commits]
         first, last = follows[0][1].since, follows[-1][1].until
@@ -57,6 +62,18 @@ def check_watches(calls: Iterable[Call]) -> list[Anomaly]:
 
 
 Problems = Iterable[tuple[str, str]]
+
+
+def _gaps(gets: Sequence[GetAfterStart], commits: Iterable[SeenCommit]) -> Problems:
+    """Find changes that a get has not seen, and that the watch before it does not return."""
+    by_key: dict[str, list[tuple[int, int | None]]] = {}
+    for commit in sorted(commits, key=lambda commit: commit.ts):
+        for change in commit.changes:
+            by_key.setdefault(change.key, []).append((commit.ts, change.number))
+    for get in gets:
+        for (_ts, number), (next_ts, _number) in pairwise(by_key.get(get.key, ())):
+            if number is not None and number == get.number and next_ts <= get.position:
+                yield "change before the start of a watch", f"{get} lacks the change at {next_ts}"
 
 
 def _order(seen: Sequence[SeenCommit], first: int, last: int) -> Problems:

@@ -4,25 +4,31 @@ again, while regions split, move and lose their leaders.
 Keys are spread over all regions, so a transaction usually concerns several of them.
 """
 
+import asyncio
 from collections.abc import Sequence
 from functools import partial
-from typing import ClassVar, Final
+from typing import ClassVar, Final, Literal
 
 import nokv
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call
-from nokv.testing.checkers.operations import Follow, SeenChange, SeenCommit, WriteTogether
+from nokv.testing.checkers.operations import Follow, GetAfterStart, SeenChange, SeenCommit, WriteTogether
 from nokv.testing.checkers.watch import check_watches
 from nokv.testing.workloads.naming import key_of, of_value, to_value
 from nokv.testing.workloads.site import Actor, Site
 
 FOLLOW_SHARE: Final = 0.25
+RACE_SHARE: Final = 0.4
+"""Share of the transactions during which a watch starts."""
+RACE_DELAY_S: Final = 0.004
+"""The watch starts up to this long after the transaction, so that the commit is in flight."""
 RECONNECT_SHARE: Final = 0.3
 FOLLOW_S: Final = 10.0
 """How long a watcher waits until it has all changes. A cluster may have no leaders for seconds."""
 TTL_MS: Final = (0, 0, 0, 200, 1500)
 """Lifetimes of values. 0: they do not expire."""
 LAST_TRIES: Final = 20
+_SOURCES: Final[tuple[Literal["watch", "now"], ...]] = ("watch", "now")
 
 
 class Watching:
@@ -41,14 +47,20 @@ class Watching:
 
     async def work(self, site: Site, operations: int) -> None:
         """Write transactions, and follow all changes of all clients."""
-        actor, follower = Actor(site), _Follower(site, self.names)
+        actor, racer, follower = Actor(site), Actor(site), _Follower(site, self.names)
         for _ in range(operations):
             if site.stopping():
                 break
             if site.random.random() < FOLLOW_SHARE:
                 await actor.perform(Follow(follower.number), follower.follow)
+                continue
+            write = self.random_write(site, actor.new_value())
+            writing = actor.perform(write, partial(write_together, site))
+            if site.random.random() < RACE_SHARE:
+                get = GetAfterStart(site.random.choice(write.puts), site.random.choice(_SOURCES))
+                await asyncio.gather(writing, racer.perform(get, partial(_get_after_start, site)))
             else:
-                await actor.perform(self.random_write(site, actor.new_value()), partial(write_together, site))
+                await writing
         await actor.settle()
         follower.close()
 
@@ -83,6 +95,17 @@ async def write_together(site: Site, asked: WriteTogether) -> WriteTogether:
         for name in asked.deletes:
             await tx.delete(key_of(name))
     return asked
+
+
+async def _get_after_start(site: Site, asked: GetAfterStart) -> GetAfterStart:
+    key = key_of(asked.key)
+    await asyncio.sleep(site.random.uniform(0, RACE_DELAY_S))
+    if asked.source == "now":
+        position = await site.db.now()
+    else:
+        async with site.db.watch(key) as changes:
+            position = changes.position
+    return GetAfterStart(asked.key, asked.source, position, of_value(await site.db.get(key)))
 
 
 class _Follower:

@@ -228,7 +228,7 @@ def test_invalid_ranges_and_timestamps_are_refused() -> None:
         with pytest.raises(nokv.UsageError, match="in the future"), db.watch(since=db.now() + (1 << 40)):
             pass
         with pytest.raises(nokv.UsageError, match="begins when"):
-            db.watch().position  # noqa: B018
+            db.watch(since=db.now()).position  # noqa: B018
 
 
 def test_closing_a_watch_in_another_thread_ends_its_iteration() -> None:
@@ -286,6 +286,7 @@ async def test_watches_of_the_same_range_share_their_requests() -> None:
         watches = [db.watch(b"k") for _ in range(200)]
         for changes in watches:
             await changes.__aenter__()
+        store.requests.clear()  # each watch has sent one fence
         tasks = [asyncio.ensure_future(anext(changes)) for changes in watches]
         await asyncio.sleep(0)
         await db.put(b"k", b"v")
@@ -333,3 +334,36 @@ def test_a_watch_whose_next_changes_were_collected_raises_an_error_with_the_earl
         with db.watch(since=caught.value.earliest) as later:
             db.put(b"k", b"3")
             assert seen(later, 1) == [("put", b"k", b"3")]
+
+
+async def test_a_watch_does_not_fail_because_the_changes_of_an_older_watch_were_collected() -> None:
+    store = CollectingStore()
+    async with AsyncMemoryClient(store) as db:
+        old = await db.now()
+        store.safe_point = Ts(await db.now())
+        async with db.watch(b"k", since=old) as late, db.watch(b"k") as new:
+            await db.put(b"k", b"1")
+            failure, change = await asyncio.gather(anext(late), anext(new), return_exceptions=True)
+    assert isinstance(failure, nokv.WatchCompactedError)
+    assert failure.position == old
+    assert isinstance(change, nokv.Change)
+    assert change.value == b"1"
+
+
+@pytest.mark.parametrize("behind_s", [0, 60])
+async def test_a_watch_does_not_wait_for_the_backlog_of_an_older_watch(
+    monkeypatch: pytest.MonkeyPatch, behind_s: int
+) -> None:
+    monkeypatch.setattr(feed, "WINDOW_BYTES_MAX", 2_000)
+    clock = ManualClock()
+    async with AsyncMemoryClient(clock=clock) as db:
+        old = await db.now()
+        for number in range(600):
+            await db.put(b"k", b"%d" % number)
+        clock.advance(behind_s)
+        async with db.watch(b"k", since=old) as late, db.watch(b"k") as new:
+            await db.put(b"k", b"new")
+            first, change = await asyncio.gather(anext(late), anext(new))
+            assert (first.value, change.value) == (b"0", b"new")
+            assert late._source._feed is not None
+            assert late._source._feed.end < new.position

@@ -5,6 +5,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from nokv.client.fences import Fences
 from nokv.client.routing.key_range import KeyRange
 from nokv.client.watching.expiries import Expiries
 from nokv.client.watching.reader import RangeReader
@@ -112,3 +113,19 @@ def expiry_forgotten_by_a_new_watch() -> Patches:
 def recent_changes_used_too_early() -> Patches:
     """A leader uses its record of recent changes for changes from before the record began."""
     return [patch.object(RecentChanges, "since", property(lambda self: self._forgotten_ts))]
+
+
+@mutant(workload="watch", seed=1, seconds=4)
+def watch_begins_without_a_fence() -> Patches:
+    """A watch begins at a timestamp below which a write in flight can still commit."""
+
+    async def no_fence(_self: RangeReader, _ts: Ts) -> None:
+        pass
+
+    return [patch.object(RangeReader, "fence", no_fence)]
+
+
+@mutant(workload="watch", seed=1, seconds=4)
+def get_after_now_without_a_fence() -> Patches:
+    """A write in flight can commit after a get, and below the timestamp that `now` has returned before the get."""
+    return [patch.object(Fences, "give_out", lambda _self, ts: ts)]

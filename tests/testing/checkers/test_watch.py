@@ -4,7 +4,7 @@ import pytest
 
 from nokv.proto.ids import ts_of
 from nokv.testing.checkers.history import Call
-from nokv.testing.checkers.operations import Follow, SeenChange, SeenCommit, WriteTogether
+from nokv.testing.checkers.operations import Follow, GetAfterStart, SeenChange, SeenCommit, WriteTogether
 from nokv.testing.checkers.watch import check_watches
 from tests.testing.checkers.making import call, in_sequence
 
@@ -28,6 +28,7 @@ def follow(since: int, until: int, *commits: SeenCommit, watcher: int = 1) -> Fo
 START = follow(1, 2)
 SHORT = WriteTogether(1, ("a",), ttl_ms=5)
 COMMITTED, EXPIRED = ts_of(10) + 1, ts_of(15)
+TWO_PUTS = [START, put(1, "a"), put(2, "a"), follow(2, 9, seen(5, 1, "a"), seen(6, 2, "a"))]
 
 PLANTED: dict[str, list[Call]] = {
     "missing change": in_sequence([START, put(1, "a"), follow(2, 9)]),
@@ -47,6 +48,7 @@ PLANTED: dict[str, list[Call]] = {
         call(follow(2, 9, seen(5, 1, "a")), 4, 5),
         call(follow(2, 9, watcher=2), 6, 7),
     ],
+    "change before the start of a watch": in_sequence([*TWO_PUTS, GetAfterStart("a", "watch", 6, 1)]),
     "missing expiry": in_sequence([START, SHORT, follow(2, ts_of(20), seen(COMMITTED, 1, "a"))]),
     "unexpected expiry": in_sequence(
         [START, SHORT, follow(2, ts_of(12), seen(COMMITTED, 1, "a"), expired(ts_of(11), "a"))]
@@ -55,6 +57,7 @@ PLANTED: dict[str, list[Call]] = {
 
 FINE: dict[str, list[Call]] = {
     "nothing": [],
+    "a change after the start of a watch": in_sequence([*TWO_PUTS, GetAfterStart("a", "watch", 5, 1)]),
     "two watchers that begin at different times": in_sequence(
         [START, put(1, "a"), follow(2, 9, seen(5, 1, "a")), follow(7, 9, watcher=2)]
     ),

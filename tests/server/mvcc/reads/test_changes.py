@@ -45,6 +45,13 @@ def test_an_open_lock_refuses_the_read_until_its_transaction_is_decided(store: S
     assert found(store, changes(0, 20)) == [KeyChange(b"k", ms(15), b"v")]
 
 
+def test_only_the_lock_on_a_primary_refuses_a_fence(store: Store) -> None:
+    store.ask(prewrite(10, put(b"secondary"), primary=b"elsewhere"))
+    assert found(store, changes(20, 20)) == []
+    store.ask(prewrite(11, put(b"z")))
+    assert isinstance(store.ask(changes(20, 20)), KeyIsLocked)
+
+
 def test_deletes_of_missing_keys_and_locks_are_no_changes(store: Store) -> None:
     store.ask(one_phase(10, delete(b"a"), lock(b"b"), put(b"c")))
     assert [change.key for change in found(store, changes(0, 90))] == [b"c"]

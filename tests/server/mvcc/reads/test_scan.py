@@ -195,7 +195,7 @@ def test_latest_reads_the_newest_committed_version(store: Store) -> None:
         return store.ask(GetRequest(FIRST_EPOCH, key, LATEST))
 
     store.ask(prewrite(10, put(b"p", b"2"), put(b"s", b"2"), lock(b"l"), primary=b"p", min_commit=11))
-    assert latest(b"p") == GetReply(b"1", ms(2))
+    assert latest(b"p") == GetReply(b"1", ms(2), passed_ts=ms(10))
     assert isinstance(latest(b"s"), KeyIsLocked)
     assert latest(b"l") == GetReply(None)
     store.ask(commit_keys(10, 20, b"p"))

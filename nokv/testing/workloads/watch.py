@@ -6,6 +6,7 @@ Keys are spread over all regions, so a transaction usually concerns several of t
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import ClassVar, Final, Literal
 
@@ -23,6 +24,8 @@ RACE_SHARE: Final = 0.4
 RACE_DELAY_S: Final = 0.004
 """The watch starts up to this long after the transaction, so that the commit is in flight."""
 RECONNECT_SHARE: Final = 0.3
+HURRY_SHARE: Final = 0.5
+"""Share of the reads of a watch that do not wait for a change."""
 FOLLOW_S: Final = 10.0
 """How long a watcher waits until it has all changes. A cluster may have no leaders for seconds."""
 TTL_MS: Final = (0, 0, 0, 200, 1500)
@@ -55,12 +58,10 @@ class Watching:
                 await actor.perform(Follow(follower.number), follower.follow)
                 continue
             write = self.random_write(site, actor.new_value())
-            writing = actor.perform(write, partial(write_together, site))
             if site.random.random() < RACE_SHARE:
-                get = GetAfterStart(site.random.choice(write.puts), site.random.choice(_SOURCES))
-                await asyncio.gather(writing, racer.perform(get, partial(_get_after_start, site)))
+                await _race(site, actor, racer, write)
             else:
-                await writing
+                await actor.perform(write, partial(write_together, site))
         await actor.settle()
         follower.close()
 
@@ -95,6 +96,16 @@ async def write_together(site: Site, asked: WriteTogether) -> WriteTogether:
         for name in asked.deletes:
             await tx.delete(key_of(name))
     return asked
+
+
+async def _race(site: Site, writer: Actor, reader: Actor, write: WriteTogether) -> None:
+    """Commit a transaction while a watch of its first key starts."""
+    get = GetAfterStart(write.puts[0], site.random.choice(_SOURCES))
+    with suppress(nokv.NokvError):  # the first get after `now` sends a fence, which would hide a fault of the watch
+        await site.db.get(key_of(get.key))
+    await asyncio.gather(
+        writer.perform(write, partial(write_together, site)), reader.perform(get, partial(_get_after_start, site))
+    )
 
 
 async def _get_after_start(site: Site, asked: GetAfterStart) -> GetAfterStart:
@@ -152,6 +163,8 @@ class _Follower:
             if not self._position:
                 self._position = self._recorded = self._watch.position
         while self._position < until:
+            if self._site.random.random() < HURRY_SHARE:
+                self._watch.request_progress()
             changes = await anext(self._watch)
             self._position = self._watch.position
             own = tuple(

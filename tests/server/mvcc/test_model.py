@@ -107,7 +107,7 @@ class Mirror:
             return
         expected = self.model.run(request, commit_ts, ts_limit)
         expired = isinstance(expected, GetReply) and 0 < expected.expire_ms <= physical_ms(self.safe_point)
-        if expired and found == GetReply(None):
+        if expired and found == GetReply(None, passed_ts=expected.passed_ts):
             return  # a read at LATEST may return an expired value, which may be collected already
         if isinstance(request, AtomicRequest) and self.safe_point and found != expected:
             # Garbage collection has removed the version that the first execution read, so the client must start again.

@@ -98,7 +98,7 @@ def watch_repeats_after_resuming() -> Patches:
     return [patch("nokv.client.watching.async_watch.checked_ts", lambda ts: Ts(max(1, ts - ts_of(500))))]
 
 
-@mutant(workload="watch", seconds=4)
+@mutant(workload="watch", seed=1, seconds=4)
 def expiry_forgotten_by_a_new_watch() -> Patches:
     """A new watch does not look for the values that will expire. It knows only those that it sees itself."""
     begin = Expiries.__init__

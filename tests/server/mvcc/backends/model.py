@@ -182,15 +182,23 @@ class Model:
         if self.stops(request.key, request.ts):
             return self.locked(request.key)
         version = row.version(request.ts)
+        passed_ts = self.passed(request.key, request.ts)
         if version is None or version.seen(request.ts) is None:
-            return GetReply(None)
-        return GetReply(version.value, version.at, version.expire_ms)
+            return GetReply(None, passed_ts=passed_ts)
+        return GetReply(version.value, version.at, version.expire_ms, passed_ts)
+
+    def passed(self, key: bytes, ts: Ts) -> Ts:
+        """The transaction whose lock a read at LATEST passes, although it would stop a read at any other time."""
+        is_passed = ts == LATEST and self.stops(key, Ts(LATEST - 1))
+        return self.locked(key).start_ts if is_passed else Ts(0)
 
     def batch_get(self, request: BatchGetRequest) -> BatchGetReply | KeyIsLocked:
         for key in request.keys:
             if self.stops(key, request.ts):
                 return self.locked(key)
-        return BatchGetReply(tuple(self.row(key).value(request.ts) for key in request.keys))
+        values = tuple(self.row(key).value(request.ts) for key in request.keys)
+        passed = tuple(self.passed(key, request.ts) for key in request.keys)
+        return BatchGetReply(values, passed=passed if any(passed) else ())
 
     def scan(self, request: ScanRequest) -> ScanReply | KeyIsLocked:
         pairs: list[tuple[bytes, bytes | None]] = []
@@ -210,7 +218,7 @@ class Model:
         for key in sorted(self.rows):
             if not request.start <= key or (request.end and key >= request.end):
                 continue
-            if self.stops(key, request.ts):
+            if self.stops(key, request.ts) and (request.after_ts != request.ts or self.locked(key).primary == key):
                 return self.locked(key)
             row = self.row(key)
             for commit in sorted(row.commits, key=lambda commit: commit.at, reverse=True):

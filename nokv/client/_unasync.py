@@ -90,7 +90,6 @@ WORDS: Final = (
     (r"The iterator belongs to one task.", "The iterator belongs to one thread."),
     (r"It belongs to the first task that uses it.", "It belongs to the first thread that uses it."),
     (r"used by another event loop", "used by the child of a fork"),
-    (r"Each task needs an object of its own.", "Each thread needs an object of its own."),
     (r"in the task of the transaction", "in the thread of the transaction"),
 )  # fmt: skip
 

@@ -48,9 +48,9 @@ def block_deadline() -> float:
 
 def _now() -> float:
     """The clock of calls made here: that of the running loop, which may be virtual, or the monotonic clock."""
-    asyncio = sys.modules.get("asyncio")
-    if asyncio is not None:
-        loop = asyncio._get_running_loop()
+    running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)  # another thread may be importing it
+    if running_loop is not None:
+        loop = running_loop()
         if loop is not None:
             return float(loop.time())
     return time.monotonic()

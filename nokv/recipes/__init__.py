@@ -10,11 +10,13 @@ Each class has a twin for asyncio, whose name begins with `Async`. docs/recipes.
 
 Modules
 -------
-_async/           the recipes themselves
+_async/           the recipes themselves, and their parts: leases, lines of waiters, retries
 _sync/            the same for threads, generated from _async by `python -m nokv.client._unasync`
 async_helper      a background task
 blocking_helper   the twin for threads
 local_copy        a dict that only its owner changes
+local_line        the order of the waiters within a process
+queue_layout      the keys of a queue, and its rules for jobs that fail
 
 The recipes use only the public methods of the client.
 """
@@ -24,34 +26,39 @@ from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from nokv.recipes._async.cached_space import AsyncCachedSpace as AsyncCachedSpace
+    from nokv.recipes._async.job import AsyncJob as AsyncJob
     from nokv.recipes._async.lock import AsyncElection as AsyncElection
     from nokv.recipes._async.lock import AsyncLock as AsyncLock
-    from nokv.recipes._async.queue import AsyncJob as AsyncJob
     from nokv.recipes._async.queue import AsyncQueue as AsyncQueue
     from nokv.recipes._async.registration import AsyncRegistration as AsyncRegistration
     from nokv.recipes._sync.cached_space import CachedSpace as CachedSpace
+    from nokv.recipes._sync.job import Job as Job
     from nokv.recipes._sync.lock import Election as Election
     from nokv.recipes._sync.lock import Lock as Lock
-    from nokv.recipes._sync.queue import Job as Job
     from nokv.recipes._sync.queue import Queue as Queue
     from nokv.recipes._sync.registration import Registration as Registration
     from nokv.recipes.errors import LeaseLostError as LeaseLostError
+    from nokv.recipes.queue_layout import DeadJob as DeadJob
 
 _HOME_OF: Final = {
     "AsyncCachedSpace": "nokv.recipes._async.cached_space",
     "AsyncElection": "nokv.recipes._async.lock",
-    "AsyncJob": "nokv.recipes._async.queue",
+    "AsyncJob": "nokv.recipes._async.job",
     "AsyncLock": "nokv.recipes._async.lock",
     "AsyncQueue": "nokv.recipes._async.queue",
     "AsyncRegistration": "nokv.recipes._async.registration",
     "CachedSpace": "nokv.recipes._sync.cached_space",
+    "DeadJob": "nokv.recipes.queue_layout",
     "Election": "nokv.recipes._sync.lock",
-    "Job": "nokv.recipes._sync.queue",
+    "Job": "nokv.recipes._sync.job",
     "LeaseLostError": "nokv.recipes.errors",
     "Lock": "nokv.recipes._sync.lock",
     "Queue": "nokv.recipes._sync.queue",
     "Registration": "nokv.recipes._sync.registration",
 }
+
+if not TYPE_CHECKING:  # type checkers take the names from the imports above
+    __all__ = list(_HOME_OF)
 
 
 def __getattr__(name: str) -> object:

@@ -5,6 +5,7 @@ The task does not inherit the deadline of the block that starts it.
 
 import asyncio
 import builtins
+import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
@@ -12,6 +13,9 @@ from typing import Final
 
 END_S: Final = 2.0
 """How long `join` waits. A request that is not answered may take longer."""
+
+_running: Final[set["asyncio.Task[None]"]] = set()
+"""A loop keeps only weak references to its tasks."""
 
 
 class AsyncHelper:
@@ -28,6 +32,13 @@ class AsyncHelper:
         """The loop's clock, in seconds. It only moves forward."""
         return self._loop.time()
 
+    @staticmethod
+    def caller() -> object:
+        """The task that runs, or else the thread."""
+        with suppress(RuntimeError):
+            return asyncio.current_task() or threading.current_thread()
+        return threading.current_thread()
+
     def start(self, main: Callable[[], Awaitable[None]]) -> None:
         """Begin the work."""
 
@@ -35,6 +46,8 @@ class AsyncHelper:
             await main()
 
         self._task = self._loop.create_task(run(), name=self._name, context=Context())
+        _running.add(self._task)
+        self._task.add_done_callback(_running.discard)
 
     def notify(self) -> None:
         """Make every `wait_for` check its condition again."""

@@ -3,6 +3,7 @@
 import threading
 import time
 from collections.abc import Callable
+from contextvars import Context
 from typing import Final
 
 from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
@@ -32,9 +33,14 @@ class BlockingHelper(Forkable):
         """A clock that only moves forward, in seconds."""
         return time.monotonic()
 
+    @staticmethod
+    def caller() -> object:
+        """The thread that runs."""
+        return threading.current_thread()
+
     def start(self, main: Callable[[], None]) -> None:
         """Begin the work."""
-        self._thread = threading.Thread(target=main, name=self._name, daemon=True)
+        self._thread = threading.Thread(target=Context().run, args=(main,), name=self._name, daemon=True)
         self._thread.start()
 
     def notify(self) -> None:

@@ -39,7 +39,7 @@ def run(db: nokv.Client, *, sleep: Callable[[float], None] = time.sleep) -> dict
             print(f"worker-1 takes the job {lost.value} and fails")
             raise RuntimeError("no water")
     except RuntimeError:
-        pass  # the claim is not renewed any more
+        pass  # the job is due again after a pause
     for _ in range(2):
         with queue.get() as job:
             print(f"worker-2 does the job {job.value}")

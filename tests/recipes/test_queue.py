@@ -10,6 +10,7 @@ from nokv.proto.frame import Kind
 from nokv.recipes import AsyncQueue, LeaseLostError, Queue
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
 from tests.client.fakes.memory_stores import CountingStore
+from tests.recipes.support import claim_as_older_version
 
 
 def queue_in(db: nokv.Client, *, ttl: float = 30) -> Queue[str]:
@@ -52,7 +53,7 @@ def test_a_waiting_worker_gets_a_new_job(db: MemoryClient) -> None:
     assert done == ["one", "two", "last"]
 
 
-def test_a_job_that_has_failed_is_taken_again_when_its_claim_expires(db: MemoryClient, clock: ManualClock) -> None:
+def test_a_job_that_has_failed_is_taken_again_after_the_ttl(db: MemoryClient, clock: ManualClock) -> None:
     queue = queue_in(db)
     queue.put("wash")
     with pytest.raises(ZeroDivisionError), queue.get() as failed:
@@ -149,3 +150,161 @@ async def test_many_workers_do_each_job_once() -> None:
             worker.cancel()
         await asyncio.gather(*workers, return_exceptions=True)
         assert sorted(done, key=int) == [str(number) for number in range(60)]
+
+
+def fail_next(queue: Queue[str]) -> tuple[str, int]:
+    with pytest.raises(OSError, match="no water"), queue.get(timeout=0) as job:
+        raise OSError("no water")
+    return job.value, job.attempt
+
+
+def is_idle(queue: Queue[str]) -> bool:
+    try:
+        queue.get(timeout=0)
+    except nokv.TimeoutError:
+        return True
+    return False
+
+
+def test_a_delayed_job_waits_for_workers_of_all_versions(db: MemoryClient, clock: ManualClock) -> None:
+    queue = queue_in(db)
+    queue.put("last", delay=60)
+    with db.begin() as tx:
+        queue.put("later", tx=tx, delay=20)
+    queue.put("now")
+    assert queue.size() == 3
+    with queue.get() as job:
+        assert job.value == "now"
+    clock.advance(19)
+    assert is_idle(queue)
+    assert claim_as_older_version(db) is None
+    clock.advance(1)
+    with queue.get(timeout=0) as job:
+        assert (job.value, job.attempt) == ("later", 1)
+    clock.advance(40)
+    assert claim_as_older_version(db) == b"last"
+    assert is_idle(queue)
+
+
+def test_the_pause_after_a_failure_doubles_until_the_job_is_dead(db: MemoryClient, clock: ManualClock) -> None:
+    queue = Queue(db, b"queue:", nokv.Utf8(), backoff=2, max_attempts=3)
+    queue.put("wash")
+    for attempt, pause_s in ((1, 2), (2, 4)):
+        assert fail_next(queue) == ("wash", attempt)
+        clock.advance(pause_s - 0.5)
+        assert is_idle(queue)
+        clock.advance(0.5)
+    assert fail_next(queue) == ("wash", 3)
+    assert queue.size() == 0
+    (dead,) = queue.dead()
+    assert (dead.value, dead.attempts, dead.error) == ("wash", 3, "OSError: no water")
+    assert queue.requeue(dead)
+    assert not queue.requeue(dead.id)
+    with queue.get(timeout=0) as job:
+        assert (job.value, job.attempt) == ("wash", 1)
+    assert list(db.scan()) == []
+
+
+def test_a_job_that_kills_its_workers_lets_others_pass_and_ends_dead(db: MemoryClient, clock: ManualClock) -> None:
+    queue, taken = Queue(db, b"queue:", nokv.Utf8(), max_attempts=2), []
+    queue.put("bad")
+    queue.put("good")
+    for _ in range(3):
+        job = queue.get(timeout=0)
+        taken.append(job.value)
+        clock.advance(15 if job.value == "bad" else 0)
+    assert taken == ["bad", "bad", "good"]
+    assert is_idle(queue)
+    (dead,) = queue.dead()
+    assert (dead.value, dead.attempts) == ("bad", 2)
+    assert queue.discard(dead)
+    assert queue.dead() == []
+
+
+def test_the_loop_moves_an_undecodable_job_to_the_dead_jobs(db: MemoryClient) -> None:
+    Queue(db, b"queue:", nokv.Raw()).put(b"\xff")
+    queue = queue_in(db)
+    queue.put("wash")
+    assert next(queue).value == "wash"
+    assert [(dead.value, dead.raw) for dead in queue.dead()] == [(None, b"\xff")]
+
+
+def test_the_loop_continues_after_a_claim_was_lost(db: MemoryClient, clock: ManualClock) -> None:
+    queue = queue_in(db)
+    queue.put("nobody else took it")
+    with next(queue):
+        clock.advance(60)
+    assert queue.size() == 0
+    queue.put("another worker took it")
+    with next(queue):
+        clock.advance(60)
+        assert claim_as_older_version(db)
+    assert queue.size() == 1
+
+
+def test_renewals_do_not_conflict_with_finishing_a_job(db: MemoryClient) -> None:
+    queue = queue_in(db, ttl=0.15)
+    queue.put("slow")
+    with queue.get() as job, nokv.deadline(10):
+        with db.begin() as tx, db.watch(prefix=b"queue:claim:") as renewals:
+            next(renewals)
+            job.finish(tx)
+            next(renewals)
+        assert not job.is_held
+        with pytest.raises(LeaseLostError):
+            db.run(job.finish)
+    assert list(db.scan()) == []
+
+
+def test_a_worker_of_an_older_version_ends_a_finishing_transaction(db: MemoryClient, clock: ManualClock) -> None:
+    queue = queue_in(db)
+    queue.put("wash")
+    with pytest.raises(nokv.ConflictError), queue.get() as job, db.begin() as tx:
+        job.finish(tx)
+        clock.advance(30)
+        assert claim_as_older_version(db) == b"wash"
+    clock.advance(15)
+    assert queue.get(timeout=0).attempt == 3
+
+
+def test_a_job_whose_transaction_was_rolled_back_is_tried_again(db: MemoryClient, clock: ManualClock) -> None:
+    queue = queue_in(db)
+    queue.put("wash")
+    with queue.get() as job, db.begin() as tx:
+        job.finish(tx)
+        tx.rollback()
+    clock.advance(30)
+    assert queue.get(timeout=0).attempt == 2
+
+
+def test_a_free_job_is_found_behind_several_pages_of_claims(db: MemoryClient) -> None:
+    pairs = {b"queue:job:%032x" % number: b"%d" % number for number in range(400)}
+    db.put_many(pairs)
+    for number in range(399):
+        db.put_many({b"queue:claim:%032x%s" % (number, suffix): b"1" for suffix in (b"", b":attempt")}, ttl=30)
+    db.delete(b"queue:claim:%032x:attempt" % 0)  # a page ends between the two keys of a job
+    assert queue_in(db).get(timeout=0).value == "399"
+
+
+async def test_a_cancellation_at_any_step_loses_no_job_and_no_attempt() -> None:
+    async with AsyncMemoryClient() as db:
+        queue = AsyncQueue(db, b"queue:", nokv.Int())
+        for steps in range(40):
+            await queue.put(steps)
+            task = asyncio.create_task(queue.get())
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            task.cancel()
+            await asyncio.wait([task])
+            async with await queue.get(timeout=10) if task.cancelled() else task.result() as job:
+                assert (job.value, job.attempt) == (steps, 1)
+
+
+@pytest.mark.parametrize("wrong", [-1, float("nan")])
+def test_wrong_delays_and_limits_are_refused(db: MemoryClient, wrong: float) -> None:
+    with pytest.raises(nokv.UsageError, match="delay must be 0 or more"):
+        queue_in(db).put("wash", delay=wrong)
+    with pytest.raises(nokv.UsageError, match="backoff must be 0 or more"):
+        Queue(db, b"queue:", nokv.Raw(), backoff=wrong)
+    with pytest.raises(nokv.UsageError, match="max_attempts must be 1 or more, not 0"):
+        Queue(db, b"queue:", nokv.Raw(), max_attempts=0)

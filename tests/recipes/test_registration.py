@@ -24,7 +24,7 @@ def test_the_registry_lists_the_programs_that_are_registered(db: MemoryClient) -
 
 def test_the_entry_of_a_dead_program_disappears(db: MemoryClient, clock: ManualClock) -> None:
     workers = workers_in(db)
-    Registration(workers, "dead", 80, ttl=30).start()  # renewed after 10 s, when this test has ended
+    Registration(workers, "dead", 80, ttl=30).start()  # dropped, so it is not renewed
     clock.advance(29)
     assert dict(workers) == {"dead": 80}
     with workers.watch() as changes, nokv.deadline(10):

@@ -131,7 +131,9 @@ class Cluster:
             body = encode_body(TsoRequest(1, Ts(above)))
             first = (self._sender.call_control(ctx, Kind.TSO, body, _decode_timestamps)).first
             if first <= above:
-                text = f"the control plane's leader is too old a version to move its timestamps above {above}: upgrade it"
+                text = (
+                    f"the control plane's leader is too old a version to move its timestamps above {above}: upgrade it"
+                )
                 raise ctx.failed(UsageError(text))
             return first
 

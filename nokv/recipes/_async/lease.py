@@ -1,46 +1,135 @@
 """A stored value that expires unless its owner renews it. Locks, registrations and claims of jobs are leases.
 
-The store decides whether a lease has expired, by the clock of the cluster. The owner only estimates the expiry: it
-considers the lease valid for SAFE_PART of the TTL, counted from the start of the last renewal. A new leader of the
-control plane may make the lease expire early.
+The store decides whether a lease has expired, by the oracle's clock. The owner only estimates the expiry: it considers
+the lease valid for SAFE_PART of the TTL, counted from the start of the last renewal.
+
+- After a crash of the control plane's leader, the oracle's clock may jump forward. The rest of a long TTL covers the
+  jump. A short lease also has a *marker*: a second key that outlives the estimate even after a jump. An owner that ends
+  its lease removes the marker. The next owner waits for markers (`Predecessors`), so two estimates never overlap.
+- Renewal stops when the program drops the lease object. The value then expires.
+- A lease is valid only in the process that took it.
 """
 
-import logging
-from typing import Final
+import math
+import os
+import weakref
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from typing import Final, NamedTuple, TypeVar
 
 from nokv.client._async.client import AsyncClient
+from nokv.client._async.txn import AsyncTxn
 from nokv.client.deadline import deadline
-from nokv.client.errors import ClientClosedError, NokvError
+from nokv.client.errors import ClientClosedError, CommitUnknownError, NokvError, TimeoutError, WrongThreadError
 from nokv.client.limits import checked_seconds, checked_ttl
+from nokv.client.results import KV
+from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.region import printable
+from nokv.recipes._async.retries import clean_up, log
 from nokv.recipes.async_helper import AsyncHelper
 from nokv.recipes.errors import LeaseLostError
 
 TTL_S: Final = 15.0
 """Default duration of a lease."""
 SAFE_PART: Final = 0.8
+ROUNDING_S: Final = 0.002
+"""The oracle rounds its clock and its windows to milliseconds."""
 RENEWALS: Final = 3
 """Renewals per TTL."""
+COMMIT_POLL_S: Final = 0.002
+"""How often a renewal checks whether the commits that lock its key have ended."""
 
-_log: Final = logging.getLogger("nokv.recipes")
+R = TypeVar("R")
+
+
+class Terms(NamedTuple):
+    """A lease as it is stored. Each owner must use a different value and a different marker."""
+
+    key: bytes
+    value: bytes
+    ttl: float
+    marker: bytes = b""
+    """The key of the marker, if the lease needs one."""
+    marker_ttl: float = 0.0
+
+    def exclusive(self, marker: bytes, jump_s: float) -> "Terms":
+        """The same with a marker, unless the TTL covers a jump of the oracle's clock by `jump_s`."""
+        marker_ttl = SAFE_PART * self.ttl + jump_s
+        return self._replace(marker=marker, marker_ttl=marker_ttl) if marker_ttl > self.ttl else self
+
+    async def write(self, tx: AsyncTxn) -> None:
+        """Store the lease with a full TTL."""
+        await tx.put(self.key, self.value, ttl=self.ttl)
+        if self.marker:
+            await tx.put(self.marker, b"%d" % math.ceil(SAFE_PART * self.ttl * 1000), ttl=self.marker_ttl)
+
+    async def remove(self, tx: AsyncTxn) -> bool:
+        """Remove the lease, and return whether it existed. A write of it that is still in flight fails afterwards."""
+        found = await tx.get(self.key)
+        if found == self.value:
+            await tx.delete(self.key)
+        elif found is None:
+            await tx.lock(self.key)
+        if self.marker:
+            await tx.delete(self.marker)
+        return found == self.value
+
+
+class Written(NamedTuple):
+    """When a transaction has committed."""
+
+    since: float
+    """Before it began, on the expiry clock."""
+    ts: float
+    """Its commit timestamp. Infinite if it is not known."""
+
+
+async def run_timed(db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R]]) -> tuple[R, Written]:
+    """As `db.run`, and also return when the last attempt ran."""
+    now = db.expiry_clock().now
+    async for attempt in db.attempts():
+        since = now()
+        async with attempt as tx:
+            result = await work(tx)
+    return result, Written(since, attempt.commit_ts or math.inf)
+
+
+async def run_repeatable(db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R]]) -> tuple[R, Written]:
+    """As `run_timed`, for work that is safe to apply twice. An outage raises an UnreachableError, as for a put."""
+    try:
+        return await run_timed(db, work)
+    except CommitUnknownError as error:
+        timeout = TimeoutError(str(error), outcome="unknown")
+        timeout.primary, timeout.start_ts = error.primary, error.start_ts
+        raise timeout from error
+
+
+class Predecessors:
+    """Tells a new owner how long the owners of expired leases may still consider them valid."""
+
+    def __init__(self, db: AsyncClient) -> None:
+        self._now = db.expiry_clock().now
+        self._seen: dict[bytes, tuple[int, float]] = {}
+        """For each marker: its expiry, and when that version was first read. Its renewal began before that time."""
+
+    def wait_s(self, markers: Iterable[KV], read_ts: int) -> float:
+        """The seconds to wait for markers that were just read at `read_ts`. 0: none of their owners is left."""
+        now, wait_s = self._now(), 0.0
+        for marker in markers:
+            if self._seen.get(marker.key, (0, 0.0))[0] != marker.expire_ms:
+                self._seen[marker.key] = marker.expire_ms, now
+            valid_s = self._seen[marker.key][1] + int(marker.value) / 1000 - now
+            wait_s = max(wait_s, min(valid_s, seconds_until(marker.expire_ms, read_ts)))
+        return wait_s
 
 
 class AsyncLease:
-    """A lease stored as `value` under `key`. Each owner must use a different value."""
+    """A lease that this process has."""
 
     def __init__(
-        self,
-        db: AsyncClient,
-        key: bytes,
-        value: bytes,
-        ttl: float,
-        helper: AsyncHelper,
-        *,
-        since: float,
-        auto_renew: bool = True,
-        restores: bool = False,
+        self, db: AsyncClient, terms: Terms, written: Written, *, auto_renew: bool = True, restores: bool = False
     ) -> None:
-        """The value was written after `since`, on the helper's clock.
+        """The lease was stored at `written`.
 
         Args:
             auto_renew: renew it in the background.
@@ -48,23 +137,43 @@ class AsyncLease:
         """
         # Constant
         self._db = db
-        self._key = key
-        self.value = value
-        self._ttl = ttl
-        self._helper = helper
+        self.terms = terms
         self._restores = restores
+        self._now = db.expiry_clock().now
+        self._helper = helper = AsyncHelper("nokv-lease")
+        self._pid = os.getpid()
 
         # Volatile
-        self._until = since + SAFE_PART * ttl
-        self._is_lost = False
+        self._since = written.since
+        self._written_ts = written.ts
+        """The timestamp of the last write of the key. Infinite while a write may be in flight."""
+        self._committing: list[AsyncTxn] = []
+        """Transactions that have locked the key and begun to commit."""
+        self.ends_with: AsyncTxn | None = None
+        """A transaction whose commit makes the lease unnecessary."""
 
         if auto_renew:
-            helper.start(self._keep)
+            lease, pause_s = weakref.ref(self), written.since + terms.ttl / RENEWALS - self._now()
+            helper.start(lambda: _keep(lease, terms, helper, pause_s))
 
     @property
     def is_held(self) -> bool:
         """Whether the lease is valid, as far as the owner knows."""
-        return not self._is_lost and self._helper.now() < self._until
+        is_over = self._helper.is_ending or self.is_inherited or self._is_unnecessary()
+        return not is_over and self._now() < self._since + SAFE_PART * self.terms.ttl - ROUNDING_S
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a fork of the one that has the lease."""
+        return self._pid != os.getpid()
+
+    def _is_unnecessary(self) -> bool:
+        return self.ends_with is not None and self.ends_with.outcome == "committed"
+
+    def lost(self) -> LeaseLostError:
+        """The error for a lease that was lost."""
+        reason = "belongs to the parent process" if self.is_inherited else "has expired or was taken over"
+        return LeaseLostError(f"the lease of {printable(self.terms.key)} {reason}")
 
     async def renew(self) -> None:
         """Extend the lease to a full TTL from now.
@@ -73,48 +182,104 @@ class AsyncLease:
             LeaseLostError: it has expired, or somebody else has it.
             NokvError: the request has failed.
         """
-        began = self._helper.now()
-        found = await self._db.cas(self._key, self.value, self.value, ttl=self._ttl)
-        if not found.swapped and found.current is None and self._restores:
-            found = await self._db.cas(self._key, None, self.value, ttl=self._ttl)
-        if not found.swapped:
-            self._is_lost = True
-            raise self.lost()
-        self._until = began + SAFE_PART * self._ttl
 
-    def lost(self) -> LeaseLostError:
-        """The error for a lease that was lost."""
-        return LeaseLostError(f"the lease of {printable(self._key)} has expired or was taken over")
+        async def write(tx: AsyncTxn) -> bool:
+            found = await tx.get(self.terms.key)
+            is_ours = found == self.terms.value or (found is None and self._restores)
+            if not is_ours or self._helper.is_ending:
+                return False
+            await self.terms.write(tx)
+            return True
 
-    async def stop(self) -> None:
-        """Do not renew the lease any more."""
-        self._helper.end()
-        await self._helper.join()
+        self._check_process()
+        self._written_ts = math.inf  # from here on, `lock_in` adds no transaction to wait for
+        until = self._helper.now() + self.terms.ttl / RENEWALS / 2
+        while any(tx.outcome == "open" for tx in self._committing.copy()) and self._helper.now() < until:
+            if await self._helper.wait_for(lambda: self._helper.is_ending, COMMIT_POLL_S):
+                break
+        is_renewed, written = await run_repeatable(self._db, write)
+        if not is_renewed:
+            raise self._give_up()
+        self._since, self._written_ts = written
+
+    def _give_up(self) -> LeaseLostError:
+        error = self.lost()
+        if not self._helper.is_ending:
+            log.warning("%s", error)
+        self.stop()
+        return error
+
+    async def lock_in(self, tx: AsyncTxn) -> bool:
+        """Lock the key in a transaction that commits next, and delay renewals until it has ended.
+
+        Returns False and does nothing if the transaction would conflict with a renewal.
+        """
+        for ended in [other for other in self._committing if other.outcome != "open"]:
+            with suppress(ValueError):  # another thread was faster
+                self._committing.remove(ended)
+        self._committing.append(tx)  # before the check, because a renewal in another thread does the reverse
+        if self._written_ts > tx.start_ts or self.is_inherited:
+            self._committing.remove(tx)
+            return False
+        await tx.lock(self.terms.key)
+        return True
+
+    def stop(self) -> None:
+        """Do not renew the lease any more, and consider it lost."""
+        self._written_ts = math.inf
+        if not self.is_inherited:  # the thread or task does not exist here
+            self._helper.end()
 
     async def end(self) -> bool:
         """Remove the value. Returns whether the lease was valid until now.
 
         Raises:
-            NokvError: the request has failed. The lease expires by itself.
+            NokvError: the request has failed. The removal continues in the background, as after a cancellation.
         """
-        await self.stop()
-        return (await self._db.cas(self._key, self.value, None)).swapped
+        self._check_process()
+        try:
+            self.stop()
+            was_valid, _ = await run_repeatable(self._db, self.terms.remove)
+        except BaseException as error:
+            await clean_up(self._db, self.terms.remove, after=error, within_s=self.terms.ttl)
+            raise
+        return was_valid
 
-    async def _keep(self) -> None:
-        helper, pause_s = self._helper, self._ttl / RENEWALS
-        while not await helper.wait_for(lambda: helper.is_ending, pause_s):
-            pause_s = self._ttl / RENEWALS
-            try:
-                with deadline(pause_s):
+    def _check_process(self) -> None:
+        if self.is_inherited:
+            raise WrongThreadError(f"the lease of {printable(self.terms.key)} belongs to the process that took it")
+
+    async def maintain(self) -> float:
+        """Renew or end the lease in the background. Returns the seconds until the next time."""
+        period_s = self.terms.ttl / RENEWALS
+        try:
+            if self._is_unnecessary():
+                await self.end()
+            else:
+                with deadline(period_s):
                     await self.renew()
-            except LeaseLostError as error:
-                _log.warning("%s", error)
-                return
-            except ClientClosedError:
-                return
-            except NokvError as error:
-                _log.info("the lease of %s was not renewed: %s", printable(self._key), error)
-                pause_s /= 10
+        except (ClientClosedError, LeaseLostError):
+            self.stop()
+        except NokvError as error:
+            log.info("the lease of %s was not renewed: %s", printable(self.terms.key), error)
+            return period_s / 10
+        return period_s
+
+
+async def _keep(reference: "weakref.ref[AsyncLease]", terms: Terms, helper: AsyncHelper, pause_s: float) -> None:
+    """Renew a lease as long as the program refers to it."""
+    while not await helper.wait_for(lambda: helper.is_ending, pause_s):
+        lease = reference()
+        if lease is None:
+            log.warning("the lease of %s expires, because the program has dropped its object", printable(terms.key))
+            return
+        pause_s = await lease.maintain()
+        del lease
+
+
+def seconds_until(expire_ms: int, ts: int) -> float:
+    """The seconds from a timestamp to a time of the oracle."""
+    return (expire_ms - physical_ms(Ts(ts))) / 1000
 
 
 def checked_lease_ttl(ttl: float) -> float:

@@ -2,26 +2,63 @@
 
 The key of a lock has a value while somebody holds it: the token and the name of the owner. The token is the start
 timestamp of the transaction that took the lock. The store refuses a transaction if the key was written after the
-transaction started, so each token is higher than all earlier ones.
+transaction started, so each token is higher than all earlier ones. Further keys begin with the key and SUFFIX:
+
+    fence         has no value. Every new holder locks it, and so does a guarded transaction that overlaps a renewal
+    marker:TOKEN  the marker of a short lease, see `lease`
+    wait:...      the line of waiters
 """
 
-import math
+import hashlib
 import os
 import socket
 from collections.abc import AsyncIterator
+from contextlib import suppress
+from itertools import count
 from types import TracebackType
-from typing import Self
+from typing import Final, NamedTuple, Self
+from weakref import WeakKeyDictionary, ref
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.txn import AsyncTxn
-from nokv.client.call_context import CLOCK_S
-from nokv.client.deadline import deadline
-from nokv.client.errors import NokvError, TimeoutError, UsageError
-from nokv.client.limits import BytesLike, checked_key, checked_seconds
-from nokv.client.results import Change
+from nokv.client.errors import ConflictError, NokvError, UsageError, WatchCompactedError
+from nokv.client.limits import BytesLike, checked_key
+from nokv.client.results import KV, Change
 from nokv.client.watching.async_watch import AsyncWatch
-from nokv.recipes._async.lease import TTL_S, AsyncLease, checked_lease_ttl
+from nokv.proto.region import KEY_BYTES_MAX, printable
+from nokv.recipes._async.lease import TTL_S, AsyncLease, Predecessors, Terms, checked_lease_ttl
+from nokv.recipes._async.line import Blocked, Waiter
+from nokv.recipes._async.retries import Retries, clean_up
 from nokv.recipes.async_helper import AsyncHelper
+from nokv.recipes.local_line import LocalLine, Place
+
+SUFFIX: Final = b"\0nokv:"
+PLAIN_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - 32
+"""The further keys of a longer key end with its hash, so that they do not exceed the limit."""
+LOSS_POLL_S: Final = 0.5
+"""How often those who wait for the same object check whether its holder has lost the lock."""
+
+
+class _Keys:
+    """The keys of one lock."""
+
+    def __init__(self, key: bytes) -> None:
+        self.lock = key
+        if len(key) > PLAIN_KEY_BYTES_MAX:
+            key = key[: PLAIN_KEY_BYTES_MAX - 32] + hashlib.sha256(key).digest()
+        self.further = key + SUFFIX
+        self.fence = self.further + b"fence"
+        self.markers = self.further + b"marker:"
+        self.tickets = self.further + b"wait:"
+
+
+class _Holding(NamedTuple):
+    """One acquisition."""
+
+    lease: AsyncLease
+    turn: Place
+    caller: "ref[object]"
+    """The thread or task that has acquired the lock."""
 
 
 class AsyncLock:
@@ -35,8 +72,9 @@ class AsyncLock:
     - The lock is a lease: it expires `ttl` seconds after its holder has died, and is renewed while the holder lives.
     - A holder that was paused or cut off for longer does not know that it has lost the lock. `guard` and `token` stop
       its late writes.
-    - Waiting costs no requests. Those who wait get the lock in any order.
-    - Each task needs an object of its own.
+    - Waiters get the lock in the order in which they asked, and keep waiting during an outage.
+    - Tasks or threads may share an object. They wait for each other.
+    - Keep a reference to the object while it has the lock. The lock of a dropped object expires.
     """
 
     def __init__(
@@ -53,80 +91,118 @@ class AsyncLock:
         Raises:
             UsageError: an argument is invalid.
         """
+        # Constant
         self._db = db
-        self._key = checked_key(key)
+        self._keys = _Keys(checked_key(key))
         self._ttl = checked_lease_ttl(ttl)
-        self._owner = owner or f"{socket.gethostname()}:{os.getpid()}"
+        self._owner = owner
         self._auto_renew = auto_renew
-        self._lease: AsyncLease | None = None
-        self._token = 0
-        self._tried = b"", 0
-        """The value of the last attempt to take the lock, and its token. The outcome may be unknown."""
-        self._tried_at = 0.0
+        self._numbers = count()
+
+        # Volatile
+        self._turns: dict[int, LocalLine] = {}
+        """The calls of `acquire` and the holder, by process id. Only the first one uses the store."""
+        self._holding: _Holding | None = None
+        self._replaced: WeakKeyDictionary[object, _Holding] = WeakKeyDictionary()
+        """Threads or tasks that have lost the lock to another user of this object, and have not released it yet."""
+        self._leftover: tuple[int, Terms | None] = 0, None
+        """A process id, and the last lease of that process while it may be stored. The next turn removes it."""
 
     # ---- taking and releasing ---------------------------------------------------------------------------------------
 
     async def acquire(self, timeout: float | None = None) -> bool:
         """Take the lock. Returns False if it is not free within `timeout` seconds. None: wait as long as necessary.
 
-        After an error with an unknown outcome, call `acquire` again. Otherwise the lock may stay held until it expires.
+        If the call is cancelled or raises an error, the lock is given back in the background.
 
         Raises:
-            UsageError: this object has the lock.
-            NokvError: the cluster does not answer.
+            UsageError: the caller has the lock through this object.
+            NokvError: the cluster has not answered within the timeout, or a retry cannot help.
         """
-        if self.is_held:
-            raise UsageError("this object has the lock: release it, or make one for each thread or task")
-        helper = AsyncHelper("nokv-lease")
-        until = math.inf if timeout is None else helper.now() + checked_seconds("timeout", timeout)
-        if await self._take(helper):
-            return True
-        if timeout == 0:
-            return False
-        async with self._db.watch(self._key) as changes:
-            while not await self._take(helper):
-                try:
-                    with deadline(max(0.0, until - helper.now())):
-                        while (await anext(changes)).kind == "put":
-                            pass  # renewed
-                except TimeoutError:
-                    if helper.now() < until - CLOCK_S:
-                        raise  # a `deadline` of the program has ended the call
-                    return False
-        return True
-
-    async def _take(self, helper: AsyncHelper) -> bool:
-        """Take the lock if nobody has it."""
-
-        async def take(tx: AsyncTxn) -> bool:
-            found = await tx.get(self._key)
-            if found is None:
-                self._tried = b"%d %s" % (tx.start_ts, self._owner.encode()), tx.start_ts
-            elif found != self._tried[0]:
+        retries = Retries(f"waiting for the lock {printable(self._keys.lock)}", timeout)
+        caller = AsyncHelper.caller()
+        if self._holding is not None and self._holding.caller() is caller and self._holding.lease.is_held:
+            raise UsageError("this object has the lock already: release it first")
+        turns = self._local_turns()
+        turn = Place(b"%016x" % next(self._numbers), retries.helper.notify)
+        try:
+            turns.add(turn)
+            if not await self._wait_for_turn(turns, turn, retries) or (lease := await self._take(retries)) is None:
                 return False
-            self._tried_at = helper.now()
-            await tx.put(self._key, self._tried[0], ttl=self._ttl)
+            self._replaced.pop(caller, None)
+            self._holding = _Holding(lease, turn, ref(caller))
             return True
+        finally:
+            if self._holding is None or self._holding.turn is not turn:
+                turns.remove(turn)
 
-        if not await self._db.run(take):
-            return False
-        value, self._token = self._tried
-        self._lease = AsyncLease(
-            self._db, self._key, value, self._ttl, helper, since=self._tried_at, auto_renew=self._auto_renew
-        )
-        return True
+    def _local_turns(self) -> LocalLine:
+        return self._turns.setdefault(os.getpid(), LocalLine())
+
+    async def _wait_for_turn(self, turns: LocalLine, turn: Place, retries: Retries) -> bool:
+        """Wait for the other users of this object. Returns False at the timeout."""
+        while True:
+            holding = self._holding
+            if holding is not None and not holding.lease.is_held:
+                self._replace(holding, turns)
+            if await retries.wait_for(lambda: turns.is_first(turn), min(LOSS_POLL_S, retries.left_s)):
+                return True
+            if not retries.left_s:
+                return False
+
+    def _replace(self, holding: _Holding, turns: LocalLine) -> None:
+        """End a holding whose lease was lost. Its caller must not mistake the next holding for its own."""
+        with turns.lock:
+            if self._holding is holding and not holding.lease.is_inherited:
+                holding.lease.stop()
+                if (caller := holding.caller()) is not None:
+                    self._replaced[caller] = holding
+                self._holding = None
+                turns.remove(holding.turn)
+
+    async def _take(self, retries: Retries) -> AsyncLease | None:
+        db, pid = self._db, os.getpid()
+        resource = _FreeLock(db, self._keys, self._ttl, self._owner or f"{socket.gethostname()}:{pid}")
+        resource.tried = self._leftover[1] if self._leftover[0] == pid else None
+        try:
+            taken = await Waiter(db, self._keys.tickets, resource, retries).take()
+        finally:
+            self._leftover = pid, resource.tried
+        if taken is None:
+            return None
+        lease = AsyncLease(db, *taken, auto_renew=self._auto_renew)
+        if not lease.is_held:  # the commit took most of the ttl
+            try:
+                with suppress(NokvError):
+                    await lease.renew()
+            except BaseException as error:
+                lease.stop()
+                await clean_up(db, lease.terms.remove, after=error, within_s=self._ttl)
+                raise
+        return lease
 
     async def release(self) -> None:
-        """Let others have the lock.
+        """Let others have the lock. If the call is cancelled, the release continues in the background.
 
         Raises:
             UsageError: this object does not have the lock.
             LeaseLostError: the lock was lost before. Somebody else may have had it at the same time.
-            NokvError: the cluster does not answer. The lock expires.
+            NokvError: the cluster does not answer. The release continues in the background.
         """
-        lease, self._lease = self._taken(), None
-        if not await lease.end():
-            raise lease.lost()
+        turns, holding = self._local_turns(), None
+        try:
+            with turns.lock:
+                holding = self._taken()
+                if self._replaced.pop(AsyncHelper.caller(), None) is not None:
+                    raise holding.lease.lost()
+                self._holding = None
+            was_held = await holding.lease.end()
+            self._leftover = 0, None
+        finally:
+            if holding is not None:
+                turns.remove(holding.turn)
+        if not was_held:
+            raise holding.lease.lost()
 
     async def __aenter__(self) -> Self:
         await self.acquire()
@@ -135,6 +211,8 @@ class AsyncLock:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if self._holding is not None and self._holding.lease.is_inherited:
+            return  # the parent of a fork ends its own block
         try:
             await self.release()
         except NokvError:
@@ -146,7 +224,8 @@ class AsyncLock:
     @property
     def is_held(self) -> bool:
         """Whether this object has the lock, as far as it knows without a request. False soon after it was lost."""
-        return self._lease is not None and self._lease.is_held
+        holding = self._own()
+        return holding is not None and holding.lease.is_held
 
     @property
     def token(self) -> int:
@@ -157,10 +236,10 @@ class AsyncLock:
             LeaseLostError: the lock was lost.
             UsageError: this object does not have the lock.
         """
-        lease = self._taken()
+        lease = self._taken().lease
         if not lease.is_held:
             raise lease.lost()
-        return self._token
+        return int(lease.terms.value.partition(b" ")[0])
 
     async def guard(self, tx: AsyncTxn) -> None:
         """Make the transaction fail if another owner takes the lock before the commit.
@@ -170,9 +249,20 @@ class AsyncLock:
             UsageError: this object does not have the lock.
             NokvError: the cluster does not answer.
         """
-        lease = self._taken()
-        if await tx.get(self._key, for_update=True) != lease.value:
+        lease, keys = self._taken().lease, self._keys
+        if await tx.get(keys.lock) != lease.terms.value:
             raise lease.lost()
+
+        async def check() -> None:
+            if await lease.lock_in(tx):
+                return
+            # The key has changed since the transaction began, because of a renewal. The fence conflicts only with new
+            # holders. The read finds a release, and holders of older versions, which do not lock the fence.
+            await tx.lock(keys.fence)
+            if await self._db.get(keys.lock) != lease.terms.value:
+                raise ConflictError(f"{lease.lost()} during the transaction", key=keys.lock)
+
+        tx.before_commit(check)
 
     async def renew(self) -> None:
         """Keep the lock for `ttl` seconds from now on. Only necessary without `auto_renew`.
@@ -182,12 +272,17 @@ class AsyncLock:
             UsageError: this object does not have the lock.
             NokvError: the cluster does not answer.
         """
-        await self._taken().renew()
+        await self._taken().lease.renew()
 
-    def _taken(self) -> AsyncLease:
-        if self._lease is None:
+    def _own(self) -> _Holding | None:
+        """The holding that the caller means."""
+        return self._replaced.get(AsyncHelper.caller(), self._holding) if self._replaced else self._holding
+
+    def _taken(self) -> _Holding:
+        holding = self._own()
+        if holding is None:
             raise UsageError("this object does not have the lock: acquire it first")
-        return self._lease
+        return holding
 
     # ---- others -----------------------------------------------------------------------------------------------------
 
@@ -197,7 +292,55 @@ class AsyncLock:
         Raises:
             NokvError: the cluster does not answer.
         """
-        return _owner_of(await self._db.get(self._key))
+        return _owner_of(await self._db.get(self._keys.lock))
+
+
+class _FreeLock:
+    """The resource that `acquire` waits for. See line.Resource."""
+
+    def __init__(self, db: AsyncClient, keys: _Keys, ttl: float, owner: str) -> None:
+        self._db = db
+        self._keys = keys
+        self._ttl = ttl
+        self._owner = owner
+        self._predecessors = Predecessors(db)
+        self._has_markers = False
+        self.tried: Terms | None = None
+
+    async def take(self, tx: AsyncTxn, *, has_turn: bool) -> Terms | Blocked:
+        keys, ts = self._keys, tx.start_ts
+        is_taken = await tx.exists(keys.lock)
+        if is_taken and not has_turn:
+            return Blocked(ts)
+        markers: list[KV] = []
+        async for pair in tx.scan(keys.markers, keys.tickets if has_turn else None, prefix=keys.further, page=2):
+            if pair.key.startswith(keys.tickets):
+                return Blocked(ts, is_reserved=True)
+            markers.append(pair)
+        self._has_markers = bool(markers)
+        wait_s = self._predecessors.wait_s(markers, ts)
+        if is_taken:
+            return Blocked(ts)
+        if wait_s:
+            return Blocked(ts, wait_s, is_soon=True)
+        terms = Terms(keys.lock, b"%d %s" % (ts, self._owner.encode()), self._ttl)
+        terms = terms.exclusive(b"%s%016x" % (keys.markers, ts), self._db.expiry_clock().jump_s)
+        await terms.write(tx)
+        await tx.lock(keys.fence)
+        return terms
+
+    async def give_back(self, tx: AsyncTxn, tried: Terms) -> None:
+        await tried.remove(tx)
+
+    async def is_free(self) -> bool:
+        return not await self._db.exists(self._keys.lock)
+
+    def watch(self, since: int) -> AsyncWatch[Change[bytes, bytes]]:
+        return self._db.watch(self._keys.lock, since=since)
+
+    def may_free(self, change: Change[bytes, bytes]) -> bool:
+        """A waiter that has seen the last renewal of a marker does not have to wait after the lease has expired."""
+        return change.kind != "put" or self._has_markers
 
 
 class AsyncElection(AsyncLock):
@@ -211,32 +354,42 @@ class AsyncElection(AsyncLock):
     def leaders(self) -> AsyncIterator[str | None]:
         """The name of the current leader, and then of each new one, as they change. None: there is no leader.
 
-        The iterator remains usable after a TimeoutError.
+        The iterator waits during an outage, and remains usable after a TimeoutError. After a very long pause it
+        continues with the current leader.
         """
-        return _Leaders(self._db, self._key)
+        return _Leaders(self._db, self._keys.lock)
 
 
 class _Leaders(AsyncIterator[str | None]):
     def __init__(self, db: AsyncClient, key: bytes) -> None:
         self._db = db
         self._key = key
-        self._leader: str | None = None
+        self._reported: list[str | None] = []
+        """The last result, if there was one."""
         self._changes: AsyncWatch[Change[bytes, bytes]] | None = None
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> str | None:
+        retries = Retries(f"watching the leader of {printable(self._key)}")
+        while (leader := _owner_of(await retries.run(self._next_value))) in self._reported:
+            pass
+        self._reported = [leader]
+        return leader
+
+    async def _next_value(self) -> bytes | None:
         if self._changes is None:
             async with self._db.snapshot() as snapshot:
-                self._leader = _owner_of(await snapshot.get(self._key))
+                value = await snapshot.get(self._key)
             self._changes = self._db.watch(self._key, since=snapshot.ts)
-            return self._leader
-        leader = self._leader
-        while leader == self._leader:
-            leader = _owner_of((await anext(self._changes)).value)
-        self._leader = leader
-        return leader
+            return value
+        try:
+            return (await anext(self._changes)).value
+        except WatchCompactedError:
+            self._changes.close()
+            self._changes = None
+            raise
 
 
 def _owner_of(value: bytes | None) -> str | None:

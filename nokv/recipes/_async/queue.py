@@ -1,108 +1,77 @@
-"""A queue of jobs for any number of workers, which may die at any time.
+"""A queue of jobs for any number of workers, which may die at any time. `queue_layout` describes its keys.
 
-Each job is a key, in the order in which the jobs were added. A worker takes the first job without a claim, and writes
-the claim: a lease. The same transaction reads the claims and writes the new one, so two workers never take a job at the
-same time. Only jobs in progress have claims, and the store skips the keys of finished jobs. So the time to take a job
-does not grow with the number of jobs.
-
-    job:ID             the value
-    claim:ID           the token of the worker that has the job; it expires
-    claim:ID:attempt   how often the job was taken
+Each job is a key, in the order in which the jobs are due. A worker takes the first job without a claim, and writes the
+claim: a lease. The same transaction reads the claims and writes the new one, so two workers never take a job at the
+same time. A worker reads only up to the first job that is not due yet, and the store skips the keys of finished jobs.
+So the time to take a job does not grow with the number of jobs.
 """
 
 import math
 import os
 from collections.abc import AsyncIterator
 from itertools import count
-from random import Random
-from types import TracebackType
+from random import SystemRandom
 from typing import Final, Generic, NamedTuple, Self, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.txn import AsyncTxn
-from nokv.client.call_context import CLOCK_S
-from nokv.client.deadline import deadline
 from nokv.client.errors import CodecError, TimeoutError, UsageError
-from nokv.client.limits import BytesLike, as_bytes, checked_seconds
+from nokv.client.limits import BytesLike, as_bytes, checked_seconds, checked_ttl
 from nokv.client.results import Change
 from nokv.client.spaces.codecs import Codec
-from nokv.recipes._async.lease import TTL_S, AsyncLease, checked_lease_ttl
-from nokv.recipes.async_helper import AsyncHelper
+from nokv.client.watching.async_watch import AsyncWatch
+from nokv.proto.region import printable
+from nokv.recipes._async.job import AsyncJob, add_job, error_text, make_dead, remove_job
+from nokv.recipes._async.lease import TTL_S, AsyncLease, Predecessors, Terms, checked_lease_ttl, seconds_until
+from nokv.recipes._async.line import Blocked, Waiter
+from nokv.recipes._async.retries import Retries, log
+from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, due_ms, job_id_at
 
 CHOICE: Final = 32
 """After a conflict with another worker, a worker picks at random among this many jobs."""
+PAGE: Final = 256
+"""Keys in one request. A worker reads up to this many keys of delayed jobs in vain."""
 
-ATTEMPT: Final = b":attempt"
 NO_JOB: Final = "the queue had no free job within the time"
+NO_RESULT: Final = "the claim has expired: the worker has died, was cut off, or has dropped the job"
 
 V = TypeVar("V")
 
 
-class _Found(NamedTuple):
+class _Claims(NamedTuple):
+    """The claims of the jobs before `end` (None: of all further jobs)."""
+
+    taken: set[bytes]
+    attempts: dict[bytes, int]
+    retry_s: float
+    """When the first claim expires or the next job is due."""
+    end: bytes | None
+    is_last: bool
+    """Whether no job from `end` on is due."""
+
+
+class _Free(NamedTuple):
+    """A job that can be taken."""
+
+    job_id: bytes
+    raw: bytes
+    attempts: int
+
+
+class _Claimed(NamedTuple, Generic[V]):
     """A job that was claimed."""
 
     job_id: bytes
-    value: bytes
+    value: V
     attempt: int
-    claim: bytes
-    since: float
-    """When the claim was written, or shortly before."""
+    claim: Terms
 
 
-class AsyncJob(Generic[V]):
-    """A job that this program has claimed, for a `with` block. The job is finished at the end of the block.
+class _Undecodable(NamedTuple):
+    """A job that was moved to the dead jobs instead."""
 
-    If the block raises, the job stays in the queue. Somebody gets it when the claim has expired.
-    """
-
-    def __init__(
-        self, db: AsyncClient, key: bytes, claim_key: bytes, value: V, attempt: int, lease: AsyncLease
-    ) -> None:
-        self._db = db
-        self._key = key
-        self._claim_key = claim_key
-        self._lease = lease
-        self._is_finished = False
-        self.value = value
-        """What was put into the queue."""
-        self.attempt = attempt
-        """How often the job was taken, from 1. Use this to give up on a job that keeps failing."""
-
-    @property
-    def is_held(self) -> bool:
-        """Whether nobody else can have the job, as far as this object knows without a request."""
-        return self._lease.is_held
-
-    async def finish(self, tx: AsyncTxn | None = None) -> None:
-        """Remove the job from the queue. With `tx` this happens when that transaction commits, with all its writes.
-
-        Raises:
-            LeaseLostError: the claim has expired, so another worker may have the job. Nothing is changed.
-            NokvError: the request has failed.
-        """
-        if tx is None:
-            await self._lease.stop()
-            await self._db.run(self._remove)
-        else:
-            await self._remove(tx)
-        self._is_finished = True
-
-    async def _remove(self, tx: AsyncTxn) -> None:
-        if await tx.get(self._claim_key) != self._lease.value:
-            raise self._lease.lost()
-        await tx.delete(self._key)
-        await tx.delete_many((self._claim_key, self._claim_key + ATTEMPT))
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if error is None and not self._is_finished:
-            await self.finish()
-        else:
-            await self._lease.stop()
+    job_id: bytes
+    error: Exception
 
 
 class AsyncQueue(AsyncIterator[AsyncJob[V]]):
@@ -117,17 +86,31 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
 
     - A job is done at least once: if a worker dies, another one gets the job `ttl` seconds later.
     - A job is finished exactly once. `job.finish(tx)` does it together with the writes of a transaction.
-    - Jobs are taken in the order in which they were added, except by workers that take jobs at the same moment.
-    - Waiting costs no requests, and finished jobs do not slow down the others.
+    - Jobs are taken in the order in which they are due, except by workers that take jobs at the same moment.
+    - A job that fails moves to the end of the queue. After `max_attempts` it becomes a dead job.
+    - Idle workers get jobs in the order in which they began to wait. A new job wakes one of them.
+    - The loop continues after an outage, a lost claim, or a job that cannot be decoded.
     """
 
-    def __init__(self, db: AsyncClient, prefix: BytesLike, value: Codec[V], *, ttl: float = TTL_S) -> None:
+    def __init__(
+        self,
+        db: AsyncClient,
+        prefix: BytesLike,
+        value: Codec[V],
+        *,
+        ttl: float = TTL_S,
+        backoff: float | None = None,
+        max_attempts: int | None = None,
+    ) -> None:
         """Nothing is sent yet.
 
         Args:
             prefix: the prefix of all keys of the queue. Nobody else may write these keys.
             value: the codec of the jobs.
             ttl: seconds after which others can take the job of a worker that has died.
+            backoff: seconds before a job that has failed is tried again. None: `ttl`. The pause doubles with each
+                further attempt, up to 10 minutes.
+            max_attempts: how often the workers of this object try a job before it is dead. None: no limit.
 
         Raises:
             UsageError: an argument is invalid.
@@ -137,37 +120,49 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         self._prefix = as_bytes("prefix", prefix)
         if not self._prefix:
             raise UsageError("a queue needs a prefix of at least one byte")
-        self._jobs = self._prefix + b"job:"
-        self._claims = self._prefix + b"claim:"
+        self._keys = QueueKeys(self._prefix)
         self._codec = value
         self._ttl = checked_lease_ttl(ttl)
+        if max_attempts is not None and not isinstance(max_attempts, int):
+            raise TypeError(f"max_attempts must be an int, not {type(max_attempts).__name__}")
+        if max_attempts is not None and max_attempts < 1:
+            raise UsageError(f"max_attempts must be 1 or more, not {max_attempts}; None means no limit")
+        self._policy = RetryPolicy(ttl if backoff is None else _checked_delay("backoff", backoff), max_attempts)
 
         # Volatile
-        self._random = Random()
         self._numbers = count()
 
-    async def put(self, value: V, *, tx: AsyncTxn | None = None) -> None:
+    async def put(self, value: V, *, tx: AsyncTxn | None = None, delay: float = 0.0) -> None:
         """Add a job at the end. With `tx` it is added when that transaction commits.
+
+        Args:
+            delay: seconds after the commit before a worker can take the job.
 
         Raises:
             CodecError, TypeError: the codec does not support the value.
+            UsageError: the delay is invalid.
             NokvError: the request has failed.
         """
-        encoded = self._codec.encode(value)
-        ts = await self._db.now() if tx is None else tx.start_ts
-        number = next(self._numbers) & 0xFFFFFFFF
+        delay_s, encoded = _checked_delay("delay", delay), self._codec.encode(value)
+        if tx is not None:
+            await add_job(tx, self._keys, self._new_suffix(), encoded, delay_s)
+        elif delay_s:
+            await self._db.run(add_job, self._keys, self._new_suffix(), encoded, delay_s)
+        else:
+            await self._db.put(self._keys.jobs + job_id_at(await self._db.now(), self._new_suffix()), encoded)
+
+    def _new_suffix(self) -> bytes:
         # The number keeps the order within a transaction, and random bytes tell apart the jobs of several objects.
-        key = b"%s%016x%08x%s" % (self._jobs, ts, number, os.urandom(4).hex().encode())
-        await (self._db if tx is None else tx).put(key, encoded)
+        return b"%08x%s" % (next(self._numbers) & 0xFFFFFFFF, os.urandom(4).hex().encode())
 
     async def size(self) -> int:
-        """The number of jobs that are not finished. This reads all their keys.
+        """The number of jobs that are neither finished nor dead, including delayed ones. This reads all their keys.
 
         Raises:
             NokvError: the request has failed.
         """
         found = 0
-        async for _ in self._db.scan(prefix=self._jobs, keys_only=True):
+        async for _ in self._db.scan(prefix=self._keys.jobs, keys_only=True):
             found += 1
         return found
 
@@ -177,68 +172,212 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         return self
 
     async def __anext__(self) -> AsyncJob[V]:
-        return await self.get()
+        while True:
+            try:
+                return await self._get(None, raises_if_lost=False)
+            except CodecError as error:
+                log.warning("%s", error)
 
     async def get(self, timeout: float | None = None) -> AsyncJob[V]:
-        """Claim the next job, and wait until there is one. Use the result in a `with` block.
+        """Claim the next job, and wait until there is one, also during an outage. Use the result in a `with` block.
 
         Raises:
             TimeoutError: no job was available within `timeout` seconds. None: wait as long as necessary.
-            CodecError: the codec cannot read the job. It stays in the queue, and is found again when its claim expires.
-            NokvError: the cluster does not answer.
+            CodecError: the codec cannot read the job. It is a dead job now.
+            NokvError: the cluster has not answered within the timeout, or a retry cannot help.
         """
-        helper = AsyncHelper("nokv-lease")
-        until = math.inf if timeout is None else helper.now() + checked_seconds("timeout", timeout)
-        found, seen_ts = await self._claim(helper)
-        if found is None:
-            async with self._db.watch(prefix=self._prefix, since=seen_ts) as changes:
-                while found is None:
-                    left_s = until - helper.now()
-                    if left_s < CLOCK_S:
-                        raise TimeoutError(NO_JOB)
-                    try:
-                        with deadline(left_s):
-                            while not self._frees_job(await anext(changes)):
-                                pass
-                    except TimeoutError:
-                        raise TimeoutError(NO_JOB) from None
-                    found, _ = await self._claim(helper)
-        claim_key = self._claims + found.job_id
-        lease = AsyncLease(self._db, claim_key, found.claim, self._ttl, helper, since=found.since)
+        return await self._get(timeout, raises_if_lost=True)
+
+    async def _get(self, timeout: float | None, *, raises_if_lost: bool) -> AsyncJob[V]:
+        db, keys = self._db, self._keys
+        retries = Retries(f"waiting for a job of {printable(self._prefix)}", timeout)
+        taken = await Waiter(db, keys.tickets, _NextJob(db, keys, self._codec, self._ttl, self._policy), retries).take()
+        if taken is None:
+            raise TimeoutError(NO_JOB)
+        job, written = taken
+        key = keys.jobs + job.job_id
+        if isinstance(job, _Undecodable):
+            raise CodecError(f"{job.error}; the job was moved to the dead jobs", key=key) from job.error
+        lease = AsyncLease(db, job.claim, written)
+        return AsyncJob(
+            db, key, job.claim.key, job.value, job.attempt, lease, policy=self._policy, raises_if_lost=raises_if_lost
+        )
+
+    # ---- dead jobs --------------------------------------------------------------------------------------------------
+
+    async def dead(self, limit: int | None = None) -> list[DeadJob[V]]:
+        """The jobs that have reached `max_attempts` or could not be decoded, oldest first, at most `limit`.
+
+        Raises:
+            NokvError: the request has failed.
+        """
+        keys, found = self._keys, list[DeadJob[V]]()
+        async with self._db.snapshot() as snapshot:
+            values = {
+                key.removeprefix(keys.dead_jobs): raw
+                async for key, raw in snapshot.scan(prefix=keys.dead_jobs, limit=limit)
+            }
+            reasons = await snapshot.get_many(keys.dead_reasons + job_id for job_id in values)
+        for job_id, raw in values.items():
+            attempts, _, error = reasons.get(keys.dead_reasons + job_id, b"0").partition(b" ")
+            try:
+                value = _decode(self._codec, raw)
+            except ValueError:
+                value = None
+            found.append(DeadJob(job_id.decode(), value, raw, int(attempts), error.decode()))
+        return found
+
+    async def requeue(self, job: DeadJob[V] | str) -> bool:
+        """Move a dead job, or the one with this id, to the end of the queue. Its attempts count from 1 again.
+
+        Returns False if it is not among the dead jobs.
+
+        Raises:
+            NokvError: the request has failed.
+        """
+
+        async def move(tx: AsyncTxn) -> bool:
+            raw = await self._remove_dead(tx, job)
+            if raw is not None:
+                await add_job(tx, self._keys, self._new_suffix(), raw)
+            return raw is not None
+
+        return await self._db.run(move)
+
+    async def discard(self, job: DeadJob[V] | str) -> bool:
+        """Delete a dead job, or the one with this id. Returns False if it is not among the dead jobs.
+
+        Raises:
+            NokvError: the request has failed.
+        """
+        return await self._db.run(self._remove_dead, job) is not None
+
+    async def _remove_dead(self, tx: AsyncTxn, job: DeadJob[V] | str) -> bytes | None:
+        if not isinstance(job, DeadJob | str):
+            raise TypeError(f"a dead job must be a result of dead() or its id, not {type(job).__name__}")
+        job_id = (job if isinstance(job, str) else job.id).encode()
+        raw = await tx.get(self._keys.dead_jobs + job_id)
+        if raw is not None:
+            await tx.delete_many((self._keys.dead_jobs + job_id, self._keys.dead_reasons + job_id))
+        return raw
+
+
+class _NextJob(Generic[V]):
+    """The resource that a worker waits for. See line.Resource."""
+
+    def __init__(self, db: AsyncClient, keys: QueueKeys, codec: Codec[V], ttl: float, policy: RetryPolicy) -> None:
+        self._db = db
+        self._keys = keys
+        self._codec = codec
+        self._ttl = ttl
+        self._policy = policy
+        self._predecessors = Predecessors(db)
+        self.tried: _Claimed[V] | _Undecodable | None = None
+
+    async def take(self, tx: AsyncTxn, *, has_turn: bool) -> _Claimed[V] | _Undecodable | Blocked:
+        """A worker that is awake takes a free job even without its turn, because waking another one costs more."""
+        free, blocked = await self._find(tx, 1 if tx.attempt == 1 else CHOICE)
+        if not free:
+            return blocked
+        keys, (job_id, raw, attempts) = self._keys, SystemRandom().choice(free)
+        if self._policy.is_exhausted(attempts):
+            await make_dead(tx, keys, job_id, raw, attempts, NO_RESULT)
+            return Blocked(tx.start_ts, retry_s=0.0)
         try:
-            value = self._codec.decode(found.value)
+            value = _decode(self._codec, raw)
         except ValueError as error:
-            await lease.stop()
-            raise CodecError(str(error), key=self._jobs + found.job_id) from error
-        return AsyncJob(self._db, self._jobs + found.job_id, claim_key, value, found.attempt, lease)
+            await make_dead(tx, keys, job_id, raw, attempts, f"cannot be decoded: {error}")
+            return _Undecodable(job_id, error)
+        if attempts:  # jobs that keep killing their workers must not stay at the front
+            await remove_job(tx, keys, job_id)
+            job_id = await add_job(tx, keys, job_id[TS_DIGITS:], raw)
+        claim = Terms(keys.claims + job_id, b"%d" % tx.start_ts, self._ttl)
+        claim = claim.exclusive(keys.markers + job_id + os.urandom(4).hex().encode(), self._db.expiry_clock().jump_s)
+        await claim.write(tx)
+        await tx.put(keys.attempts(job_id), b"%d" % (attempts + 1))
+        return _Claimed(job_id, value, attempts + 1, claim)
 
-    def _frees_job(self, change: Change[bytes, bytes]) -> bool:
-        """Whether a job was added, or the claim of a worker that has died has expired."""
-        return change.key.startswith(self._jobs if change.kind == "put" else self._claims) and change.kind != "delete"
+    async def _find(self, tx: AsyncTxn, wanted: int) -> tuple[list[_Free], Blocked]:
+        """The first free jobs, and how long to wait if there is none."""
+        keys, start = self._keys, b"0"  # IDs are hex digits
+        free, blocked = list[_Free](), Blocked(tx.start_ts)
+        while True:
+            claims = await self._read_claims(tx, start)
+            blocked = blocked._replace(retry_s=min(blocked.retry_s, claims.retry_s))
+            end = None if claims.end is None else keys.jobs + claims.end
+            page = min(len(claims.taken) + wanted, PAGE)
+            async for key, raw in tx.scan(keys.jobs + start, end, prefix=keys.jobs, page=page):
+                job_id = key.removeprefix(keys.jobs)
+                if job_id in claims.taken:
+                    continue
+                if job_id in claims.attempts and (wait_s := await self._wait_s(tx, job_id)):
+                    blocked = Blocked(tx.start_ts, min(blocked.retry_s, wait_s), is_soon=True)
+                    continue
+                free.append(_Free(job_id, raw, claims.attempts.get(job_id, 0)))
+                if len(free) == wanted:
+                    break
+            if free or claims.end is None or claims.is_last:
+                return free, blocked
+            start = claims.end
 
-    async def _claim(self, helper: AsyncHelper) -> tuple[_Found | None, int]:
-        """Claim the first free job. Also returns the timestamp at which the queue was read."""
+    async def _read_claims(self, tx: AsyncTxn, start: bytes) -> _Claims:
+        """One page of the claims from the job `start` on."""
+        prefix, ts = self._keys.claims, tx.start_ts
+        taken, attempts, retry_s = set[bytes](), dict[bytes, int](), math.inf
+        pairs = [pair async for pair in tx.scan(prefix + start, prefix=prefix, limit=PAGE)]
+        for pair in pairs:
+            job_id, _, is_attempt = pair.key.removeprefix(prefix).partition(b":")
+            if is_attempt:
+                attempts[job_id] = int(pair.value)
+                continue
+            if pair.value == DELAYED and (delay_s := seconds_until(due_ms(job_id), ts)) > 0:
+                return _Claims(taken, attempts, min(retry_s, delay_s), job_id, is_last=True)
+            taken.add(job_id)
+            if pair.expire_ms:
+                retry_s = min(retry_s, seconds_until(pair.expire_ms, ts))
+        is_last = len(pairs) < PAGE
+        return _Claims(taken, attempts, retry_s, None if is_last else job_id, is_last)
 
-        async def take(tx: AsyncTxn) -> tuple[_Found | None, int]:
-            claimed, attempts = set[bytes](), dict[bytes, int]()
-            async for key, value in tx.scan(prefix=self._claims):
-                job_id, _, is_attempt = key[len(self._claims) :].partition(b":")
-                if is_attempt:
-                    attempts[job_id] = int(value)
-                else:
-                    claimed.add(job_id)
-            wanted = 1 if tx.attempt == 1 else CHOICE
-            free: list[tuple[bytes, bytes]] = []
-            async for key, value in tx.scan(prefix=self._jobs, limit=len(claimed) + wanted):
-                job_id = key[len(self._jobs) :]
-                if job_id not in claimed and len(free) < wanted:
-                    free.append((job_id, value))
-            if not free:
-                return None, tx.start_ts
-            job_id, value = self._random.choice(free)
-            claim, attempt = b"%d" % tx.start_ts, attempts.get(job_id, 0) + 1
-            await tx.put(self._claims + job_id, claim, ttl=self._ttl)
-            await tx.put(self._claims + job_id + ATTEMPT, b"%d" % attempt)
-            return _Found(job_id, value, attempt, claim, helper.now()), tx.start_ts
+    async def _wait_s(self, tx: AsyncTxn, job_id: bytes) -> float:
+        """How long the last worker of a job may still consider its expired claim valid."""
+        markers = [marker async for marker in tx.scan(prefix=self._keys.markers + job_id)]
+        return self._predecessors.wait_s(markers, tx.start_ts)
 
-        return await self._db.run(take)
+    async def give_back(self, tx: AsyncTxn, tried: _Claimed[V] | _Undecodable) -> None:
+        """The attempt does not count."""
+        if isinstance(tried, _Undecodable) or not await tried.claim.remove(tx):
+            return
+        key, count_key = self._keys.jobs + tried.job_id, self._keys.attempts(tried.job_id)
+        if tried.attempt > 1:
+            await tx.put(count_key, b"%d" % (tried.attempt - 1))
+        else:
+            await tx.delete(count_key)
+        if (raw := await tx.get(key)) is not None:
+            await tx.put(key, raw)  # wakes an idle worker
+
+    async def is_free(self) -> bool:
+        free, _ = await self._db.run(self._find, 1)
+        return bool(free)
+
+    def watch(self, since: int) -> AsyncWatch[Change[bytes, bytes]]:
+        return self._db.watch(prefix=self._keys.jobs, since=since)
+
+    def may_free(self, change: Change[bytes, bytes]) -> bool:
+        return change.kind == "put"
+
+
+def _decode(codec: Codec[V], raw: bytes) -> V:
+    """Decode a job. Raises ValueError also for a codec of the program that raises other errors, as pickle does."""
+    try:
+        return codec.decode(raw)
+    except Exception as error:
+        if isinstance(error, ValueError):
+            raise
+        raise ValueError(error_text(error)) from error
+
+
+def _checked_delay(name: str, seconds: float) -> float:
+    if not checked_seconds(name, seconds) >= 0:
+        raise UsageError(f"{name} must be 0 or more seconds, not {seconds!r}")
+    checked_ttl(seconds or None)
+    return seconds

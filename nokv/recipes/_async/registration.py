@@ -1,14 +1,15 @@
 """An entry of a registry that exists as long as its program."""
 
+import os
 from contextlib import suppress
 from types import TracebackType
 from typing import Generic, Self, TypeVar
 
 from nokv.client._async.client import AsyncClient
-from nokv.client.errors import UnreachableError, UsageError
+from nokv.client.errors import NokvError, UnreachableError, UsageError
 from nokv.client.spaces.async_space import AsyncSpace
-from nokv.recipes._async.lease import TTL_S, AsyncLease, checked_lease_ttl
-from nokv.recipes.async_helper import AsyncHelper
+from nokv.recipes._async.lease import TTL_S, AsyncLease, Terms, checked_lease_ttl, run_repeatable
+from nokv.recipes._async.retries import clean_up
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -25,6 +26,7 @@ class AsyncRegistration(Generic[K, V]):
 
     - The entry is renewed in the background. After an outage or a pause it is written again.
     - If another program registers the same key with another value, the other value wins, and this registration ends.
+    - Keep a reference to the object. The entry of a dropped object expires.
     """
 
     def __init__(self, space: AsyncSpace[K, V], key: K, value: V, *, ttl: float = TTL_S) -> None:
@@ -43,6 +45,7 @@ class AsyncRegistration(Generic[K, V]):
         self._raw_key = space.raw_key(key)
         self._ttl = checked_lease_ttl(ttl)
         self._lease: AsyncLease | None = None
+        self._starting_pid = 0
 
     @property
     def is_held(self) -> bool:
@@ -56,13 +59,20 @@ class AsyncRegistration(Generic[K, V]):
             UsageError: it was started before.
             NokvError: the cluster does not answer.
         """
-        if self._lease is not None:
+        if self._starting_pid == os.getpid() or (self._lease is not None and not self._lease.is_inherited):
             raise UsageError("this registration has begun")
-        helper = AsyncHelper("nokv-lease")
-        began = helper.now()
-        value = self._space.encoded_value(self._raw_key, self._value)
-        await self._db.put(self._raw_key, value, ttl=self._ttl)
-        self._lease = AsyncLease(self._db, self._raw_key, value, self._ttl, helper, since=began, restores=True)
+        terms = Terms(self._raw_key, self._space.encoded_value(self._raw_key, self._value), self._ttl)
+        try:
+            self._starting_pid = os.getpid()
+            _, written = await run_repeatable(self._db, terms.write)
+            self._lease = AsyncLease(self._db, terms, written, restores=True)
+        except NokvError:
+            raise  # a cleanup could remove the entry of the program's next attempt
+        except BaseException as error:
+            await clean_up(self._db, terms.remove, after=error, within_s=0.0)
+            raise
+        finally:
+            self._starting_pid = 0
 
     async def close(self) -> None:
         """Remove the entry. Closing twice has no effect.
@@ -71,7 +81,7 @@ class AsyncRegistration(Generic[K, V]):
             NokvError: the cluster does not answer. The entry expires.
         """
         lease, self._lease = self._lease, None
-        if lease is not None:
+        if lease is not None and not lease.is_inherited:
             await lease.end()
 
     async def __aenter__(self) -> Self:

@@ -5,26 +5,63 @@
 
 The key of a lock has a value while somebody holds it: the token and the name of the owner. The token is the start
 timestamp of the transaction that took the lock. The store refuses a transaction if the key was written after the
-transaction started, so each token is higher than all earlier ones.
+transaction started, so each token is higher than all earlier ones. Further keys begin with the key and SUFFIX:
+
+    fence         has no value. Every new holder locks it, and so does a guarded transaction that overlaps a renewal
+    marker:TOKEN  the marker of a short lease, see `lease`
+    wait:...      the line of waiters
 """
 
-import math
+import hashlib
 import os
 import socket
 from collections.abc import Iterator
+from contextlib import suppress
+from itertools import count
 from types import TracebackType
-from typing import Self
+from typing import Final, NamedTuple, Self
+from weakref import WeakKeyDictionary, ref
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.txn import Txn
-from nokv.client.call_context import CLOCK_S
-from nokv.client.deadline import deadline
-from nokv.client.errors import NokvError, TimeoutError, UsageError
-from nokv.client.limits import BytesLike, checked_key, checked_seconds
-from nokv.client.results import Change
+from nokv.client.errors import ConflictError, NokvError, UsageError, WatchCompactedError
+from nokv.client.limits import BytesLike, checked_key
+from nokv.client.results import KV, Change
 from nokv.client.watching.blocking_watch import Watch
-from nokv.recipes._sync.lease import TTL_S, Lease, checked_lease_ttl
+from nokv.proto.region import KEY_BYTES_MAX, printable
+from nokv.recipes._sync.lease import TTL_S, Lease, Predecessors, Terms, checked_lease_ttl
+from nokv.recipes._sync.line import Blocked, Waiter
+from nokv.recipes._sync.retries import Retries, clean_up
 from nokv.recipes.blocking_helper import BlockingHelper
+from nokv.recipes.local_line import LocalLine, Place
+
+SUFFIX: Final = b"\0nokv:"
+PLAIN_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - 32
+"""The further keys of a longer key end with its hash, so that they do not exceed the limit."""
+LOSS_POLL_S: Final = 0.5
+"""How often those who wait for the same object check whether its holder has lost the lock."""
+
+
+class _Keys:
+    """The keys of one lock."""
+
+    def __init__(self, key: bytes) -> None:
+        self.lock = key
+        if len(key) > PLAIN_KEY_BYTES_MAX:
+            key = key[: PLAIN_KEY_BYTES_MAX - 32] + hashlib.sha256(key).digest()
+        self.further = key + SUFFIX
+        self.fence = self.further + b"fence"
+        self.markers = self.further + b"marker:"
+        self.tickets = self.further + b"wait:"
+
+
+class _Holding(NamedTuple):
+    """One acquisition."""
+
+    lease: Lease
+    turn: Place
+    caller: "ref[object]"
+    """The thread or task that has acquired the lock."""
 
 
 class Lock:
@@ -38,8 +75,9 @@ class Lock:
     - The lock is a lease: it expires `ttl` seconds after its holder has died, and is renewed while the holder lives.
     - A holder that was paused or cut off for longer does not know that it has lost the lock. `guard` and `token` stop
       its late writes.
-    - Waiting costs no requests. Those who wait get the lock in any order.
-    - Each thread needs an object of its own.
+    - Waiters get the lock in the order in which they asked, and keep waiting during an outage.
+    - Tasks or threads may share an object. They wait for each other.
+    - Keep a reference to the object while it has the lock. The lock of a dropped object expires.
     """
 
     def __init__(
@@ -56,80 +94,118 @@ class Lock:
         Raises:
             UsageError: an argument is invalid.
         """
+        # Constant
         self._db = db
-        self._key = checked_key(key)
+        self._keys = _Keys(checked_key(key))
         self._ttl = checked_lease_ttl(ttl)
-        self._owner = owner or f"{socket.gethostname()}:{os.getpid()}"
+        self._owner = owner
         self._auto_renew = auto_renew
-        self._lease: Lease | None = None
-        self._token = 0
-        self._tried = b"", 0
-        """The value of the last attempt to take the lock, and its token. The outcome may be unknown."""
-        self._tried_at = 0.0
+        self._numbers = count()
+
+        # Volatile
+        self._turns: dict[int, LocalLine] = {}
+        """The calls of `acquire` and the holder, by process id. Only the first one uses the store."""
+        self._holding: _Holding | None = None
+        self._replaced: WeakKeyDictionary[object, _Holding] = WeakKeyDictionary()
+        """Threads or tasks that have lost the lock to another user of this object, and have not released it yet."""
+        self._leftover: tuple[int, Terms | None] = 0, None
+        """A process id, and the last lease of that process while it may be stored. The next turn removes it."""
 
     # ---- taking and releasing ---------------------------------------------------------------------------------------
 
     def acquire(self, timeout: float | None = None) -> bool:
         """Take the lock. Returns False if it is not free within `timeout` seconds. None: wait as long as necessary.
 
-        After an error with an unknown outcome, call `acquire` again. Otherwise the lock may stay held until it expires.
+        If the call is cancelled or raises an error, the lock is given back in the background.
 
         Raises:
-            UsageError: this object has the lock.
-            NokvError: the cluster does not answer.
+            UsageError: the caller has the lock through this object.
+            NokvError: the cluster has not answered within the timeout, or a retry cannot help.
         """
-        if self.is_held:
-            raise UsageError("this object has the lock: release it, or make one for each thread or task")
-        helper = BlockingHelper("nokv-lease")
-        until = math.inf if timeout is None else helper.now() + checked_seconds("timeout", timeout)
-        if self._take(helper):
-            return True
-        if timeout == 0:
-            return False
-        with self._db.watch(self._key) as changes:
-            while not self._take(helper):
-                try:
-                    with deadline(max(0.0, until - helper.now())):
-                        while (next(changes)).kind == "put":
-                            pass  # renewed
-                except TimeoutError:
-                    if helper.now() < until - CLOCK_S:
-                        raise  # a `deadline` of the program has ended the call
-                    return False
-        return True
-
-    def _take(self, helper: BlockingHelper) -> bool:
-        """Take the lock if nobody has it."""
-
-        def take(tx: Txn) -> bool:
-            found = tx.get(self._key)
-            if found is None:
-                self._tried = b"%d %s" % (tx.start_ts, self._owner.encode()), tx.start_ts
-            elif found != self._tried[0]:
+        retries = Retries(f"waiting for the lock {printable(self._keys.lock)}", timeout)
+        caller = BlockingHelper.caller()
+        if self._holding is not None and self._holding.caller() is caller and self._holding.lease.is_held:
+            raise UsageError("this object has the lock already: release it first")
+        turns = self._local_turns()
+        turn = Place(b"%016x" % next(self._numbers), retries.helper.notify)
+        try:
+            turns.add(turn)
+            if not self._wait_for_turn(turns, turn, retries) or (lease := self._take(retries)) is None:
                 return False
-            self._tried_at = helper.now()
-            tx.put(self._key, self._tried[0], ttl=self._ttl)
+            self._replaced.pop(caller, None)
+            self._holding = _Holding(lease, turn, ref(caller))
             return True
+        finally:
+            if self._holding is None or self._holding.turn is not turn:
+                turns.remove(turn)
 
-        if not self._db.run(take):
-            return False
-        value, self._token = self._tried
-        self._lease = Lease(
-            self._db, self._key, value, self._ttl, helper, since=self._tried_at, auto_renew=self._auto_renew
-        )
-        return True
+    def _local_turns(self) -> LocalLine:
+        return self._turns.setdefault(os.getpid(), LocalLine())
+
+    def _wait_for_turn(self, turns: LocalLine, turn: Place, retries: Retries) -> bool:
+        """Wait for the other users of this object. Returns False at the timeout."""
+        while True:
+            holding = self._holding
+            if holding is not None and not holding.lease.is_held:
+                self._replace(holding, turns)
+            if retries.wait_for(lambda: turns.is_first(turn), min(LOSS_POLL_S, retries.left_s)):
+                return True
+            if not retries.left_s:
+                return False
+
+    def _replace(self, holding: _Holding, turns: LocalLine) -> None:
+        """End a holding whose lease was lost. Its caller must not mistake the next holding for its own."""
+        with turns.lock:
+            if self._holding is holding and not holding.lease.is_inherited:
+                holding.lease.stop()
+                if (caller := holding.caller()) is not None:
+                    self._replaced[caller] = holding
+                self._holding = None
+                turns.remove(holding.turn)
+
+    def _take(self, retries: Retries) -> Lease | None:
+        db, pid = self._db, os.getpid()
+        resource = _FreeLock(db, self._keys, self._ttl, self._owner or f"{socket.gethostname()}:{pid}")
+        resource.tried = self._leftover[1] if self._leftover[0] == pid else None
+        try:
+            taken = Waiter(db, self._keys.tickets, resource, retries).take()
+        finally:
+            self._leftover = pid, resource.tried
+        if taken is None:
+            return None
+        lease = Lease(db, *taken, auto_renew=self._auto_renew)
+        if not lease.is_held:  # the commit took most of the ttl
+            try:
+                with suppress(NokvError):
+                    lease.renew()
+            except BaseException as error:
+                lease.stop()
+                clean_up(db, lease.terms.remove, after=error, within_s=self._ttl)
+                raise
+        return lease
 
     def release(self) -> None:
-        """Let others have the lock.
+        """Let others have the lock. If the call is cancelled, the release continues in the background.
 
         Raises:
             UsageError: this object does not have the lock.
             LeaseLostError: the lock was lost before. Somebody else may have had it at the same time.
-            NokvError: the cluster does not answer. The lock expires.
+            NokvError: the cluster does not answer. The release continues in the background.
         """
-        lease, self._lease = self._taken(), None
-        if not lease.end():
-            raise lease.lost()
+        turns, holding = self._local_turns(), None
+        try:
+            with turns.lock:
+                holding = self._taken()
+                if self._replaced.pop(BlockingHelper.caller(), None) is not None:
+                    raise holding.lease.lost()
+                self._holding = None
+            was_held = holding.lease.end()
+            self._leftover = 0, None
+        finally:
+            if holding is not None:
+                turns.remove(holding.turn)
+        if not was_held:
+            raise holding.lease.lost()
 
     def __enter__(self) -> Self:
         self.acquire()
@@ -138,6 +214,8 @@ class Lock:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if self._holding is not None and self._holding.lease.is_inherited:
+            return  # the parent of a fork ends its own block
         try:
             self.release()
         except NokvError:
@@ -149,7 +227,8 @@ class Lock:
     @property
     def is_held(self) -> bool:
         """Whether this object has the lock, as far as it knows without a request. False soon after it was lost."""
-        return self._lease is not None and self._lease.is_held
+        holding = self._own()
+        return holding is not None and holding.lease.is_held
 
     @property
     def token(self) -> int:
@@ -160,10 +239,10 @@ class Lock:
             LeaseLostError: the lock was lost.
             UsageError: this object does not have the lock.
         """
-        lease = self._taken()
+        lease = self._taken().lease
         if not lease.is_held:
             raise lease.lost()
-        return self._token
+        return int(lease.terms.value.partition(b" ")[0])
 
     def guard(self, tx: Txn) -> None:
         """Make the transaction fail if another owner takes the lock before the commit.
@@ -173,9 +252,20 @@ class Lock:
             UsageError: this object does not have the lock.
             NokvError: the cluster does not answer.
         """
-        lease = self._taken()
-        if tx.get(self._key, for_update=True) != lease.value:
+        lease, keys = self._taken().lease, self._keys
+        if tx.get(keys.lock) != lease.terms.value:
             raise lease.lost()
+
+        def check() -> None:
+            if lease.lock_in(tx):
+                return
+            # The key has changed since the transaction began, because of a renewal. The fence conflicts only with new
+            # holders. The read finds a release, and holders of older versions, which do not lock the fence.
+            tx.lock(keys.fence)
+            if self._db.get(keys.lock) != lease.terms.value:
+                raise ConflictError(f"{lease.lost()} during the transaction", key=keys.lock)
+
+        tx.before_commit(check)
 
     def renew(self) -> None:
         """Keep the lock for `ttl` seconds from now on. Only necessary without `auto_renew`.
@@ -185,12 +275,17 @@ class Lock:
             UsageError: this object does not have the lock.
             NokvError: the cluster does not answer.
         """
-        self._taken().renew()
+        self._taken().lease.renew()
 
-    def _taken(self) -> Lease:
-        if self._lease is None:
+    def _own(self) -> _Holding | None:
+        """The holding that the caller means."""
+        return self._replaced.get(BlockingHelper.caller(), self._holding) if self._replaced else self._holding
+
+    def _taken(self) -> _Holding:
+        holding = self._own()
+        if holding is None:
             raise UsageError("this object does not have the lock: acquire it first")
-        return self._lease
+        return holding
 
     # ---- others -----------------------------------------------------------------------------------------------------
 
@@ -200,7 +295,55 @@ class Lock:
         Raises:
             NokvError: the cluster does not answer.
         """
-        return _owner_of(self._db.get(self._key))
+        return _owner_of(self._db.get(self._keys.lock))
+
+
+class _FreeLock:
+    """The resource that `acquire` waits for. See line.Resource."""
+
+    def __init__(self, db: Client, keys: _Keys, ttl: float, owner: str) -> None:
+        self._db = db
+        self._keys = keys
+        self._ttl = ttl
+        self._owner = owner
+        self._predecessors = Predecessors(db)
+        self._has_markers = False
+        self.tried: Terms | None = None
+
+    def take(self, tx: Txn, *, has_turn: bool) -> Terms | Blocked:
+        keys, ts = self._keys, tx.start_ts
+        is_taken = tx.exists(keys.lock)
+        if is_taken and not has_turn:
+            return Blocked(ts)
+        markers: list[KV] = []
+        for pair in tx.scan(keys.markers, keys.tickets if has_turn else None, prefix=keys.further, page=2):
+            if pair.key.startswith(keys.tickets):
+                return Blocked(ts, is_reserved=True)
+            markers.append(pair)
+        self._has_markers = bool(markers)
+        wait_s = self._predecessors.wait_s(markers, ts)
+        if is_taken:
+            return Blocked(ts)
+        if wait_s:
+            return Blocked(ts, wait_s, is_soon=True)
+        terms = Terms(keys.lock, b"%d %s" % (ts, self._owner.encode()), self._ttl)
+        terms = terms.exclusive(b"%s%016x" % (keys.markers, ts), self._db.expiry_clock().jump_s)
+        terms.write(tx)
+        tx.lock(keys.fence)
+        return terms
+
+    def give_back(self, tx: Txn, tried: Terms) -> None:
+        tried.remove(tx)
+
+    def is_free(self) -> bool:
+        return not self._db.exists(self._keys.lock)
+
+    def watch(self, since: int) -> Watch[Change[bytes, bytes]]:
+        return self._db.watch(self._keys.lock, since=since)
+
+    def may_free(self, change: Change[bytes, bytes]) -> bool:
+        """A waiter that has seen the last renewal of a marker does not have to wait after the lease has expired."""
+        return change.kind != "put" or self._has_markers
 
 
 class Election(Lock):
@@ -214,32 +357,42 @@ class Election(Lock):
     def leaders(self) -> Iterator[str | None]:
         """The name of the current leader, and then of each new one, as they change. None: there is no leader.
 
-        The iterator remains usable after a TimeoutError.
+        The iterator waits during an outage, and remains usable after a TimeoutError. After a very long pause it
+        continues with the current leader.
         """
-        return _Leaders(self._db, self._key)
+        return _Leaders(self._db, self._keys.lock)
 
 
 class _Leaders(Iterator[str | None]):
     def __init__(self, db: Client, key: bytes) -> None:
         self._db = db
         self._key = key
-        self._leader: str | None = None
+        self._reported: list[str | None] = []
+        """The last result, if there was one."""
         self._changes: Watch[Change[bytes, bytes]] | None = None
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> str | None:
+        retries = Retries(f"watching the leader of {printable(self._key)}")
+        while (leader := _owner_of(retries.run(self._next_value))) in self._reported:
+            pass
+        self._reported = [leader]
+        return leader
+
+    def _next_value(self) -> bytes | None:
         if self._changes is None:
             with self._db.snapshot() as snapshot:
-                self._leader = _owner_of(snapshot.get(self._key))
+                value = snapshot.get(self._key)
             self._changes = self._db.watch(self._key, since=snapshot.ts)
-            return self._leader
-        leader = self._leader
-        while leader == self._leader:
-            leader = _owner_of((next(self._changes)).value)
-        self._leader = leader
-        return leader
+            return value
+        try:
+            return (next(self._changes)).value
+        except WatchCompactedError:
+            self._changes.close()
+            self._changes = None
+            raise
 
 
 def _owner_of(value: bytes | None) -> str | None:

@@ -3,15 +3,16 @@
 # ruff: noqa
 """An entry of a registry that exists as long as its program."""
 
+import os
 from contextlib import suppress
 from types import TracebackType
 from typing import Generic, Self, TypeVar
 
 from nokv.client._sync.client import Client
-from nokv.client.errors import UnreachableError, UsageError
+from nokv.client.errors import NokvError, UnreachableError, UsageError
 from nokv.client.spaces.blocking_space import Space
-from nokv.recipes._sync.lease import TTL_S, Lease, checked_lease_ttl
-from nokv.recipes.blocking_helper import BlockingHelper
+from nokv.recipes._sync.lease import TTL_S, Lease, Terms, checked_lease_ttl, run_repeatable
+from nokv.recipes._sync.retries import clean_up
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -28,6 +29,7 @@ class Registration(Generic[K, V]):
 
     - The entry is renewed in the background. After an outage or a pause it is written again.
     - If another program registers the same key with another value, the other value wins, and this registration ends.
+    - Keep a reference to the object. The entry of a dropped object expires.
     """
 
     def __init__(self, space: Space[K, V], key: K, value: V, *, ttl: float = TTL_S) -> None:
@@ -46,6 +48,7 @@ class Registration(Generic[K, V]):
         self._raw_key = space.raw_key(key)
         self._ttl = checked_lease_ttl(ttl)
         self._lease: Lease | None = None
+        self._starting_pid = 0
 
     @property
     def is_held(self) -> bool:
@@ -59,13 +62,20 @@ class Registration(Generic[K, V]):
             UsageError: it was started before.
             NokvError: the cluster does not answer.
         """
-        if self._lease is not None:
+        if self._starting_pid == os.getpid() or (self._lease is not None and not self._lease.is_inherited):
             raise UsageError("this registration has begun")
-        helper = BlockingHelper("nokv-lease")
-        began = helper.now()
-        value = self._space.encoded_value(self._raw_key, self._value)
-        self._db.put(self._raw_key, value, ttl=self._ttl)
-        self._lease = Lease(self._db, self._raw_key, value, self._ttl, helper, since=began, restores=True)
+        terms = Terms(self._raw_key, self._space.encoded_value(self._raw_key, self._value), self._ttl)
+        try:
+            self._starting_pid = os.getpid()
+            _, written = run_repeatable(self._db, terms.write)
+            self._lease = Lease(self._db, terms, written, restores=True)
+        except NokvError:
+            raise  # a cleanup could remove the entry of the program's next attempt
+        except BaseException as error:
+            clean_up(self._db, terms.remove, after=error, within_s=0.0)
+            raise
+        finally:
+            self._starting_pid = 0
 
     def close(self) -> None:
         """Remove the entry. Closing twice has no effect.
@@ -74,7 +84,7 @@ class Registration(Generic[K, V]):
             NokvError: the cluster does not answer. The entry expires.
         """
         lease, self._lease = self._lease, None
-        if lease is not None:
+        if lease is not None and not lease.is_inherited:
             lease.end()
 
     def __enter__(self) -> Self:

@@ -1,0 +1,139 @@
+"""Lets recipes continue after an outage or a long pause, and clean up after a call that was cancelled or has failed."""
+
+import logging
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from random import Random
+from typing import Final, TypeVar
+
+from nokv.client._async.client import AsyncClient
+from nokv.client._async.txn import AsyncTxn
+from nokv.client.call_context import CLOCK_S
+from nokv.client.deadline import block_deadline
+from nokv.client.errors import (
+    CommitUnknownError,
+    LimitError,
+    NokvError,
+    SnapshotTooOldError,
+    TimeoutError,
+    UsageError,
+    WatchCompactedError,
+)
+from nokv.client.limits import checked_seconds
+from nokv.client.routing.backoff import Backoff
+from nokv.recipes.async_helper import AsyncHelper
+
+CLEANUP_WAIT_S: Final = 0.5
+"""How long a cancelled or interrupted call waits for its cleanup, because the program may end next."""
+UNANSWERED_PAUSE_S: Final = 1.0
+"""Pause before the cleanup after a write that the cluster has not answered."""
+
+R = TypeVar("R")
+
+log: Final = logging.getLogger("nokv.recipes")
+
+
+class Retries:
+    """The time that one call may wait, and its pauses after failures."""
+
+    def __init__(self, subject: str, timeout: float | None = None) -> None:
+        """`subject` names the call in the log. With a `timeout` of None it waits as long as necessary.
+
+        Raises:
+            TypeError, UsageError: the timeout is not a number.
+        """
+        if timeout is not None and math.isnan(checked_seconds("timeout", timeout)):
+            raise UsageError("timeout must be a number of seconds or None, not nan")
+        self._subject = subject
+        self.helper = AsyncHelper("nokv-wait")
+        self._until = math.inf if timeout is None else self.helper.now() + timeout
+        self._backoff: Backoff | None = None
+
+    @property
+    def left_s(self) -> float:
+        """Seconds until the timeout, at least 0."""
+        return max(0.0, self._until - self.helper.now())
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether an attempt has failed."""
+        return self._backoff is not None
+
+    async def wait_for(self, condition: Callable[[], bool], seconds: float) -> bool:
+        """Wait until a condition holds, at most `seconds`. `helper.notify` tells that it may have changed.
+
+        Raises:
+            TimeoutError: the program's `deadline` has passed.
+        """
+        allowed_s = block_deadline() - self.helper.now()
+        if condition() or await self.helper.wait_for(condition, min(seconds, allowed_s)):
+            return True
+        if allowed_s < seconds:
+            raise TimeoutError(f"{self._subject}: the deadline has passed")
+        return False
+
+    async def pause_after(self, error: NokvError) -> None:
+        """Pause before the next attempt, which must begin by reading the current state.
+
+        Raises:
+            NokvError: `error`, if another attempt cannot help or there is no time for it.
+        """
+        if not is_temporary(error) or not (self.left_s or _is_outdated(error)):
+            raise error
+        level = logging.INFO if self.has_failed else logging.WARNING
+        self._backoff = self._backoff or Backoff(Random())
+        pause_s = min(self._backoff.next(), self.left_s)
+        if self.helper.now() + pause_s + CLOCK_S >= block_deadline():
+            raise error
+        log.log(level, "%s continues after an error: %s", self._subject, error)
+        await self.wait_for(lambda: False, pause_s)
+
+    async def run(self, attempt: Callable[[], Awaitable[R]]) -> R:
+        """Repeat a call until it succeeds. It must be safe to apply twice. Raises as `pause_after`."""
+        while True:
+            try:
+                return await attempt()
+            except NokvError as error:
+                await self.pause_after(error)
+
+
+def is_temporary(error: NokvError) -> bool:
+    """Whether an attempt that begins by reading the current state may succeed later."""
+    return error.retryable or isinstance(error, CommitUnknownError) or _is_outdated(error)
+
+
+def _is_outdated(error: NokvError) -> bool:
+    """Whether a timestamp was too old, as after a long pause of the program."""
+    is_old_transaction = isinstance(error, LimitError) and error.what == "lock_ttl_ms_max"
+    return is_old_transaction or isinstance(error, WatchCompactedError | SnapshotTooOldError)
+
+
+async def clean_up(
+    db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R]], *, after: BaseException, within_s: float
+) -> None:
+    """Commit `work` in the background, where neither cancellation nor the program's `deadline` ends it.
+
+    Args:
+        after: the exception that has ended the caller.
+        within_s: how long to try. The keys that `work` removes must expire by themselves.
+    """
+    if isinstance(after, GeneratorExit):  # a coroutine is being destroyed, maybe without its loop
+        return
+    helper = AsyncHelper("nokv-cleanup")
+    is_error = isinstance(after, NokvError)
+    pause_s = UNANSWERED_PAUSE_S if isinstance(after, NokvError) and after.outcome == "unknown" else 0.0
+
+    async def main() -> None:
+        try:
+            await helper.wait_for(lambda: False, pause_s)
+            await Retries("a cleanup", within_s).run(lambda: db.run(work))
+        except NokvError as error:
+            log.info("a cleanup has failed, so its keys stay until they expire: %s", error)
+        finally:
+            helper.end()
+
+    with suppress(RuntimeError):  # no thread can start while the interpreter exits
+        helper.start(main)
+        if not is_error:
+            await helper.wait_for(lambda: helper.is_ending, CLEANUP_WAIT_S)

@@ -1,0 +1,200 @@
+# Generated from _async/job.py by `python -m nokv.client._unasync`. Do not edit.
+# fmt: off
+# ruff: noqa
+"""A job that a worker has claimed, and the writes that move a job. `queue_layout` describes the keys."""
+
+import os
+from contextlib import suppress
+from types import TracebackType
+from typing import Final, Generic, Self, TypeVar
+
+from nokv.client._sync.client import Client
+from nokv.client._sync.txn import Txn
+from nokv.client.errors import NokvError
+from nokv.proto.region import printable
+from nokv.recipes._sync.lease import TTL_S, Lease
+from nokv.recipes._sync.retries import Retries, clean_up, log
+from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at
+
+ERROR_CHARACTERS_MAX: Final = 1000
+"""Of the error that is stored with a dead job."""
+DEFAULT_POLICY: Final = RetryPolicy(TTL_S)
+
+V = TypeVar("V")
+
+
+def add_job(tx: Txn, keys: QueueKeys, suffix: bytes, value: bytes, delay_s: float = 0.0) -> bytes:
+    """Add a job that is due after `delay_s`, and return its ID."""
+    job_id = job_id_at(tx.start_ts, suffix, delay_s)
+    tx.put(keys.jobs + job_id, value)
+    if delay_s:
+        tx.put(keys.claims + job_id, DELAYED, ttl=delay_s)
+    return job_id
+
+
+def remove_job(tx: Txn, keys: QueueKeys, job_id: bytes) -> None:
+    """Remove a job with its claim."""
+    tx.delete_many((keys.jobs + job_id, keys.claims + job_id, keys.attempts(job_id)))
+
+
+def make_dead(tx: Txn, keys: QueueKeys, job_id: bytes, value: bytes, attempts: int, error: str) -> None:
+    """Move a job to the dead jobs."""
+    remove_job(tx, keys, job_id)
+    tx.put(keys.dead_jobs + job_id, value)
+    text = error[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace")
+    tx.put(keys.dead_reasons + job_id, b"%d %s" % (attempts, text))
+
+
+def error_text(error: BaseException) -> str:
+    """The class and the message of an error."""
+    with suppress(Exception):  # `__str__` is code of the program
+        return f"{type(error).__name__}: {error}".removesuffix(": ")
+    return type(error).__name__
+
+
+class Job(Generic[V]):
+    """A job that this program has claimed, for a `with` block. The job is finished at the end of the block, which waits
+    for the end of an outage.
+
+    If the block raises, the job moves to the end of the queue and is tried again after a pause, or becomes a dead job.
+    """
+
+    def __init__(
+        self,
+        db: Client,
+        key: bytes,
+        claim_key: bytes,
+        value: V,
+        attempt: int,
+        lease: Lease,
+        *,
+        policy: RetryPolicy = DEFAULT_POLICY,
+        raises_if_lost: bool = True,
+    ) -> None:
+        """Get jobs from a queue. `raises_if_lost`: whether the end of the block reports a lost claim as an error."""
+        # Constant
+        self._db = db
+        prefix, _, self._id = key.rpartition(b"job:")
+        self._keys = QueueKeys(prefix)
+        self._key = key
+        self._claim_key = claim_key
+        self._lease = lease
+        self._policy = policy
+        self._raises_if_lost = raises_if_lost
+        self._attempts = b"%d" % attempt
+        self.value = value
+        """What was put into the queue."""
+        self.attempt = attempt
+        """How often the job was taken, from 1."""
+
+        # Volatile
+        self._is_finished = False
+        self._may_be_finished = False
+        """Whether this object has sent a commit that removes the job."""
+        self._entered_pid = 0
+
+    @property
+    def is_held(self) -> bool:
+        """Whether nobody else can have the job, as far as this object knows without a request."""
+        return self._lease.is_held
+
+    def finish(self, tx: Txn | None = None) -> None:
+        """Remove the job from the queue. With `tx` this happens when that transaction commits, with all its writes.
+
+        Raises:
+            LeaseLostError: the claim has expired, so another worker may have the job. Nothing is changed.
+            NokvError: the request has failed.
+        """
+        if tx is None:
+            self._lease.stop()
+            if not self._db.run(self._remove, needs_claim=True):
+                raise self._lease.lost()
+            self._is_finished = True
+        elif self._is_ours(tx, needs_claim=True):
+            # Renewals write the claim, so it is removed later. A worker that takes the job conflicts on the count.
+            tx.delete_many((self._key, self._keys.attempts(self._id)))
+            self._lease.ends_with = tx
+        else:
+            raise self._lease.lost()
+
+    def __enter__(self) -> Self:
+        self._entered_pid = os.getpid()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._is_finished or self._entered_pid not in (0, os.getpid()):  # the parent of a fork ends its own block
+            return
+        self._lease.stop()
+        finishing = self._lease.ends_with
+        if error is not None:
+            self._end_unfinished(error_text(error), error)
+        elif finishing is None:
+            self._finish_block()
+        elif finishing.outcome != "open":  # else the transaction decides later, and the claim expires
+            self._end_unfinished("the transaction that finishes the job has not committed", None)
+
+    def _finish_block(self) -> None:
+        """The work is done. After an outage, it counts as long as no other worker has taken the job."""
+        retries = Retries(f"finishing the job {printable(self._key)}")
+
+        def remove(tx: Txn) -> bool:
+            return self._remove(tx, needs_claim=self._raises_if_lost and not retries.has_failed)
+
+        try:
+            self._is_finished = retries.run(lambda: self._db.run(remove))
+        except BaseException as error:
+            clean_up(self._db, remove, after=error, within_s=self._lease.terms.ttl)
+            raise
+        if not self._is_finished and not (retries.has_failed and self._may_be_finished):
+            if self._raises_if_lost:
+                raise self._lease.lost()
+            log.warning("%s, so the job may be done twice", self._lease.lost())
+
+    def _end_unfinished(self, reason: str, error: BaseException | None) -> None:
+        """Remove the claim. Unless a transaction has finished the job, retry it later or make it a dead job."""
+
+        def end(tx: Txn) -> None:
+            self._lease.terms.remove(tx)
+            finishing = self._lease.ends_with
+            if (finishing is None or finishing.outcome != "committed") and self._is_ours(tx, needs_claim=False):
+                self._move(tx, reason)
+
+        within_s = self._lease.terms.ttl
+        if error is not None and not isinstance(error, Exception):  # a cancelled worker does not wait for an outage
+            clean_up(self._db, end, after=error, within_s=within_s)
+            return
+        try:
+            self._db.run(end)
+        except BaseException as failure:
+            clean_up(self._db, end, after=failure, within_s=within_s)
+            if not isinstance(failure, NokvError):  # else the claim expires by itself
+                raise
+
+    def _is_ours(self, tx: Txn, *, needs_claim: bool) -> bool:
+        """Whether the job is unfinished and no other worker has taken it since."""
+        count_key = self._keys.attempts(self._id)
+        found = tx.get_many((self._claim_key, count_key))
+        has_claim = found.get(self._claim_key) == self._lease.terms.value
+        return found.get(count_key) == self._attempts and (has_claim or not needs_claim)
+
+    def _remove(self, tx: Txn, *, needs_claim: bool) -> bool:
+        if not self._is_ours(tx, needs_claim=needs_claim):
+            return False
+        remove_job(tx, self._keys, self._id)
+        if self._lease.terms.marker:
+            tx.delete(self._lease.terms.marker)
+        self._may_be_finished = True
+        return True
+
+    def _move(self, tx: Txn, reason: str) -> None:
+        keys, value, attempts = self._keys, tx.get(self._key), int(self._attempts)
+        if value is None:
+            return
+        if self._policy.is_exhausted(attempts):
+            make_dead(tx, keys, self._id, value, attempts, reason)
+        else:
+            remove_job(tx, keys, self._id)
+            job_id = add_job(tx, keys, self._id[TS_DIGITS:], value, self._policy.delay_s(attempts))
+            tx.put(keys.attempts(job_id), self._attempts)

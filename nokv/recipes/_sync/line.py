@@ -1,0 +1,256 @@
+# Generated from _async/line.py by `python -m nokv.client._unasync`. Do not edit.
+# fmt: off
+# ruff: noqa
+"""A line of waiters for a lock or for jobs. It serves them in order and wakes one at a time, so that the cost of a turn
+does not depend on the number of waiters.
+
+Each waiter stores a *ticket*: a key that ends with a timestamp. The first waiter watches the resource, and every other
+one watches the ticket before its own. Of the waiters that share a client, only the first one sends requests.
+
+- The line decides only the order. Exclusion comes from the transaction that takes the resource. So a program that
+  ignores the line, as a call with `timeout=0` does, is safe.
+- Tickets are not leases, because renewing them would cost more than the turns. Instead, waiters check now and then
+  whether the resource stays free while the line does not move. A waiter that sees this removes all tickets before its
+  own. Living waiters write their tickets again, under the same keys, and so keep their order.
+- Every watch begins at the timestamp at which its keys were read, so it misses no change.
+"""
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+
+from nokv.client._sync.client import Client
+from nokv.client._sync.txn import Txn
+from nokv.client.deadline import block_deadline, deadline
+from nokv.client.errors import NokvError, TimeoutError
+from nokv.client.results import Change
+from nokv.client.watching.blocking_watch import Watch
+from nokv.recipes._sync.lease import Written, run_timed
+from nokv.recipes._sync.retries import Retries, clean_up, is_temporary
+from nokv.recipes.local_line import Place, line_of
+
+CHECK_S: Final = 3.0
+"""How often a waiter checks for dead waiters before it."""
+GRACE_S: Final = 1.0
+"""How long the first waiter may leave a free resource before it counts as dead."""
+RETURN_S: Final = 0.25
+"""The time that living waiters get to write their tickets again."""
+TICKET_TTL_S: Final = 600.0
+"""Removes the tickets of dead waiters from lines that nobody uses any more."""
+REWRITE_S: Final = TICKET_TTL_S / 3
+MANUAL_POLL_S: Final = 0.01
+"""How often a waiter reads a clock that a test moves."""
+OVERTIME_S: Final = 1.0
+"""How long the requests of a waiter may continue after its timeout."""
+CLEANUP_S: Final = 60.0
+"""How long a call that has ended tries to remove its ticket and to give back what it may have taken."""
+
+T = TypeVar("T")
+
+
+class Blocked(NamedTuple):
+    """Why a resource was not taken."""
+
+    read_ts: int
+    retry_s: float = math.inf
+    """Seconds after `read_ts` at which the resource may be free without a write."""
+    is_soon: bool = False
+    """Whether nobody has the resource, so that the caller waits `retry_s` even beyond its timeout."""
+    is_reserved: bool = False
+    """Whether the resource is free, but others wait for it."""
+
+
+class Resource(Protocol[T]):
+    """What one call waits for."""
+
+    tried: T | None
+    """What the last transaction has tried to take. Its outcome may be unknown."""
+
+    def take(self, tx: Txn, *, has_turn: bool) -> T | Blocked:
+        """Take the resource if it is free. Without `has_turn`, it may be left to those who wait."""
+
+    def give_back(self, tx: Txn, tried: T) -> None:
+        """Undo `take` if it has committed, and make sure that it does not commit later."""
+
+    def is_free(self) -> bool:
+        """Whether `take` would succeed."""
+
+    def watch(self, since: int) -> Watch[Change[bytes, bytes]]:
+        """The changes of the keys that `take` has read."""
+
+    def may_free(self, change: Change[bytes, bytes]) -> bool:
+        """Whether `take` should be tried again after this change."""
+
+
+class Waiter(Generic[T]):
+    """One call that takes a resource."""
+
+    def __init__(self, db: Client, prefix: bytes, resource: Resource[T], retries: Retries) -> None:
+        """`prefix` is that of the tickets."""
+        # Constant
+        self._db = db
+        self._prefix = prefix
+        self._resource = resource
+        self._retries = retries
+        self._now = retries.helper.now
+        self._local = line_of(db, prefix)
+
+        # Volatile
+        self._ticket: Place | None = None
+        self._rewrite_at = 0.0
+        self._check_s = CHECK_S
+
+    def take(self) -> tuple[T, Written] | None:
+        """Wait for the resource and take it. None: it was not free within the timeout.
+
+        Raises:
+            NokvError: a retry cannot help, or the cluster has not answered within the timeout.
+        """
+        try:
+            return self._retries.run(self._take)
+        except BaseException as error:
+            self._leave_local()
+            if self._ticket is not None or self._resource.tried is not None:
+                clean_up(self._db, self._withdraw, after=error, within_s=CLEANUP_S)
+            has_waited = self._ticket is not None and not self._retries.left_s and self._now() < block_deadline()
+            if has_waited and isinstance(error, NokvError) and is_temporary(error):
+                return None
+            raise
+        finally:
+            self._leave_local()
+
+    def _take(self) -> tuple[T, Written] | None:
+        while True:
+            is_last = not self._retries.left_s
+            with deadline(math.inf if self._ticket is None else self._retries.left_s + OVERTIME_S):
+                if self._resource.tried is not None:
+                    self._db.run(self._give_back)
+                    self._resource.tried = None
+                if is_last:
+                    self._leave_local()
+                elif self._ticket is not None and not self._is_first(self._ticket):
+                    continue
+                found, written = run_timed(self._db, partial(self._try, is_last=is_last))
+                if not isinstance(found, Blocked):
+                    return found, written
+                if found.retry_s <= 0:
+                    continue
+                if not is_last:
+                    self._wait(found, written)
+                    continue
+            if not found.is_soon:
+                return None
+            self._retries.wait_for(lambda: False, found.retry_s)
+
+    def _try(self, tx: Txn, *, is_last: bool) -> T | Blocked:
+        self._resource.tried = None  # an earlier attempt of this transaction has written nothing
+        found = self._resource.take(tx, has_turn=is_last or self._ticket is not None)
+        if not isinstance(found, Blocked):
+            self._resource.tried = found
+        if self._ticket is not None and (is_last or not isinstance(found, Blocked)):
+            tx.delete(self._ticket.key)
+        return found
+
+    def _wait(self, blocked: Blocked, written: Written) -> None:
+        """Join the line. If this waiter is its first one, wait until the resource may be free or time is up."""
+        if self._ticket is None:
+            self._join(blocked)
+            return
+        retry_at = written.since + blocked.retry_s
+        clock = self._db.expiry_clock()
+        with self._resource.watch(blocked.read_ts) as changes:
+            while (left_s := min(self._left_s(), round(retry_at - clock.now(), 4))) > 0:
+                wait_s = min(left_s, MANUAL_POLL_S) if clock.is_manual else left_s
+                if self._has_changed(changes, wait_s, self._resource.may_free):
+                    return
+
+    # ---- tickets ----------------------------------------------------------------------------------------------------
+
+    def _join(self, blocked: Blocked) -> None:
+        self._ticket = ticket = Place(b"%s%016x" % (self._prefix, blocked.read_ts), self._retries.helper.notify)
+        self._check_s = GRACE_S if blocked.is_reserved else CHECK_S
+        self._local.add(ticket)
+        # Not a blind write: that could arrive after the removal of the ticket.
+        self._db.run(lambda tx: tx.put(ticket.key, b"", ttl=TICKET_TTL_S))
+        self._rewrite_at = self._now() + REWRITE_S
+
+    def _rewrite(self) -> None:
+        """Write the tickets of all waiters of this client. The others send no requests."""
+        self._db.run(lambda tx: tx.put_many(dict.fromkeys(self._local.keys_of_waiters(), b""), ttl=TICKET_TTL_S))
+        self._rewrite_at = self._now() + REWRITE_S
+
+    def _leave_local(self) -> None:
+        if self._ticket is not None:
+            self._local.remove(self._ticket)
+
+    def _withdraw(self, tx: Txn) -> None:
+        self._give_back(tx)
+        if self._ticket is not None:
+            tx.delete(self._ticket.key)
+
+    def _give_back(self, tx: Txn) -> None:
+        if self._resource.tried is not None:
+            self._resource.give_back(tx, self._resource.tried)
+
+    # ---- waiting for the turn ---------------------------------------------------------------------------------------
+
+    def _is_first(self, ticket: Place) -> bool:
+        """Whether this waiter is the first one. If it is not, this waits until the line may have moved."""
+        if not self._retries.wait_for(lambda: self._local.is_first(ticket), self._retries.left_s):
+            return False
+        if self._now() >= self._rewrite_at:
+            self._rewrite()
+        end = ticket.key + b"\0"
+        with self._db.begin() as tx:
+            keys = [key for key, _ in tx.scan(self._prefix, end, reverse=True, limit=2)]
+        if keys == [ticket.key]:
+            return True
+        if ticket.key in keys:
+            with self._db.watch(keys[1], end, since=tx.start_ts) as changes:
+                self._wait_behind(ticket, changes)
+        else:
+            self._rewrite()
+            self._retries.wait_for(lambda: False, min(RETURN_S, self._retries.left_s))
+        return False
+
+    def _wait_behind(self, ticket: Place, changes: Watch[Change[bytes, bytes]]) -> None:
+        """Wait until the ticket before this one is gone, and remove the tickets of dead waiters."""
+        suspect: bytes | None = None
+        while not self._has_changed(changes, min(self._check_s, self._left_s()), lambda one: one.kind != "put"):
+            if not self._left_s():
+                return
+            first = self._first_ticket() if self._resource.is_free() else None
+            if first is not None and first == suspect:
+                self._db.delete_range(self._prefix, ticket.key)
+                self._retries.wait_for(lambda: False, min(RETURN_S, self._retries.left_s))
+                return
+            suspect, self._check_s = first, CHECK_S if first is None else GRACE_S
+
+    def _first_ticket(self) -> bytes | None:
+        for key, _ in self._db.scan(prefix=self._prefix, limit=1):
+            return key
+        return None
+
+    def _left_s(self) -> float:
+        """Seconds until the timeout or the next write of the ticket, at least 0."""
+        return max(0.0, min(self._retries.left_s, self._rewrite_at - self._now()))
+
+    def _has_changed(
+        self, changes: Watch[Change[bytes, bytes]], seconds: float, counts: Callable[[Change[bytes, bytes]], bool]
+    ) -> bool:
+        """Wait up to `seconds` for a change that counts.
+
+        Raises:
+            NokvError: the watch has failed, or the program's `deadline` has passed.
+        """
+        is_own_limit = self._now() + seconds < block_deadline()
+        try:
+            with deadline(seconds):
+                while not counts(next(changes)):
+                    pass
+        except TimeoutError:
+            if is_own_limit:
+                return False
+            raise
+        return True

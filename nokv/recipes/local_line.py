@@ -1,0 +1,60 @@
+"""The order of the threads or tasks of one process that wait for the same thing. Only the first one sends requests."""
+
+import os
+from bisect import insort
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
+
+from nokv.client.connections.guard import Guard
+
+
+class Place(NamedTuple):
+    """A waiter. Lower keys come first, and `wake` is called when the waiter becomes the first one."""
+
+    key: bytes
+    wake: Callable[[], None]
+
+
+class LocalLine:
+    """Waiters in the order of their keys. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._places: list[Place] = []
+        self.lock = Guard()
+        """Also for state that must change together with the line."""
+
+    def add(self, place: Place) -> None:
+        """Add a waiter."""
+        with self.lock:
+            insort(self._places, place, key=attrgetter("key"))
+
+    def remove(self, place: Place) -> None:
+        """Remove a waiter if it is present, and wake the next one."""
+        with self.lock:
+            if place in self._places:
+                self._places.remove(place)
+            first = self._places[:1]
+        for waiter in first:
+            waiter.wake()
+
+    def is_first(self, place: Place) -> bool:
+        """Whether no waiter comes before this one."""
+        return self._places[:1] == [place]
+
+    def keys_of_waiters(self) -> list[bytes]:
+        """The keys of all waiters."""
+        with self.lock:
+            return [place.key for place in self._places]
+
+
+_lines: Final[WeakValueDictionary[tuple[int, int, bytes], LocalLine]] = WeakValueDictionary()
+
+
+def line_of(client: object, prefix: bytes) -> LocalLine:
+    """The line of the waiters in this process that use the same client and prefix.
+
+    Threads that race here may get two lines. That costs requests, but the store still orders the waiters.
+    """
+    return _lines.setdefault((os.getpid(), id(client), prefix), LocalLine())

@@ -1,0 +1,79 @@
+"""The keys of a queue, and the rules for jobs that fail. These keys are stored data, which all versions share.
+
+    job:ID               the value. ID begins with the timestamp from which the job is due, in 16 hex digits
+    claim:ID             the token of the worker that has the job, or DELAYED until the job is due; it expires
+    claim:ID:attempt     how often the job was taken. Every worker that takes the job writes or deletes this key
+    held:ID...           the marker of a short claim, see `lease`
+    dead-job:ID          the value of a job that is not tried again
+    dead-reason:ID       its number of attempts, a space, and the error
+    idle-worker:...      the line of workers that wait
+
+A job that is tried again gets a new ID, which moves it to the end of the queue.
+"""
+
+import math
+from typing import Final, Generic, NamedTuple, TypeVar
+
+from nokv.proto.ids import Ts, physical_ms, ts_of
+
+ATTEMPT: Final = b":attempt"
+DELAYED: Final = b"delayed"
+TS_DIGITS: Final = 16
+BACKOFF_S_MAX: Final = 600.0
+"""The pause before a retry doubles up to this limit."""
+
+V = TypeVar("V")
+
+
+class QueueKeys:
+    """The prefixes of the keys of one queue."""
+
+    def __init__(self, prefix: bytes) -> None:
+        self.jobs = prefix + b"job:"
+        self.claims = prefix + b"claim:"
+        self.markers = prefix + b"held:"
+        self.dead_jobs = prefix + b"dead-job:"
+        self.dead_reasons = prefix + b"dead-reason:"
+        self.tickets = prefix + b"idle-worker:"
+
+    def attempts(self, job_id: bytes) -> bytes:
+        """The key that counts the attempts of a job."""
+        return self.claims + job_id + ATTEMPT
+
+
+def job_id_at(ts: int, suffix: bytes, delay_s: float = 0.0) -> bytes:
+    """The ID of a job that is due `delay_s` after a timestamp. `suffix` makes it unique."""
+    return b"%016x%s" % (ts + ts_of(math.ceil(delay_s * 1000)), suffix)
+
+
+def due_ms(job_id: bytes) -> int:
+    """When a job is due, in the oracle's milliseconds."""
+    return physical_ms(Ts(int(job_id[:TS_DIGITS], 16)))
+
+
+class RetryPolicy(NamedTuple):
+    """When a job that has failed is tried again."""
+
+    backoff_s: float
+    max_attempts: int | None = None
+
+    def is_exhausted(self, attempts: int) -> bool:
+        """Whether a job is dead after this many attempts."""
+        return self.max_attempts is not None and attempts >= self.max_attempts
+
+    def delay_s(self, attempts: int) -> float:
+        """The pause after this many attempts."""
+        return min(math.ldexp(self.backoff_s, min(attempts - 1, 64)), max(self.backoff_s, BACKOFF_S_MAX))
+
+
+class DeadJob(NamedTuple, Generic[V]):
+    """A job that is not tried again, because it has reached `max_attempts` or cannot be decoded."""
+
+    id: str
+    """For `requeue` and `discard`."""
+    value: V | None
+    """None if the codec cannot decode it."""
+    raw: bytes
+    """The stored bytes of the value."""
+    attempts: int
+    error: str

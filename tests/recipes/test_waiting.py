@@ -1,0 +1,266 @@
+"""Waiters are served in order at a constant cost, and outlast dead waiters, outages and jumps of the oracle's clock."""
+
+import asyncio
+import functools
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from contextlib import AsyncExitStack, suppress
+from typing import Any, ParamSpec
+
+import pytest
+
+import nokv
+from nokv.proto.frame import Kind, split
+from nokv.proto.ids import Ts
+from nokv.recipes import AsyncLock, AsyncQueue, AsyncRegistration
+from nokv.testing import MemoryStore
+from tests.client.fakes.memory_stores import CollectingStore
+from tests.recipes.support import ClusterLikeClient, in_virtual_time, keys_of, now
+
+KEY = b"lock"
+P = ParamSpec("P")
+
+
+def virtual(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+    @functools.wraps(test)
+    def run(*args: P.args, **kwargs: P.kwargs) -> None:
+        in_virtual_time(test(*args, **kwargs))
+
+    return run
+
+
+@pytest.fixture(autouse=True)
+def _rare_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Watches poll the store in memory. At the usual rate, seconds of virtual time would be slow."""
+    monkeypatch.setattr("nokv.client.watching.reader.ASK_AGAIN_S", 0.1)
+
+
+class Store(MemoryStore):
+    """Follows the clock of the loop, and counts all requests except the polls that a node would not get."""
+
+    def __init__(self) -> None:
+        self.ahead_s = 0.0
+        self.requests: Counter[int] = Counter()
+        super().__init__(clock=lambda: 1e9 + now() + self.ahead_s)
+
+    def receive(self, message: bytes) -> bytes:
+        self.requests.update(frame.kind for frame in split(message) if frame.kind != Kind.KV_AWAIT_CHANGE)
+        return super().receive(message)
+
+
+async def start_in_order(works: list[Coroutine[Any, Any, None]]) -> list[asyncio.Task[None]]:
+    tasks = []
+    for work in works:
+        tasks.append(asyncio.create_task(work))
+        await asyncio.sleep(0.002)
+    return tasks
+
+
+async def requests_per_turn(waiters: int, *, shares_client: bool, of_queue: bool) -> float:
+    """Also checks the order."""
+    store, served = Store(), []
+    async with AsyncExitStack() as stack:
+        db = await stack.enter_async_context(ClusterLikeClient(store))
+
+        async def wait(number: int) -> None:
+            own = db if shares_client else await stack.enter_async_context(ClusterLikeClient(store))
+            async with await AsyncQueue(own, b"queue:", nokv.Int()).get() if of_queue else AsyncLock(own, KEY):
+                served.append(number)
+
+        async with AsyncLock(db, KEY):
+            tasks = await start_in_order([wait(number) for number in range(waiters)])
+        for number in range(waiters if of_queue else 0):
+            await AsyncQueue(db, b"queue:", nokv.Int()).put(number)
+            await tasks[number]
+        await asyncio.gather(*tasks)
+        assert served == list(range(waiters))
+        assert await keys_of(db, b"") == []
+    return store.requests.total() / waiters
+
+
+@pytest.mark.parametrize("of_queue", [False, True])
+@pytest.mark.parametrize("shares_client", [False, True])
+@virtual
+async def test_waiters_are_served_in_order_at_a_constant_cost(shares_client: bool, of_queue: bool) -> None:
+    few = await requests_per_turn(4, shares_client=shares_client, of_queue=of_queue)
+    many = await requests_per_turn(40, shares_client=shares_client, of_queue=of_queue)
+    assert many < 1.5 * few
+
+
+@virtual
+async def test_dead_waiters_delay_the_living_ones_by_seconds_and_do_not_change_their_order() -> None:
+    store, served = Store(), []
+    async with AsyncExitStack() as stack:
+        db = await stack.enter_async_context(ClusterLikeClient(store))
+
+        async def wait(number: int) -> None:
+            async with ClusterLikeClient(store) as own, AsyncLock(own, KEY):
+                served.append(number)
+
+        async with AsyncLock(db, KEY):
+            await db.put_many({KEY + b"\0nokv:wait:%016x" % number: b"" for number in range(30)}, ttl=600)
+            first = await start_in_order([wait(0), wait(1)])
+            await asyncio.sleep(1.5)
+            last = await start_in_order([wait(2), wait(3)])
+            await asyncio.sleep(2)  # the last waiters check next
+        released = now()
+        await asyncio.gather(*first, *last)
+        assert served == [0, 1, 2, 3]
+        assert now() < released + 5
+
+
+@virtual
+async def test_a_free_lock_is_taken_within_the_timeout_despite_a_dead_waiter() -> None:
+    async with ClusterLikeClient(Store()) as db:
+        await db.put(KEY + b"\0nokv:wait:%016x" % 1, b"", ttl=600)
+        lock = AsyncLock(db, KEY)
+        for timeout in (0, 0.1):
+            assert await lock.acquire(timeout)
+            await lock.release()
+
+
+@pytest.mark.parametrize("ttl", [0.5, 2, 5, 15])
+@pytest.mark.parametrize("is_waiting", [False, True])
+@virtual
+async def test_two_holders_never_overlap_when_the_clock_of_the_oracle_jumps(ttl: float, is_waiting: bool) -> None:
+    store = Store()
+    async with ClusterLikeClient(store) as db:
+        cut_off, rival = AsyncLock(db, KEY, ttl=ttl, auto_renew=False), AsyncLock(db, KEY)
+        assert await cut_off.acquire()
+        store.ahead_s = 3
+        while not await rival.acquire(None if is_waiting else 0):
+            await asyncio.sleep(0.1)
+        assert not cut_off.is_held
+        assert now() < ttl + 0.5
+
+
+@virtual
+async def test_two_workers_never_hold_a_job_when_the_clock_of_the_oracle_jumps() -> None:
+    store = Store()
+    async with ClusterLikeClient(store) as db:
+        queue = AsyncQueue(db, b"queue:", nokv.Int(), ttl=2)
+        await queue.put(1)
+        first = await queue.get()
+        store.ahead_s = 3
+        async with await queue.get(timeout=0):
+            assert not first.is_held
+
+
+@virtual
+async def test_a_waiter_gets_the_short_lock_of_a_dead_holder_after_its_ttl() -> None:
+    async with ClusterLikeClient(Store()) as db:
+        assert await AsyncLock(db, KEY, ttl=2, auto_renew=False).acquire()
+        assert await AsyncLock(db, KEY).acquire()
+        assert 2 <= now() < 2.3
+
+
+@virtual
+async def test_the_leases_of_dropped_objects_expire() -> None:
+    async with ClusterLikeClient(Store()) as db:
+        queue, kept = AsyncQueue(db, b"queue:", nokv.Int()), AsyncLock(db, b"kept")
+        await queue.put(1)
+        await queue.get()
+        await kept.acquire()
+        await AsyncLock(db, KEY).acquire()
+        await AsyncRegistration(db.space(b"worker:", key=nokv.Int(), value=nokv.Int()), 1, 1).start()
+        await asyncio.sleep(16)
+        assert [pair.key async for pair in db.scan() if pair.expire_ms] == [b"kept"]
+
+
+@pytest.mark.parametrize("fault", ["unreachable", "losing_answers"])
+@virtual
+async def test_the_loop_of_a_worker_and_a_waiter_for_a_lock_outlast_an_outage(fault: str) -> None:
+    store, done = Store(), []
+    async with ClusterLikeClient(store) as db:
+        queue, lock = AsyncQueue(db, b"queue:", nokv.Int()), AsyncLock(db, KEY)
+
+        async def work() -> None:
+            async for job in queue:
+                async with job:
+                    await asyncio.sleep(1)
+                    done.append(job.value)
+
+        await queue.put(1)
+        await queue.put(2)
+        workers = [asyncio.create_task(work())]
+        await asyncio.sleep(0.5)
+        with getattr(store, fault)():
+            workers.append(asyncio.create_task(work()))
+            waiter = asyncio.create_task(lock.acquire())
+            await asyncio.sleep(25)
+        assert await waiter
+        assert lock.is_held
+        await asyncio.sleep(20)
+        assert set(done) == {1, 2}
+        assert await queue.size() == 0
+        for worker in workers:
+            assert worker.cancel()
+            with suppress(asyncio.CancelledError):
+                await worker
+
+
+@virtual
+async def test_a_wait_ends_at_its_timeout_during_an_outage() -> None:
+    store = Store()
+    async with ClusterLikeClient(store) as db, AsyncLock(db, KEY):
+        waiters = [asyncio.create_task(AsyncLock(db, KEY).acquire(timeout=2)) for _ in range(2)]
+        await asyncio.sleep(0.5)
+        with store.unreachable():
+            assert await asyncio.gather(*waiters) == [False, False]
+        assert now() < 3.5
+
+
+@virtual
+async def test_a_waiter_continues_after_garbage_collection() -> None:
+    store = CollectingStore()
+    async with ClusterLikeClient(store) as db:
+        queue = AsyncQueue(db, b"queue:", nokv.Int())
+        async with AsyncLock(db, KEY):
+            waiter, worker = asyncio.create_task(AsyncLock(db, KEY).acquire()), asyncio.create_task(queue.get())
+            await asyncio.sleep(0.5)
+            store.safe_point = Ts(await db.now())
+        await queue.put(1)
+        assert await waiter
+        assert (await worker).value == 1
+
+
+@virtual
+async def test_an_idle_worker_wakes_when_a_job_is_due() -> None:
+    async with ClusterLikeClient(Store()) as db:
+        queue = AsyncQueue(db, b"queue:", nokv.Int())
+        await queue.put(2, delay=600)
+        worker = asyncio.create_task(queue.get())
+        await asyncio.sleep(1)
+        await queue.put(1, delay=3)
+        assert (await worker).value == 1
+        assert 4 <= now() < 4.2
+
+
+@virtual
+async def test_a_renewal_that_begins_at_any_step_of_a_guarded_transaction_does_not_end_it() -> None:
+    async with ClusterLikeClient(Store()) as db, AsyncLock(db, KEY, auto_renew=False) as lock:
+
+        async def renew_after(steps: int) -> None:
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            await lock.renew()
+
+        for steps in range(20):
+            renewal = asyncio.create_task(renew_after(steps))
+            async with db.begin() as tx:
+                await lock.guard(tx)
+            await renewal
+
+
+@virtual
+async def test_waiters_keep_their_order_longer_than_the_ttl_of_a_ticket(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nokv.client.watching.reader.ASK_AGAIN_S", 5.0)
+    async with ClusterLikeClient(Store()) as db, AsyncLock(db, KEY, ttl=3000):
+        waiters = [asyncio.create_task(AsyncLock(db, KEY).acquire(timeout=1000)) for _ in range(3)]
+        await asyncio.sleep(1)
+        tickets = await keys_of(db, KEY + b"\0")
+        await asyncio.sleep(900)
+        assert len(tickets) == 3
+        assert await keys_of(db, KEY + b"\0") == tickets
+        assert await asyncio.gather(*waiters) == [False] * 3
+        assert await keys_of(db, KEY + b"\0") == []

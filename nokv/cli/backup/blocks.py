@@ -10,7 +10,8 @@ Grammar (integers little-endian)::
     end    := u32(0) u64(changes in the file) u32(crc32c of those 8 bytes)
 
 Files that were truncated, damaged or edited are detected before a restore. A truncated part can be continued after its
-last complete block. Keys rise strictly through a file.
+last complete block. Keys rise through a file. Backups of earlier versions may have the same change twice in a row, which
+counts twice in `end` and is read once.
 """
 
 import zlib
@@ -73,6 +74,7 @@ class Scan:
         self._content = content
         self.changes = 0
         self.last_key: bytes | None = None
+        self._last: Change | None = None
         self.good_bytes = len(FILE_HEAD)
         self.complete = False
         if content[: len(FILE_HEAD)] != FILE_HEAD:
@@ -111,12 +113,15 @@ class Scan:
             changes = _decoder.decode(zlib.decompress(body))
         except (zlib.error, msgspec.DecodeError) as error:
             raise self._damaged(at, f"a block passes its checksum and makes no sense: {error}") from error
-        for key, _value, _expire_ms in changes:
-            if self.last_key is not None and key <= self.last_key:
-                raise self._damaged(at, f"keys out of order at {key!r}")
-            self.last_key = key
+        distinct: list[Change] = []
+        for change in changes:
+            if self.last_key is None or change[0] > self.last_key:
+                distinct.append(change)
+                self.last_key, self._last = change[0], change
+            elif change != self._last:
+                raise self._damaged(at, f"keys out of order at {change[0]!r}")
         self.changes += len(changes)
-        return changes
+        return distinct
 
     def _read_end(self, at: int) -> None:
         if at + END_BYTES > len(self._content):

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from nokv import AsyncClient, SnapshotTooOldError
 from nokv.cli.backup.blocks import FILE_HEAD, BackupDamagedError, Change, Scan, encode_block, encode_end
-from nokv.cli.backup.dump import BackupRefusedError, back_up
+from nokv.cli.backup.dump import PAGE, BackupRefusedError, back_up
 from nokv.cli.backup.files import Folder, PartWriter, chain, overlay, state_in
 from nokv.cli.backup.index import CHAIN_MAX, FORMAT, BackupIndex, Parent, Part, decode, encode, parts_of
-from nokv.cli.backup.restore import BATCH_KEYS, batches
+from nokv.cli.backup.restore import BATCH_KEYS, batches, verify
 from nokv.cli.cluster.backup import run_or_refuse
 from nokv.cli.common.entry import CommandError
 from nokv.runtime.exit_codes import EXIT_DEGRADED
@@ -151,6 +151,23 @@ def test_changes_of_newer_increments_replace_older_ones(levels: list[list[Change
         wanted.update({change[0]: change for change in level})
         merged = overlay(merged, iter(level))
     assert list(merged) == [wanted[key] for key in sorted(wanted)]
+
+
+def test_a_change_that_a_backup_repeats_is_read_once_but_two_values_of_a_key_are_damage(tmp_path: Path) -> None:
+    """Scans of earlier versions could return a key twice."""
+    repeated = make(tmp_path / "repeated", [(b"a", b"1", 0), (b"a", b"1", 0), (b"b", b"2", 0)], ts=5)
+    assert list(state_in(verify(repeated), b"", b"")) == [(b"a", b"1", 0), (b"b", b"2", 0)]
+    with pytest.raises(BackupDamagedError, match="out of order"):
+        verify(make(tmp_path / "two", [(b"a", b"1", 0), (b"a", b"2", 0)], ts=5))
+
+
+async def test_a_backup_has_each_key_once_after_a_transaction_has_locked_them(tmp_path: Path) -> None:
+    keys = [b"%04d" % number for number in range(PAGE + 100)]
+    async with AsyncMemoryClient() as db:
+        await db.put_many(dict.fromkeys(keys, b"v"))
+        async with db.begin() as tx:
+            await tx.lock(*keys)
+        assert sum(part.changes for part in (await back_up(db, tmp_path)).parts) == len(keys)
 
 
 def test_an_increment_can_be_read_only_with_its_own_parent(tmp_path: Path) -> None:

@@ -2,8 +2,9 @@
 regions split and move at the same time: a page ends where a region ends, and a boundary that moves between two pages
 must neither hide a key nor repeat one.
 
-Each key is created and deleted by only one client. Scans ignore the keys of other workloads. The history has the keys
-in hexadecimal, which sorts like the keys.
+Each key is created and deleted by only one client. Some of its keys are adjacent, and transactions lock all of them, so
+that scans meet long runs of deleted keys, locks and committed locks. Scans ignore the keys of other workloads. The
+history has the keys in hexadecimal, which sorts like the keys.
 """
 
 from collections.abc import Sequence
@@ -18,11 +19,13 @@ from nokv.testing.workloads.naming import key_of
 from nokv.testing.workloads.site import Actor, Site, until_answered
 
 MARK: Final = b"scanned"
-PAGES: Final = (2, 7, 50, 1000)
+PAGES: Final = (1, 2, 7, 50, 1000)
+ADJACENT: Final = 24
+"""Adjacent keys of each client: more than a scan reads one by one before it tries to skip keys without a value."""
 
 
 class Scans:
-    """A workload in which every client owns `keys_each` keys."""
+    """A workload in which every client owns `keys_each` keys all over the key space, and ADJACENT more."""
 
     name: ClassVar[str] = "scans"
 
@@ -36,13 +39,16 @@ class Scans:
         """Do one scan for every four changes. In the end about two thirds of the keys exist."""
         actor = Actor(site)
         own = [key_of(f"k{site.client}.{at}") for at in range(self._keys_each)]
+        adjacent = [key_of(f"run{site.client}") + b".%02d" % at for at in range(ADJACENT)]
         for _ in range(operations):
             if site.stopping():
                 return
-            key = site.random.choice(own)
+            key = site.random.choice(site.random.choice((own, adjacent)))
             dice = site.random.random()
             if dice < 0.2:
                 await actor.perform(_range(site, own), partial(scan, site))
+            elif dice < 0.3:
+                await actor.perform(Include(site.random.choice(own).hex()), partial(_include_and_lock, site, adjacent))
             elif dice < 0.75:
                 await actor.perform(Include(key.hex()), partial(_include, site))
             else:
@@ -78,6 +84,13 @@ def _range(site: Site, own: Sequence[bytes]) -> ScanKeys:
 
 async def _include(site: Site, asked: Include) -> Include:
     await site.db.put(bytes.fromhex(asked.key), MARK)
+    return asked
+
+
+async def _include_and_lock(site: Site, locked: Sequence[bytes], asked: Include) -> Include:
+    async with site.db.begin() as tx:
+        await tx.put(bytes.fromhex(asked.key), MARK)
+        await tx.lock(*locked)
     return asked
 
 

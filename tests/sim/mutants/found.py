@@ -1,10 +1,11 @@
-"""Planted bugs that earlier versions of the product had, and that the simulator has found."""
+"""Planted bugs that earlier versions of the product had."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 from unittest.mock import patch
 
 from nokv.manifest.processes import Processes
+from nokv.mvcc import scan
 from nokv.proto.ids import Ts
 from nokv.raft import RawNode
 from nokv.workers.effects import Effects
@@ -57,3 +58,23 @@ def delivery_of_a_snapshot_not_reported() -> Patches:
             reported(self, peer, ok)
 
     return [patch.object(RawNode, "report_snapshot", patched)]
+
+
+@mutant(faults="", workload="scans", seed=1, seconds=8)
+def scan_repeats_locked_key() -> Patches:
+    """A scan reports the work of the range index by yielding a key again, so a page may end before a key that it
+    contains. A run of committed locks starts that work."""
+
+    def repeating(walk: Any) -> Any:
+        def patched(reader: Any, low: bytes, high: bytes, skips: Any) -> Iterator[scan.Found]:
+            last = b""
+            for found in walk(reader, low, high, skips):
+                explored, skips.explored, dead = skips.explored, 0, skips.dead
+                if explored:
+                    yield last, None, explored
+                yield found
+                last, skips.dead = found[0], dead
+
+        return patched
+
+    return [patch.object(scan, name, repeating(getattr(scan, name))) for name in ("_versions_up", "_versions_down")]

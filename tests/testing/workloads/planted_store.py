@@ -277,3 +277,6 @@ class PlantedTxn:
 
     async def delete(self, key: bytes) -> None:
         self._writes[key] = None
+
+    async def lock(self, *keys: bytes) -> None:
+        """Do nothing: workloads lock only keys that no other client writes."""

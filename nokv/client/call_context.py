@@ -21,6 +21,7 @@ from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.errors import NokvError, ProtocolError, TimeoutError, UnavailableError
 from nokv.client.hooks import Hooks
 from nokv.client.routing.backoff import BACKOFF_S_MAX, Backoff
+from nokv.client.transactions.contention import Reservation
 from nokv.proto.frame import trace_text
 from nokv.proto.ids import RegionId, StoreId, Ts
 from nokv.proto.region import Region, RegionEpoch
@@ -158,6 +159,7 @@ class CallContext:
         "read_ts",
         "region",
         "region_attempts",
+        "reservation",
         "started",
         "timeouts",
         "trace",
@@ -200,6 +202,8 @@ class CallContext:
         self.nodes_seen: dict[int, None] = {}
         self.region_attempts: dict[RegionId, RegionAttempts] | None = None
         """None until an attempt fails, which is the usual case."""
+        self.reservation: Reservation | None = None
+        """None until a single write meets a lock or a reserved key."""
         self._backoff: Backoff | None = None
         self._last_now = now
 

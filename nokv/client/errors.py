@@ -16,6 +16,7 @@ from nokv.client.connections.forks import is_forked
 from nokv.proto import errors as wire
 from nokv.proto.region import printable
 from nokv.proto.region_changes import ChangeRefusalReason
+from nokv.proto.reservations import reserved_key
 from nokv.proto.stores import StoreRefusalReason
 
 if TYPE_CHECKING:
@@ -188,8 +189,8 @@ class TransientError(NokvError):
 
 
 class ConflictError(TransientError):
-    """Another transaction has committed the key first. `other_ts` is the timestamp of that commit, 0 if it is not
-    known."""
+    """Another transaction has committed the key first, or has reserved it. `other_ts` is the timestamp of that commit,
+    0 if it is not known."""
 
     default_code = "conflict"
 
@@ -406,6 +407,8 @@ def error_of(detail: wire.ErrorDetail) -> NokvError:
     match detail:
         case wire.NotLeader() | wire.EpochNotMatch() | wire.StaleCommand():
             return TransientError(_routing_text(detail), code="routing", region=detail.region_id)
+        case wire.ServerIsBusy() if reserved_key(detail):
+            return ConflictError(f"{_key_text(detail.key)} is reserved by an older transaction", key=detail.key)
         case wire.ServerIsBusy() | wire.DiskFull() | wire.ShuttingDown():
             return _busy_error(detail)
         case wire.DeadlineExceeded():

@@ -126,7 +126,8 @@ wrong type) leaves a record that names the version it read, so that a repetition
 
 What is left out, and why
 -------------------------
-- Pessimistic locks: they need a lock manager between propose and apply. Optimistic retries suffice for our workloads.
+- Pessimistic locks: each needs a log entry. Contended transactions queue in the leader's memory instead
+  (nokv.workers.replica.wait_queues).
 - Async commit, in which a transaction is committed as soon as all its locks are written: it saves one more round trip,
   but adds a second definition of "committed", and a reader has to ask for every lock before it knows the outcome.
 - Collapsing rollback records: TiKV does this to keep runs of such records short. In NoKV, reads never meet rollback

@@ -119,6 +119,12 @@ def are_uncontended(reader: Reader, keys: Sequence[bytes], start_ts: Ts) -> bool
     return True
 
 
+def read_lock(reader: Reader, key: bytes) -> KeyIsLocked | None:
+    """The lock of a key in the form that clients receive, or None."""
+    raw = reader.get(_LOCK, encode_key(key))
+    return None if raw is None else locked_error(key, decode_lock(raw))
+
+
 def locked_error(key: bytes, lock: LockRecord) -> KeyIsLocked:
     """The refusal of a request because of the lock of another transaction."""
     return KeyIsLocked(

@@ -73,6 +73,10 @@ class Kind(IntEnum):
     KV_CHANGES = 29
     KV_AWAIT_CHANGE = 30
     """Answered when a key of a range changes, or after a time (changes.AwaitChangeRequest)."""
+    KV_RESERVE = 31
+    """Answered when contended keys are free for the caller, or after a time (reservations.ReserveRequest)."""
+    KV_AWAIT_UNLOCK = 32
+    """Answered when a lock has ended, or after a time (reservations.AwaitUnlockRequest)."""
 
     # -- client plane, manifest (region id 0): 48..79
     TSO = 48

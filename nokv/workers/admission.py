@@ -4,8 +4,8 @@ An entry that cannot be applied would stop every replica of its region, and a cl
 that its request cannot be served.
 
 - Checks go from cheap to expensive: duplicate id, full queue, deadline, decoding, limits; then region, epoch and key
-  range; for writes also a full disk, a drain and the write rate of the keys; finally timestamps and leadership. The
-  refusal names the first check that fails. A refused request has changed nothing.
+  range; for writes also a full disk, a drain and the write rate of the keys; finally timestamps, reserved keys and
+  leadership. The refusal names the first check that fails. A refused request has changed nothing.
 - While the disk is full, a leader accepts only writes that delete data or end a transaction (`frees_space`), and
   refuses the others with DiskFull. A follower replies NotLeader.
 - The epoch in the request is compared with the applied description of the region. The epoch is checked again
@@ -55,6 +55,7 @@ from nokv.workers.metrics.watchers import Watchers
 from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.reads import PendingRead, StaleRead
 from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.wait_queues import WaitQueues
 
 ORACLE_WAIT_MS: Final = 50
 """Time after which a client should repeat a request whose timestamp the oracle must confirm first."""
@@ -105,6 +106,7 @@ class Admission:
         store_id: StoreId,
         replicas: Mapping[RegionId, Replica],
         meter: Meter,
+        wait_queues: WaitQueues,
         successor: Callable[[RegionId], tuple[Region, ...]] = lambda _region_id: (),
     ) -> None:
         """`successor` returns the regions that now have the keys of a region that was merged here."""
@@ -113,6 +115,7 @@ class Admission:
         self._store_id: Final = store_id
         self._replicas: Final = replicas
         self.meter: Final = meter
+        self._wait_queues: Final = wait_queues
         self._successor: Final = successor
 
         self.pausing: Callable[[RegionId], errors.ErrorDetail | None] = lambda _region_id: None
@@ -223,6 +226,10 @@ class Admission:
             return detail
         if commit_ts > start_ts and (detail := self._unissued("commit_ts", commit_ts, replica, effects, now_ms)):
             return detail
+        if self._wait_queues.regions and type(request) in BEGINNINGS:
+            reserved = self._wait_queues.write_refusal(address, frame, keys_of(request), start_ts, now_ms)
+            if reserved is not None:
+                return reserved
         send_ms = (frame.end - frame.start) // SLOW_LINK_BYTES_PER_S * 1000
         deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.command_timeout_ms + send_ms)
         write = PendingWrite(address, frame.request_id, deadline_ms, frame.whole, start_ts)

@@ -61,6 +61,7 @@ from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.startup import begin_log, make_replica, restore_all, start_replica
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.stored_state import stored_region, stored_regions, write_applied, write_region
+from nokv.workers.replica.wait_queues import WaitQueues
 from nokv.workers.replica_host import ReplicaHost
 from nokv.workers.snapshots.replica_hash import answer_replica_hash
 from nokv.workers.snapshots.service import Snapshots
@@ -116,8 +117,15 @@ class Worker:
         self.merges: Final = Merges(config, worker_id, engine, self.host)
         self._reports: Final = RegionReports(self.host)
         self.snapshots.receiver.end_replica = self.merges.end_replica
+        self.wait_queues: Final = WaitQueues(engine, self.host.replicas)
         self.admission: Final = Admission(
-            config, limits, self.store_id, self.host.replicas, self.host.meter, self.merges.merged_into
+            config,
+            limits,
+            self.store_id,
+            self.host.replicas,
+            self.host.meter,
+            self.wait_queues,
+            self.merges.merged_into,
         )
         self.moves: Final = WorkerMoves(
             config,
@@ -195,7 +203,7 @@ class Worker:
         """See Core."""
         if not self.assigned or self._drain_until_ms or self.moves.under_way or self._loads.counting:
             return 1
-        return self.hibernation.idle_ticks
+        return 1 if self.wait_queues.regions else self.hibernation.idle_ticks
 
     @property
     def _drain_wants_checkpoint(self) -> bool:
@@ -267,6 +275,8 @@ class Worker:
             self._heartbeat(now_ms)  # send the heartbeat at once, because clients and other stores need the new routes
         if self.host.checkpointing:
             return logged
+        if self.wait_queues.regions:
+            self.wait_queues.step(effects, now_ms)
         logged |= self.removals.step(effects)
         logged |= self.moves.step(effects, now_ms)
         if self._gc_due:
@@ -306,6 +316,8 @@ class Worker:
                 return host.touch_for_reads(replica)
         elif kind == Kind.KV_AWAIT_CHANGE:
             return self.change_waits.request(address, frame, host.effects, now_ms)
+        elif kind in (Kind.KV_RESERVE, Kind.KV_AWAIT_UNLOCK):
+            return self.wait_queues.request(address, frame, host.effects, now_ms)
         elif kind == Kind.TRANSFER_LEADER:
             replica = self.admission.transfer_leader(address, frame, host.effects)
         elif kind == Kind.SPLIT_REGION:

@@ -36,6 +36,7 @@ from nokv.testing.workloads.ring import Ring
 from nokv.testing.workloads.scans import Scans
 from nokv.testing.workloads.site import Workload
 from nokv.testing.workloads.watch import Watching
+from tests.sim.contention import Contention
 
 MS: Final = 1000
 """Microseconds."""
@@ -130,6 +131,8 @@ def draw(
         rates={kind: rate for kind, rate in rates.items() if rate},
         config=_with_apply_limit(seed, _with_gc(seed, _with_schedulers(seed, _with_hibernation(seed, _config(rng))))),
     )
+    if options.workload == Contention.name:
+        options = msgspec.structs.replace(options, regions=max(4, options.regions), clients=2 * options.clients)
     return msgspec.structs.replace(options, patient=_slow_voter(options), config=_with_replicas(options))
 
 
@@ -225,6 +228,7 @@ def make_workload(options: Options) -> Workload:
         "counter": lambda: Counter(counters=2),
         "ring": lambda: Ring(nodes=8),
         "scans": lambda: Scans(keys_each=12),
+        "contention": lambda: Contention(),
         "watch": lambda: Watching(keys=10),
     }
     return (small.get(options.workload) or WORKLOADS[options.workload])()

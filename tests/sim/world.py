@@ -2,7 +2,8 @@
 
 1. All nodes start.
 2. Clients work while faults occur, for the virtual time of the seed.
-3. The faults end. Every region must accept a write within a limited time.
+3. The faults end. Every region must accept a write within a limited time. With the workload `contention`, every
+   client must then make progress.
 4. The clients end. No lock may be left. When no lock is left, the clients do their final reads.
 5. All replicas must become equal, and the checkers judge the history.
 
@@ -25,6 +26,7 @@ from nokv.runtime import fault_sites
 from nokv.testing.checkers.history import History, Outcome, tally
 from tests.sim.clients import Clients
 from tests.sim.cluster import Cluster
+from tests.sim.contention import Contention
 from tests.sim.environment.loop import US_PER_S, VirtualLoop
 from tests.sim.options import MS, Options, draw, make_workload
 from tests.sim.trace import Trace, TraceLog
@@ -37,6 +39,9 @@ SERVES_WITHIN_US: Final = 10 * US_PER_S
 SERVES_WITHIN_ELECTIONS: Final = 6
 """Number of election timeouts within which every region must accept a write after healing, if the timeout is longer
 than usual: a restarted voter waits for one timeout, and a candidate for up to two."""
+PROGRESS_WITHIN_US: Final = 15 * US_PER_S
+"""Time within which every client of the workload `contention` completes its next operations in a healed cluster. The
+locks and reservations of killed clients expire after 3 s."""
 ENDS_WITHIN_US: Final = 20 * US_PER_S
 """Time within which all operations in a healed cluster end. Clients may have repeated some of them for
 a few seconds."""
@@ -137,6 +142,8 @@ class World:
         except TimeoutError:
             raise Broken(f"{within_us / US_PER_S} s after healing {self._waits_for}") from None
         self.healed_in_us = loop.now_us - began_us
+        if isinstance(self.workload, Contention):
+            self._wait_for_progress(self.workload)
         loop.run_until_complete(self.clients.end_operations(), within_us=ENDS_WITHIN_US)
         self._wait_until_unlocked()
         loop.run_until_complete(self.clients.finish(), within_us=ENDS_WITHIN_US)
@@ -160,6 +167,13 @@ class World:
                 except NokvError as error:
                     self._waits_for = f"r{region.id} accepts no write: {error}"
                     await asyncio.sleep(0.05)
+
+    def _wait_for_progress(self, workload: Contention) -> None:
+        """Check that every client of a healed cluster commits, although all clients write the same keys."""
+        workload.restart_counts()
+        self.loop.run_until(lambda: not workload.lack_of_progress(), until_us=self.loop.now_us + PROGRESS_WITHIN_US)
+        if lack := workload.lack_of_progress():
+            raise Broken(f"no progress for {PROGRESS_WITHIN_US // US_PER_S} s in a healed cluster: {lack}")
 
     def _wait_until_unlocked(self) -> None:
         """Wait until leaders have resolved the locks of killed clients, which no other client will find."""

@@ -18,6 +18,7 @@ from nokv.client._async.locks import AsyncLocks, LockResolver
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
+from nokv.client._async.reservations import Reservations
 from nokv.client._async.route_loader import RouteLoader
 from nokv.client._async.scan import AsyncScan
 from nokv.client._async.snapshot import AsyncSnapshot
@@ -141,6 +142,7 @@ class AsyncClient:
         self._oracle = AsyncOracle(self._net, sender)
         resolver = LockResolver(self._net, sender, self._cache, self._oracle)
         self._protected = ProtectedTimestamps(self._net, sender, self._session, self._random)
+        reservations = Reservations(self._net, sender, self._cache, self._oracle, resolver)
         commits = Commits(
             self._net,
             sender,
@@ -149,12 +151,21 @@ class AsyncClient:
             self._session,
             self._oracle,
             resolver,
+            reservations,
             self._random,
             self._commit_unknown,
         )
         self._reads = Reads(self._net, sender, self._cache, self._session, self._oracle, resolver)
         self._writes = Writes(
-            self._net, sender, self._cache, self._oracle, resolver, commits, self._protected, self._session
+            self._net,
+            sender,
+            self._cache,
+            self._oracle,
+            resolver,
+            reservations,
+            commits,
+            self._protected,
+            self._session,
         )
         self._txn_parts = TxnParts(
             self._begin_until,
@@ -163,6 +174,7 @@ class AsyncClient:
             self._oracle,
             self._session,
             commits,
+            reservations,
             self._protected,
             self._hooks,
             self._timeout_s,

@@ -1,7 +1,8 @@
 """Reads at a timestamp: one key, many keys, or a page of a scan.
 
 - Many keys and pages are read at a timestamp from the oracle, so they form one snapshot across regions.
-- Single keys are read at LATEST, which needs no timestamp unless the value has a TTL or `fences` needs one.
+- Single keys are read at LATEST, which needs no timestamp unless the value has a TTL, the key is locked, or `fences`
+  needs one.
 - Whether a value has expired is decided by a timestamp that is issued after the call began, never by a clock.
 """
 
@@ -24,6 +25,7 @@ from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
 from nokv.proto.control import RegionRoute
+from nokv.proto.errors import KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import LATEST, StoreId, Ts, physical_ms
 from nokv.proto.kv import (
@@ -42,6 +44,7 @@ BATCH_KEYS: Final = 1024
 CALL_KEYS: Final = 16 * BATCH_KEYS
 """Keys that are requested together. More would wait at the nodes until their deadline, and be requested again."""
 
+_NO_TS: Final = Ts(0)
 _decode_get: Final = msgspec.msgpack.Decoder(GetReply).decode
 _decode_batch: Final = msgspec.msgpack.Decoder(BatchGetReply).decode
 _decode_scan: Final = msgspec.msgpack.Decoder(ScanReply).decode
@@ -110,10 +113,9 @@ class Reads:
         """
 
         def build(region: Region) -> bytes:
-            return encode_body(GetRequest(region.epoch, key, ts, mode, staleness_ms))
+            return encode_body(GetRequest(region.epoch, key, ctx.read_ts or LATEST, mode, staleness_ms))
 
-        if ts != LATEST:
-            ctx.read_ts = ts
+        ctx.read_ts = _NO_TS if ts == LATEST else ts
         return await self._sender.call(
             ctx,
             Kind.KV_GET,
@@ -121,9 +123,14 @@ class Reads:
             key,
             build,
             _decode_get,
-            resolve_lock=self._resolver.resolve_one,
+            resolve_lock=self._resolve_at_timestamp,
             follower_first=mode is ReadMode.FOLLOWER,
         )
+
+    async def _resolve_at_timestamp(self, ctx: CallContext, lock: KeyIsLocked) -> float:
+        """Resolve a lock, and continue a read at LATEST at a new timestamp, which later locks do not block."""
+        ctx.read_ts = ctx.read_ts or await self._oracle.get_timestamp(ctx)
+        return await self._resolver.resolve_one(ctx, lock)
 
     async def get_many(self, ctx: CallContext, keys: Sequence[bytes], ts: Ts) -> dict[bytes, bytes]:
         """The values of distinct keys, in the order of `keys`. Keys without a value are missing.
@@ -225,7 +232,7 @@ class Reads:
         self, ctx: CallContext, pending_keys: Callable[[], tuple[bytes, ...]], on_refusal: OnRefusal
     ) -> Mapping[bytes, GetReply]:
         """The newest versions of keys that concurrent calls read from one region."""
-        keys = pending_keys()
+        keys = tuple(dict.fromkeys(pending_keys()))
         if self.fences.ts and self.fences.is_needed(self._cache.lookup(keys[0])):
             await self._fence(ctx, keys[0])
 

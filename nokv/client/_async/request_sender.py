@@ -30,6 +30,8 @@ Locate = Callable[[bytes], RegionRoute | None]
 """Finds the region of a key in the cache."""
 ResolveLock = Callable[[CallContext, KeyIsLocked], Awaitable[float]]
 """Resolves a lock in the way. Returns how long to wait before the next attempt (seconds)."""
+WaitForReserved = Callable[[CallContext, bytes], Awaitable[float]]
+"""Waits for the reservations of a key. Returns how long to wait before the next attempt (seconds)."""
 
 _OK: Final = int(Kind.OK)
 _ERROR: Final = int(Kind.ERROR)
@@ -55,6 +57,7 @@ class RequestSender:
         on_refusal: OnRefusal | None = None,
         *,
         resolve_lock: ResolveLock | None = None,
+        wait_for_reserved: WaitForReserved | None = None,
         renew_timestamp: RenewTimestamp | None = None,
         follower_first: bool = False,
     ) -> T:
@@ -64,6 +67,7 @@ class RequestSender:
             build: makes the body for the region as the cache knows it.
             on_refusal: gets every refusal first. It may raise an exception to end the call.
             resolve_lock: for requests that may meet locks.
+            wait_for_reserved: for writes. Without it, a write of a reserved key is repeated at once and then admitted.
             renew_timestamp: awaited before `build` if time has passed: before a retry, or after a long wait.
             follower_first: send the first attempt to a replica that does not lead.
 
@@ -98,7 +102,7 @@ class RequestSender:
                 return ctx.decode(decode, answer[1])
             if on_refusal is not None and answer[0] == _ERROR:
                 on_refusal(ctx.decode(decode_error, answer[1]))
-            delay_s = await self.handle_failure(ctx, kind, route, store_id, answer, resolve_lock)
+            delay_s = await self.handle_failure(ctx, kind, route, store_id, answer, resolve_lock, wait_for_reserved)
             if delay_s:
                 await self.pause(ctx, delay_s)
 
@@ -190,6 +194,7 @@ class RequestSender:
         store_id: StoreId,
         answer: Answer,
         resolve_lock: ResolveLock | None = None,
+        wait_for_reserved: WaitForReserved | None = None,
     ) -> float:
         """Handle a failed attempt and update the cache. Returns how long to wait before the next attempt (seconds).
 
@@ -208,6 +213,8 @@ class RequestSender:
             if resolve_lock is None:
                 raise ctx.failed(error_of(decision.lock))
             return await resolve_lock(ctx, decision.lock)
+        elif decision.reserved and wait_for_reserved is not None:
+            return await wait_for_reserved(ctx, decision.reserved)
         return decision.delay_s
 
     async def pause(self, ctx: CallContext, delay_s: float) -> None:

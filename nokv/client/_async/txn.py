@@ -7,11 +7,12 @@
 - The isolation level is snapshot isolation. Of two concurrent transactions that write or `lock` the same key, only one
   commits. Keys that were only read are not protected.
 - An attempt is repeated only if it has written nothing (TransientError with the outcome "not_applied").
+- After a conflict, the next attempt begins when it has reserved the keys of the failed attempt (reservations.py).
 """
 
 import warnings
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Iterable, Mapping
 from random import Random
 from types import TracebackType
 from typing import Concatenate, Literal, NamedTuple, ParamSpec, TypeVar, overload
@@ -19,6 +20,7 @@ from typing import Concatenate, Literal, NamedTuple, ParamSpec, TypeVar, overloa
 from nokv.client._async.commits import Commits
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
+from nokv.client._async.reservations import Reservations
 from nokv.client._async.scan import AsyncTxnScan
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
@@ -26,7 +28,9 @@ from nokv.client.connections.async_net import AsyncNet, current_owner
 from nokv.client.connections.link import Session
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
+    ConflictError,
     LimitError,
+    LockedError,
     NokvError,
     TimeoutError,
     TransientError,
@@ -41,6 +45,7 @@ from nokv.client.routing.backoff import Backoff
 from nokv.client.routing.retry import txn_log
 from nokv.client.routing.scan_range import scan_range
 from nokv.client.transactions.commit_machine import CommitMachine, Phase, lock_ttl_ms
+from nokv.client.transactions.contention import LOOPS, Reservation, identity_of, is_nested
 from nokv.client.transactions.txn_function import check_async
 from nokv.client.transactions.write_buffer import WriteBuffer, value_of
 from nokv.proto.ids import Ts
@@ -65,6 +70,7 @@ class TxnParts(NamedTuple):
     oracle: AsyncOracle
     session: Session
     commits: Commits
+    reservations: Reservations
     protected: ProtectedTimestamps
     hooks: tuple[Hooks, ...]
     call_timeout_s: float
@@ -149,6 +155,7 @@ class AsyncTxn:
             raise UsageError("a transaction can be entered only once; begin another one")
         self._owner = current_owner()
         with self._parts.begin("begin", self._deadline) as ctx:
+            await self._prepare_begin(ctx)
             self._start_ts = await self._parts.oracle.get_timestamp(ctx)
             self._begun_s = self._parts.now()
         if self._deadline - self._begun_s > self._parts.protected.grace_s:
@@ -356,6 +363,13 @@ class AsyncTxn:
 
     # ---- internals --------------------------------------------------------------------------------------------------
 
+    async def _prepare_begin(self, ctx: CallContext) -> None:
+        """Wait until the transaction may take its snapshot. A transaction with a single attempt does not wait."""
+
+    def _prepare_commit(self, ctx: CallContext) -> bool:
+        """Prepare the context of the commit. Returns whether the commit yields to reservations of other calls."""
+        return False
+
     def _begin_call(self, name: str) -> CallContext:
         parts = self._parts
         return parts.begin(name, min(self._deadline, parts.now() + parts.call_timeout_s))
@@ -386,6 +400,7 @@ class AsyncTxn:
         try:
             with parts.begin("commit", self._deadline) as ctx:
                 self._check_age()
+                machine.yields = self._prepare_commit(ctx)
                 await parts.commits.commit(ctx, machine)
         finally:
             self._is_committing = False
@@ -428,11 +443,15 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         self._max_attempts = max_attempts
         self._on_retry = on_retry
         self._backoff = Backoff(random)
-        self._begun_s = parts.now()
+        self.begun_s = parts.now()
 
         # Volatile
+        self._function: Hashable = LOOPS
+        self._reservation: Reservation | None = None
         self._count = 0
         self._delay_s = 0.0
+        self._is_conflict = False
+        """Whether the last attempt has failed because of another transaction. A reservation replaces its delay."""
         self._continues = True
         self._last: AsyncAttempt | None = None
         self._suppressed = ""
@@ -454,7 +473,9 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
             raise UsageError("use every attempt in a with block")
         if not self._continues:
             raise StopAsyncIteration
-        if self._delay_s:
+        if self._last is None:
+            self._reservation = self._parts.reservations.hot_keys.predict(self._function)
+        elif self._delay_s and self._reservation is None:
             await self._net.sleep(self._delay_s)
         self._count += 1
         self._continues = False
@@ -470,6 +491,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
             NokvError: the last attempt failed, or its outcome is unknown. Any error of the function.
         """
         check_async(function)
+        self._function = identity_of(function)
         try:
             async for attempt in self:
                 async with attempt as tx:
@@ -480,19 +502,49 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
             self._suppressed = ""  # an interrupt between two attempts is not a mistake in the program
         raise AssertionError("the last attempt commits or raises")
 
+    @property
+    def reservation(self) -> Reservation | None:
+        """The keys that the attempts reserve. None before the first conflict."""
+        return self._reservation
+
+    @property
+    def is_last(self) -> bool:
+        """Whether `max_attempts` allows no attempt after the current one."""
+        return self._max_attempts is not None and self._count >= self._max_attempts
+
+    async def reserve(self, ctx: CallContext, reservation: Reservation) -> None:
+        """Wait until the keys are reserved for the current attempt, or else for the delay after the previous attempt.
+
+        Raises:
+            NokvError: see Reservations.acquire.
+        """
+        began_s = self._parts.now()
+        if await self._parts.reservations.acquire(ctx, reservation) and self._is_conflict:
+            return
+        if (left_s := began_s + self._delay_s - self._parts.now()) > 0:
+            await self._net.sleep(left_s)
+
+    def add_conflict(self, key: bytes, written: Iterable[bytes], start_ts: Ts, attempt_s: float) -> None:
+        """Let the next attempt reserve the keys of a commit that has failed because of `key`."""
+        self._reservation = self._reservation or Reservation()
+        self._reservation.add_conflict(key, written, start_ts, attempt_s)
+
+    def committed(self, written: Collection[bytes]) -> None:
+        """Record that the current attempt has committed these keys."""
+        self._parts.reservations.hot_keys.record(self._function, self._reservation, written)
+
     def may_go_on(self, error: BaseException) -> bool:
         """Whether another attempt follows after this error. If so, the error is suppressed."""
         now = self._parts.now()
         if not isinstance(error, TransientError) or error.outcome != "not_applied":
             if self._count > 1 and isinstance(error, TimeoutError | UnavailableError):
-                error.gave_up(self._count, now - self._begun_s)
+                error.gave_up(self._count, now - self.begun_s)
             return False
         delay_s = self._backoff.next(getattr(error, "retry_after", 0.0))
-        is_last = self._max_attempts is not None and self._count >= self._max_attempts
-        if is_last or now + delay_s >= min(self._deadline, block_deadline()):
-            error.gave_up(self._count, now - self._begun_s)
+        if self.is_last or now + delay_s >= min(self._deadline, block_deadline()):
+            error.gave_up(self._count, now - self.begun_s)
             return False
-        self._delay_s = delay_s
+        self._delay_s, self._is_conflict = delay_s, isinstance(error, ConflictError | LockedError)
         self._continues = True
         txn_log.debug(
             "attempt %d failed: %s/%s; next in %.3f s", self._count, type(error).__name__, error.code, delay_s
@@ -525,19 +577,59 @@ class AsyncAttempt(AsyncTxn):
     def __init__(self, parts: TxnParts, attempts: AsyncAttempts, *, deadline: float, attempt: int) -> None:
         super().__init__(parts, deadline=deadline, attempt=attempt, managed=True)
         self._attempts = weakref.ref(attempts)  # this object must not keep a dropped iterator alive
+        self._reservation = attempts.reservation
+        self._is_last = attempts.is_last
+        self._first_begun_s = attempts.begun_s
+
+    async def __aenter__(self) -> "AsyncTxn":
+        if self._reservation is None:
+            return await super().__aenter__()
+        try:
+            await super().__aenter__()
+        except BaseException:
+            self._parts.reservations.release(self._reservation)
+            raise
+        if not is_nested():
+            self._reservation.use()
+        return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
+        reservation, written = self._reservation, self._buffer.keys()
+        if reservation is not None:
+            reservation.is_in_use = False
+        is_followed = False
         try:
             await super().__aexit__(kind, error, trace)
         except TransientError as failure:
-            if self._is_followed(failure):
-                return True
-            raise
-        return error is not None and self._is_followed(error)
+            is_followed = self._is_followed(failure, at_commit=True)
+            if not is_followed:
+                raise
+        else:
+            if error is not None:
+                is_followed = self._is_followed(error, at_commit=False)
+            elif (attempts := self._attempts()) is not None:
+                attempts.committed(written)
+        finally:
+            if reservation is not None and not is_followed:
+                self._parts.reservations.release(reservation, written if self._outcome == "committed" else ())
+        return is_followed
 
-    def _is_followed(self, error: BaseException) -> bool:
+    async def _prepare_begin(self, ctx: CallContext) -> None:
+        if self._reservation is not None and (attempts := self._attempts()) is not None:
+            await attempts.reserve(ctx, self._reservation)
+
+    def _prepare_commit(self, ctx: CallContext) -> bool:
+        if self._reservation is not None:
+            ctx.trace = self._reservation.trace or ctx.trace
+        return not self._is_last and self._parts.reservations.can_queue(ctx.deadline - self._first_begun_s)
+
+    def _is_followed(self, error: BaseException, *, at_commit: bool) -> bool:
         """Whether another attempt follows. None does after the iterator was dropped."""
         attempts = self._attempts()
-        return attempts is not None and attempts.may_go_on(error)
+        if attempts is None:
+            return False
+        if at_commit and isinstance(error, ConflictError | LockedError):
+            attempts.add_conflict(error.key, self._buffer.keys(), self._start_ts, self._parts.now() - self._begun_s)
+        return attempts.may_go_on(error)

@@ -21,18 +21,19 @@ from nokv.client._async.commits import Commits
 from nokv.client._async.locks import LockResolver
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.request_sender import RequestSender
+from nokv.client._async.reservations import Reservations
 from nokv.client.batching.async_coalescer import AsyncCoalescer
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext, Decode
 from nokv.client.connections.async_net import AsyncNet, RenewTimestamp
 from nokv.client.connections.link import Session
 from nokv.client.connections.net import BuildBody
-from nokv.client.errors import ConflictError, LimitError, LockedError, NokvError
+from nokv.client.errors import ConflictError, LimitError, NokvError
 from nokv.client.limits import Limits
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
-from nokv.client.transactions.commit_machine import BATCH_KEYS_MAX, CommitMachine
+from nokv.client.transactions.commit_machine import BATCH_KEYS_MAX
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 from nokv.proto.kv import (
@@ -79,6 +80,13 @@ class PendingWrite:
         name_write(error, self.mutations[0].key, self.start_ts)
 
 
+def _last_mutations(writes: Sequence[PendingWrite]) -> Sequence[Mutation]:
+    """The last mutation of each key. An earlier write of a key shares the outcome of the write that replaces it."""
+    if len(writes) == 1:
+        return writes[0].mutations
+    return list({mutation.key: mutation for write in writes for mutation in write.mutations}.values())
+
+
 def name_write(error: NokvError, primary: bytes, start_ts: Ts) -> None:
     """Identify the write in its error, if the outcome is unknown."""
     if error.outcome == "unknown" and not error.start_ts:
@@ -110,6 +118,7 @@ class Writes:
         cache: RegionCache,
         oracle: AsyncOracle,
         resolver: LockResolver,
+        reservations: Reservations,
         commits: Commits,
         protected: ProtectedTimestamps,
         session: Session,
@@ -120,6 +129,7 @@ class Writes:
         self._cache = cache
         self._oracle = oracle
         self._resolver = resolver
+        self._reservations = reservations
         self._commits = commits
         self._protected = protected
         self._coalescer = AsyncCoalescer(net, cache, self._write_batch, self._write_one, writes=True)
@@ -170,14 +180,7 @@ class Writes:
 
         This also waits until the locks are gone. Otherwise the next read of the keys would have to resolve them all.
         """
-        while True:
-            start_ts = await self._oracle.get_timestamp(ctx)
-            machine = CommitMachine(mutations, start_ts, begun_s=self._net.now())
-            try:
-                await self._commits.commit(ctx, machine)
-                break
-            except (ConflictError, LockedError) as conflict:
-                await self._pause_before_retry(ctx, conflict)
+        machine = await self._commits.write(ctx, mutations)
         while machine.has_cleanup and self._net.now() < ctx.deadline:
             await self._net.sleep(CLEANUP_POLL_S)
 
@@ -254,7 +257,7 @@ class Writes:
         pending_writes: Callable[[], Sequence[PendingWrite]],
         on_refusal: OnRefusal | None = None,
     ) -> Ts:
-        """Commit mutations of distinct keys of one region, whatever the keys held before. Returns the commit timestamp.
+        """Commit writes of keys of one region, whatever the keys held before. Returns the commit timestamp.
 
         `pending_writes` is called for each attempt. It may leave out writes whose callers have ended, but never adds
         one. So every earlier attempt had the keys of the last one, and the store recognises a retry by any of these
@@ -264,13 +267,13 @@ class Writes:
             ManyRegionsError: the keys lie in several regions, and nothing was written.
             NokvError: see RequestSender.call.
         """
-        mutations = [mutation for write in pending_writes() for mutation in write.mutations]
+        mutations = _last_mutations(pending_writes())
         start_ts = Ts(0)
 
         def build(region: Region) -> bytes:
             nonlocal mutations
             writes = pending_writes()
-            mutations = [mutation for write in writes for mutation in write.mutations]
+            mutations = _last_mutations(writes)
             if not region.covers_all([mutation.key for mutation in mutations]):
                 raise ManyRegionsError
             for write in writes:
@@ -364,19 +367,24 @@ class Writes:
         *,
         renew_timestamp: RenewTimestamp | None = None,
     ) -> T:
-        return await self._sender.call(
-            ctx,
-            kind,
-            self._cache.lookup,
-            key,
-            build,
-            decode,
-            on_refusal,
-            resolve_lock=self._resolver.resolve_one,
-            renew_timestamp=renew_timestamp,
-        )
+        try:
+            return await self._sender.call(
+                ctx,
+                kind,
+                self._cache.lookup,
+                key,
+                build,
+                decode,
+                on_refusal,
+                resolve_lock=self._reservations.wait_for_lock,
+                wait_for_reserved=self._reservations.wait_for_reserved,
+                renew_timestamp=renew_timestamp,
+            )
+        finally:
+            if ctx.reservation is not None:
+                self._reservations.release(ctx.reservation)
 
-    async def _pause_before_retry(self, ctx: CallContext, conflict: ConflictError | LockedError) -> None:
+    async def _pause_before_retry(self, ctx: CallContext, conflict: ConflictError) -> None:
         """Wait after a conflict, which has written nothing."""
         delay_s = ctx.backoff()
         ctx.retrying(conflict, delay_s)

@@ -21,6 +21,7 @@ from nokv.client._sync.locks import Locks, LockResolver
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.reads import Reads
 from nokv.client._sync.request_sender import RequestSender
+from nokv.client._sync.reservations import Reservations
 from nokv.client._sync.route_loader import RouteLoader
 from nokv.client._sync.scan import Scan
 from nokv.client._sync.snapshot import Snapshot
@@ -144,6 +145,7 @@ class Client:
         self._oracle = BlockingOracle(self._net, sender)
         resolver = LockResolver(self._net, sender, self._cache, self._oracle)
         self._protected = ProtectedTimestamps(self._net, sender, self._session, self._random)
+        reservations = Reservations(self._net, sender, self._cache, self._oracle, resolver)
         commits = Commits(
             self._net,
             sender,
@@ -152,12 +154,21 @@ class Client:
             self._session,
             self._oracle,
             resolver,
+            reservations,
             self._random,
             self._commit_unknown,
         )
         self._reads = Reads(self._net, sender, self._cache, self._session, self._oracle, resolver)
         self._writes = Writes(
-            self._net, sender, self._cache, self._oracle, resolver, commits, self._protected, self._session
+            self._net,
+            sender,
+            self._cache,
+            self._oracle,
+            resolver,
+            reservations,
+            commits,
+            self._protected,
+            self._session,
         )
         self._txn_parts = TxnParts(
             self._begin_until,
@@ -166,6 +177,7 @@ class Client:
             self._oracle,
             self._session,
             commits,
+            reservations,
             self._protected,
             self._hooks,
             self._timeout_s,

@@ -24,6 +24,7 @@ import msgspec
 
 from nokv.client._sync.locks import LockResolver
 from nokv.client._sync.request_sender import RequestSender
+from nokv.client._sync.reservations import Reservations
 from nokv.client._sync.route_loader import RouteLoader
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
@@ -38,6 +39,7 @@ from nokv.client.routing.backoff import BACKOFF_S_MIN, pause_for_lock
 from nokv.client.routing.region_cache import SharedRegionCache
 from nokv.client.routing.retry import NextStep, classify, learn, txn_log
 from nokv.client.transactions.commit_machine import BATCH_KEYS_MAX, HEARTBEAT_MS, CommitMachine, Phase, RegionRequest
+from nokv.client.transactions.contention import MANY_KEYS, Reservation
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail, ServerIsBusy, decode_error
 from nokv.proto.frame import Kind, encode_body
@@ -79,6 +81,7 @@ class Commits:
         session: Session,
         oracle: BlockingOracle,
         resolver: LockResolver,
+        reservations: Reservations,
         random: Random,
         unknown: Callable[[Ts, bytes], NokvError],
     ) -> None:
@@ -87,25 +90,44 @@ class Commits:
         self._sender = sender
         self._oracle = oracle
         self._resolver = resolver
+        self._reservations = reservations
         self._unknown = unknown
         self._background = BackgroundCommits(self, net, routes, cache, session, random)
 
-    def write(self, ctx: CallContext, mutations: Sequence[Mutation]) -> None:
-        """Commit mutations of distinct keys of any regions, whatever the keys held before.
+    def write(self, ctx: CallContext, mutations: Sequence[Mutation]) -> CommitMachine:
+        """Commit mutations of distinct keys of any regions, whatever the keys held before. Returns the commit.
 
         Raises:
             CommitUnknownError: the mutations may be committed.
             NokvError: the mutations are not committed.
         """
-        while True:
-            start_ts = self._oracle.get_timestamp(ctx)
-            try:
-                return self.commit(ctx, CommitMachine(mutations, start_ts, begun_s=self._net.now()))
-            except (ConflictError, LockedError) as conflict:
-                # Nothing was read, so the write may be repeated at a new timestamp. The last write wins.
-                delay_s = ctx.backoff()
-                ctx.retrying(conflict, delay_s)
-                self._sender.pause(ctx, delay_s)
+        reservations, keys = self._reservations, {mutation.key: None for mutation in mutations}
+        reservation = reservations.hot_keys.predict_for(keys)
+        delay_s, is_committed = 0.0, False
+        try:
+            while True:
+                is_reserved = reservation is not None and reservations.acquire(ctx, reservation)
+                if delay_s and not is_reserved:
+                    self._sender.pause(ctx, delay_s)
+                start_ts = self._oracle.get_timestamp(ctx)
+                begun_s = self._net.now()
+                yields = reservations.can_queue(ctx.deadline - ctx.started)
+                machine = CommitMachine(mutations, start_ts, begun_s=begun_s, yields=yields)
+                try:
+                    self.commit(ctx, machine)
+                except (ConflictError, LockedError) as conflict:
+                    # Nothing was read, so the write may be repeated at a new timestamp. The last write wins.
+                    reservation = reservation or Reservation()
+                    reservation.add_conflict(conflict.key, keys, start_ts, self._net.now() - begun_s)
+                    delay_s = ctx.backoff()
+                    ctx.retrying(conflict, delay_s)
+                else:
+                    is_committed = True
+                    reservations.hot_keys.record(MANY_KEYS, reservation, keys)
+                    return machine
+        finally:
+            if reservation is not None:
+                reservations.release(reservation, keys if is_committed else ())
 
     def commit(self, ctx: CallContext, machine: CommitMachine) -> None:
         """Commit a transaction. `machine.phase` tells the outcome, also if this raises.
@@ -151,20 +173,28 @@ class Commits:
     def _resolve_locks(self, ctx: CallContext, machine: CommitMachine) -> float:
         """Resolve the locks that block the commit. Returns how long to wait for live ones (seconds)."""
         met, machine.locks_met = machine.locks_met, []
+        contended = [lock for lock in met if not self._background.is_cleaning_up(lock.start_ts)]
+        if machine.yields and contended and self._resolver.is_new(contended[0], machine.start_ts):
+            machine.give_up(contended[0])  # the owner is probably alive, and asking for its status takes a log entry
+            return 0.0
+        if all(map(machine.may_wait_for, contended)) and self._resolver.wait_if_new(
+            ctx, met[0], machine.start_ts
+        ):
+            return 0.0
         live = self._resolver.resolve(ctx, met)
         if not live:
             return 0.0
         for lock, left_s in live:
             if not machine.may_wait_for(lock):
                 txn_log.debug(
-                    "%s: gives up for the younger txn %d, whose lock lives for %.3f s",
+                    "%s: gives up for txn %d, whose lock lives for %.3f s",
                     machine.describe(), lock.start_ts, left_s,
                 )  # fmt: skip
                 machine.give_up(lock)
                 return 0.0
         delay_s = ctx.backoff(at_most_s=pause_for_lock(min(left_s for _lock, left_s in live)))
         ctx.retrying(live[0].error(), delay_s)
-        return delay_s
+        return self._resolver.wait(ctx, live[0].lock, delay_s)
 
     def _error_of(self, ctx: CallContext, machine: CommitMachine, error: NokvError | None) -> NokvError:
         """The error for a transaction that is not known to be committed."""
@@ -337,6 +367,7 @@ class BackgroundCommits(Forkable):
     def begin_anew(self) -> None:
         """See Forkable. The parent completes the commits that it has begun."""
         self._queue: deque[Cleanup] = deque()
+        self._cleaning_up: set[Ts] = set()
         self._heartbeats: dict[CommitMachine, HeartbeatSchedule] = {}
 
     # ---- cleanup ----------------------------------------------------------------------------------------------------
@@ -347,9 +378,14 @@ class BackgroundCommits(Forkable):
             return False
         now = self._net.now()
         own = CallContext("rest", now=now, deadline=now + CLEANUP_S, random=self._random, trace=ctx.trace)
+        self._cleaning_up.add(machine.start_ts)
         self._queue.append(Cleanup(own, machine))
         self._cleanup_task.wake()
         return True
+
+    def is_cleaning_up(self, start_ts: Ts) -> bool:
+        """Whether this client is about to remove the locks of a transaction."""
+        return start_ts in self._cleaning_up
 
     def _run_cleanup(self) -> None:
         while True:
@@ -363,7 +399,11 @@ class BackgroundCommits(Forkable):
         for _ in range(-(-len(self._queue) // ROUND_MAX)):
             cleanups = [self._queue.popleft() for _ in range(min(ROUND_MAX, len(self._queue)))]
             delay_s = max(delay_s, self._send(cleanups))
-            self._queue.extend(cleanup for cleanup in cleanups if cleanup.machine.has_cleanup)
+            for cleanup in cleanups:
+                if cleanup.machine.has_cleanup:
+                    self._queue.append(cleanup)
+                else:
+                    self._cleaning_up.discard(cleanup.machine.start_ts)
         return max(delay_s, BACKOFF_S_MIN if self._queue else 0.0)
 
     def _send(self, cleanups: list[Cleanup]) -> float:

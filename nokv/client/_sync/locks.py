@@ -7,6 +7,8 @@ A client that dies during a commit leaves locks. The client that meets such a lo
 outcome of the transaction, and then commits or rolls back the lock.
 
 - Only the primary's region decides that a transaction is rolled back. Its decision is final.
+- The owner of a new lock usually removes it within milliseconds. So a call first waits for such a lock at the leader of
+  its region, which is faster than asking for the outcome and writes no log entry.
 - Locks of live transactions are left alone. If the primary's region has no record of a transaction, the transaction
   counts as alive until the lock expires, because prewrites are sent in parallel and the primary's may arrive last.
 """
@@ -19,7 +21,7 @@ import msgspec
 
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client.batching.blocking_oracle import BlockingOracle
-from nokv.client.call_context import CallContext
+from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.errors import LockedError, NokvError, TimeoutError, UnavailableError, UsageError, error_of
 from nokv.client.limits import BytesLike, checked_key
@@ -37,12 +39,19 @@ from nokv.proto.kv import (
     TxnAction,
 )
 from nokv.proto.region import Region
+from nokv.proto.reservations import WAIT_MS_MAX, AwaitUnlockRequest, decode_await_unlock_reply
 
 SMALL_TXN_KEYS: Final = 16
 """For a transaction up to this size, resolve only the locks that were met. For a larger one, resolve all its locks in
 the region."""
 OUTCOMES_MAX: Final = 2048
 """Outcomes of transactions to remember. A client that meets one lock of a transaction often meets others soon."""
+NEW_LOCK_MS: Final = 500
+"""A lock counts as new if its transaction began at most this long ago."""
+NEW_LOCK_WAIT_S: Final = 0.05
+"""How long a call waits for a new lock before it asks for the outcome."""
+TIME_LEFT_S_MIN: Final = 0.5
+"""A call with less time does not wait at a leader, whose answer may come a tick late."""
 
 _decode_status: Final = msgspec.msgpack.Decoder(CheckTxnStatusReply).decode
 _decode_resolved: Final = msgspec.msgpack.Decoder(ResolveLockReply).decode
@@ -111,13 +120,51 @@ class LockResolver:
             NokvError: as `resolve`.
         """
         try:
+            now_ts = ctx.read_ts or self._oracle.get_timestamp(ctx)
+            if self.wait_if_new(ctx, lock, now_ts):
+                return 0.0
             live = self.resolve(ctx, (lock,))
         except (TimeoutError, UnavailableError):
             raise ctx.expired() from ctx.last  # the cause is the lock, not the last failure of the resolution
         if not live:
             return 0.0
         ctx.last = live[0].error()
-        return ctx.backoff(at_most_s=pause_for_lock(live[0].left_s))
+        return self.wait(ctx, lock, ctx.backoff(at_most_s=pause_for_lock(live[0].left_s)))
+
+    def is_new(self, lock: KeyIsLocked, now_ts: Ts) -> bool:
+        """Whether the owner of a lock began at about `now_ts`, and is not known to have ended."""
+        apart_ms = abs(physical_ms(now_ts) - physical_ms(lock.start_ts))
+        return apart_ms <= NEW_LOCK_MS and lock.start_ts not in self._outcomes
+
+    def wait_if_new(self, ctx: CallContext, lock: KeyIsLocked, now_ts: Ts) -> bool:
+        """Wait briefly for a lock that is new at `now_ts`. Returns whether the lock has ended.
+
+        Raises:
+            NokvError: the client was closed.
+        """
+        return self.is_new(lock, now_ts) and self._await_unlock(ctx, lock, NEW_LOCK_WAIT_S) is True
+
+    def wait(self, ctx: CallContext, lock: KeyIsLocked, delay_s: float) -> float:
+        """Wait at the leader until a live lock ends, for about `delay_s` at most. Returns how long the caller must
+        sleep instead: `delay_s` if the leader does not let it wait, else 0.
+
+        Raises:
+            NokvError: the client was closed.
+        """
+        return delay_s if self._await_unlock(ctx, lock, delay_s) is None else 0.0
+
+    def _await_unlock(self, ctx: CallContext, lock: KeyIsLocked, wait_s: float) -> bool | None:
+        """Whether the lock has ended within `wait_s`. None: the leader was not asked, or has refused."""
+        now, route = self._net.now(), self._cache.lookup(lock.key)
+        endpoint = None if route is None else self._cache.endpoint(route.leader_store)
+        if route is None or endpoint is None or ctx.deadline - now < TIME_LEFT_S_MIN:
+            return None
+        wait_ms = min(WAIT_MS_MAX, 1 + int(min(wait_s, (ctx.deadline - now) / 2) * 1000))
+        body = encode_body(AwaitUnlockRequest(route.region.epoch, lock.key, lock.start_ts, wait_ms))
+        due = min(ctx.deadline, now + wait_ms / 1000 + ATTEMPT_S)
+        request = (endpoint, Kind.KV_AWAIT_UNLOCK, route.region.id, body, due, ctx.trace)
+        ((code, reply),) = self._net.request_many((request,))
+        return ctx.decode(decode_await_unlock_reply, reply).unlocked if code == Kind.OK else None
 
     def ask(
         self, ctx: CallContext, *, primary: bytes, start_ts: Ts, read_ts: Ts, now_ts: Ts, rollback_if_missing: bool

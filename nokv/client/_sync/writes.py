@@ -24,18 +24,19 @@ from nokv.client._sync.commits import Commits
 from nokv.client._sync.locks import LockResolver
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.request_sender import RequestSender
+from nokv.client._sync.reservations import Reservations
 from nokv.client.batching.blocking_coalescer import BlockingCoalescer
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext, Decode
 from nokv.client.connections.blocking_net import BlockingNet, RenewTimestamp
 from nokv.client.connections.link import Session
 from nokv.client.connections.net import BuildBody
-from nokv.client.errors import ConflictError, LimitError, LockedError, NokvError
+from nokv.client.errors import ConflictError, LimitError, NokvError
 from nokv.client.limits import Limits
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.region_cache import SharedRegionCache
 from nokv.client.routing.retry import OnRefusal
-from nokv.client.transactions.commit_machine import BATCH_KEYS_MAX, CommitMachine
+from nokv.client.transactions.commit_machine import BATCH_KEYS_MAX
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 from nokv.proto.kv import (
@@ -82,6 +83,13 @@ class PendingWrite:
         name_write(error, self.mutations[0].key, self.start_ts)
 
 
+def _last_mutations(writes: Sequence[PendingWrite]) -> Sequence[Mutation]:
+    """The last mutation of each key. An earlier write of a key shares the outcome of the write that replaces it."""
+    if len(writes) == 1:
+        return writes[0].mutations
+    return list({mutation.key: mutation for write in writes for mutation in write.mutations}.values())
+
+
 def name_write(error: NokvError, primary: bytes, start_ts: Ts) -> None:
     """Identify the write in its error, if the outcome is unknown."""
     if error.outcome == "unknown" and not error.start_ts:
@@ -113,6 +121,7 @@ class Writes:
         cache: SharedRegionCache,
         oracle: BlockingOracle,
         resolver: LockResolver,
+        reservations: Reservations,
         commits: Commits,
         protected: ProtectedTimestamps,
         session: Session,
@@ -123,6 +132,7 @@ class Writes:
         self._cache = cache
         self._oracle = oracle
         self._resolver = resolver
+        self._reservations = reservations
         self._commits = commits
         self._protected = protected
         self._coalescer = BlockingCoalescer(net, cache, self._write_batch, self._write_one, writes=True)
@@ -173,14 +183,7 @@ class Writes:
 
         This also waits until the locks are gone. Otherwise the next read of the keys would have to resolve them all.
         """
-        while True:
-            start_ts = self._oracle.get_timestamp(ctx)
-            machine = CommitMachine(mutations, start_ts, begun_s=self._net.now())
-            try:
-                self._commits.commit(ctx, machine)
-                break
-            except (ConflictError, LockedError) as conflict:
-                self._pause_before_retry(ctx, conflict)
+        machine = self._commits.write(ctx, mutations)
         while machine.has_cleanup and self._net.now() < ctx.deadline:
             self._net.sleep(CLEANUP_POLL_S)
 
@@ -257,7 +260,7 @@ class Writes:
         pending_writes: Callable[[], Sequence[PendingWrite]],
         on_refusal: OnRefusal | None = None,
     ) -> Ts:
-        """Commit mutations of distinct keys of one region, whatever the keys held before. Returns the commit timestamp.
+        """Commit writes of keys of one region, whatever the keys held before. Returns the commit timestamp.
 
         `pending_writes` is called for each attempt. It may leave out writes whose callers have ended, but never adds
         one. So every earlier attempt had the keys of the last one, and the store recognises a retry by any of these
@@ -267,13 +270,13 @@ class Writes:
             ManyRegionsError: the keys lie in several regions, and nothing was written.
             NokvError: see RequestSender.call.
         """
-        mutations = [mutation for write in pending_writes() for mutation in write.mutations]
+        mutations = _last_mutations(pending_writes())
         start_ts = Ts(0)
 
         def build(region: Region) -> bytes:
             nonlocal mutations
             writes = pending_writes()
-            mutations = [mutation for write in writes for mutation in write.mutations]
+            mutations = _last_mutations(writes)
             if not region.covers_all([mutation.key for mutation in mutations]):
                 raise ManyRegionsError
             for write in writes:
@@ -367,19 +370,24 @@ class Writes:
         *,
         renew_timestamp: RenewTimestamp | None = None,
     ) -> T:
-        return self._sender.call(
-            ctx,
-            kind,
-            self._cache.lookup,
-            key,
-            build,
-            decode,
-            on_refusal,
-            resolve_lock=self._resolver.resolve_one,
-            renew_timestamp=renew_timestamp,
-        )
+        try:
+            return self._sender.call(
+                ctx,
+                kind,
+                self._cache.lookup,
+                key,
+                build,
+                decode,
+                on_refusal,
+                resolve_lock=self._reservations.wait_for_lock,
+                wait_for_reserved=self._reservations.wait_for_reserved,
+                renew_timestamp=renew_timestamp,
+            )
+        finally:
+            if ctx.reservation is not None:
+                self._reservations.release(ctx.reservation)
 
-    def _pause_before_retry(self, ctx: CallContext, conflict: ConflictError | LockedError) -> None:
+    def _pause_before_retry(self, ctx: CallContext, conflict: ConflictError) -> None:
         """Wait after a conflict, which has written nothing."""
         delay_s = ctx.backoff()
         ctx.retrying(conflict, delay_s)

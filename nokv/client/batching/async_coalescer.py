@@ -133,15 +133,15 @@ class _Batch(Generic[T, R]):
         return self.ctx.maybe_applied or self.ctx.attempts > self._refusals
 
     def pending_items(self) -> tuple[T, ...]:
-        """The items of the calls that still wait. If two calls write the same key, only the later write is sent.
+        """The items of the calls that still wait, in the order of the calls.
 
         Raises:
             _SendSeparatelyError: no call waits any more.
         """
-        items = {call.key: call.item for call in self.calls if not call.waiter.done()}
+        items = [call.item for call in self.calls if not call.waiter.done()]
         if not items:
             raise _SendSeparatelyError
-        return tuple(items.values())
+        return tuple(items)
 
     def on_refusal(self, detail: ErrorDetail) -> None:
         """End the request if the refusal concerns only some calls, unless an earlier attempt may still take effect.
@@ -178,7 +178,7 @@ class _Batch(Generic[T, R]):
 
 
 PendingItems = Callable[[], tuple[T, ...]]
-"""Returns the items to send, which have distinct keys. A later call may return fewer items, but never new ones."""
+"""Returns the items to send. Several may have the same key. A later call may return fewer items, but never new ones."""
 SendBatch = Callable[[CallContext, PendingItems[T], OnRefusal], Awaitable[Mapping[bytes, R]]]
 """Sends items of one region as one request. Returns a result for each key."""
 SendOne = Callable[[CallContext, T], Awaitable[R]]

@@ -38,6 +38,7 @@ from nokv.proto.errors import (
 from nokv.proto.frame import Kind, trace_text
 from nokv.proto.ids import StoreId
 from nokv.proto.kv import READ_KINDS
+from nokv.proto.reservations import reserved_key
 
 BUSY_ANSWERS_MAX: Final = 3
 """After this many busy answers, ask other stores who leads. A node also answers "busy" for a worker that is dead or
@@ -70,6 +71,8 @@ class RetryDecision(NamedTuple):
     next_step: NextStep
     delay_s: float = 0.0
     lock: KeyIsLocked | None = None
+    reserved: bytes = b""
+    """The key that an older transaction has reserved."""
 
 
 def classify(
@@ -172,6 +175,8 @@ def _after_refusal(
             if isinstance(detail, DiskFull):
                 tried.skipped[store_id] = SkipReason.DISK_FULL
                 return _next_store(ctx, cache, route, tried)
+            if key := reserved_key(detail):
+                return RetryDecision(NextStep.RETRY, reserved=key)
             if isinstance(detail, ServerIsBusy):
                 _count_busy_answer(cache, route, store_id, tried)
             return RetryDecision(NextStep.RETRY, ctx.backoff(getattr(cause, "retry_after", 0.0)))

@@ -40,7 +40,8 @@ Invariants:
 4. After a one-phase request without an answer, the machine sends only the same request again, or asks for the status of
    the transaction. It does not prewrite the keys then.
 5. `may_be_committed` is true from the moment a deciding request is sent until an answer proves the outcome.
-6. Two transactions never wait for each other: a transaction waits only for locks of older ones (`may_wait_for`).
+6. Two transactions never wait for each other: a transaction waits only for locks of older ones (`may_wait_for`). A
+   transaction that will be repeated does not wait at all: it `yields`, and its caller reserves the keys.
 """
 
 import math
@@ -82,6 +83,7 @@ from nokv.proto.kv import (
     WriteRequest,
 )
 from nokv.proto.region import RegionEpoch
+from nokv.proto.reservations import reserved_key
 
 LOCK_TTL_MS: Final = 3000
 """Lifetime of a lock after the last heartbeat. Readers may have to wait this long for a client that died."""
@@ -187,17 +189,20 @@ class CommitMachine:
         "phase",
         "primary",
         "start_ts",
+        "yields",
     )
 
-    def __init__(self, mutations: Iterable[Mutation], start_ts: Ts, *, begun_s: float) -> None:
+    def __init__(self, mutations: Iterable[Mutation], start_ts: Ts, *, begun_s: float, yields: bool = False) -> None:
         """Begin the commit of mutations of distinct keys. At least one of them must lock its key.
 
-        `begun_s` is the time at which start_ts was issued, on the clock of all `now_s` arguments.
+        `begun_s` is the time at which start_ts was issued, on the clock of all `now_s` arguments. `yields`: give up
+        at a live lock or a reserved key, because the caller queues and tries again.
         """
         # Constant
         self._mutations: dict[bytes, Mutation] = {}
         self.start_ts = start_ts
         self._begun_s = begun_s
+        self.yields = yields
         self._size_bytes = 0
         self._all_keys_lock = True
         self._has_expiring_values = False
@@ -276,9 +281,10 @@ class CommitMachine:
     def may_wait_for(self, lock: KeyIsLocked) -> bool:
         """Whether to wait for the owner of a live lock.
 
-        A younger owner's commit would be a write conflict anyway. Waiting only for older owners excludes deadlocks.
+        A commit that yields never waits, because its own locks would delay others. For the other commits, a younger
+        owner's commit would be a write conflict anyway. Waiting only for older owners excludes deadlocks.
         """
-        return lock.start_ts < self.start_ts
+        return not self.yields and lock.start_ts < self.start_ts
 
     def describe(self) -> str:
         """One line for logs."""
@@ -475,6 +481,10 @@ class CommitMachine:
             self.unanswered(request)
             return False
         self.not_sent(request)
+        if reserved_key(detail):
+            if self.yields and not self.may_be_committed:
+                self.give_up(detail)
+            return True
         if REMEDY[type(detail)] in (Remedy.REROUTE, Remedy.BACK_OFF) or isinstance(detail, DeadlineExceeded):
             return False
         match request.kind:
@@ -500,7 +510,8 @@ class CommitMachine:
     def give_up(self, cause: ErrorDetail | None = None) -> None:
         """Stop the commit. Locks are rolled back unless the transaction may be committed.
 
-        `cause` is a lock that the transaction does not wait for. The driver then continues while `is_open`.
+        `cause` is a lock or reservation that the transaction does not wait for. The driver then continues while
+        `is_open`.
         """
         if cause is not None and self.failure is None:
             self.failure = cause

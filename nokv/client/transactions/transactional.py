@@ -9,7 +9,7 @@ There are two decorators because each has exact types.
 """
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from functools import wraps
+from functools import update_wrapper, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
 from nokv.client._async.client import AsyncClient
@@ -112,7 +112,7 @@ else:
                 if db is None:
                     return body(*args, **kwargs)
                 attempts = db.attempts(timeout=timeout, max_attempts=max_attempts, on_retry=on_retry)
-                return attempts.run(lambda tx: body(*_with_txn(args, place, tx), **kwargs))
+                return attempts.run(_bound(body, args, place, kwargs))
 
             return call
 
@@ -142,7 +142,7 @@ else:
                 if db is None:
                     return await body(*args, **kwargs)
                 attempts = db.attempts(timeout=timeout, max_attempts=max_attempts, on_retry=on_retry)
-                return await attempts.run(lambda tx: body(*_with_txn(args, place, tx), **kwargs))
+                return await attempts.run(_bound(body, args, place, kwargs))
 
             return call
 
@@ -173,6 +173,11 @@ def _find_target(args: Sequence[Any], txn: type[Any], space: type[Any], decorato
             raise UsageError("this space belongs to a snapshot, which cannot be written: use the client's space")
     kinds = "an AsyncClient, AsyncTxn or AsyncSpace" if decorator.endswith("async") else "a Client, Txn or Space"
     raise UsageError(f"a function with @{decorator} needs {kinds} as its first argument, or after self in a method")
+
+
+def _bound(body: Callable[..., Any], args: Sequence[Any], place: int, kwargs: dict[str, Any]) -> Callable[..., Any]:
+    """A function of the transaction that calls `body`. The client tells functions apart by `__wrapped__`."""
+    return update_wrapper(lambda tx: body(*_with_txn(args, place, tx), **kwargs), body, assigned=(), updated=())
 
 
 def _with_txn(args: Sequence[Any], place: int, tx: Any) -> list[Any]:

@@ -4,6 +4,7 @@
 - The limits of a transaction hold after every call. A call that would exceed one changes nothing.
 """
 
+from collections.abc import Collection
 from typing import Final
 
 from sortedcontainers import SortedList
@@ -31,6 +32,10 @@ class WriteBuffer:
 
     def __len__(self) -> int:
         return len(self._by_key)
+
+    def keys(self) -> Collection[bytes]:
+        """The keys that are written or locked."""
+        return self._by_key.keys()
 
     def write(self, mutation: Mutation, limits: Limits) -> None:
         """Add a put, delete or lock of one key.

@@ -73,3 +73,22 @@ def test_errors_without_an_unknown_write_need_no_request() -> None:
         assert db.resolve(nokv.BusyError("busy")) is None
         with pytest.raises(nokv.UsageError, match="single"):
             db.resolve(nokv.NokvError("a part of a range is deleted", outcome="unknown"))
+
+
+@pytest.mark.parametrize("fault", Fault)
+def test_combined_puts_of_one_key_all_have_an_outcome(fault: Fault) -> None:
+    sim = Simulation()
+
+    async def scenario() -> None:
+        async with sim.client(timeout=3) as db:
+            await db.connect()
+            rule = sim.cluster.rule(lambda got: fault if got.kind == Kind.KV_ONE_PHASE else None)
+            errors = await asyncio.gather(db.put(b"k", b"1"), db.put(b"k", b"2"), return_exceptions=True)
+            sim.cluster.rules.remove(rule)
+
+            first, second = [await db.resolve(error) for error in errors]
+
+            assert first == second
+            assert (first is not None) == (fault is Fault.LOSE_REPLY)
+
+    sim.run(scenario())

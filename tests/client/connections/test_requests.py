@@ -462,10 +462,11 @@ def test_a_read_waits_for_a_live_lock() -> None:
     async def scenario() -> None:
         async with sim.client() as db:
             await db.connect()
+            commit_ts = sim.cluster.next_ts()
             read = asyncio.ensure_future(db.get(b"k"))
             await asyncio.sleep(0.2)
             assert not read.done()
-            sim.cluster.apply(CommitRequest(EPOCH, (b"p", b"k"), ts, sim.cluster.next_ts()))
+            sim.cluster.apply(CommitRequest(EPOCH, (b"p", b"k"), ts, commit_ts))
             assert await read == b"locked"
 
     sim.run(scenario())

@@ -5,6 +5,8 @@ from typing import Any
 from unittest.mock import patch
 
 from nokv.client._async.commits import Commits
+from nokv.client._async.locks import LockResolver
+from nokv.client._async.reservations import Reservations
 from nokv.client.call_context import CallContext
 from nokv.client.transactions.commit_machine import CommitMachine, RegionRequest
 from nokv.control.state import ControlState
@@ -138,3 +140,21 @@ def decision_below_a_fence() -> Patches:
         accepted(self, order, kv.PrewriteReply() if locked else reply)
 
     return [patch.object(CommitMachine, "accepted", patched)]
+
+
+@mutant(faults="", workload="contention", seconds=3)
+def conflicting_commits_do_not_queue() -> Patches:
+    """After a conflict, a transaction sleeps and begins again without its age, and a commit holds its locks while it
+    sleeps for the lock of an older transaction."""
+
+    async def no_reservation(*_arguments: Any) -> bool:
+        return False
+
+    async def no_wait(*_arguments: Any) -> None:
+        return None
+
+    return [
+        patch.object(Reservations, "can_queue", lambda _self, _allowed_s: False),
+        patch.object(Reservations, "_wait", no_reservation),
+        patch.object(LockResolver, "_await_unlock", no_wait),
+    ]

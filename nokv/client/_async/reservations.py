@@ -1,0 +1,203 @@
+"""Reserves contended keys at the leaders of their regions, so that the oldest call proceeds and the others wait without
+polling. nokv.workers.replica.wait_queues has the rules of the leaders.
+
+- A transaction waits between two attempts, so it holds no locks while it waits.
+- A reservation only avoids conflicts. If a leader does not grant it in time or belongs to an older version, the call
+  continues with its next attempt.
+- A leader ends a reservation when it has answered the write of the call. Reservations that no write has used are
+  released in the background, and expire if the release is lost.
+"""
+
+import math
+from collections import deque
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Final
+
+from nokv.client._async.locks import LockResolver
+from nokv.client._async.request_sender import RequestSender
+from nokv.client.batching.async_oracle import AsyncOracle
+from nokv.client.call_context import ATTEMPT_S, CallContext
+from nokv.client.connections.async_background import AsyncBackgroundTask
+from nokv.client.connections.async_net import AsyncNet
+from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.net import Request
+from nokv.client.errors import NokvError, UnreachableError
+from nokv.client.routing.region_cache import RegionCache
+from nokv.client.routing.retry import learn
+from nokv.client.transactions.contention import HOLD_MS_MIN, HotKeys, Reservation, is_nested
+from nokv.proto.control import RegionRoute
+from nokv.proto.errors import REMEDY, KeyIsLocked, Remedy, UnknownKind, decode_error
+from nokv.proto.frame import Kind, encode_body
+from nokv.proto.ids import StoreId
+from nokv.proto.reservations import HOLD_MS_MAX, WAIT_MS_MAX, ReserveReply, ReserveRequest, decode_reserve_reply
+
+REDIRECTS_MAX: Final = 2
+"""Rounds of one wait that may end with a redirect. After that the attempt itself finds the leaders."""
+TICK_S: Final = 0.15
+"""A leader may answer this much later than asked, because an idle worker checks deadlines once in each tick."""
+OLD_NODE_S: Final = 60.0
+"""How long commits do not yield after a node has answered that it has no reservations."""
+SINGLE_WRITE_WAIT_S: Final = 1.0
+"""Longest wait of a single write for reservations. A queue of slow transactions must not make the write time out."""
+
+
+class Reservations(Forkable):
+    """The reservations of one client."""
+
+    def __init__(
+        self, net: AsyncNet, sender: RequestSender, cache: RegionCache, oracle: AsyncOracle, resolver: LockResolver
+    ) -> None:
+        self._net = net
+        self._sender = sender
+        self._cache = cache
+        self._oracle = oracle
+        self._resolver = resolver
+        self._release_task = AsyncBackgroundTask(net, self._send_releases)
+        self._old_node_until = -math.inf
+        self.hot_keys = HotKeys()
+        self.begin_anew()
+        restart_after_fork(self)
+
+    def begin_anew(self) -> None:
+        """See Forkable. The parent releases its reservations."""
+        self._unused: deque[Reservation] = deque()
+
+    # ---- transactions -----------------------------------------------------------------------------------------------
+
+    def can_queue(self, allowed_s: float) -> bool:
+        """Whether a call that may take `allowed_s` seconds can wait for a reservation, so that its commit can yield."""
+        return allowed_s > 2 * TICK_S and self._net.now() >= self._old_node_until and not is_nested()
+
+    async def acquire(self, ctx: CallContext, reservation: Reservation) -> bool:
+        """Wait until the keys are reserved. Returns False if they are not, at the latest when the remaining time is
+        needed for the attempt.
+
+        Raises:
+            NokvError: the oracle did not answer before the deadline, or the client was closed.
+        """
+        return await self._wait(ctx, reservation, reservation.hold_ms, ctx.deadline - reservation.attempt_s)
+
+    def release(self, reservation: Reservation, written: Collection[bytes] = ()) -> None:
+        """End a reservation. `written` has the keys that the call has committed."""
+        if reservation.is_queued and not all(key in written for key in reservation.keys):
+            reservation.is_queued = False
+            self._unused.append(reservation)
+            self._release_task.wake()
+
+    # ---- single writes ----------------------------------------------------------------------------------------------
+
+    async def wait_for_lock(self, ctx: CallContext, lock: KeyIsLocked) -> float:
+        """Handle a lock that a single write has met. Returns how long to wait before the next attempt (seconds).
+
+        After the first lock the write reserves its key. Otherwise a series of transactions could lock the key again
+        before each attempt.
+
+        Raises:
+            NokvError: see LockResolver.resolve_one.
+        """
+        if ctx.reservation is None:
+            ctx.reservation = Reservation()
+        elif await self._wait_for_key(ctx, ctx.reservation, lock.key, HOLD_MS_MIN):
+            return 0.0
+        return await self._resolver.resolve_one(ctx, lock)
+
+    async def wait_for_reserved(self, ctx: CallContext, key: bytes) -> float:
+        """Handle a reserved key that a single write has met. Returns how long to wait before the next attempt.
+
+        At first the write only waits for the older reservations, so that waiting writes continue together.
+
+        Raises:
+            NokvError: as `acquire`.
+        """
+        hold_ms = 0 if ctx.reservation is None else HOLD_MS_MIN
+        ctx.reservation = ctx.reservation or Reservation()
+        await self._wait_for_key(ctx, ctx.reservation, key, hold_ms)
+        return 0.0
+
+    async def _wait_for_key(self, ctx: CallContext, reservation: Reservation, key: bytes, hold_ms: int) -> bool:
+        reservation.keys = (key,)
+        until = ctx.started + min(SINGLE_WRITE_WAIT_S, (ctx.deadline - ctx.started) / 2)
+        return await self._wait(ctx, reservation, hold_ms, until)
+
+    # ---- requests ---------------------------------------------------------------------------------------------------
+
+    async def _wait(self, ctx: CallContext, reservation: Reservation, hold_ms: int, until: float) -> bool:
+        """Ask the leaders in rounds until all of them have granted the reservation."""
+        if is_nested() or until - self._net.now() <= TICK_S:
+            return False
+        reservation.priority = reservation.priority or await self._oracle.get_timestamp(ctx)
+        reservation.trace = reservation.trace or ctx.trace
+        own = ctx.child(f"{ctx.name}/reserve", self._net.now())
+        own.deadline = until
+        redirects = 0
+        with suppress(UnreachableError):
+            while redirects <= REDIRECTS_MAX and until - self._net.now() > TICK_S:
+                replies = await self._ask(own, reservation, hold_ms)
+                if replies is None:
+                    return False
+                if not replies:
+                    redirects += 1
+                    continue
+                for reply in replies:
+                    reservation.contended.update(reply.contended)
+                if all(reply.granted for reply in replies):
+                    reservation.is_queued = hold_ms > 0
+                    return True
+                if locks := [reply.lock for reply in replies if reply.lock is not None]:
+                    await self._resolver.resolve(own, locks)
+        self.release(reservation)
+        return False
+
+    async def _ask(self, ctx: CallContext, reservation: Reservation, hold_ms: int) -> list[ReserveReply] | None:
+        """Send one round. Returns the replies of all regions; none after a redirect; or None after another failure."""
+        groups = await self._sender.group_by_region(ctx, reservation.keys)
+        now = self._net.now()
+        wait_ms = max(0, min(WAIT_MS_MAX, int((ctx.deadline - now - TICK_S) * 1000)))
+        if hold_ms and len(groups) > 1:
+            hold_ms = min(HOLD_MS_MAX, hold_ms + wait_ms)  # another region may answer that much later
+        due = min(ctx.deadline, now + wait_ms / 1000 + ATTEMPT_S)
+        asked: list[tuple[RegionRoute, StoreId]] = []
+        requests: list[Request] = []
+        for route, keys in groups:
+            store_id, endpoint = await self._sender.leader_for(ctx, route)
+            body = encode_body(ReserveRequest(route.region.epoch, tuple(keys), reservation.priority, wait_ms, hold_ms))
+            asked.append((route, store_id))
+            requests.append((endpoint, Kind.KV_RESERVE, route.region.id, body, due, reservation.trace))
+        was_queued, reservation.is_queued = reservation.is_queued, True  # the caller may be cancelled while it waits
+        answers = await self._net.request_many(requests)
+        reservation.is_queued = was_queued or any(code != Kind.ERROR for code, _ in answers)
+        replies: list[ReserveReply] = []
+        for (route, store_id), answer in zip(asked, answers, strict=True):
+            if answer[0] == Kind.OK:
+                replies.append(ctx.decode(decode_reserve_reply, answer[1]))
+                continue
+            learn(self._cache, route=route, store_id=store_id, answer=answer)
+            detail = ctx.decode(decode_error, answer[1]) if answer[0] == Kind.ERROR else None
+            if isinstance(detail, UnknownKind):
+                self._old_node_until = now + OLD_NODE_S
+            if detail is None or REMEDY[type(detail)] is not Remedy.REROUTE:
+                return None
+        return replies if len(replies) == len(asked) else []
+
+    async def _send_releases(self) -> None:
+        while True:
+            requests: list[Request] = []
+            while self._unused:
+                requests += self._releases_of(self._unused.popleft())
+            with suppress(NokvError):  # the client was closed
+                await self._net.request_many(requests)
+            if not await self._release_task.wait(None):
+                return
+
+    def _releases_of(self, reservation: Reservation) -> list[Request]:
+        """One request for each region whose leader is known."""
+        routes = {route.region.id: route for key in reservation.keys if (route := self._cache.lookup(key)) is not None}
+        due = self._net.now() + HOLD_MS_MIN / 1000
+        requests: list[Request] = []
+        for route in routes.values():
+            endpoint = self._cache.endpoint(route.leader_store)
+            if endpoint is not None:
+                body = encode_body(ReserveRequest(route.region.epoch, (), reservation.priority, 0, 0))
+                requests.append((endpoint, Kind.KV_RESERVE, route.region.id, body, due, reservation.trace))
+        return requests

@@ -1,0 +1,115 @@
+"""What a client knows about contended keys: the reservation of one call, and the keys for which calls usually wait.
+
+The first attempt of a call reserves nothing, because most calls meet no conflict. On a hot key, however, each first
+attempt fails, and its requests slow down the transaction that has the key. So a call reserves before its first attempt
+if the last two calls of the same function had to wait for the same keys.
+"""
+
+from collections.abc import Callable, Collection, Hashable, Iterable
+from contextvars import ContextVar
+from itertools import chain, islice
+from typing import Final, NamedTuple
+
+from nokv.proto.ids import Ts
+from nokv.proto.reservations import HOLD_MS_MAX, RESERVED_KEYS_MAX
+
+HOLD_MS_MIN: Final = 250
+"""Shortest reservation. An attempt takes a few milliseconds, but a busy machine can delay its process."""
+FUNCTIONS_MAX: Final = 256
+"""Functions whose hot keys a client remembers."""
+MANY_KEYS: Final = "put_many"
+"""Identifies the calls that write given keys without a function of the program."""
+LOOPS: Final = "attempts"
+"""Identifies the transactions of all loops over `attempts`."""
+
+
+class Reservation:
+    """The keys that one call reserves at their leaders before each further attempt."""
+
+    __slots__ = ("attempt_s", "contended", "is_in_use", "is_queued", "keys", "priority", "trace")
+
+    def __init__(self, keys: Iterable[bytes] = (), attempt_s: float = 0.0) -> None:
+        self.keys = tuple(keys)
+        self.attempt_s = attempt_s
+        """The duration of the last attempt."""
+        self.priority = Ts(0)
+        """The first timestamp of the call. 0: the call has none yet."""
+        self.trace = 0
+        """The trace id by which leaders recognise the writes of the call. 0: no leader was asked yet."""
+        self.contended: set[bytes] = set()
+        """The keys that other calls have reserved too."""
+        self.is_queued = False
+        """Whether a leader may have this reservation."""
+        self.is_in_use = False
+        """Whether the program's code runs under this reservation."""
+
+    @property
+    def hold_ms(self) -> int:
+        """How long the next attempt may take."""
+        return min(HOLD_MS_MAX, HOLD_MS_MIN + int(2000 * self.attempt_s))
+
+    def add_conflict(self, key: bytes, written: Iterable[bytes], start_ts: Ts, attempt_s: float) -> None:
+        """Record an attempt that has failed because of `key`. The next attempt probably writes the same keys."""
+        wanted = chain((key,) if key else (), self.keys, islice(written, RESERVED_KEYS_MAX))
+        self.keys = tuple(islice(dict.fromkeys(wanted), RESERVED_KEYS_MAX))
+        self.priority = self.priority or start_ts
+        self.attempt_s = attempt_s
+
+    def use(self) -> None:
+        """Record that the current task or thread runs the program's code under this reservation."""
+        self.is_in_use = True
+        _in_use.set(self)
+
+
+_in_use: Final[ContextVar[Reservation | None]] = ContextVar("nokv_reservation", default=None)
+
+
+def is_nested() -> bool:
+    """Whether the caller runs inside a transaction with a reservation. Such a caller must not queue, because it could
+    wait for that transaction."""
+    outer = _in_use.get()
+    return outer is not None and outer.is_in_use
+
+
+class _History(NamedTuple):
+    keys: tuple[bytes, ...]
+    attempt_s: float
+    is_repeated: bool
+
+
+class HotKeys:
+    """The keys for which the last calls of each function have waited. Any thread may use this object."""
+
+    def __init__(self) -> None:
+        self._by_function: dict[Hashable, _History] = {}
+
+    def predict(self, function: Hashable) -> Reservation | None:
+        """The reservation for the first attempt of a call, or None."""
+        history = self._by_function.get(function)
+        return Reservation(history.keys, history.attempt_s) if history is not None and history.is_repeated else None
+
+    def predict_for(self, keys: Collection[bytes]) -> Reservation | None:
+        """The reservation for the first attempt of a write of these keys, or None."""
+        history = self._by_function.get(MANY_KEYS)
+        hot = [] if history is None else [key for key in history.keys if key in keys]
+        return Reservation(hot, history.attempt_s) if history is not None and hot else None
+
+    def record(self, function: Hashable, reservation: Reservation | None, written: Collection[bytes]) -> None:
+        """Record a call that has committed the keys `written`."""
+        previous = self._by_function.pop(function, None)
+        if reservation is None:
+            return
+        keys = tuple(key for key in reservation.keys if key in reservation.contended and key in written)
+        if not keys:
+            return
+        repeated = tuple(key for key in keys if key in previous.keys) if previous is not None else ()
+        if len(self._by_function) >= FUNCTIONS_MAX:
+            self._by_function.clear()
+        self._by_function[function] = _History(repeated or keys, reservation.attempt_s, bool(repeated))
+
+
+def identity_of(function: Callable[..., object]) -> Hashable:
+    """A value that is equal for all calls of a function, also if each call makes a new closure or bound method."""
+    inner = getattr(function, "__wrapped__", None) or getattr(function, "func", function)
+    code: Hashable = getattr(inner, "__code__", None)
+    return id(type(inner) if code is None else code)

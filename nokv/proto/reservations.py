@@ -1,0 +1,78 @@
+"""Requests that wait at a region's leader until keys are free: for a reservation, or for the end of a lock.
+
+Both requests only avoid conflicts and polling. They write nothing, and no guarantee depends on their replies. Nodes of
+older versions answer UnknownKind, and the client then retries after a delay.
+"""
+
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from nokv.proto.errors import ErrorDetail, KeyIsLocked, ServerIsBusy
+from nokv.proto.ids import Ts
+from nokv.proto.region import KEY_BYTES_MAX, RegionEpoch
+
+RESERVED_KEYS_MAX: Final = 64
+"""Keys of one reservation. A larger transaction reserves the keys of its conflicts first."""
+WAIT_MS_MAX: Final = 500
+"""Longest wait of one request. The client then asks again, which shows that it is alive."""
+HOLD_MS_MAX: Final = 3000
+"""Longest reservation after a reply. A client that dies delays other writers about as long as with a lock."""
+RESERVED: Final = "an older transaction has reserved the key"
+"""The reason in ServerIsBusy for a write of a reserved key. Clients of all versions retry after this error type."""
+
+_Key = Annotated[bytes, Meta(min_length=1, max_length=KEY_BYTES_MAX)]
+_WaitMs = Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)]
+
+
+class ReserveRequest(Struct, array_like=True, frozen=True):
+    """Wait until the keys have no lock and no reservation with a lower `priority`, for at most `wait_ms`.
+
+    `priority`: the first timestamp of the call. It identifies the reservation, so a request replaces the previous
+    request of the call. A request without keys releases the reservation.
+
+    The reservation lasts until a write with the trace id of this request is answered, and for at most `hold_ms` after
+    the reply. With `hold_ms` 0, the caller only waits for the older reservations.
+    """
+
+    epoch: RegionEpoch
+    keys: Annotated[tuple[_Key, ...], Meta(max_length=RESERVED_KEYS_MAX)]
+    priority: Ts
+    wait_ms: _WaitMs
+    hold_ms: Annotated[int, Meta(ge=0, le=HOLD_MS_MAX)]
+
+
+class ReserveReply(Struct, array_like=True, frozen=True):
+    """`contended`: the keys that had another reservation when the request arrived. `lock`: the only remaining obstacle
+    is this lock, which has lasted so long that the caller should resolve it."""
+
+    granted: bool
+    contended: tuple[bytes, ...] = ()
+    lock: KeyIsLocked | None = None
+
+
+class AwaitUnlockRequest(Struct, array_like=True, frozen=True, gc=False):
+    """Wait until the key has no lock of the transaction `lock_ts`, for at most `wait_ms`."""
+
+    epoch: RegionEpoch
+    key: _Key
+    lock_ts: Ts
+    wait_ms: _WaitMs
+
+
+class AwaitUnlockReply(Struct, array_like=True, frozen=True, gc=False):
+    """`unlocked` False: the time has passed, or the leadership has ended."""
+
+    unlocked: bool
+
+
+def reserved_key(detail: ErrorDetail) -> bytes:
+    """The reserved key for which a write was refused. b"": the refusal has another reason."""
+    return detail.key if isinstance(detail, ServerIsBusy) and detail.reason == RESERVED else b""
+
+
+decode_reserve: Final = msgspec.msgpack.Decoder(ReserveRequest).decode
+decode_reserve_reply: Final = msgspec.msgpack.Decoder(ReserveReply).decode
+decode_await_unlock: Final = msgspec.msgpack.Decoder(AwaitUnlockRequest).decode
+decode_await_unlock_reply: Final = msgspec.msgpack.Decoder(AwaitUnlockReply).decode

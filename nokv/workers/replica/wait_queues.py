@@ -1,0 +1,320 @@
+"""The queues in which clients wait at a region's leader for contended keys. Without queues, concurrent transactions
+abort each other again and again, and a client that waits for a lock has to poll.
+
+A call that has lost a conflict *reserves* its keys before the next attempt. The priority of a reservation is the first
+timestamp of the call, so all regions serve the calls in the same order, and no calls wait for each other in a cycle.
+
+- A reservation is granted when it is the oldest on all its keys and the keys have no locks. An older reservation goes
+  ahead of a granted one (wound-wait).
+- A write that began after the oldest reservation of one of its keys is refused, so that its caller queues too.
+- Older clients and transactions with a single attempt do not queue, but repeat the refused write. The repeated write is
+  admitted, and so are further writes of the connection. Otherwise a queue that never empties would exclude them.
+- The queues exist only in the leader's memory and are dropped when the leadership or the region changes. Isolation
+  depends only on the checks of nokv.mvcc.
+"""
+
+from bisect import insort
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from nokv.mvcc.key_state import read_lock
+from nokv.proto import errors
+from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
+from nokv.proto.ids import RegionId, Term, Ts
+from nokv.proto.region import RegionEpoch
+from nokv.proto.reservations import (
+    RESERVED,
+    AwaitUnlockReply,
+    AwaitUnlockRequest,
+    ReserveReply,
+    ReserveRequest,
+    decode_await_unlock,
+    decode_reserve,
+)
+from nokv.storage.engine import Engine
+from nokv.workers.effects import Effects
+from nokv.workers.region_changes.requests import arrival_fault, refuse
+from nokv.workers.replica.replica import Replica
+
+WAITING_MAX: Final = 4096
+"""Reservations and waits for locks in one region. Each takes about 500 bytes plus its keys."""
+REFUSED_MAX: Final = 1024
+"""Refused writes that a region remembers, to recognise their repetitions."""
+EXEMPT_MS: Final = 1000
+"""How long the writes of a connection are admitted after it has repeated a refused write."""
+LOCK_REPORT_MS: Final = 50
+"""A lock that delays the oldest reservation for this long is reported to the caller, because its owner may be dead."""
+EXPIRY_CHECK_MS: Final = 25
+"""Shortest interval between two checks of all deadlines. An idle worker checks them once in each tick."""
+
+
+class _Request:
+    """A request that waits for its reply until `due_ms`."""
+
+    __slots__ = ("address", "due_ms", "request_id")
+
+    def __init__(self, address: bytes, frame: Frame, wait_ms: int, now_ms: int) -> None:
+        self.address: Final = address
+        self.request_id: Final = frame.request_id
+        self.due_ms: Final = now_ms + min(wait_ms, frame.deadline_ms)
+
+
+class _Reservation:
+    """The position of one call in the queues of its keys."""
+
+    __slots__ = ("contended", "expires_ms", "hold_ms", "keys", "lock_met_ms", "priority", "request", "trace")
+
+    def __init__(self, request: _Request, body: ReserveRequest, trace: int, contended: tuple[bytes, ...]) -> None:
+        self.priority: Final = body.priority
+        self.keys: Final = tuple(dict.fromkeys(body.keys))
+        self.hold_ms: Final = body.hold_ms
+        self.trace: Final = trace
+        self.contended: Final = contended
+        self.request: _Request | None = request
+        """None after the reply."""
+        self.expires_ms = request.due_ms
+        """Before the reply: the end of the wait. After the reply: the end of the reservation."""
+        self.lock_met_ms = 0
+
+
+class _RegionQueues:
+    """The queues of one region during one term and epoch of its leader."""
+
+    def __init__(self, replica: Replica, engine: Engine) -> None:
+        self._replica: Final = replica
+        self._engine: Final = engine
+        self._term: Final[Term] = replica.term
+        self._epoch: Final[RegionEpoch] = replica.region.epoch
+
+        self._reservations: Final[dict[Ts, _Reservation]] = {}
+        self._queues: Final[dict[bytes, list[Ts]]] = {}  # key -> ascending priorities
+        self._writes: Final[dict[tuple[bytes, int], _Reservation]] = {}  # unanswered writes of holders
+        self._lock_waits: list[tuple[_Request, AwaitUnlockRequest]] = []
+        self._refused: Final[dict[tuple[bytes, int, bytes, int], None]] = {}
+        self._exempt_until_ms: Final[dict[bytes, int]] = {}
+
+        self._applied = replica.applied
+        self._has_requests = False
+        self._check_ms = 0
+
+    def __len__(self) -> int:
+        return len(self._reservations) + len(self._lock_waits)
+
+    def is_current(self, replica: Replica | None) -> bool:
+        """Whether `replica`, which the worker has now, still leads the same region in the same term."""
+        own = self._replica
+        return replica is own and own.leads and own.term == self._term and own.region.epoch == self._epoch
+
+    # ---- requests ----------------------------------------------------------------------------------------------------
+
+    def reserve(self, request: _Request, body: ReserveRequest, trace: int, effects: Effects) -> None:
+        """Add, replace or release the reservation of a call."""
+        self._has_requests = True
+        self._exempt_until_ms.pop(request.address, None)
+        previous = self._reservations.get(body.priority)
+        if previous is not None:
+            if previous.request is not None:
+                self._reply(previous.request, ReserveReply(False), effects)
+            self._remove(previous)
+        if not body.keys:
+            self._reply(request, ReserveReply(False), effects)
+            return
+        contended = tuple([key for key in body.keys if key in self._queues])
+        reservation = self._reservations[body.priority] = _Reservation(request, body, trace, contended)
+        for key in reservation.keys:
+            insort(self._queues.setdefault(key, []), body.priority)
+
+    def await_unlock(self, request: _Request, body: AwaitUnlockRequest) -> None:
+        """Add a request that waits for the end of a lock."""
+        self._has_requests = True
+        self._lock_waits.append((request, body))
+
+    def blocked_key(self, address: bytes, frame: Frame, keys: tuple[bytes, ...], start_ts: Ts, now_ms: int) -> bytes:
+        """The key for which a write must be refused. b"": the write is admitted."""
+        own: _Reservation | None = None
+        for key in keys:
+            queue = self._queues.get(key)
+            if queue is None:
+                continue
+            oldest = self._reservations[queue[0]]
+            if oldest.trace == frame.trace:
+                own = oldest
+            elif oldest.priority < start_ts and not self._is_exempt(address, frame.trace, keys, now_ms):
+                return key
+        if own is not None and own.request is None:
+            self._writes[address, frame.request_id] = own
+        return b""
+
+    def _is_exempt(self, address: bytes, trace: int, keys: tuple[bytes, ...], now_ms: int) -> bool:
+        """Whether the connection does not queue. If not, the write is remembered as refused."""
+        if now_ms < self._exempt_until_ms.get(address, 0):
+            return True
+        write = (address, trace, keys[0], len(keys))
+        if write in self._refused:
+            del self._refused[write]
+            self._exempt_until_ms[address] = now_ms + EXEMPT_MS
+            return True
+        self._refused[write] = None
+        if len(self._refused) > REFUSED_MAX:
+            del self._refused[next(iter(self._refused))]
+        return False
+
+    # ---- each pass ---------------------------------------------------------------------------------------------------
+
+    def step(self, effects: Effects, now_ms: int) -> None:
+        """Answer the requests whose keys are free, and those whose time has passed."""
+        is_due = now_ms >= self._check_ms
+        if not is_due and not self._has_requests and self._applied == self._replica.applied:
+            return
+        self._applied, self._has_requests = self._replica.applied, False
+        for write in [write for write in self._writes if write not in effects.pending]:
+            self._remove(self._writes.pop(write))
+        if is_due:
+            self._check_ms = now_ms + EXPIRY_CHECK_MS
+            self._expire(effects, now_ms)
+        while self._grant(effects, now_ms):
+            pass
+        if self._lock_waits:
+            self._answer_lock_waits(effects, now_ms)
+
+    def _expire(self, effects: Effects, now_ms: int) -> None:
+        for reservation in [one for one in self._reservations.values() if one.expires_ms <= now_ms]:
+            if reservation.request is None:
+                self._remove(reservation)
+            else:
+                self._answer(reservation, ReserveReply(False, reservation.contended), effects, now_ms)
+        for address in [address for address, until_ms in self._exempt_until_ms.items() if until_ms <= now_ms]:
+            del self._exempt_until_ms[address]
+
+    def _grant(self, effects: Effects, now_ms: int) -> bool:
+        """Answer the reservations that are the oldest on all their keys. Returns whether a queue has advanced."""
+        count = len(self._reservations)
+        for priority in dict.fromkeys([queue[0] for queue in self._queues.values()]):
+            reservation = self._reservations[priority]
+            if reservation.request is None or any(self._queues[key][0] != priority for key in reservation.keys):
+                continue
+            lock = self._first_lock(reservation.keys)
+            if lock is not None:
+                reservation.lock_met_ms = reservation.lock_met_ms or now_ms
+                if now_ms < reservation.lock_met_ms + LOCK_REPORT_MS:
+                    continue
+            self._answer(reservation, ReserveReply(lock is None, reservation.contended, lock), effects, now_ms)
+        return len(self._reservations) < count
+
+    def _answer_lock_waits(self, effects: Effects, now_ms: int) -> None:
+        locks = {key: read_lock(self._engine, key) for key in dict.fromkeys([body.key for _, body in self._lock_waits])}
+        left = []
+        for request, body in self._lock_waits:
+            lock = locks[body.key]
+            unlocked = lock is None or lock.start_ts != body.lock_ts
+            if unlocked or request.due_ms <= now_ms:
+                self._reply(request, AwaitUnlockReply(unlocked), effects)
+            else:
+                left.append((request, body))
+        self._lock_waits = left
+
+    def end(self, effects: Effects) -> None:
+        """Answer all waiting requests, because the queues are dropped."""
+        for reservation in self._reservations.values():
+            if reservation.request is not None:
+                self._reply(reservation.request, ReserveReply(False, reservation.contended), effects)
+        for request, _ in self._lock_waits:
+            self._reply(request, AwaitUnlockReply(False), effects)
+
+    def _first_lock(self, keys: Sequence[bytes]) -> errors.KeyIsLocked | None:
+        for key in keys:
+            lock = read_lock(self._engine, key)
+            if lock is not None:
+                return lock
+        return None
+
+    def _answer(self, reservation: _Reservation, reply: ReserveReply, effects: Effects, now_ms: int) -> None:
+        assert reservation.request is not None
+        self._reply(reservation.request, reply, effects)
+        reservation.request, reservation.expires_ms = None, now_ms + reservation.hold_ms
+        if not reservation.hold_ms:
+            self._remove(reservation)
+
+    def _remove(self, reservation: _Reservation) -> None:
+        if self._reservations.get(reservation.priority) is not reservation:
+            return  # it has expired or was replaced while its write was in progress
+        del self._reservations[reservation.priority]
+        for key in reservation.keys:
+            queue = self._queues[key]
+            queue.remove(reservation.priority)
+            if not queue:
+                del self._queues[key]
+
+    def _reply(self, request: _Request, reply: msgspec.Struct, effects: Effects) -> None:
+        frame = encode(Kind.OK, request.request_id, self._replica.region_id, encode_body(reply))
+        effects.refuse(request.address, frame)
+
+
+class WaitQueues:
+    """The queues of all regions that one worker leads. Times are monotonic milliseconds."""
+
+    def __init__(self, engine: Engine, replicas: Mapping[RegionId, Replica]) -> None:
+        self._engine: Final = engine
+        self._replicas: Final = replicas
+        self.regions: Final[dict[RegionId, _RegionQueues]] = {}
+        """The regions with a reservation or a wait. Empty in a worker without contention."""
+
+    def request(self, address: bytes, frame: Frame, effects: Effects, now_ms: int) -> None:
+        """Handle a KV_RESERVE or KV_AWAIT_UNLOCK request of a client."""
+        body: ReserveRequest | AwaitUnlockRequest
+        try:
+            body = decode_reserve(frame.body) if frame.kind == Kind.KV_RESERVE else decode_await_unlock(frame.body)
+        except DECODE_ERRORS as error:
+            refuse(address, frame, errors.MalformedFrame(str(error)), effects)
+            return
+        region_id = RegionId(frame.region_id)
+        replica = self._replicas.get(region_id)
+        refusal = arrival_fault(address, frame, effects) or self._refusal(region_id, body, replica)
+        if refusal is not None:
+            refuse(address, frame, refusal, effects)
+            return
+        assert replica is not None
+        queues = self.regions.get(region_id)
+        if queues is None or not queues.is_current(replica):
+            if queues is not None:
+                queues.end(effects)
+            queues = self.regions[region_id] = _RegionQueues(replica, self._engine)
+        request = _Request(address, frame, body.wait_ms, now_ms)
+        if isinstance(body, ReserveRequest):
+            queues.reserve(request, body, frame.trace, effects)
+        else:
+            queues.await_unlock(request, body)
+
+    def _refusal(
+        self, region_id: RegionId, body: ReserveRequest | AwaitUnlockRequest, replica: Replica | None
+    ) -> errors.ErrorDetail | None:
+        if replica is None:
+            return errors.EpochNotMatch(region_id)
+        keys = body.keys if isinstance(body, ReserveRequest) else (body.key,)
+        if body.epoch != replica.region.epoch or not all(map(replica.region.covers, keys)):
+            return errors.EpochNotMatch(region_id, (replica.region,))
+        if not replica.leads:
+            return replica.not_leader()
+        if keys and len(self.regions.get(region_id, ())) >= WAITING_MAX:
+            return errors.ServerIsBusy("requests that wait for keys")
+        return None
+
+    def write_refusal(
+        self, address: bytes, frame: Frame, keys: tuple[bytes, ...], start_ts: Ts, now_ms: int
+    ) -> errors.ServerIsBusy | None:
+        """The refusal for a request that begins a write of a reserved key, or None if the write is admitted."""
+        queues = self.regions.get(RegionId(frame.region_id))
+        key = b"" if queues is None else queues.blocked_key(address, frame, keys, start_ts, now_ms)
+        return errors.ServerIsBusy(RESERVED, 0, key) if key else None
+
+    def step(self, effects: Effects, now_ms: int) -> None:
+        """Answer the requests that need not wait any longer. REQUIRES: no checkpoint uses the engine."""
+        for region_id, queues in tuple(self.regions.items()):
+            is_current = queues.is_current(self._replicas.get(region_id))
+            if is_current:
+                queues.step(effects, now_ms)
+            if not is_current or not len(queues):
+                queues.end(effects)
+                del self.regions[region_id]

@@ -1,0 +1,140 @@
+"""`python ops/bench/contention.py`: measures many client processes that write the same four keys in four regions.
+
+The program starts a cluster with default settings. For `put_many` and for a transaction that reads and increments the
+keys, it alternates between one process and each number of `--processes`, and prints the median of `--rounds` rounds.
+
+Exit code 0 if no call fails, the total rate is at least `--rate-ratio` times that of one process, and the slowest
+process commits at least `--fairness` times as often as the fastest; else 3.
+"""
+
+import argparse
+import multiprocessing
+import random
+import statistics
+import sys
+import time
+from collections.abc import Callable
+from multiprocessing.queues import Queue
+from multiprocessing.synchronize import Barrier
+from typing import Final, NamedTuple
+
+import nokv
+from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
+from nokv.testing.cluster import LocalCluster
+
+REGIONS: Final = 4
+WARM_UP_S: Final = 1.0
+"""Calls of this time are not counted for the rate, because the processes do not start at the same moment."""
+
+
+class Result(NamedTuple):
+    """The calls of one process."""
+
+    commits: int
+    failures: int
+    slowest_s: float
+
+
+class Round(NamedTuple):
+    """The calls of all processes."""
+
+    per_s: float
+    fairness: float
+    failures: int
+    slowest_s: float
+
+
+def put_many(db: nokv.Client, keys: list[bytes]) -> None:
+    """Write the keys without reading them."""
+    db.put_many(dict.fromkeys(keys, b"0"))
+
+
+@nokv.transactional
+def increment(tx: nokv.Txn, keys: list[bytes]) -> None:
+    """Read each key, and write it with the next number."""
+    for key in keys:
+        tx.put(key, b"%d" % (int(tx.get(key, b"0")) + 1))
+
+
+CALLS: Final[dict[str, Callable[[nokv.Client, list[bytes]], None]]] = {"put_many": put_many, "increment": increment}
+
+
+def work(url: str, call: str, keys: list[bytes], seconds: float, start: Barrier, results: "Queue[Result]") -> None:
+    """The main function of a client process. Each call has the keys in another order."""
+    order = random.Random()
+    commits, failures, slowest_s = 0, 0, 0.0
+    with nokv.Client(url) as db:
+        db.connect()
+        start.wait()
+        counts_from = time.monotonic() + WARM_UP_S
+        while (began := time.monotonic()) < counts_from + seconds:
+            try:
+                CALLS[call](db, order.sample(keys, len(keys)))
+            except nokv.NokvError:
+                failures += 1
+                continue
+            ended = time.monotonic()
+            commits += counts_from <= ended < counts_from + seconds
+            slowest_s = max(slowest_s, ended - began)
+    results.put(Result(commits, failures, slowest_s))
+
+
+def measure(url: str, call: str, keys: list[bytes], processes: int, seconds: float) -> Round:
+    """Run one round."""
+    context = multiprocessing.get_context("fork")
+    start, queue = context.Barrier(processes), context.Queue()
+    clients = [context.Process(target=work, args=(url, call, keys, seconds, start, queue)) for _ in range(processes)]
+    for client in clients:
+        client.start()
+    results: list[Result] = [queue.get(timeout=seconds + 120) for _ in clients]
+    for client in clients:
+        client.join()
+    commits = [result.commits for result in results]
+    return Round(
+        sum(commits) / seconds,
+        min(commits) / max(1, *commits),
+        sum(result.failures for result in results),
+        max(result.slowest_s for result in results),
+    )
+
+
+def compare(url: str, call: str, keys: list[bytes], options: argparse.Namespace) -> bool:
+    """Measure one kind of call, and print a line for each number of processes. Returns whether all limits hold."""
+    rounds: dict[int, list[Round]] = {processes: [] for processes in (1, *options.processes)}
+    for _ in range(options.rounds):
+        for processes, results in rounds.items():
+            results.append(measure(url, call, keys, processes, options.seconds))
+    holds = True
+    for processes, results in rounds.items():
+        ratio = statistics.median(one.per_s / alone.per_s for one, alone in zip(results, rounds[1], strict=True))
+        fairness, failures = min(one.fairness for one in results), sum(one.failures for one in results)
+        print(
+            f"{call:9} {processes:3} processes: {statistics.median(one.per_s for one in results):5.0f} calls/s, "
+            f"{ratio:.2f} times one process; slowest / fastest process {fairness:.2f}; {failures} failed; "
+            f"slowest call {max(one.slowest_s for one in results):.2f} s",
+            flush=True,
+        )
+        holds &= not failures and ratio >= options.rate_ratio and fairness >= options.fairness
+    return holds
+
+
+def main() -> int:
+    """Run the command."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--processes", type=int, nargs="+", default=[16, 64])
+    parser.add_argument("--calls", nargs="+", choices=list(CALLS), default=list(CALLS))
+    parser.add_argument("--nodes", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=5.0, help="length of a round")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rate-ratio", type=float, default=0.7)
+    parser.add_argument("--fairness", type=float, default=0.25)
+    options = parser.parse_args()
+    with LocalCluster(nodes=options.nodes, workers=1, regions=REGIONS) as cluster:
+        with nokv.Client(cluster.url) as db:
+            keys = [route.region.start + b"hot" for route in db.cluster.regions()]
+        holds = [compare(cluster.url, call, keys, options) for call in options.calls]
+    return EXIT_FINE if all(holds) else EXIT_DEGRADED
+
+
+if __name__ == "__main__":
+    sys.exit(main())

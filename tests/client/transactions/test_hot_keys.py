@@ -1,0 +1,62 @@
+"""A call reserves keys before its first attempt only if the last calls of its function have waited for these keys."""
+
+from functools import partial, wraps
+
+from nokv.client.transactions.contention import MANY_KEYS, HotKeys, Reservation, identity_of
+from nokv.proto.ids import Ts
+from nokv.proto.reservations import RESERVED_KEYS_MAX
+
+
+def waited(*keys: bytes) -> Reservation:
+    reservation = Reservation(keys)
+    reservation.contended.update(keys)
+    return reservation
+
+
+def test_only_keys_that_two_calls_have_waited_for_are_predicted() -> None:
+    hot = HotKeys()
+    hot.record("f", waited(b"stock", b"order1"), {b"stock", b"order1"})
+    assert hot.predict("f") is None
+
+    hot.record("f", waited(b"stock", b"order2"), {b"stock", b"order2"})
+
+    assert hot.predict("f").keys == (b"stock",)
+    assert hot.predict("g") is None
+
+
+def test_a_call_without_a_wait_or_with_other_keys_ends_the_prediction() -> None:
+    for reservation, written in ((Reservation([b"k"]), {b"k"}), (waited(b"k"), {b"other"}), (None, {b"k"})):
+        hot = HotKeys()
+        hot.record("f", waited(b"k"), {b"k"})
+        hot.record("f", waited(b"k"), {b"k"})
+
+        hot.record("f", reservation, written)
+
+        assert hot.predict("f") is None
+
+
+def test_a_write_of_given_keys_reserves_only_those_that_are_hot() -> None:
+    hot = HotKeys()
+    hot.record(MANY_KEYS, waited(b"a", b"b"), {b"a", b"b"})
+
+    assert hot.predict_for({b"b", b"c"}).keys == (b"b",)
+    assert hot.predict_for({b"c"}) is None
+
+
+def test_a_reservation_keeps_its_age_and_the_keys_of_its_conflicts() -> None:
+    reservation, written = Reservation(), [b"%04d" % at for at in range(1000)]
+
+    reservation.add_conflict(b"0900", written, Ts(16), 0.1)
+    reservation.add_conflict(b"0800", written, Ts(32), 0.1)
+
+    assert reservation.priority == 16
+    assert reservation.keys[:2] == (b"0800", b"0900")
+    assert len(reservation.keys) == RESERVED_KEYS_MAX
+
+
+def test_closures_partials_and_wrappers_have_the_identity_of_their_function() -> None:
+    def make(amount):
+        return lambda tx: amount
+
+    assert identity_of(make(1)) == identity_of(partial(make(2))) == identity_of(wraps(make(3))(lambda tx: 0))
+    assert identity_of(make(1)) != identity_of(make)

@@ -1,0 +1,182 @@
+"""Leaders serve reservations of contended keys in the order of their age, and tell waiting clients when a lock ends."""
+
+import msgspec
+import pytest
+
+from nokv.proto import errors, kv
+from nokv.proto.frame import HEADER, HEADER_BYTES, Kind
+from nokv.proto.ids import StoreId, Ts
+from nokv.proto.region import FIRST_EPOCH, RegionEpoch
+from nokv.proto.reservations import (
+    RESERVED_KEYS_MAX,
+    AwaitUnlockRequest,
+    ReserveReply,
+    ReserveRequest,
+    decode_await_unlock_reply,
+    decode_reserve_reply,
+    reserved_key,
+)
+from tests.server.workers.cluster import Answer, Cluster
+
+Token = tuple[bytes, int]
+
+
+def send(cluster: Cluster, kind: Kind, body: msgspec.Struct, trace: int, client: bytes = b"Cx") -> Token:
+    leader = cluster.leader()
+    token = cluster.send(leader, kind, body, client=client)
+    inbox = cluster.stores[StoreId(leader)].inbox
+    address, frame = inbox.pop()
+    fields = list(HEADER.unpack_from(frame))
+    fields[3] = trace
+    inbox.append((address, HEADER.pack(*fields) + frame[HEADER_BYTES:]))
+    return token
+
+
+def reserve(cluster: Cluster, priority: Ts, *keys: bytes, trace: int = 0, hold_ms: int = 3000) -> Token:
+    return send(cluster, Kind.KV_RESERVE, ReserveRequest(FIRST_EPOCH, keys, priority, 500, hold_ms), trace)
+
+
+def reply(cluster: Cluster, token: Token) -> ReserveReply:
+    return decode_reserve_reply(cluster.answer(token).frame.body)
+
+
+def waits(cluster: Cluster, token: Token) -> bool:
+    cluster.run(30)
+    return token not in cluster.answers
+
+
+def put(cluster: Cluster, key: bytes, *, trace: int, start_ts: int = 0, client: bytes = b"Cy") -> Answer:
+    mutation = kv.Mutation(kv.MutationOp.PUT, key, b"v")
+    request = kv.OnePhaseRequest(FIRST_EPOCH, (mutation,), Ts(start_ts) or cluster.timestamp(), blind=True)
+    return cluster.answer(send(cluster, Kind.KV_ONE_PHASE, request, trace, client))
+
+
+def lock(cluster: Cluster, key: bytes) -> Ts:
+    start_ts = cluster.timestamp()
+    request = kv.PrewriteRequest(FIRST_EPOCH, (kv.Mutation(kv.MutationOp.PUT, key, b"v"),), key, start_ts, 3000)
+    assert not cluster.answer(send(cluster, Kind.KV_PREWRITE, request, 0)).refused
+    return start_ts
+
+
+def unlock(cluster: Cluster, key: bytes, start_ts: Ts) -> None:
+    cluster.answer(send(cluster, Kind.KV_BATCH_ROLLBACK, kv.BatchRollbackRequest(FIRST_EPOCH, (key,), start_ts), 0))
+
+
+def test_reservations_are_granted_one_at_a_time_by_age_and_end_with_the_write() -> None:
+    cluster = Cluster()
+    first, second, third = (cluster.timestamp() for _ in range(3))
+    assert reply(cluster, reserve(cluster, first, b"a", b"b", trace=1)) == ReserveReply(True)
+    last = reserve(cluster, third, b"b", trace=3)
+    middle = reserve(cluster, second, b"b", b"c", trace=2)
+    assert waits(cluster, middle)
+
+    assert not put(cluster, b"a", trace=1).refused
+
+    assert reply(cluster, middle) == ReserveReply(True, (b"b",))
+    assert waits(cluster, last)
+
+
+def test_an_older_reservation_goes_ahead_of_a_granted_one() -> None:
+    cluster = Cluster()
+    older, younger = cluster.timestamp(), cluster.timestamp()
+    assert reply(cluster, reserve(cluster, younger, b"k", trace=2)).granted
+
+    assert reply(cluster, reserve(cluster, older, b"k", trace=1)).granted
+
+    assert reserved_key(put(cluster, b"k", trace=2).detail) == b"k"
+    assert not put(cluster, b"k", trace=1).refused
+
+
+def test_only_younger_writes_of_a_reserved_key_are_refused() -> None:
+    cluster = Cluster()
+    before = cluster.timestamp()
+    reply(cluster, reserve(cluster, cluster.timestamp(), b"k", trace=1))
+
+    assert reserved_key(put(cluster, b"k", trace=2).detail) == b"k"
+    assert not put(cluster, b"other", trace=3).refused
+    assert not put(cluster, b"k", trace=4, start_ts=before).refused
+
+
+def test_a_connection_that_repeats_a_refused_write_is_admitted_for_a_second() -> None:
+    cluster = Cluster()
+    reply(cluster, reserve(cluster, cluster.timestamp(), b"k", trace=1))
+    assert put(cluster, b"k", trace=2).refused
+
+    assert not put(cluster, b"k", trace=2).refused
+    assert not put(cluster, b"k", trace=3).refused
+    assert put(cluster, b"k", trace=4, client=b"Cz").refused
+    cluster.run(1100)
+    assert put(cluster, b"k", trace=5).refused
+
+
+def test_callers_that_hold_nothing_continue_together() -> None:
+    cluster = Cluster()
+    holder = cluster.timestamp()
+    reply(cluster, reserve(cluster, holder, b"k"))
+    waiting = [reserve(cluster, cluster.timestamp(), b"k", hold_ms=0) for _ in range(3)]
+    assert all(waits(cluster, token) for token in waiting)
+
+    reply(cluster, reserve(cluster, holder))
+
+    assert all(reply(cluster, token).granted for token in waiting)
+    assert not cluster.core(cluster.leader()).wait_queues.regions
+
+
+def test_the_reservation_of_a_dead_client_expires() -> None:
+    cluster = Cluster()
+    reply(cluster, reserve(cluster, cluster.timestamp(), b"k", hold_ms=200))
+    following = reserve(cluster, cluster.timestamp(), b"k")
+
+    assert waits(cluster, following)
+    assert reply(cluster, following).granted
+
+
+def test_a_reservation_keeps_its_position_after_a_wait_without_success() -> None:
+    cluster = Cluster()
+    holder, patient, late = (cluster.timestamp() for _ in range(3))
+    reply(cluster, reserve(cluster, holder, b"k"))
+    assert not reply(cluster, reserve(cluster, patient, b"k")).granted
+
+    reply(cluster, reserve(cluster, holder))
+
+    assert waits(cluster, reserve(cluster, late, b"k"))
+    assert reply(cluster, reserve(cluster, patient, b"k")).granted
+
+
+def test_a_lock_delays_a_reservation_and_is_reported_if_it_stays() -> None:
+    cluster = Cluster()
+    start_ts, priority = lock(cluster, b"k"), cluster.timestamp()
+
+    found = reply(cluster, reserve(cluster, priority, b"k"))
+    unlock(cluster, b"k", start_ts)
+
+    assert not found.granted
+    assert found.lock is not None and found.lock.start_ts == start_ts
+    assert reply(cluster, reserve(cluster, priority, b"k")).granted
+
+
+@pytest.mark.parametrize("ends", [True, False])
+def test_a_wait_for_a_lock_ends_with_the_lock_or_with_its_time(ends: bool) -> None:
+    cluster = Cluster()
+    start_ts = lock(cluster, b"k")
+    token = send(cluster, Kind.KV_AWAIT_UNLOCK, AwaitUnlockRequest(FIRST_EPOCH, b"k", start_ts, 500), 0)
+    assert waits(cluster, token)
+
+    if ends:
+        unlock(cluster, b"k", start_ts)
+
+    assert decode_await_unlock_reply(cluster.answer(token).frame.body).unlocked is ends
+
+
+@pytest.mark.parametrize(
+    ("request_", "refusal"),
+    [
+        (ReserveRequest(RegionEpoch(9, 9), (b"k",), Ts(16), 0, 0), errors.EpochNotMatch),
+        (ReserveRequest(FIRST_EPOCH, (b"",), Ts(16), 0, 0), errors.MalformedFrame),
+        (ReserveRequest(FIRST_EPOCH, (b"k",) * (RESERVED_KEYS_MAX + 1), Ts(16), 0, 0), errors.MalformedFrame),
+        (ReserveRequest(FIRST_EPOCH, (b"k",), Ts(16), 0, 10**9), errors.MalformedFrame),
+    ],
+)
+def test_invalid_reservations_are_refused(request_: ReserveRequest, refusal: type) -> None:
+    cluster = Cluster()
+    assert isinstance(cluster.answer(send(cluster, Kind.KV_RESERVE, request_, 0)).detail, refusal)

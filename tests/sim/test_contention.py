@@ -1,0 +1,144 @@
+"""Clients that use the same keys all make progress. Real clients and nodes run on virtual time."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+import nokv
+from tests.sim.environment.loop import US_PER_S
+from tests.sim.environment.network import FIRST_CLIENT
+from tests.sim.runner import Job, one
+from tests.sim.world import World, calm
+
+Call = Callable[[nokv.AsyncClient], Awaitable[object]]
+
+
+def run(scenario: Callable[[World, list[bytes]], Awaitable[None]]) -> None:
+    """Run a scenario on one node with three regions. The scenario gets one key of each region."""
+    world = calm(regions=3)
+    world.cluster.start()
+    try:
+        world.loop.run_for(2 * US_PER_S)
+        keys = [region.start + b"hot" for region in world.cluster.regions]
+        world.loop.run_until_complete(scenario(world, keys), within_us=30 * US_PER_S)
+    finally:
+        world.loop.end()
+
+
+async def increment(tx: nokv.AsyncTxn, keys: list[bytes], think_s: float = 0.0) -> None:
+    found = await tx.get_many(keys)
+    await asyncio.sleep(think_s)
+    await tx.put_many({key: b"%d" % (int(found.get(key, b"0")) + 1) for key in keys})
+
+
+async def repeat(world: World, seat: int, call: Call, seconds: float) -> list[float]:
+    """The durations of calls that follow each other for some time."""
+    now, times = world.loop.time, list[float]()
+    async with world.clients.connect(seat) as db:
+        until = now() + seconds
+        while (began := now()) < until:
+            await call(db)
+            times.append(now() - began)
+    return times
+
+
+@pytest.mark.parametrize("reads", [False, True], ids=["put_many", "increment"])
+def test_many_writers_of_the_same_keys_share_the_rate_of_one_writer(reads: bool) -> None:
+    async def scenario(world: World, keys: list[bytes]) -> None:
+        def call(db: nokv.AsyncClient) -> Awaitable[None]:
+            return db.run(increment, keys) if reads else db.put_many(dict.fromkeys(keys, b"0"))
+
+        alone = len(await repeat(world, 0, call, 0.3)) / 0.3
+        each = [len(times) for times in await asyncio.gather(*(repeat(world, at, call, 1.0) for at in range(8)))]
+
+        assert sum(each) > 0.7 * alone
+        assert min(each) > max(each) / 2
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("name", ["get", "put", "add", "delete_range"])
+def test_a_call_for_one_key_is_not_starved_by_a_writer_of_several_regions(name: str) -> None:
+    async def scenario(world: World, keys: list[bytes]) -> None:
+        calls: dict[str, Call] = {
+            "get": lambda db: db.get(keys[1]),
+            "put": lambda db: db.put(keys[1], b"1"),
+            "add": lambda db: db.add(keys[1]),
+            "delete_range": lambda db: db.delete_range(prefix=keys[1]),
+        }
+        writes, times = await asyncio.gather(
+            repeat(world, 0, lambda db: db.put_many(dict.fromkeys(keys, b"0")), 0.5), repeat(world, 1, calls[name], 0.5)
+        )
+
+        assert max(times) < 0.1
+        assert max(writes) < 0.1
+
+    run(scenario)
+
+
+def test_a_slow_transaction_commits_beside_fast_writers_of_its_key() -> None:
+    async def scenario(world: World, keys: list[bytes]) -> None:
+        slow, *fast = await asyncio.gather(
+            repeat(world, 0, lambda db: db.run(increment, keys[:1], 0.1), 0.5),
+            repeat(world, 1, lambda db: db.add(keys[0]), 0.5),
+            repeat(world, 2, lambda db: db.run(increment, keys[:1]), 0.5),
+        )
+
+        assert max(slow) < 0.35
+        async with world.clients.connect(0) as db:
+            assert await db.get(keys[0]) == b"%d" % sum(map(len, (slow, *fast)))
+
+    run(scenario)
+
+
+async def hold(world: World, db: nokv.AsyncClient, key: bytes, second_attempt: Callable[[], Awaitable[Any]]) -> None:
+    """Lose a conflict, and then await `second_attempt` with a reservation of the key."""
+    async with world.clients.connect(9) as other:
+        async for attempt in db.attempts():
+            async with attempt as tx:
+                await tx.put(key, b"mine")
+                await (other.put(key, b"other") if tx.attempt == 1 else second_attempt())
+
+
+@pytest.mark.parametrize(("end", "within_s"), [("cancelled", 0.02), ("killed", 0.5)])
+def test_other_writers_continue_after_the_holder_of_a_reservation_has_ended(end: str, within_s: float) -> None:
+    async def scenario(world: World, keys: list[bytes]) -> None:
+        async with world.clients.connect(0) as db, world.clients.connect(1) as writer:
+            holder = asyncio.ensure_future(hold(world, db, keys[0], lambda: asyncio.sleep(60)))
+            await asyncio.sleep(0.05)
+            put = asyncio.ensure_future(writer.put(keys[0], b"next"))
+            await asyncio.sleep(0.05)
+            assert not put.done()
+
+            if end == "killed":
+                world.cluster.net.silence(FIRST_CLIENT)
+            else:
+                holder.cancel()
+
+            await asyncio.wait_for(put, within_s)
+            holder.cancel()
+
+    run(scenario)
+
+
+def test_a_write_inside_a_transaction_does_not_wait_for_its_reservation() -> None:
+    async def scenario(world: World, keys: list[bytes]) -> None:
+        async with world.clients.connect(0) as db:
+            writes = [db.put(keys[0], b"inside"), asyncio.sleep(0)]
+            began = world.loop.time()
+
+            await hold(world, db, keys[0], lambda: writes.pop(0))
+
+            assert world.loop.time() - began < 0.1
+            assert await db.get(keys[0]) == b"mine"
+
+    run(scenario)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_every_client_of_hot_keys_makes_progress_after_random_faults(seed: int) -> None:
+    report = one(seed, Job("contention", seconds=6))
+    assert not report.failure, report.failure

@@ -3,6 +3,7 @@ the same seeds, so that only the commit itself can cause a failure. New seeds fi
 
 - One lane runs real processes, and the other lanes run simulations and random tests.
 - Each lane alternates between kinds of tests, so that a short run does some of each.
+- The newest Python and the oldest dependencies are tested once. These runs are skipped if they are not available.
 - No command starts after the time of the run is over.
 - A failure prints the command that repeats it.
 """
@@ -21,6 +22,8 @@ from pathlib import Path
 from random import Random
 
 from msgspec import Struct
+
+from tests.other_versions import SKIPPED
 
 ROOT = Path(__file__).parents[1]
 SEED_MAX = 1_000_000_000
@@ -45,7 +48,8 @@ class Outcome(Struct, frozen=True):
 
     kind: str
     command: Command
-    passed: bool
+    passed: bool | None
+    """None: the command was skipped."""
 
 
 # ---- kinds of work --------------------------------------------------------------------------------------------------
@@ -120,6 +124,12 @@ def long_tests(rng: Random) -> Iterator[Command]:
         yield ".venv/bin/pytest", "-q", *names
 
 
+def other_versions(_rng: Random) -> Iterator[Command]:
+    """Run a part of the tests with the newest Python, and with the oldest dependencies."""
+    for variant in ("newest", "oldest"):
+        yield ".venv/bin/python", "-m", "tests.other_versions", variant
+
+
 def tests_marked(expression: str) -> list[list[str]]:
     """The names of the tests whose marks match an expression of pytest, grouped by file."""
     command = (".venv/bin/pytest", "-q", "--collect-only", "-m", expression)
@@ -141,7 +151,7 @@ COMPUTING: Mapping[str, Kind] = {
     "properties": properties,
     "long computations": long_computations,
 }
-WITH_PROCESSES: Mapping[str, Kind] = {"chaos": chaos, "long tests": long_tests}
+WITH_PROCESSES: Mapping[str, Kind] = {"chaos": chaos, "long tests": long_tests, "other versions": other_versions}
 
 
 # ---- running --------------------------------------------------------------------------------------------------------
@@ -162,8 +172,9 @@ def run_lane(kinds: Mapping[str, Kind], rng: Random, until: float) -> list[Outco
     return outcomes
 
 
-def run(kind: str, command: Command) -> bool:
-    """Run a command and print one line about it. If the command fails, print its output and how to repeat it."""
+def run(kind: str, command: Command) -> bool | None:
+    """Run a command and print one line about it. If the command fails, print its output and how to repeat it. Returns
+    whether it passed, or None if it was skipped."""
     began = time.monotonic()
     try:
         done = subprocess.run(
@@ -175,6 +186,10 @@ def run(kind: str, command: Command) -> bool:
             timeout=STEP_S_MAX,
             check=False,
         )
+        if done.returncode == SKIPPED:
+            reason = done.stdout.decode(errors="replace").strip().rpartition("\n")[2]
+            print(f"skip   {kind}: {shlex.join(command)}: {reason}", flush=True)
+            return None
         passed, output = done.returncode in (0, NO_TESTS), done.stdout
     except subprocess.TimeoutExpired as error:
         passed, output = False, (error.stdout or b"") + b"\nstopped after %d s" % STEP_S_MAX
@@ -190,11 +205,12 @@ def run(kind: str, command: Command) -> bool:
 
 def summary(outcomes: list[Outcome], seconds: float) -> str:
     """A summary: which commands ran, and which of them failed."""
-    ran = Counter(outcome.kind for outcome in outcomes)
-    failed = [outcome for outcome in outcomes if not outcome.passed]
+    ran = Counter(outcome.kind for outcome in outcomes if outcome.passed is not None)
+    failed = [outcome for outcome in outcomes if outcome.passed is False]
     lines = ["", *(f"{kind}: {count} runs" for kind, count in sorted(ran.items()))]
+    lines += [f"skipped {one.kind}: {shlex.join(one.command)}" for one in outcomes if one.passed is None]
     lines += [f"FAILED {outcome.kind}: {shlex.join(outcome.command)}" for outcome in failed]
-    lines.append(f"{len(outcomes) - len(failed)} passed, {len(failed)} failed in {seconds / 60:.1f} minutes")
+    lines.append(f"{ran.total() - len(failed)} passed, {len(failed)} failed in {seconds / 60:.1f} minutes")
     return "\n".join(lines)
 
 
@@ -208,7 +224,8 @@ def soak(lanes: list[Mapping[str, Kind]], minutes: float, seed: int) -> int:
         ]
         outcomes = [outcome for lane in running for outcome in lane.result()]
     print(summary(outcomes, time.monotonic() - began))
-    return 0 if outcomes and all(outcome.passed for outcome in outcomes) else 1
+    results = {outcome.passed for outcome in outcomes}
+    return 0 if True in results and False not in results else 1
 
 
 def main() -> int:

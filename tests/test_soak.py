@@ -1,12 +1,13 @@
 """`./run soak` alternates kinds of work, ends in time, and reports failures with the command that repeats them."""
 
+import sys
 from collections.abc import Iterator
 from itertools import repeat
 from random import Random
 
 import pytest
 
-from tests import soak
+from tests import other_versions, soak
 from tests.soak import Command, Outcome
 
 
@@ -34,6 +35,21 @@ def test_a_failure_shows_its_output_and_how_to_repeat_it(capsys: pytest.CaptureF
     assert "two leaders\n" in printed
     assert "repeat it with: sh -c 'echo two leaders; exit 3'" in printed
     assert printed.splitlines()[-1].startswith("0 passed, 1 failed in ")
+
+
+def test_a_skipped_command_is_reported_and_is_no_failure(capsys: pytest.CaptureFixture[str]) -> None:
+    commands = [("true",), ("sh", "-c", f"echo no index; exit {other_versions.SKIPPED}")]
+    assert soak.soak([{"a": lambda _rng: iter(commands)}], minutes=1, seed=1) == 0
+    printed = capsys.readouterr().out
+    assert ": no index\n" in printed and "skipped a: sh" in printed and "1 passed, 0 failed" in printed
+
+
+def test_the_oldest_dependency_is_the_lower_bound() -> None:
+    assert other_versions.oldest("lmdb>=1.5,!=2.2.0; os_name == 'posix'") == 'lmdb==1.5; os_name == "posix"'
+
+
+def test_only_a_newer_python_that_works_is_the_newest() -> None:
+    assert other_versions.newest_python(["", "false", "no-such-python", sys.executable]) is None
 
 
 def test_a_run_without_any_work_is_a_failure() -> None:

@@ -194,11 +194,12 @@ def test_floats_that_json_does_not_have_are_refused() -> None:
 
 
 def test_values_that_a_format_does_not_support_raise_codec_errors() -> None:
+    depth = 500_000  # from Python 3.14 on, only the size of the stack limits the recursion of C code
     deep: list[Any] = []
-    for _ in range(5000):
+    for _ in range(depth):
         deep = [deep]
     for codec, wrong in ((Msgpack(int), 1 << 70), (Json(str), "\ud800"), (Msgpack(str), "\ud800"), (Json(list), deep)):
         with pytest.raises(CodecError, match="cannot be encoded"):
             codec.encode(wrong)  # type: ignore[attr-defined]
     with pytest.raises(CodecError):
-        Json(list).decode(b"[" * 5000 + b"]" * 5000)
+        Json(list).decode(b"[" * depth + b"]" * depth)

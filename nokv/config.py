@@ -47,6 +47,8 @@ APPLY_ENTRY_BYTES_MIN: Final = KIB
 """Least size that an entry counts in `limits.apply_turn_bytes`, because a small entry can also take time."""
 ENVELOPE_BYTES: Final = 64 * KIB
 """Generous allowance for headers and ids of a message."""
+ENTRY_BYTES_PER_KEY: Final = 32
+"""Allowance for the encoding of one write in a log entry."""
 LEASE_MS_MAX: Final = 900
 """Longest time for which a leader relies on others not to vote for anybody else after they have heard from it. It does
 not know their election timeouts, which differ while settings are changed node by node. The defaults fit."""
@@ -218,7 +220,7 @@ class LimitsSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Longest key that can be written. At most 400, which the record format has room for. Longer keys that exist can be
     read and deleted."""
     value_bytes_max: int = MIB
-    """Largest value. Larger ones would delay a worker's other requests noticeably."""
+    """Largest value, up to 31 MiB. A large value delays a worker's other requests noticeably."""
     txn_bytes_max: int = 16 * MIB
     """Keys and values of one transaction, or of one request that writes."""
     txn_keys_max: int = 10_000
@@ -787,8 +789,10 @@ def _check_limits(config: NodeConfig) -> None:
         f"the record format allows {KEY_BYTES_MAX} bytes",
     )
     pair_bytes = KEY_BYTES_MAX + limits.value_bytes_max  # longer keys, written with another limit, may exist
-    _require(pair_bytes <= limits.txn_bytes_max, "limits.txn_bytes_max", "one key and value must fit")
-    _require(pair_bytes <= limits.scan_page_bytes, "limits.scan_page_bytes", "one key and value must fit")
+    for name in ("txn_bytes_max", "scan_page_bytes"):
+        size_bytes: int = getattr(limits, name)
+        reason = f"{size_bytes} is below one key with a value of limits.value_bytes_max: set at least {pair_bytes}"
+        _require(pair_bytes <= size_bytes, f"limits.{name}", reason)
     _require(
         limits.scan_page_bytes + pair_bytes + ENVELOPE_BYTES <= config.router.client_queue_bytes_max,
         "limits.scan_page_bytes",
@@ -799,7 +803,13 @@ def _check_limits(config: NodeConfig) -> None:
         "raft.peer_message_bytes_max",
         "a piece of a snapshot (raft.snapshot_piece_bytes) with the largest key and value must fit",
     )
-    batch_overhead_bytes = 32 * limits.txn_keys_max
+    batch_overhead_bytes = ENTRY_BYTES_PER_KEY * limits.txn_keys_max
+    _require(
+        limits.txn_bytes_max + batch_overhead_bytes + 2 * ENVELOPE_BYTES <= FRAME_BYTES_MAX,
+        "limits.txn_bytes_max",
+        f"{limits.txn_bytes_max} bytes in {limits.txn_keys_max} keys (limits.txn_keys_max) do not fit into a frame of "
+        f"{FRAME_BYTES_MAX} bytes with their headers",
+    )
     _require(
         limits.txn_bytes_max + batch_overhead_bytes + ENVELOPE_BYTES <= limits.entry_bytes_max,
         "limits.entry_bytes_max",

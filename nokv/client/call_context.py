@@ -18,6 +18,7 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 
 from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.link import NO_DESCRIPTORS
 from nokv.client.errors import NokvError, ProtocolError, TimeoutError, UnavailableError
 from nokv.client.hooks import Hooks
 from nokv.client.routing.backoff import BACKOFF_S_MAX, Backoff
@@ -313,9 +314,8 @@ class CallContext:
         text = f"{self._operation}: no answer within {allowed_s:.3g} s"
         cause = f"; last: {self.last}" if self.last is not None else ""
         if self.last is not None and not self.maybe_applied and not self.met_leader:
-            error = UnavailableError(
-                f"{text}, no leader found{cause}", region=self.region, nodes_seen=tuple(self.nodes_seen)
-            )
+            cause = f": {NO_DESCRIPTORS}" if NO_DESCRIPTORS in cause else f", no leader found{cause}"
+            error = UnavailableError(f"{text}{cause}", region=self.region, nodes_seen=tuple(self.nodes_seen))
         else:
             error = TimeoutError(f"{text}{cause}", region=self.region)
         error.__cause__ = self.last

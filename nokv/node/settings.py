@@ -3,6 +3,8 @@
 The sources, from lowest to highest priority: defaults, topology file (the addresses of this store), configuration file,
 environment, flags. A source never hides the others; it only overrides the settings that it contains.
 
+- Some defaults follow other settings (nokv.node.dependent_defaults). A file may list such a default unchanged, as the
+  output of `config default` does.
 - An unknown setting is an error in every source. The error names the most similar known setting.
 - If the name of a setting ends in a unit, its value may have one: "200ms" for `tick_ms`, "64MiB" for `segment_bytes`.
 - Spaces and carriage returns around a text are dropped. Quotes around the value of an environment variable are dropped,
@@ -32,6 +34,8 @@ from nokv.config import (
     check,
     http_addr,
 )
+from nokv.node.dependent_defaults import RULES, VALUE_BYTES_MAX
+from nokv.node.runtime_settings import CHANGEABLE
 from nokv.proto.region import PeerRole
 from nokv.runtime.text_files import NotTextError, bare, decode_text
 from nokv.runtime.topology import REPLICAS_DEFAULT, Topology, TopologyError, parse
@@ -41,6 +45,7 @@ ENV_RESERVED: Final = frozenset({"NOKV_URL", "NOKV_CONFIG"})
 """Variables with our prefix that are not settings: the client's URL and the path of the configuration file."""
 FILE_DEFAULT: Final = "nokv.toml"
 DEFAULT_ORIGIN: Final = "default"
+DEPENDENT_ORIGIN: Final = "follows other settings"
 
 _MS: Final = {"ms": 1.0, "s": 1000.0, "m": 60_000.0, "h": 3_600_000.0}
 _BYTES: Final = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "kB": 10**3, "MB": 10**6, "GB": 10**9}
@@ -56,6 +61,7 @@ class Layer(Struct, frozen=True):
     """`node.data_dir` as it is written, if spaces or quotes were dropped around it."""
     misnamed: tuple[str, ...] = ()
     """A message for each variable that has no effect but whose name resembles a setting, such as NOKV_DATA_DIR."""
+    is_file: bool = False
 
 
 class Settings(Struct, frozen=True):
@@ -176,7 +182,8 @@ def file_layer(text: str, name: str) -> Layer:
             raise ConfigError(section, f"{name}: a setting outside of any section{_hint(section)}")
         for key, value in content.items():
             values[f"{section}.{key}"] = value.strip() if isinstance(value, str) else value
-    return Layer(values, dict.fromkeys(values, name), _literal(values, document.get("node", {}).get("data_dir")))
+    literal_data_dir = _literal(values, document.get("node", {}).get("data_dir"))
+    return Layer(values, dict.fromkeys(values, name), literal_data_dir, is_file=True)
 
 
 def env_layer(environ: Mapping[str, str]) -> Layer:
@@ -317,7 +324,10 @@ def schema() -> dict[str, Any]:
 
 def flatten(config: NodeConfig) -> dict[str, object]:
     """The value of every setting by dotted path."""
-    return {path: getattr(getattr(config, path.split(".")[0]), path.split(".")[1]) for path in schema()}
+    sections = msgspec.structs.asdict(config).items()
+    return {
+        f"{name}.{key}": value for name, section in sections for key, value in msgspec.structs.asdict(section).items()
+    }
 
 
 def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
@@ -327,18 +337,37 @@ def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
     Raises:
         ConfigError: a setting is unknown or has a value of the wrong type.
     """
-    paths = schema()
-    sections: dict[str, dict[str, object]] = {name: {} for name in NodeConfig.__struct_fields__}
+    paths, defaults = schema(), flatten(NodeConfig())
+    values: dict[str, Any] = dict(defaults)
+    is_chosen = dict.fromkeys(paths, False)
     origins = dict.fromkeys(paths, DEFAULT_ORIGIN)
     for layer in layers:
         for path, raw in layer.values.items():
             origin = layer.origins[path]
             if path not in paths:
                 raise ConfigError(path, f"unknown setting ({origin}){_hint(path)}")
-            section, _, name = path.partition(".")
-            sections[section][name] = convert(path, raw, paths[path], origin)
-            origins[path] = origin
+            values[path], origins[path] = convert(path, raw, paths[path], origin), origin
+            is_chosen[path] = not layer.is_file or values[path] != defaults[path]
+    if (value_bytes := values["limits.value_bytes_max"]) > VALUE_BYTES_MAX and not is_chosen["limits.txn_bytes_max"]:
+        reason = f"{value_bytes} is above {VALUE_BYTES_MAX} (31 MiB): divide larger values among several keys"
+        raise ConfigError("limits.value_bytes_max", reason)
+    for path, rule in RULES.items():
+        if not is_chosen[path] and (value := rule(values, defaults[path])) != defaults[path]:
+            values[path], origins[path] = value, DEPENDENT_ORIGIN
+    sections: dict[str, dict[str, object]] = {name: {} for name in NodeConfig.__struct_fields__}
+    for path, value in values.items():
+        section, _, name = path.partition(".")
+        sections[section][name] = value
     return msgspec.convert(sections, NodeConfig), origins
+
+
+def with_changes(config: NodeConfig, changes: Mapping[str, object]) -> NodeConfig:
+    """The configuration of a running node after a change. Dependent defaults that can change follow. Raises as
+    `merge`."""
+    values, defaults = flatten(config), flatten(NodeConfig())
+    following = {path for path in RULES.keys() & CHANGEABLE if values[path] == RULES[path](values, defaults[path])}
+    kept = {path: value for path, value in values.items() if path not in following}
+    return merge([flag_layer({**kept, **changes}, ())])[0]
 
 
 def convert(path: str, raw: object, wanted: Any, origin: str) -> object:

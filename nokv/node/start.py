@@ -26,7 +26,7 @@ from nokv.manifest.moves.placement import Progress
 from nokv.node import pinning, rundir, runtime_settings
 from nokv.node.admin import Address, AdminClient, AdminError
 from nokv.node.local_nodes import title_of
-from nokv.node.settings import DEFAULT_ORIGIN, Settings, flag_layer, flatten, merge
+from nokv.node.settings import DEFAULT_ORIGIN, Settings, flatten, with_changes
 from nokv.node.startup import joining, preflight, readmission, rehoming, summary
 from nokv.node.startup.seeds import SeedDiscovery
 from nokv.node.supervision.children import ChildSpec, node_children
@@ -323,8 +323,7 @@ class _Node:
         try:
             loaded = flatten(self._load().config)
             changes = {path: loaded[path] for path in runtime_settings.CHANGEABLE}
-            changes |= runtime_settings.read(self._run_dir)
-            config, _origins = merge([flag_layer(flatten(self._config) | changes, ())])
+            config = with_changes(with_changes(self._config, changes), runtime_settings.read(self._run_dir))
             check(config)
         except ConfigError as error:
             self._log("error", f"settings not read again: {error}")

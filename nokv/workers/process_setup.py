@@ -12,7 +12,8 @@ from typing import Final, Protocol
 from msgspec import Struct
 
 from nokv.config import NodeConfig
-from nokv.mvcc.limits import Limits
+from nokv.mvcc.limits import LIMITS, Limits
+from nokv.proto.region import KEY_BYTES_MAX
 from nokv.status.process_status import Figures, ProcessStatus
 from nokv.status.status_file import StatusFileError, StatusFileWriter
 from nokv.storage.datadir import ENDING_S, DataDir, DirectoryKind, MissingDataError, missing_files
@@ -96,6 +97,7 @@ def mvcc_limits(config: NodeConfig) -> Limits:
         batch_keys_max=limits.batch_keys_max,
         txn_bytes_max=limits.txn_bytes_max,
         ttl_ms_max=limits.lock_ttl_ms_max,
+        batch_get_bytes_max=max(LIMITS.batch_get_bytes_max, limits.value_bytes_max + KEY_BYTES_MAX),
         scan_pairs_max=limits.scan_page_keys_max,
         scan_bytes_max=limits.scan_page_bytes,
     )

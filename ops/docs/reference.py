@@ -89,6 +89,10 @@ exit code 5.
 | `nokv-node config show --origin` | print the settings in force here, and where each comes from |
 | `nokv-node config set log.level debug` | change a running node until it stops |
 
+Some settings must fit together. If a default does not fit a setting that you changed, the default follows: for
+example, raising `limits.value_bytes_max` raises `limits.scan_page_bytes`. `config show --origin` marks such settings.
+If values that you set contradict each other, the node does not start.
+
 `config set` reaches the nodes on this machine. It can change {changeable}. A change that should last belongs in the
 configuration file; SIGHUP makes a running node read these settings from the file again.
 """

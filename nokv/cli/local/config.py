@@ -17,7 +17,7 @@ from nokv.config import ConfigError, NodeConfig, check, from_json
 from nokv.node import runtime_settings
 from nokv.node.local_nodes import LocalNodeProcess, run_dir_of
 from nokv.node.rundir import EFFECTIVE_NAME
-from nokv.node.settings import Settings, file_layer, flag_layer, flatten, load, merge, read_topology
+from nokv.node.settings import Settings, file_layer, flatten, load, merge, read_topology, with_changes
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_FINE, EXIT_UNREACHABLE
 from nokv.runtime.text_files import NotTextError, decode_text
 from nokv.runtime.topology import Topology, key_text
@@ -168,8 +168,7 @@ def change(node: LocalNodeProcess, path: str, value: str, *, timeout_s: float) -
     run_dir = run_dir_of(node.router) if node.router is not None else None
     if run_dir is None:
         raise ConfigError("", f"the run directory of node {node.store_id} cannot be found")
-    effective = flatten(from_json((run_dir / EFFECTIVE_NAME).read_bytes()))
-    merged, _origins = merge([flag_layer({**effective, path: value}, ())])
+    merged = with_changes(from_json((run_dir / EFFECTIVE_NAME).read_bytes()), {path: value})
     check(merged)
     wanted = flatten(merged)[path]
     runtime_settings.write(run_dir, {path: value})

@@ -38,6 +38,7 @@ from nokv.client.hooks import Hooks, with_call_log
 from nokv.client.limits import (
     BytesLike,
     ReadModeName,
+    as_bytes,
     checked_integer,
     checked_key,
     checked_page,
@@ -427,6 +428,8 @@ class AsyncClient:
         Raises:
             NokvError: `outcome` says whether the write may have been applied.
         """
+        if not self._session.knows_limits:
+            await self._learn_limits((value,))
         key = checked_key(key, self._session.limits.key_bytes_max)
         value = checked_value(value, self._session.limits)
         ttl_ms = checked_ttl(ttl)
@@ -459,8 +462,11 @@ class AsyncClient:
             CommitUnknownError: the keys may have been set.
             NokvError: as for `put`.
         """
-        limits = self._session.limits
         given = pairs.items() if isinstance(pairs, Mapping) else pairs
+        if not self._session.knows_limits:
+            given = list(given)
+            await self._learn_limits([value for _key, value in given])
+        limits = self._session.limits
         checked = {checked_key(key, limits.key_bytes_max): checked_value(value, limits) for key, value in given}
         ttl_ms = checked_ttl(ttl)
         await self._write_many("put_many", [Mutation(MutationOp.PUT, key, checked[key], ttl_ms) for key in checked])
@@ -661,6 +667,8 @@ class AsyncClient:
         Raises:
             NokvError: as for `put`.
         """
+        if not self._session.knows_limits:
+            await self._learn_limits([value for value in (expect, new) if value is not None])
         limits = self._session.limits
         key = checked_key(key) if new is None else checked_key(key, limits.key_bytes_max)
         expected = None if expect is None else checked_value(expect, limits)
@@ -723,6 +731,11 @@ class AsyncClient:
             return int(reply.current)
 
     # ---- calls ------------------------------------------------------------------------------------------------------
+
+    async def _learn_limits(self, values: Iterable[BytesLike]) -> None:
+        """Connect if the values may exceed the default limits, because the limits of the cluster may be higher."""
+        if sum(len(as_bytes("value", value)) for value in values) > self._session.limits.value_bytes_max:
+            await self.connect()
 
     def _begin(self, name: str, timeout: float | None = None) -> CallContext:
         """Begin a call that may take `timeout` seconds (None: the client's timeout).

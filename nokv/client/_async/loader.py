@@ -97,6 +97,9 @@ class AsyncLoader:
             raise WrongThreadError("another task or thread runs this loader")
         self._owner = current_owner()
         try:
+            if not self._parts.session.knows_limits:
+                with self._parts.begin("load") as ctx:
+                    await self._parts.oracle.get_timestamp(ctx)  # connects, so that the cluster's limits apply
             while self._groups or self._take_round():
                 with self._parts.begin("load") as ctx:
                     await self._write_round(ctx)

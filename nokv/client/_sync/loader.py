@@ -100,6 +100,9 @@ class Loader:
             raise WrongThreadError("another task or thread runs this loader")
         self._owner = current_owner()
         try:
+            if not self._parts.session.knows_limits:
+                with self._parts.begin("load") as ctx:
+                    self._parts.oracle.get_timestamp(ctx)  # connects, so that the cluster's limits apply
             while self._groups or self._take_round():
                 with self._parts.begin("load") as ctx:
                     self._write_round(ctx)

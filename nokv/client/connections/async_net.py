@@ -26,6 +26,7 @@ from nokv.client.connections.forks import Forkable, notice_fork, restart_after_f
 from nokv.client.connections.link import EXPIRY_SLACK_S, NOT_YET, UNSENT, Answer, Link, LinkState, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings, Request
 from nokv.client.connections.zmq_connection import ZmqDialer
+from nokv.client.connections.zmq_socket import failure_of
 from nokv.client.errors import AuthError, ClientClosedError, NokvError, WrongThreadError
 from nokv.client.limits import EXPIRY_TS_AGE_S_MAX
 from nokv.client.routing.backoff import BACKOFF_S_MAX, Backoff
@@ -359,7 +360,7 @@ class AsyncNet(Forkable):
         try:
             node.connection = self._dial(endpoint, node)
         except zmq.ZMQError as error:
-            node.lost(f"cannot connect: {error}")
+            node.lost(failure_of(error))
             return None
         node.connection.send(link.hello_message())
         self.wake_at(link.handshake_due)

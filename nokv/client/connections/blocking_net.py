@@ -42,6 +42,7 @@ from nokv.client.connections.zmq_socket import (
     close_socket,
     close_with,
     events_of,
+    failure_of,
     has_host_name,
     open_socket,
     read_progress,
@@ -339,6 +340,8 @@ class SocketConnections(Forkable):
         self.busy = False
         self._is_forked = False
         self._nodes: dict[str, _Node] = {}
+        self._failures: dict[str, str] = {}
+        """Why no socket to an address could be opened."""
         self._poller = zmq.Poller()
         self._node_of_socket: dict[object, _Node] = {}
         self._next_id = 0
@@ -468,8 +471,10 @@ class SocketConnections(Forkable):
         try:
             dealer, monitor = open_socket(endpoint, connect_ms=connect_ms, curve=self._curve)
         except zmq.ZMQError as error:
-            _log.info("no connection to a node: cannot connect to %s: %s", endpoint.address, error)
+            self._failures[endpoint.address] = failure = f"{endpoint.address}: {failure_of(error)}"
+            _log.info("no connection to a node: %s", failure)
             return None
+        self._failures.pop(endpoint.address, None)
         link.looks_up = has_host_name(endpoint)
         new = _Node(link, dealer, monitor, node.backoff if node is not None else Backoff(self._settings.random))
         self._nodes[endpoint.address] = new
@@ -494,8 +499,8 @@ class SocketConnections(Forkable):
 
     def _refusal_text(self, endpoint: Endpoint) -> bytes:
         node = self._nodes.get(endpoint.address)
-        if node is None or node.link.refusal is None:
-            return f"{endpoint.address}: no connection".encode()
+        if node is None or node.link.refusal is None or endpoint.address in self._failures:
+            return self._failures.get(endpoint.address, f"{endpoint.address}: no connection").encode()
         return str(node.link.refusal).encode()
 
 

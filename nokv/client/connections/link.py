@@ -41,6 +41,10 @@ LOST_ANSWER: Final = -3
 
 UNKNOWN_HOST: Final = "the host name cannot be resolved: check its spelling and the name server"
 NO_REPLY: Final = "no answer to the handshake: the node is not running, or this is not a NoKV port"
+NO_DESCRIPTORS: Final = (
+    "too many open files: this process has no file descriptors left for a connection; close files or clients, use "
+    "fewer threads, or raise the limit (ulimit -n)"
+)
 
 NOT_YET: Final = b"not connected yet"
 """The reason of an UNSENT request whose time limit has passed before the handshake was complete."""
@@ -72,6 +76,8 @@ class Session:
         self.client_name = client_name
         self.cluster_id = cluster_id
         self.limits = Limits()
+        self.knows_limits = False
+        """Whether a node has sent `limits`. Until then they are the defaults."""
 
     def hello(self) -> bytes:
         """The body of the Hello."""
@@ -87,6 +93,7 @@ class Session:
             return ProtocolError(text, code="cluster_mismatch", ours=self.cluster_id, theirs=reply.cluster_id)
         self.cluster_id = reply.cluster_id
         self.limits = Limits.from_hello(reply.limits)
+        self.knows_limits = True
         return None
 
 

@@ -11,9 +11,10 @@ has got an error. So each socket connects only once (RECONNECT_IVL -1) and drops
   send heartbeats, which could abort the program while the queue is full.
 """
 
+import errno
 import os
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from ipaddress import ip_address
 from socket import IPPROTO_TCP
 from socket import socket as tcp_socket
@@ -24,6 +25,7 @@ import zmq
 
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.forks import leave_to_parent
+from nokv.client.connections.link import NO_DESCRIPTORS
 from nokv.proto.frame import FRAME_BYTES_MAX
 from nokv.runtime.io_threads import IO_THREADS, affinity_of
 
@@ -59,6 +61,13 @@ _REFUSED_KEY: Final = (zmq.Event.HANDSHAKE_FAILED_AUTH, zmq.Event.HANDSHAKE_FAIL
 
 SOCKETS_MAX: Final = 32_768
 """Sockets of all clients of the process. Each connection has two."""
+_DESCRIPTORS_PER_SIGNAL: Final = 1 if sys.platform == "linux" else 2
+"""libzmq wakes each socket and thread through an eventfd on Linux, and through a pair of sockets elsewhere."""
+CONNECTION_DESCRIPTORS: Final = 3 * _DESCRIPTORS_PER_SIGNAL + 1
+"""File descriptors of a connection: the socket, both ends of its monitor, and TCP."""
+CONTEXT_DESCRIPTORS: Final = (IO_THREADS + 2) * (_DESCRIPTORS_PER_SIGNAL + 1)
+"""File descriptors of the context and its threads."""
+_NO_DESCRIPTORS: Final = (errno.EMFILE, errno.ENFILE)
 
 _contexts: "Final[dict[int, zmq.Context[zmq.Socket[bytes]]]]" = {}
 
@@ -95,7 +104,12 @@ def shared_context() -> "zmq.Context[zmq.Socket[bytes]]":
 def open_socket(
     endpoint: Endpoint, *, connect_ms: int, curve: CurveKey | None
 ) -> "tuple[zmq.Socket[bytes], zmq.Socket[bytes]]":
-    """A DEALER socket that begins to connect, and the PAIR socket of its monitor. The caller closes both."""
+    """A DEALER socket that begins to connect, and the PAIR socket of its monitor. The caller closes both.
+
+    Raises:
+        zmq.ZMQError: the address is invalid, or there are too few file descriptors; see `failure_of`.
+    """
+    _check_descriptors(CONNECTION_DESCRIPTORS + (0 if os.getpid() in _contexts else CONTEXT_DESCRIPTORS))
     dealer = shared_context().socket(zmq.DEALER)
     dealer.setsockopt(zmq.LINGER, 0)
     dealer.setsockopt(zmq.AFFINITY, affinity_of(endpoint.address))
@@ -116,7 +130,11 @@ def open_socket(
         dealer.curve_serverkey = endpoint.server_key.encode()
         dealer.curve_publickey = curve.public
         dealer.curve_secretkey = curve.secret
-    monitor = dealer.get_monitor_socket(_MONITORED)
+    try:
+        monitor = dealer.get_monitor_socket(_MONITORED)
+    except zmq.ZMQError:  # another thread has taken the last descriptors
+        dealer.close(0)
+        raise
     monitor.setsockopt(zmq.LINGER, 0)
     try:
         dealer.connect(f"tcp://{endpoint.address}")
@@ -124,6 +142,23 @@ def open_socket(
         close_socket(dealer, monitor)
         raise
     return dealer, monitor
+
+
+def _check_descriptors(count: int) -> None:
+    """Raise a ZMQError unless `count` descriptors are free. Without them, libzmq aborts the process while it starts its
+    threads, and reports nothing if it cannot open a TCP socket."""
+    with ExitStack() as opened:
+        try:
+            for _ in range(count):
+                opened.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+        except OSError as error:
+            if error.errno in _NO_DESCRIPTORS:
+                raise zmq.ZMQError(error.errno) from error
+
+
+def failure_of(error: zmq.ZMQError) -> str:
+    """Why `open_socket` has failed."""
+    return NO_DESCRIPTORS if error.errno in _NO_DESCRIPTORS else f"cannot connect: {error}"
 
 
 def close_socket(dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]") -> None:

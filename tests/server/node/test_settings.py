@@ -22,7 +22,18 @@ from nokv.config import (
     parse_cpu_list,
     to_json,
 )
-from nokv.node.settings import Settings, env_layer, file_layer, flag_layer, flatten, load, merge, schema
+from nokv.node.settings import (
+    DEPENDENT_ORIGIN,
+    Settings,
+    env_layer,
+    file_layer,
+    flag_layer,
+    flatten,
+    load,
+    merge,
+    schema,
+    with_changes,
+)
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.runtime.topology import encode, presplit
@@ -291,19 +302,21 @@ RELATIONS = [
     ("storage.segment_bytes=1025MiB", "storage.segment_bytes"),
     ("storage.map_bytes_step=100001", "storage.map_bytes_step"),
     ("storage.free_bytes_resume=1MiB", "storage.free_bytes_resume"),
-    ("storage.checkpoint_bytes=200MiB", "storage.checkpoint_bytes"),
+    ("storage.checkpoint_bytes=200MiB storage.map_bytes_initial=256MiB", "storage.checkpoint_bytes"),
     ("limits.key_bytes_max=401", "limits.key_bytes_max"),
-    ("limits.value_bytes_max=20MiB", "limits.txn_bytes_max"),
+    ("limits.value_bytes_max=20MiB limits.txn_bytes_max=16MiB", "limits.txn_bytes_max"),
+    ("limits.value_bytes_max=32MiB", "limits.value_bytes_max"),
+    ("limits.txn_bytes_max=64MiB", "limits.txn_bytes_max"),
     ("limits.scan_page_bytes=1MiB", "limits.scan_page_bytes"),
-    ("limits.scan_page_bytes=8MiB", "limits.scan_page_bytes"),
-    ("limits.txn_bytes_max=24MiB", "limits.entry_bytes_max"),
+    ("limits.scan_page_bytes=8MiB router.client_queue_bytes_max=8MiB", "limits.scan_page_bytes"),
+    ("limits.txn_bytes_max=24MiB limits.entry_bytes_max=24MiB", "limits.entry_bytes_max"),
     ("limits.entry_bytes_max=64MiB", "limits.entry_bytes_max"),
-    ("limits.entry_batch_bytes=25MiB", "limits.entry_batch_bytes"),
-    ("limits.proposals_max=20000", "limits.proposals_max"),
+    ("limits.entry_batch_bytes=25MiB limits.entry_bytes_max=24MiB", "limits.entry_batch_bytes"),
+    ("limits.proposals_max=20000 limits.requests_waiting_max=16384", "limits.proposals_max"),
     ("router.message_bytes_max=65MiB", "router.message_bytes_max"),
     ("router.heartbeat_timeout_ms=2000", "router.heartbeat_timeout_ms"),
     ("router.clients_queue_bytes_max=1MiB", "router.clients_queue_bytes_max"),
-    ("router.reconnect_ms=2000", "router.reconnect_ms_max"),
+    ("router.reconnect_ms=2000 router.reconnect_ms_max=1000", "router.reconnect_ms_max"),
     ("manifest.down_after_ms=1000", "manifest.down_after_ms"),
     ("schedule.replicas=8", "schedule.replicas"),
     ("log.level=loud", "log.level"),
@@ -331,8 +344,37 @@ RELATIONS = [
 @pytest.mark.parametrize(("text", "path"), RELATIONS)
 def test_contradictory_settings_are_refused_with_the_one_to_change(tmp_path: Path, text: str, path: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        loaded(tmp_path, sets=(text,))
+        loaded(tmp_path, sets=tuple(text.split()))
     assert caught.value.path == path
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("limits.value_bytes_max=2MiB", "limits.value_bytes_max=31MiB", "limits.txn_bytes_max=63MiB"),
+        *("limits.txn_keys_max=1000000", "limits.scan_page_bytes=8MiB", "limits.proposals_max=20000"),
+        *("limits.entry_batch_bytes=25MiB", "raft.max_message_bytes=16MiB", "raft.snapshot_piece_bytes=8MiB"),
+        *("raft.log_retain_bytes=1GiB", "raft.log_retain_entries=200000", "router.client_queue_bytes_max=1GiB"),
+        *("router.heartbeat_ms=10s", "router.reconnect_ms=2s", "router.slow_retry_ms=1s", "manifest.heartbeat_ms=3s"),
+        *("storage.checkpoint_bytes=200MB", "storage.free_bytes_min=10GiB", "schedule.split_bytes=1MiB"),
+        "schedule.split_requests_per_s=5",
+    ],
+)
+def test_defaults_follow_a_setting_that_they_must_fit(tmp_path: Path, text: str) -> None:
+    assert DEPENDENT_ORIGIN in loaded(tmp_path, sets=(text,)).origins.values()
+
+
+def test_defaults_that_a_file_lists_unchanged_follow_too() -> None:
+    config, _origins = merge([file_layer("[limits]\nvalue_bytes_max = '4MiB'\nscan_page_bytes = '2MiB'", "f")])
+    assert config.limits.scan_page_bytes == (4 << 20) + 400
+
+
+def test_defaults_follow_changes_of_a_running_node_and_chosen_values_stay() -> None:
+    config = with_changes(NodeConfig(), {"schedule.split_bytes": "8MiB"})
+    assert with_changes(config, {"schedule.split_bytes": "2MiB"}).schedule.merge_bytes == 1 << 20
+    assert with_changes(config, {"schedule.split_bytes": "96MiB"}) == NodeConfig()
+    chosen = with_changes(config, {"schedule.merge_bytes": "3MiB"})
+    assert with_changes(chosen, {"schedule.split_bytes": "96MiB"}).schedule.merge_bytes == 3 << 20
 
 
 def test_a_node_can_bind_all_addresses_if_it_advertises_one(tmp_path: Path) -> None:
@@ -350,7 +392,7 @@ def test_a_snapshot_piece_with_the_largest_value_fits_into_a_message(tmp_path: P
     """A longer piece would be refused by the receiver and sent again for ever."""
     large = ("limits.value_bytes_max=8MiB", "limits.scan_page_bytes=9MiB", "router.client_queue_bytes_max=32MiB")
     with pytest.raises(ConfigError) as caught:
-        loaded(tmp_path, sets=large)
+        loaded(tmp_path, sets=(*large, "raft.peer_message_bytes_max=8MiB"))
     assert caught.value.path == "raft.peer_message_bytes_max"
     loaded(tmp_path, sets=(*large, "raft.peer_message_bytes_max=9MiB"))
 

@@ -1,0 +1,87 @@
+"""Defaults that follow other settings. Some settings must fit together (nokv.config.check). An operator who changes one
+of them should not have to find and change the others.
+
+A dependent setting keeps its default as long as that default fits, and always keeps a value that the operator chose.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from nokv.config import ENTRY_BYTES_PER_KEY, ENVELOPE_BYTES, MIB
+from nokv.proto.frame import FRAME_BYTES_MAX, HEADER_BYTES
+from nokv.proto.region import KEY_BYTES_MAX
+
+Values = Mapping[str, Any]
+"""The value of every setting by dotted path."""
+
+Rule = Callable[[Values, Any], object]
+"""Computes a setting from the other settings and its own default."""
+
+VALUE_BYTES_MAX: Final = 31 * MIB
+"""Largest value that the other defaults can follow. `cas` and watches send two values in one frame of 64 MiB."""
+
+
+def _pair_bytes(values: Values) -> int:
+    value_bytes: int = values["limits.value_bytes_max"]
+    return KEY_BYTES_MAX + value_bytes
+
+
+def _entry_bytes(values: Values, default: int) -> int:
+    txn_bytes: int = values["limits.txn_bytes_max"] + ENTRY_BYTES_PER_KEY * values["limits.txn_keys_max"]
+    cas_bytes = min(2 * _pair_bytes(values), FRAME_BYTES_MAX - 2 * ENVELOPE_BYTES)
+    batch_bytes: int = values["limits.entry_batch_bytes"]
+    return max(default, txn_bytes + ENVELOPE_BYTES, cas_bytes + ENVELOPE_BYTES, batch_bytes)
+
+
+def _peer_message_bytes(values: Values, default: int) -> int:
+    snapshot_bytes: int = values["raft.snapshot_piece_bytes"] + _pair_bytes(values) + ENVELOPE_BYTES
+    entries_bytes: int = values["raft.max_message_bytes"] + HEADER_BYTES
+    return max(default, snapshot_bytes, entries_bytes)
+
+
+def _client_queue_bytes(values: Values, default: int) -> int:
+    page_bytes: int = values["limits.scan_page_bytes"]
+    return max(default, page_bytes + _pair_bytes(values) + ENVELOPE_BYTES)
+
+
+def _map_bytes(values: Values, default: int) -> int:
+    checkpoint_bytes: int = values["storage.checkpoint_bytes"]
+    return max(default, -(-2 * checkpoint_bytes // MIB) * MIB)
+
+
+def _free_bytes_resume(values: Values, default: int) -> int:
+    min_bytes: int = values["storage.free_bytes_min"]
+    return default if default >= min_bytes else min_bytes + 128 * MIB
+
+
+def _at_least(path: str) -> Rule:
+    return lambda values, default: max(default, values[path])
+
+
+def _above(path: str, factor: int) -> Rule:
+    """A timeout that spans `factor` intervals, as the defaults do."""
+    return lambda values, default: default if default > values[path] else factor * values[path]
+
+
+RULES: Final[Mapping[str, Rule]] = {
+    "limits.txn_bytes_max": lambda values, default: max(default, _pair_bytes(values)),
+    "limits.scan_page_bytes": lambda values, default: max(default, _pair_bytes(values)),
+    "limits.entry_bytes_max": _entry_bytes,
+    "limits.requests_waiting_max": _at_least("limits.proposals_max"),
+    "raft.uncommitted_bytes": _at_least("limits.entry_bytes_max"),
+    "raft.peer_message_bytes_max": _peer_message_bytes,
+    "raft.max_inflight_bytes": _at_least("raft.max_message_bytes"),
+    "raft.log_lag_bytes_max": _at_least("raft.log_retain_bytes"),
+    "raft.log_lag_entries_max": _at_least("raft.log_retain_entries"),
+    "router.client_queue_bytes_max": _client_queue_bytes,
+    "router.clients_queue_bytes_max": _at_least("router.client_queue_bytes_max"),
+    "router.heartbeat_timeout_ms": _above("router.heartbeat_ms", 4),
+    "router.reconnect_ms_max": _at_least("router.reconnect_ms"),
+    "router.slow_retry_ms_max": _at_least("router.slow_retry_ms"),
+    "storage.map_bytes_initial": _map_bytes,
+    "storage.free_bytes_resume": _free_bytes_resume,
+    "manifest.down_after_ms": _above("manifest.heartbeat_ms", 3),
+    "schedule.merge_bytes": lambda values, default: min(default, max(1, values["schedule.split_bytes"] // 2)),
+    "schedule.merge_requests_per_s": lambda values, default: min(default, values["schedule.split_requests_per_s"] / 2),
+}
+"""The rule of each dependent setting. A rule comes after those of the settings that it reads."""

@@ -453,5 +453,6 @@ def test_the_limits_for_clients_are_those_of_the_configuration() -> None:
     flat = flatten(NodeConfig())
     for name, value in config_module.advertised_limits(NodeConfig()).items():
         sectioned = name.replace("_", ".", 1)  # gc_lifetime_ms is gc.lifetime_ms
-        assert value in (flat.get(f"limits.{name}"), flat.get(f"router.{name}"), flat.get(sectioned))
+        paths = (sectioned, *(f"{section}.{name}" for section in ("limits", "router", "manifest")))
+        assert value in [flat.get(path) for path in paths]
     check(NodeConfig())

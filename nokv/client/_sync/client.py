@@ -40,6 +40,7 @@ from nokv.client.expiry_clock import ExpiryClock, elapsed_s
 from nokv.client.hooks import Hooks, with_call_log
 from nokv.client.limits import (
     BytesLike,
+    Limits,
     ReadModeName,
     as_bytes,
     checked_integer,
@@ -218,6 +219,11 @@ class Client:
                 self._routes.load(ctx)
             else:
                 self._routes.connect(ctx)
+
+    @property
+    def limits(self) -> Limits:
+        """The limits of the cluster, such as `value_bytes_max`. Before the first call, the defaults."""
+        return self._session.limits
 
     def close(self, timeout: float = 2.0) -> None:
         """Wait up to `timeout` seconds for calls in flight, then end them. Closing twice has no effect."""

@@ -51,7 +51,7 @@ from nokv.client.transactions.commit_machine import CommitMachine, Phase, lock_t
 from nokv.client.transactions.contention import LOOPS, Reservation, identity_of, is_nested
 from nokv.client.transactions.txn_function import check_blocking
 from nokv.client.transactions.write_buffer import WriteBuffer, value_of
-from nokv.proto.ids import Ts
+from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Mutation, MutationOp
 
 D = TypeVar("D")
@@ -111,6 +111,10 @@ class Txn:
         self._commit_ts = 0
         self._outcome: TxnState = "open"
         self._is_committing = False
+        self._expiry_times: dict[bytes, tuple[Mutation, int]] = {}
+        """Key -> its last `put_until`, and the expiry time."""
+        self._expiry_ts = Ts(0)
+        """The timestamp from which the TTLs of these puts were computed."""
         self._before_commit: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
@@ -145,6 +149,13 @@ class Txn:
     def size_bytes(self) -> int:
         """Bytes of all keys and values written so far. The limit is `txn_bytes_max`."""
         return self._buffer.size_bytes
+
+    @property
+    def expiry_delay_ms(self) -> int | None:
+        """How much later than requested the values of `put_until` expire. None unless it has committed such values."""
+        if not self._expiry_ts or not self._commit_ts:
+            return None
+        return physical_ms(Ts(self._commit_ts)) - physical_ms(self._expiry_ts)
 
     @property
     def was_entered(self) -> bool:
@@ -306,6 +317,22 @@ class Txn:
         key, value = checked_key(key, limits.key_bytes_max), checked_value(value, limits)
         self._buffer.write(Mutation(MutationOp.PUT, key, value, checked_ttl(ttl)), limits)
 
+    def put_until(self, key: BytesLike, value: BytesLike, expire_ms: int) -> None:
+        """Like `put`, but the value expires at a time, in milliseconds since 1970 by the oracle's clock.
+
+        Stores count a TTL from the commit, so the time is converted when the commit begins. It is exact if the
+        transaction writes to one region that nobody else uses at that moment. Otherwise the value expires later, by at
+        most the duration of the commit (`expiry_delay_ms`). If the time has passed, the value expires after 1 ms.
+
+        Raises:
+            LimitError: as for `put`.
+            UsageError: as for `put`.
+        """
+        self.put(key, value, ttl=max(1, expire_ms - physical_ms(self._start_ts)) / 1000)
+        mutation = self._buffer.written(checked_key(key))
+        assert mutation is not None
+        self._expiry_times[mutation.key] = mutation, expire_ms
+
     def put_many(
         self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: float | None = None
     ) -> None:
@@ -391,6 +418,8 @@ class Txn:
         try:
             while self._before_commit:
                 self._before_commit.pop(0)()
+            if self._expiry_times:
+                self._convert_expiry_times()
         except BaseException:
             self._outcome = "rolled_back"
             raise
@@ -400,6 +429,8 @@ class Txn:
         parts = self._parts
         self._is_committing = True
         machine = CommitMachine(self._buffer.mutations(), self._start_ts, begun_s=self._begun_s)
+        if self._expiry_ts:
+            machine.set_timestamp(self._expiry_ts, parts.now())
         try:
             with parts.begin("commit", self._deadline) as ctx:
                 self._check_age()
@@ -412,6 +443,15 @@ class Txn:
             self._outcome = "committed" if machine.committed else "unknown" if unknown else "rolled_back"
             for hook in parts.hooks:
                 hook.commit(self._start_ts, self._outcome, parts.now() - self._begun_s)
+
+    def _convert_expiry_times(self) -> None:
+        """Give the values of `put_until` the TTL that is left at a new timestamp, which the commit then carries."""
+        with self._begin_call("now") as ctx:
+            self._expiry_ts = self._parts.oracle.get_timestamp(ctx)
+        for key, (mutation, expire_ms) in self._expiry_times.items():
+            if self._buffer.written(key) is mutation:  # otherwise a later write has replaced it
+                ttl_ms = max(1, expire_ms - physical_ms(self._expiry_ts))
+                self._buffer.write(Mutation(MutationOp.PUT, key, mutation.value, ttl_ms), self._parts.session.limits)
 
     def _check_age(self) -> None:
         """The TTL of locks counts from start_ts, so the locks of a very old transaction would expire at once."""

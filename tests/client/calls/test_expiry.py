@@ -13,7 +13,7 @@ from nokv.proto.frame import Kind, split
 from nokv.proto.ids import RegionId, Ts, physical_ms, ts_of
 from nokv.proto.kv import DeleteRangeRequest, Mutation, MutationOp, OnePhaseRequest, PrewriteRequest
 from nokv.proto.region import RegionEpoch
-from nokv.testing import MemoryClient, MemoryStore
+from nokv.testing import ManualClock, MemoryClient, MemoryStore
 from tests.client.fakes.fake_cluster import FakeCluster, Fault, ReceivedRequest
 from tests.client.fakes.simulation import Simulation
 
@@ -21,6 +21,21 @@ from tests.client.fakes.simulation import Simulation
 def pass_time(cluster: FakeCluster, ms: int) -> None:
     """Advance the oracle's clock."""
     cluster.last_ts = ts_of(physical_ms(Ts(cluster.last_ts)) + ms)
+
+
+def test_put_until_expires_at_its_time_however_long_the_transaction_takes() -> None:
+    clock = ManualClock()
+    with MemoryClient(MemoryStore(clock=clock)) as db:
+        end_ms = round(clock() * 1000) + 9000
+        with db.begin() as tx:
+            for key in (b"a", b"replaced"):
+                tx.put_until(key, b"1", end_ms)
+            tx.put(b"replaced", b"2")
+            tx.put_until(b"past", b"3", 1)
+            clock.advance(0.5)
+        clock.advance(0.001)
+        assert tx.expiry_delay_ms == 0
+        assert {pair.key: pair.expire_ms for pair in db.scan()} == {b"a": end_ms, b"replaced": 0}
 
 
 def test_values_expire_by_the_oracles_clock() -> None:

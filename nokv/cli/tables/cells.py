@@ -13,7 +13,7 @@ TEXT_MARK: Final = "'\N{NO-BREAK SPACE}"
 apostrophe and a no-break space before a formula, except as this mark."""
 
 _SIGN: Final = r"[=+\-@\uff1d\uff0b\uff0d\uff20]"  # Japanese versions of Excel also accept the full-width signs
-_NEEDS_MARK: Final = re.compile(rf"(?:{TEXT_MARK})*+(?:[\t\r\n]|\s*+{_SIGN})")
+_NEEDS_MARK: Final = re.compile(rf"(?:{TEXT_MARK})*(?:[\t\r\n]|\s*+{_SIGN})")
 _HARMLESS: Final = re.compile(r"-(?:[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?)?")
 _NEEDS_QUOTES: Final = re.compile(rf'["\r\n]|[,;\t] *+{_SIGN}')
 """LibreOffice splits lines at all three separators, so a formula could begin after each of them."""

@@ -9,6 +9,7 @@
     outcomes              finds out whether a write without an answer was applied
     transaction           the keys that the commands of one transaction see
     request_timer         one deadline for requests that arrive together
+    time_slice            pauses in long computations, so that other connections are served
 
 INCR and SET NX never lose updates, because the store evaluates them.
 
@@ -17,7 +18,7 @@ Guarantees
 - A connection gets one reply per request, in order. At the time of the reply, the effect is durable on a
   majority. An error says whether the request may have been applied.
 - The requests of one connection take effect in their order. Consecutive reads are sent together, and so are
-  consecutive SETs without a condition, which take effect at the same time.
+  consecutive SETs without a condition and consecutive increments, which take effect at the same time.
 - The commands between MULTI and EXEC take effect together or not at all. As in Redis, a command on a value of the wrong
   type fails without affecting the others.
 - A request starts within 3 s after its arrival, or it is refused. Each reply restarts these 3 s. No request starts

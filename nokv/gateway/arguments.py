@@ -1,9 +1,8 @@
-"""Parses command arguments: numbers, expiry times, the options of SET, GETEX, EXPIRE and SCAN, and patterns.
+"""Parses command arguments: numbers, expiry times, and the options of SET, GETEX, EXPIRE and SCAN.
 
 Errors have the same texts as in Redis, because some clients compare them.
 """
 
-import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -25,7 +24,7 @@ class SetOptions(Struct, frozen=True):
     """The options of SET and GETEX.
 
     `ttl_ms`: milliseconds until the value expires. None: the value does not expire. 0 or less: the value has already
-    expired.
+    expired. `is_time`: the option was a time since 1970.
     """
 
     ttl_ms: int | None = None
@@ -34,14 +33,15 @@ class SetOptions(Struct, frozen=True):
     get: bool = False
     keep_ttl: bool = False
     persist: bool = False
+    is_time: bool = False
 
 
 class ScanOptions(Struct, frozen=True):
-    """The options of SCAN. `type` is in lower case. b"" means any type."""
+    """The options of SCAN. `type` is in lower case."""
 
     pattern: bytes = b"*"
     count: int = 10
-    type: bytes = b""
+    type: bytes = b"string"
 
 
 def number_in(text: bytes) -> int:
@@ -83,7 +83,7 @@ def set_options(arguments: Sequence[bytes], now_ms: int, command: str = "set") -
     """
     allowed = (b"NX", b"XX", b"GET", b"KEEPTTL") if command == "set" else (b"PERSIST",)
     given: set[bytes] = set()
-    number = b""
+    number = None
     words = iter(arguments)
     for word in words:
         option = word.upper()
@@ -95,8 +95,8 @@ def set_options(arguments: Sequence[bytes], now_ms: int, command: str = "set") -
     expiry = given & (EXPIRY_OPTIONS.keys() | {b"KEEPTTL", b"PERSIST"})
     if len(expiry) > 1 or given >= {b"NX", b"XX"}:
         raise CommandError(SYNTAX_ERROR)
-    ttl_ms = None
-    if number:
+    ttl_ms, is_time = None, False
+    if number is not None:
         unit_ms, is_time = EXPIRY_OPTIONS[expiry.pop()]
         if (count := number_in(number)) <= 0:
             raise invalid_expiry(command)
@@ -108,6 +108,7 @@ def set_options(arguments: Sequence[bytes], now_ms: int, command: str = "set") -
         get=b"GET" in given,
         keep_ttl=b"KEEPTTL" in given,
         persist=b"PERSIST" in given,
+        is_time=is_time,
     )
 
 
@@ -134,15 +135,15 @@ def scan_options(arguments: Sequence[bytes]) -> ScanOptions:
     Raises:
         CommandError: an option is unknown, incomplete or invalid.
     """
-    options = {b"MATCH": b"*", b"COUNT": b"10", b"TYPE": b""}
+    options = {b"MATCH": b"*", b"COUNT": b"10", b"TYPE": b"string"}
     words = iter(arguments)
     for word in words:
         if word.upper() not in options:
             raise CommandError(SYNTAX_ERROR)
         options[word.upper()] = _next(words)
-    if (count := number_in(options[b"COUNT"])) < 1:
-        raise CommandError(SYNTAX_ERROR)
-    return ScanOptions(options[b"MATCH"], count, options[b"TYPE"].lower())
+        if number_in(options[b"COUNT"]) < 1:
+            raise CommandError(SYNTAX_ERROR)
+    return ScanOptions(options[b"MATCH"], int(options[b"COUNT"]), options[b"TYPE"].lower())
 
 
 def _next(words: Iterator[bytes]) -> bytes:
@@ -150,45 +151,3 @@ def _next(words: Iterator[bytes]) -> bytes:
     if value is None:
         raise CommandError(SYNTAX_ERROR)
     return value
-
-
-# ---- patterns -------------------------------------------------------------------------------------------------------
-
-_PATTERN_PARTS: Final = re.compile(rb"\\(?P<escaped>.)|\[(?P<set>(?:\\.|[^\]])*)\]?|\*+|.", re.DOTALL)
-_SET_PARTS: Final = re.compile(rb"(\\.|.)(?:-(\\.|.))?", re.DOTALL)
-
-
-def pattern_of(glob: bytes) -> re.Pattern[bytes]:
-    r"""A pattern of KEYS and SCAN as a regular expression. The pattern may have `*`, `?`, `[ab]`, `[a-z]`, `[^a]` and
-    `\*`."""
-    parts = []
-    for match in _PATTERN_PARTS.finditer(glob):
-        text = match[0]
-        if match["escaped"] is not None:
-            parts.append(re.escape(match["escaped"]))
-        elif match["set"] is not None:
-            parts.append(_set_of(match["set"]))
-        elif text[:1] == b"*":
-            parts.append(b".*")
-        else:
-            parts.append(b"." if text == b"?" else re.escape(text))
-    return re.compile(b"".join(parts), re.DOTALL)
-
-
-def literal_prefix(glob: bytes) -> bytes:
-    """The bytes with which every match of a pattern begins."""
-    prefix = re.match(rb"[^*?\[\\]*", glob)
-    assert prefix is not None
-    return prefix[0]
-
-
-def _set_of(content: bytes) -> bytes:
-    negated = content[:1] == b"^"
-    ranges = []
-    for match in _SET_PARTS.finditer(content[negated:]):
-        first = match[1][-1:]
-        last = match[2][-1:] if match[2] else first
-        ranges.append(re.escape(min(first, last)) + b"-" + re.escape(max(first, last)))
-    if not ranges:
-        return b"." if negated else b"(?!)"
-    return b"[" + b"^" * negated + b"".join(ranges) + b"]"

@@ -27,7 +27,7 @@ class Call(NamedTuple):
     database: Database
     cursors: Cursors
     now_ms: int
-    """The time of the wall clock, for options that contain a time."""
+    """The current time, for commands that take or return a time since 1970."""
 
     @property
     def transaction(self) -> RedisTransaction:

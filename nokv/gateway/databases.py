@@ -5,10 +5,11 @@ N have a prefix. Database 0 does not list keys of other databases, and FLUSHDB i
 """
 
 from collections import OrderedDict
+from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-from nokv.gateway.arguments import CommandError, number_in
+from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in
 
 DATABASES: Final = 16
 """Number of databases, which is the default of Redis."""
@@ -37,9 +38,9 @@ class Database:
         parts = [(start, min(end or PREFIX, PREFIX)), (max(start, PREFIX_END), end)]
         return [(first, last) for first, last in parts if last is None or first < last]
 
-    def names(self, keys: list[bytes]) -> list[bytes]:
-        """The keys without the prefix of the database, as its clients see them."""
-        return [key.removeprefix(self.prefix) for key in keys] if self.prefix else keys
+    def name_of(self, key: bytes) -> bytes:
+        """A key without the prefix of the database, as its clients see it."""
+        return key.removeprefix(self.prefix)
 
 
 DEFAULT: Final = Database(0)
@@ -52,9 +53,29 @@ def database_of(number: bytes) -> Database:
         CommandError: there is no such database.
     """
     index = number_in(number)
+    if not -(1 << 31) <= index < 1 << 31:
+        raise CommandError("ERR value is out of range, value must between -2147483648 and 2147483647")
     if not 0 <= index < DATABASES:
         raise CommandError("ERR DB index is out of range")
     return Database(index)
+
+
+def copy_options(options: Sequence[bytes], database: Database) -> tuple[Database, bool]:
+    """The database of the destination of COPY, by default `database`, and whether REPLACE is given.
+
+    Raises:
+        CommandError: an option is unknown or incomplete, or there is no such database.
+    """
+    replace = False
+    words = iter(options)
+    for word in words:
+        if word.upper() == b"REPLACE":
+            replace = True
+        elif word.upper() == b"DB" and (number := next(words, None)) is not None:
+            database = database_of(number)
+        else:
+            raise CommandError(SYNTAX_ERROR)
+    return database, replace
 
 
 def _end_of(prefix: bytes) -> bytes | None:
@@ -88,7 +109,7 @@ class Cursors:
         Raises:
             CommandError: the cursor is not a number, or not known.
         """
-        if not cursor.isdigit():
+        if not cursor.isdigit() or len(cursor) > 20 or int(cursor) >> 64:
             raise CommandError("ERR invalid cursor")
         if not int(cursor):
             return b""

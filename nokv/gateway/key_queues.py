@@ -26,13 +26,15 @@ class KeyQueues:
         """Key -> its lock. Only keys that a transaction uses or waits for are listed."""
 
     @asynccontextmanager
-    async def at(self, keys: Collection[bytes], left_s: float) -> AsyncIterator[None]:
+    async def at(self, keys: Collection[bytes], left_s: float) -> AsyncIterator[bool]:
         """Reserve these keys for the `with` block. Wait until no other transaction uses the keys, but at most `left_s`
-        seconds."""
+        seconds. Yields whether all keys are reserved."""
         patience_s = left_s if len(keys) == 1 else min(left_s, PATIENCE_S)
         async with AsyncExitStack() as taken:
+            is_reserved = False
             with suppress(TimeoutError):
                 async with asyncio.timeout(patience_s):
                     for key in sorted(keys):
                         await taken.enter_async_context(self._locks.setdefault(key, asyncio.Lock()))
-            yield
+                    is_reserved = True
+            yield is_reserved

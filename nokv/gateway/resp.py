@@ -8,7 +8,8 @@ Sources: https://redis.io/docs/latest/develop/reference/protocol-spec/ and the e
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Final
 
 ARGUMENTS_MAX: Final = 1 << 20
@@ -19,6 +20,8 @@ REQUEST_BYTES_MAX: Final = 32 << 20
 """Maximum size of one request with all its arguments, and of the data that was received with it."""
 LINE_BYTES_MAX: Final = 64 << 10
 """Maximum length of an inline command, and of the header of an array or argument."""
+OBJECT_BYTES: Final = 64
+"""Memory that each word of a request or reply needs in addition to its own bytes."""
 
 
 class ProtocolError(ValueError):
@@ -28,12 +31,13 @@ class ProtocolError(ValueError):
 class Requests:
     """Parser for the requests of one connection."""
 
-    __slots__ = ("_arguments", "_at", "_buffer", "_left", "_length")
+    __slots__ = ("_arguments", "_arguments_bytes", "_at", "_buffer", "_left", "_length")
 
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._at = 0
         self._arguments: list[bytes] = []
+        self._arguments_bytes = 0
         self._left = 0
         """Number of missing arguments of the current array."""
         self._length = -1
@@ -67,12 +71,13 @@ class Requests:
                     return words
                 continue  # ignore empty lines
             self._left = max(0, _number(line, ARGUMENTS_MAX, "invalid multibulk length"))
-            self._arguments = []
+            self._arguments, self._arguments_bytes = [], 0
         while self._left:
             argument = self._argument()
             if argument is None:
                 return None
             self._arguments.append(argument)
+            self._arguments_bytes += len(argument)
             self._left -= 1
         return self._arguments
 
@@ -105,7 +110,7 @@ class Requests:
         return line
 
     def _check_size(self) -> None:
-        if self.pending_bytes + sum(map(len, self._arguments)) > REQUEST_BYTES_MAX:
+        if self.pending_bytes + self._arguments_bytes > REQUEST_BYTES_MAX:
             raise ProtocolError("too big request")
 
 
@@ -193,23 +198,38 @@ NO_LIST: Final = NoList()
 
 def encode(reply: Reply, protocol: int) -> bytes:
     """Format a reply for protocol version 2 or 3. The versions differ in the format of missing values and maps."""
-    match reply:
-        case Text() if protocol == 3:
-            return b"=%d\r\ntxt:%b\r\n" % (len(reply) + 4, reply)
-        case bytes():
-            return b"$%d\r\n%b\r\n" % (len(reply), reply)
-        case None:
-            return b"$-1\r\n" if protocol == 2 else b"_\r\n"
-        case NoList():
-            return b"*-1\r\n" if protocol == 2 else b"_\r\n"
-        case Status():
-            return b"+%b\r\n" % reply.encode()
-        case ErrorReply():  # a line break would end the reply
-            return b"-%b\r\n" % " ".join(reply.split()).encode()
-        case int():
-            return b":%d\r\n" % reply
-        case Mapping():
-            items = b"".join(encode(item, protocol) for pair in reply.items() for item in pair)
-            return b"%b%b" % (b"*%d\r\n" % (2 * len(reply)) if protocol == 2 else b"%%%d\r\n" % len(reply), items)
-        case _:
-            return b"*%d\r\n%b" % (len(reply), b"".join(encode(item, protocol) for item in reply))
+    return b"".join(encode_parts([reply], protocol))
+
+
+def encode_parts(replies: Iterable[Reply], protocol: int) -> Iterator[bytes]:
+    """Format replies one value at a time. A short MGET may name a large value so often that the whole reply would not
+    fit into memory."""
+    for reply in replies:
+        match reply:
+            case Text() if protocol == 3:
+                yield b"=%d\r\ntxt:%b\r\n" % (len(reply) + 4, reply)
+            case bytes():
+                yield b"$%d\r\n%b\r\n" % (len(reply), reply)
+            case None:
+                yield b"$-1\r\n" if protocol == 2 else b"_\r\n"
+            case NoList():
+                yield b"*-1\r\n" if protocol == 2 else b"_\r\n"
+            case Status():
+                yield b"+%b\r\n" % reply.encode()
+            case ErrorReply():  # a line break would end the reply
+                yield b"-%b\r\n" % " ".join(reply.split()).encode()
+            case int():
+                yield b":%d\r\n" % reply
+            case Mapping():
+                yield b"*%d\r\n" % (2 * len(reply)) if protocol == 2 else b"%%%d\r\n" % len(reply)
+                yield from encode_parts(chain.from_iterable(reply.items()), protocol)
+            case _:
+                yield b"*%d\r\n" % len(reply)
+                yield from encode_parts(reply, protocol)
+
+
+def size_of(reply: Reply) -> int:
+    """About the memory that a reply takes, in bytes."""
+    if isinstance(reply, bytes):
+        return len(reply) + OBJECT_BYTES
+    return sum(map(size_of, reply)) if isinstance(reply, list) else OBJECT_BYTES

@@ -12,6 +12,7 @@
 import asyncio
 import resource
 import socket
+from collections.abc import Sequence
 from itertools import count
 from typing import Final, cast
 
@@ -20,8 +21,9 @@ from nokv.gateway.commands.table import Commands
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.outcomes import OUTCOME_S
 from nokv.gateway.request_timer import REQUEST_S, RequestTimer
-from nokv.gateway.resp import REQUEST_BYTES_MAX, ErrorReply, ProtocolError, Requests, encode
+from nokv.gateway.resp import REQUEST_BYTES_MAX, ErrorReply, ProtocolError, Reply, Requests, encode, encode_parts
 from nokv.gateway.session import Session
+from nokv.gateway.time_slice import TimeSlice
 
 CONNECTIONS_MAX: Final = 10_000
 """Maximum number of connections, as in Redis. A low limit of open files reduces this number, because a failing
@@ -32,6 +34,8 @@ PIPELINE_MAX: Final = 256
 """Maximum number of pipelined requests that are executed together."""
 READ_AHEAD_BYTES: Final = REQUEST_BYTES_MAX
 """Maximum size of received data of one connection that waits for execution."""
+CHUNK_BYTES: Final = 64 << 10
+"""Replies are sent in chunks of this size, or of one value. The next chunk is built when the client reads."""
 HTTP: Final = frozenset({b"POST", b"HOST:"})
 """Words at the beginning of HTTP requests. A connection that sends one is closed, because a web page could otherwise
 send commands as lines of a form."""
@@ -196,13 +200,14 @@ class Connection(asyncio.Protocol):
 
     async def _serve(self) -> None:
         session = self._session
+        time_slice = TimeSlice()
         while not session.is_closing:
+            if time_slice.is_over:
+                await time_slice.pause()
             self._changed.clear()
             batch, fault = self._take()
             async for replies in session.answer(batch):
-                self._transport.write(b"".join(encode(reply, session.protocol) for reply in replies))
-                if not self._can_write:
-                    await self._wait_for_reader()
+                await self._send(replies)
             if fault and not session.is_closing:
                 self._server.metrics.errors += 1
                 self._transport.write(encode(ErrorReply(f"ERR Protocol error: {fault}"), session.protocol))
@@ -211,6 +216,33 @@ class Connection(asyncio.Protocol):
                 if self._is_closed:
                     return
                 await asyncio.wait_for(self._changed.wait(), self._idle_s)
+                time_slice = TimeSlice()
+
+    async def _send(self, replies: Sequence[Reply]) -> None:
+        """Send replies in chunks.
+
+        Raises:
+            ConnectionError: the client has disconnected.
+            TimeoutError: see `_wait_for_reader`.
+        """
+        chunk: list[bytes] = []
+        chunk_bytes = 0
+        for part in encode_parts(replies, self._session.protocol):
+            if chunk_bytes >= CHUNK_BYTES:
+                await self._write(chunk)
+                await asyncio.sleep(0)  # a fast reader must not keep other connections waiting
+                self._timer.resumed()
+                chunk, chunk_bytes = [], 0
+            chunk.append(part)
+            chunk_bytes += len(part)
+        await self._write(chunk)
+
+    async def _write(self, parts: list[bytes]) -> None:
+        if self._is_lost:
+            raise ConnectionError("the client has disconnected")
+        self._transport.write(b"".join(parts))
+        if not self._can_write:
+            await self._wait_for_reader()
 
     def _take(self) -> tuple[list[Request], str]:
         """The next complete requests, and the error in the data that follows them."""

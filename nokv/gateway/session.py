@@ -4,7 +4,9 @@ Requests are executed at once, or collected between MULTI and EXEC. Collected re
 need at most QUEUE_BYTES_MAX of memory. If one collected request is refused, EXEC executes none of them.
 """
 
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from math import inf
 from typing import Final
 
@@ -24,12 +26,11 @@ from nokv.gateway.commands.table import (
 from nokv.gateway.databases import DEFAULT, Database, database_of
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
-from nokv.gateway.resp import OK, REQUEST_BYTES_MAX, ClusterError, ErrorReply, Reply, Status
+from nokv.gateway.resp import OBJECT_BYTES, OK, REQUEST_BYTES_MAX, ClusterError, ErrorReply, Reply, Status
+from nokv.gateway.time_slice import TimeSlice
 from nokv.gateway.transaction import KeyState
 
 QUEUE_BYTES_MAX: Final = REQUEST_BYTES_MAX
-WORD_BYTES: Final = 64
-"""Memory that each name or argument needs in addition to its own bytes."""
 QUEUED: Final = Status("QUEUED")
 TOO_LATE: Final = ClusterError("TRYAGAIN earlier requests of this connection took too long: this one was not executed")
 
@@ -113,7 +114,12 @@ class Session:
             ConnectionError: the client has disconnected, and the remaining requests are not executed.
         """
         at = 0
+        alone_until = 0
+        """The requests before this position could not be executed together."""
+        time_slice = TimeSlice()
         while at < len(requests) and not self.is_closing:
+            if time_slice.is_over:
+                await time_slice.pause()
             self.timer.check()
             end = at + 1
             name = requests[at][0].upper()
@@ -122,19 +128,25 @@ class Session:
             elif self._queue is not None:
                 yield [self._enqueue(requests[at])]
             else:
-                batching = batching_of(requests[at])
+                batching = batching_of(requests[at]) if at >= alone_until else Batching.NONE
                 while batching is not Batching.NONE and end < len(requests) and batching_of(requests[end]) is batching:
                     end += 1
-                group = [with_prefix(request, self.database) for request in requests[at:end]]
-                replies: Sequence[Reply] = [TOO_LATE] * len(group)
-                left_s = self.timer.left_s()
-                if left_s or batching is Batching.LOCAL:
-                    has_pages = name in COMMANDS and COMMANDS[name].has_pages
-                    with nokv.deadline(inf if has_pages else left_s):
-                        replies = await self.commands.execute(self, group)
+                replies = await self._execute_group(name, requests[at:end], batching)
+                if replies is None:
+                    alone_until = end
+                    continue
                 self.timer.answered(replies)
                 yield replies
             at = end
+
+    async def _execute_group(self, name: bytes, group: Sequence[Request], batching: Batching) -> Sequence[Reply] | None:
+        """Execute requests within the time that is left; see `Commands.execute`. `name` is the first command."""
+        left_s = self.timer.left_s()
+        if not left_s and batching is not Batching.LOCAL:
+            return [TOO_LATE] * len(group)
+        has_pages = name in COMMANDS and COMMANDS[name].has_pages
+        with nokv.deadline(inf if has_pages else left_s):
+            return await self.commands.execute(self, [with_prefix(request, self.database) for request in group])
 
     async def _execute(self, name: bytes, request: Request) -> Reply:
         """Execute a command that concerns the state of the connection."""
@@ -168,15 +180,16 @@ class Session:
         assert self._queue is not None
         try:
             check_words(request)
-            self._queue_bytes += sum(len(word) + WORD_BYTES for word in request)
+            self._queue_bytes += sum(len(word) + OBJECT_BYTES for word in request)
             if self._queue_bytes > QUEUE_BYTES_MAX:
                 raise CommandError(f"ERR a transaction of more than {QUEUE_BYTES_MAX >> 20} MiB")
-            if request[0].upper() == b"SELECT":
-                self._queue_database = database_of(request[1])
         except CommandError as error:
             self._queue, self._is_aborted = [], True
             self.metrics.errors += 1
             return ErrorReply(error)
+        if request[0].upper() == b"SELECT":
+            with suppress(CommandError):  # EXEC reports it
+                self._queue_database = database_of(request[1])
         if not self._is_aborted:
             self._queue.append((with_prefix(request, self._queue_database), self._queue_database))
         return QUEUED
@@ -199,8 +212,11 @@ class Session:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
         reply: Reply = TOO_LATE
         if left_s := self.timer.left_s():
+            database = self.database
             with nokv.deadline(left_s):
                 reply = await self.commands.transaction(self, queue, watched)
+            if not isinstance(reply, list):  # a SELECT in a failed transaction has no effect
+                self.database = database
         self.timer.answered([reply])
         return reply
 
@@ -221,7 +237,8 @@ class Session:
         except nokv.NokvError as error:
             self.metrics.errors += 1
             return error_reply(error)
-        self._watched = {**found, **self._watched}
+        for key, state in found.items():
+            self._watched.setdefault(key, state)
         return OK
 
     async def _unwatch(self, _request: Request) -> Reply:
@@ -231,7 +248,7 @@ class Session:
     async def _hello(self, request: Request) -> Reply:
         """Choose the protocol version. The new protocol version also applies to the reply to this request."""
         protocol = self.protocol
-        options = list(request[2:])
+        options = deque(request[2:])
         if len(request) > 1:
             if not request[1].isdigit():
                 raise CommandError("ERR Protocol version is not an integer or out of range")
@@ -240,9 +257,9 @@ class Session:
             protocol = int(request[1])
         name = self.name
         while options:
-            option = options.pop(0)
+            option = options.popleft()
             if option.upper() == b"SETNAME" and options:
-                name = checked_name(options.pop(0), "Client names")
+                name = checked_name(options.popleft(), "Client names")
             elif option.upper() == b"AUTH" and len(options) > 1:
                 raise CommandError("ERR AUTH called without any password configured")
             else:

@@ -7,8 +7,11 @@ after the last command, and a refused command changes nothing.
 
 import asyncio
 from collections.abc import AsyncIterator, Collection, Iterable
+from enum import Enum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from nokv.client.errors import LimitError
+from nokv.client.limits import Limits
 from nokv.client.results import KV, CasResult
 from nokv.gateway.arguments import CommandError
 from nokv.proto.ids import Ts, physical_ms
@@ -30,6 +33,14 @@ class KeyState(NamedTuple):
     expire_ms: int
 
 
+class _Expiry(Enum):
+    """Where the expiry of a changed key comes from."""
+
+    TTL = "a duration, which counts from the commit"
+    TIME = "a time since 1970"
+    KEPT = "the expiry of the stored value"
+
+
 class RedisTransaction:
     """The keys that the commands of one transaction see."""
 
@@ -39,6 +50,7 @@ class RedisTransaction:
         values: dict[bytes, bytes],
         expiries: dict[bytes, int],
         now_ms: int,
+        limits: Limits,
         tx: "AsyncTxn | None" = None,
     ) -> None:
         """Begin with the stored values of `keys`.
@@ -49,33 +61,35 @@ class RedisTransaction:
             tx: reads the keys that a command cannot name before it runs (KEYS, FLUSHDB).
         """
         self.now_ms: Final = now_ms
+        self.limits: Final = limits
+        self.read_bytes: Final = sum(map(len, values.values()))
         self._keys: Final = keys
         self._values: Final = values
         self._expiries: Final = expiries
-        """Key -> expiry time of its stored value, which a new value may keep."""
         self._tx: Final = tx
-        self._changed: Final[dict[bytes, int | None]] = {}
-        """Changed keys, with the milliseconds from the commit until the new value expires (None: never). An entry in
-        `_expiries` takes precedence."""
+        self._changed: Final[dict[bytes, _Expiry]] = {}
+        self._changed_bytes = 0
+        """Size of the values of the changed keys."""
 
-    async def write(self, tx: "AsyncTxn", commit_ms: int) -> None:
+    async def write(self, tx: "AsyncTxn", delay_ms: int) -> None:
         """Pass the changes to the SDK's transaction.
 
-        A value that keeps its expiry is written with its remaining time to live, because a transaction cannot set an
-        absolute time. The store counts the time to live from the commit, which is expected `commit_ms` after the
-        snapshot.
+        `delay_ms`: the expected `expiry_delay_ms`. It is subtracted from expiry times that are kept, so that the delays
+        of many transactions on one key do not add up.
 
         Raises:
             LimitError: the transaction is too large.
         """
-        for key, ttl_ms in self._changed.items():
-            value = self._values.get(key)
+        for key, origin in self._changed.items():
+            value, expire_ms = self._values.get(key), self.expire_ms(key)
             if value is None:
                 await tx.delete(key)
-                continue
-            if key in self._expiries:
-                ttl_ms = max(1, self._expiries[key] - self.now_ms - commit_ms)
-            await tx.put(key, value, ttl=_seconds(ttl_ms))
+            elif not expire_ms:
+                await tx.put(key, value)
+            elif origin is _Expiry.TTL:
+                await tx.put(key, value, ttl=(expire_ms - self.now_ms - 0.5) / 1000)  # the SDK rounds up
+            else:
+                await tx.put_until(key, value, expire_ms - (delay_ms if origin is _Expiry.KEPT else 0))
         if self._changed:  # also lock keys that were only read, because Redis clients cannot request locks
             await tx.lock(*self._keys)
 
@@ -102,9 +116,7 @@ class RedisTransaction:
 
     async def put(self, key: bytes, value: bytes, *, ttl: float | None = None) -> None:
         """Set a key."""
-        self._values[key] = value
-        self._changed[key] = None if ttl is None else round(ttl * 1000)
-        self._expiries.pop(key, None)
+        self._change(key, value, 0 if ttl is None else self.now_ms + round(ttl * 1000), _Expiry.TTL)
 
     async def put_many(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
         """Set keys."""
@@ -114,9 +126,7 @@ class RedisTransaction:
     async def delete_many(self, keys: Iterable[bytes]) -> None:
         """Delete keys."""
         for key in keys:
-            self._values.pop(key, None)
-            self._changed[key] = None
-            self._expiries.pop(key, None)
+            self._change(key, None, 0, _Expiry.TTL)
 
     async def touch(self, key: bytes, ttl: float | None) -> bool:
         """Change the expiry of a value."""
@@ -158,7 +168,8 @@ class RedisTransaction:
         """The keys of a range in order."""
         assert self._tx is not None, "only commands that run in a transaction of the SDK scan"
         changed = sorted(key for key in self._changed if start <= key and (end is None or key < end))
-        found = [pair.key async for pair in self._tx.scan(start, end, keys_only=True)]
+        stored_max = None if limit is None else limit + len(changed)
+        found = [pair.key async for pair in self._tx.scan(start, end, limit=stored_max, keys_only=True)]
         present = sorted({*found, *changed} - {key for key in changed if key not in self._values})
         for key in present[:limit]:
             yield key
@@ -168,13 +179,50 @@ class RedisTransaction:
     def expire_ms(self, key: bytes) -> int:
         """The time at which the value expires, in milliseconds since 1970. 0: the value does not expire, or there is
         no value."""
-        ttl_ms = self._changed.get(key)
-        return self._expiries.get(key, 0) if ttl_ms is None else self.now_ms + ttl_ms
+        return self._expiries.get(key, 0)
+
+    def set_expiry(self, key: bytes, ttl_ms: int, *, is_time: bool) -> None:
+        """Let an existing value expire `ttl_ms` after the snapshot (`is_time`) or the commit. 0 or less deletes it."""
+        if ttl_ms <= 0:
+            self._change(key, None, 0, _Expiry.TTL)
+        else:
+            self._change(key, self._values[key], self.now_ms + ttl_ms, _Expiry.TIME if is_time else _Expiry.TTL)
 
     def replace(self, key: bytes, value: bytes) -> None:
         """Set a key and keep its expiry."""
+        self._change(key, value, self.expire_ms(key), self._changed.get(key, _Expiry.KEPT))
+
+    def copy(self, source: bytes, destination: bytes) -> None:
+        """Give `destination` the value and the expiry of an existing key."""
+        origin = self._changed.get(source, _Expiry.TIME)
+        self._change(destination, self._values[source], self.expire_ms(source), origin)
+
+    def check_value_size(self, size_bytes: int) -> None:
+        """Check the size of a value before it is built.
+
+        Raises:
+            LimitError: the cluster would refuse it.
+        """
+        if size_bytes > self.limits.value_bytes_max:
+            raise LimitError("value_bytes_max", self.limits.value_bytes_max, size_bytes)
+
+    def _change(self, key: bytes, value: bytes | None, expire_ms: int, origin: _Expiry) -> None:
+        """Set or delete a key. The limits are checked at once, because short commands can build large values.
+
+        Raises:
+            LimitError: the value or the transaction is too large.
+        """
+        old = self._values.pop(key, b"")
+        self._changed_bytes -= len(old) if key in self._changed else 0
+        self._changed[key] = origin
+        self._expiries[key] = expire_ms
+        if value is None:
+            return
+        self.check_value_size(len(value))
         self._values[key] = value
-        self._changed.setdefault(key, None)
+        self._changed_bytes += len(value)
+        if self._changed_bytes > self.limits.txn_bytes_max:
+            raise LimitError("txn_bytes_max", self.limits.txn_bytes_max, self._changed_bytes)
 
 
 async def read_keys(
@@ -187,7 +235,7 @@ async def read_keys(
     """
     if tx is not None and len(keys) <= 1:  # the usual case, such as a pipeline that increments one key
         pairs = [pair for key in keys if (pair := await _read_pair(tx, key))]
-        return _transaction_of(keys, pairs, tx.start_ts, tx)
+        return _transaction_of(keys, pairs, tx.start_ts, db.limits, tx)
     async with db.snapshot(None if tx is None else tx.start_ts) as snapshot:
         values = await snapshot.get_many(key for key in keys if key not in with_expiry)
         pairs = [KV(*item) for item in values.items()]
@@ -195,7 +243,7 @@ async def read_keys(
         for at in range(0, len(expiring), EXPIRY_READS_MAX):
             reads = (_read_pair(snapshot, key) for key in expiring[at : at + EXPIRY_READS_MAX])
             pairs += filter(None, await asyncio.gather(*reads))
-        return _transaction_of(keys, pairs, snapshot.ts, tx)
+        return _transaction_of(keys, pairs, snapshot.ts, db.limits, tx)
 
 
 async def _read_pair(source: "AsyncSnapshot | AsyncTxn", key: bytes) -> KV | None:
@@ -205,12 +253,9 @@ async def _read_pair(source: "AsyncSnapshot | AsyncTxn", key: bytes) -> KV | Non
     return None
 
 
-def _transaction_of(keys: Collection[bytes], pairs: Collection[KV], ts: int, tx: "AsyncTxn | None") -> RedisTransaction:
+def _transaction_of(
+    keys: Collection[bytes], pairs: Collection[KV], ts: int, limits: Limits, tx: "AsyncTxn | None"
+) -> RedisTransaction:
     values = {pair.key: pair.value for pair in pairs}
     expiries = {pair.key: pair.expire_ms for pair in pairs if pair.expire_ms}
-    return RedisTransaction(keys, values, expiries, physical_ms(Ts(ts)), tx)
-
-
-def _seconds(ttl_ms: int | None) -> float | None:
-    """A TTL for the SDK, which rounds it up to whole milliseconds."""
-    return None if ttl_ms is None else (ttl_ms - 0.5) / 1000
+    return RedisTransaction(keys, values, expiries, physical_ms(Ts(ts)), limits, tx)

@@ -8,8 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nokv.gateway import databases
-from nokv.gateway.arguments import CommandError, SetOptions, literal_prefix, pattern_of, set_options
+from nokv.gateway.arguments import CommandError, SetOptions, set_options
 from nokv.gateway.databases import DATABASES, Cursors, Database, database_of
+from nokv.gateway.patterns import literal_prefix, pattern_of
 
 NOW_MS = 1_000_000
 NOT_AN_INTEGER = "ERR value is not an integer or out of range"
@@ -24,9 +25,9 @@ INVALID_EXPIRY = "ERR invalid expire time in 'set' command"
         ("EX 10", SetOptions(10_000)),
         ("PX 1500 XX GET", SetOptions(1500, if_present=True, get=True)),
         ("KEEPTTL", SetOptions(keep_ttl=True)),
-        ("EXAT 1010", SetOptions(10_000)),
-        ("PXAT 1000500", SetOptions(500)),
-        ("PXAT 5", SetOptions(5 - NOW_MS)),
+        ("EXAT 1010", SetOptions(10_000, is_time=True)),
+        ("PXAT 1000500", SetOptions(500, is_time=True)),
+        ("PXAT 5", SetOptions(5 - NOW_MS, is_time=True)),
         ("EX", "ERR syntax error"),
         ("PERSIST", "ERR syntax error"),
         ("EX ten", NOT_AN_INTEGER),

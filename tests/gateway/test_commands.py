@@ -2,6 +2,7 @@
 
 import asyncio
 from hashlib import sha1
+from random import Random
 
 import pytest
 from redis.lock import Lock
@@ -54,6 +55,34 @@ async def test_expiry_times_since_1970_use_the_wall_clock() -> None:
         await gateway(f"GETEX c PXAT {now * 1000 + 5}")
         assert await gateway("PTTL a", "PTTL b", "PTTL c") == [10_000, 20_000, 5]
         assert await gateway("EXPIRETIME a", "PEXPIRETIME b") == [now + 10, (now + 20) * 1000]
+
+
+@pytest.mark.parametrize("command", ["SET a 1 PXAT {}", "PEXPIREAT a {}", "GETEX a PXAT {}"])
+async def test_an_expiry_time_is_exact_although_time_passes_before_the_commit(command: str) -> None:
+    class SlowReads(Hooks):
+        def end(self, operation: str, elapsed_s: float, error: BaseException | None, trace: str) -> None:
+            gateway.clock.advance(0.003)
+
+    gateway = MemoryGateway(SlowReads())
+    async with gateway.db:
+        end_ms = int(gateway.clock() + 100) * 1000
+        await gateway("SET a 0", command.format(end_ms), "RENAME a b", "SETRANGE b 0 2")
+        assert await gateway("PEXPIRETIME b") == [end_ms]
+
+
+async def test_expiry_times_refer_to_the_wall_clock_if_the_oracle_is_far_ahead() -> None:
+    gateway = MemoryGateway()
+    async with gateway.db:
+        now = int(gateway.clock()) - 86_400
+        commands = Commands(gateway.db, gateway.metrics, lambda: now * 1000)
+        session = Session(commands, gateway.metrics, RequestTimer(lambda: 0.0))
+        assert await gateway(f"SET a 1 EXAT {now + 9}", "TTL a", "EXPIRETIME a", session=session) == [OK, 9, now + 9]
+
+
+async def test_incrbyfloat_accepts_large_numbers() -> None:
+    gateway = MemoryGateway()
+    async with gateway.db:
+        assert await gateway("INCRBYFLOAT a 1e50", "INCRBYFLOAT a 0.5") == [b"%d" % 10**50, b"%d.5" % 10**50]
 
 
 # ---- pipelines ------------------------------------------------------------------------------------------------------
@@ -112,6 +141,54 @@ async def test_pipelined_sets_with_a_ttl_take_effect_together() -> None:
         assert await gateway("PTTL a", "PTTL b", "PTTL c", "PTTL d") == [5000, 20_000, -1, 7]
         invalid = "ERR invalid expire time in 'set' command"
         assert await gateway("SET a 6 EX 10", "SET b 6 EX 0", "GET a", "GET b") == [OK, invalid, b"6", b"2"]
+
+
+@pytest.mark.parametrize(("keys", "operation"), [("a", "add"), ("amz", "commit")])
+async def test_pipelined_increments_take_one_write_and_keep_the_expiry(keys: str, operation: str) -> None:
+    writes: list[str] = []
+
+    class Writes(Hooks):
+        def start(self, operation: str) -> None:
+            if operation in ("add", "commit"):
+                writes.append(operation)
+
+    gateway = MemoryGateway(Writes())
+    async with gateway.db:
+        await gateway("SET a 0 PX 5000")
+        replies = await gateway(*(f"INCRBY {key} 2" for _ in range(30) for key in keys))
+        assert replies == [number for number in range(2, 62, 2) for _key in keys]
+        assert (writes, gateway.metrics.commands["incrby"]) == ([operation], len(replies))
+        assert await gateway("GET a", "PTTL a") == [b"60", 5000]
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_pipelined_increments_get_the_same_replies_as_single_ones(seed: int) -> None:
+    random = Random(seed)
+    numbers = [1, 1, 1, 0, 7, -3, 2**63 - 1, -(2**63), "x"]
+    together, alone = MemoryGateway(), MemoryGateway()
+    async with together.db, alone.db:
+        for gateway in (together, alone):
+            await gateway(f"MSET text x high {2**63 - 3}")
+        for _ in range(15):
+            keys = random.sample(["a", "z", "high", "text", "k" * 500], random.choice([1, 1, 2, 3]))
+            name, choices = random.choice(["INCRBY", "DECRBY"]), numbers[: random.randint(3, len(numbers))]
+            lines = [f"{name} {random.choice(keys)} {random.choice(choices)}" for _ in range(5)] + ["MGET a z high"]
+            assert await together(*lines) == [reply for line in lines for reply in await alone(line)]
+        assert together.metrics.commands == alone.metrics.commands
+        assert together.metrics.errors == alone.metrics.errors
+
+
+async def test_parallel_pipelines_count_each_increment_once() -> None:
+    gateway = MemoryGateway()
+    async with gateway.db:
+        pipelines = [["INCR a", "INCR z"] * 4, ["INCR a"] * 8, ["INCR z", "INCR a"]] * 8
+        results = await asyncio.gather(*(gateway(*lines, session=gateway.connect()) for lines in pipelines))
+        sums = [
+            [reply for line, reply in zip(lines, replies, strict=True) if line == "INCR a"]
+            for lines, replies in zip(pipelines, results, strict=True)
+        ]
+        assert all(found == sorted(found) for found in sums)
+        assert sorted(number for found in sums for number in found) == list(range(1, 105))
 
 
 async def test_an_invalid_set_does_not_affect_the_sets_beside_it() -> None:

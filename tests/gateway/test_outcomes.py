@@ -71,6 +71,22 @@ async def test_a_write_whose_answer_is_lost_gets_its_reply(
         assert gateway.metrics.errors == 0
 
 
+@pytest.mark.parametrize(
+    ("operation", "keys", "replies"), [("add", "aaaa", [6, 7, 8, 9]), ("commit", "abab", [6, 1, 7, 2])]
+)
+async def test_pipelined_increments_whose_answer_is_lost_are_applied_once(
+    operation: str, keys: str, replies: list[int]
+) -> None:
+    lost = LostAnswers(operation)
+    gateway = MemoryGateway(lost)
+    lost.store = gateway.store
+    async with gateway.db:
+        await gateway("SET a 5")
+        session = session_without_time(gateway.commands, gateway.metrics)
+        assert await gateway(*(f"INCR {key}" for key in keys), session=session) == replies
+        assert await gateway("GET a") == [b"%d" % max(replies)]
+
+
 class Unanswered:
     """A client whose writes get no answer. `commit_ts` is what it then learns about them."""
 
@@ -92,7 +108,9 @@ class Unanswered:
         return self._commit_ts
 
 
-@pytest.mark.parametrize("lines", [["INCR a"], ["GETSET a 1"], ["MULTI", "INCR a", "INCR a", "EXEC"]])
+@pytest.mark.parametrize(
+    "lines", [["INCR a"], ["INCR a", "INCR a"], ["GETSET a 1"], ["MULTI", "INCR a", "INCR a", "EXEC"]]
+)
 @pytest.mark.parametrize(
     ("commit_ts", "code"), [(None, "TRYAGAIN"), (nokv.TimeoutError("txn_outcome: no answer"), "ERR")]
 )

@@ -46,6 +46,13 @@ async def test_a_command_with_a_wrong_type_fails_alone_but_a_limit_fails_the_tra
         assert (await gateway("MULTI", f"GET {long[:400]}", "PING", "EXEC"))[-1] == [b"7", "PONG"]
 
 
+async def test_a_select_in_a_failed_transaction_has_no_effect() -> None:
+    gateway = MemoryGateway()
+    async with gateway.db:
+        await gateway("SET a 1", "MULTI", "SELECT 1", f"SET {'k' * 500} 1", "EXEC")
+        assert await gateway("GET a") == [b"1"]
+
+
 async def test_a_counter_keeps_its_expiry_in_a_transaction() -> None:
     gateway = MemoryGateway()
     async with gateway.db:
@@ -183,7 +190,7 @@ async def test_a_disconnected_client_has_no_further_requests_executed() -> None:
     gateway, timer = MemoryGateway(), RequestTimer(lambda: 0.0)
     async with gateway.db:
         session = Session(gateway.commands, gateway.metrics, timer)
-        replies = session.answer([[b"INCR", b"n"], [b"INCR", b"n"]])
+        replies = session.answer([[b"INCR", b"n"], [b"DEL", b"n"]])
         assert await anext(replies) == [1]
         timer.lost()
         with pytest.raises(ConnectionError):

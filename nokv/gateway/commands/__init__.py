@@ -2,7 +2,7 @@
 
     table        the table of commands, and their execution alone, in batches, or in a transaction
     strings      commands on values, such as GET, SET and INCR
-    keys         expiry, deletion and listing of keys
+    keys         deletion, renaming, expiry and listing of keys
     connection   commands about the connection and the server
     scripts      the scripts of libraries that are supported without Lua
     lcs          the command LCS

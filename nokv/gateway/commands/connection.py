@@ -2,15 +2,17 @@
 them."""
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 import nokv
-from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, pattern_of
+from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
 from nokv.gateway.call import Call, Request
-from nokv.gateway.commands.info import COMMAND_INFO, Info
+from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.databases import DATABASES, database_of
+from nokv.gateway.patterns import pattern_of
 from nokv.gateway.resp import ARGUMENT_BYTES_MAX, OK, Reply, Status, Text
+from nokv.gateway.time_slice import TimeSlice
 from nokv.proto.kv import integer_of
 
 if TYPE_CHECKING:
@@ -31,6 +33,8 @@ SETTINGS: Final = {
     b"timeout": b"0",
 }
 """Settings of Redis that describe the gateway, for CONFIG GET."""
+_NAME_BYTES_MAX: Final = max(map(len, (*SETTINGS, *COMMAND_INFO)))
+_COMMAND_REPLIES: Final = {name: entry.reply(name) for name, entry in COMMAND_INFO.items()}
 _NAME: Final = re.compile(rb"[!-~]*")
 
 
@@ -68,8 +72,13 @@ async def config(_call: Call, request: Request) -> Reply:
         raise CommandError("ERR unknown command 'CONFIG' with these arguments: only CONFIG GET is supported")
     if len(request) == 2:
         raise _wrong_number(request)
-    patterns = [pattern_of(word.lower()) for word in request[2:]]
-    return {name: value for name, value in SETTINGS.items() if any(pattern.fullmatch(name) for pattern in patterns)}
+    found: set[bytes] = set()
+    time_slice = TimeSlice()
+    for word in request[2:]:
+        if time_slice.is_over:
+            await time_slice.pause()
+        found.update(filter(pattern_of(word.lower(), _NAME_BYTES_MAX).fullmatch, SETTINGS))
+    return {name: value for name, value in SETTINGS.items() if name in found}
 
 
 # ---- CLIENT ---------------------------------------------------------------------------------------------------------
@@ -124,7 +133,7 @@ def _listed(sessions: "Mapping[int, Session]", options: Request) -> "Collection[
             ids = [number for word in options[1:] if (number := integer_of(word)) is not None]
             if len(ids) < len(options) - 1:
                 raise CommandError("ERR Invalid client ID")
-            return [sessions[number] for number in ids if number in sessions]
+            return [sessions[number] for number in dict.fromkeys(ids) if number in sessions]
     raise CommandError(SYNTAX_ERROR)
 
 
@@ -145,7 +154,7 @@ def checked_name(name: bytes, what: str) -> bytes:
 async def command(_call: Call, request: Request) -> Reply:
     """COMMAND: information about the supported commands."""
     if len(request) == 1:
-        return [entry.reply(name) for name, entry in COMMAND_INFO.items()]
+        return list(_COMMAND_REPLIES.values())
     subcommand, names = request[1].upper(), [word.upper() for word in request[2:]]
     match subcommand, names:
         case b"COUNT", []:
@@ -153,9 +162,9 @@ async def command(_call: Call, request: Request) -> Reply:
         case b"LIST", []:
             return [name.lower() for name in COMMAND_INFO]
         case b"INFO", _:
-            return [COMMAND_INFO[name].reply(name) if name in COMMAND_INFO else None for name in names or COMMAND_INFO]
+            return [_COMMAND_REPLIES.get(name) for name in names or COMMAND_INFO]
         case b"LIST", [b"FILTERBY", kind, word]:
-            return [name.lower() for name, entry in COMMAND_INFO.items() if _matches(name, entry, kind, word)]
+            return [name.lower() for name in _filtered(kind, word)]
         case b"LIST", _:
             raise CommandError(SYNTAX_ERROR)
         case b"HELP", []:
@@ -174,15 +183,16 @@ async def command(_call: Call, request: Request) -> Reply:
     raise _unknown_subcommand(request)
 
 
-def _matches(name: bytes, entry: Info, kind: bytes, word: bytes) -> bool:
-    """Whether COMMAND LIST FILTERBY shows a command."""
+def _filtered(kind: bytes, word: bytes) -> Iterable[bytes]:
+    """The commands that COMMAND LIST FILTERBY shows."""
     if kind == b"PATTERN":
-        return pattern_of(word).fullmatch(name) is not None
+        return filter(pattern_of(word, _NAME_BYTES_MAX).fullmatch, COMMAND_INFO)
     if kind == b"ACLCAT":
-        return word.decode("latin-1").lower() in entry.categories.split()
+        category = word.decode("latin-1").lower()
+        return (name for name, entry in COMMAND_INFO.items() if category in entry.categories.split())
     if kind != b"MODULE":
         raise CommandError(SYNTAX_ERROR)
-    return False
+    return ()
 
 
 async def info(call: Call, request: Request) -> Reply:

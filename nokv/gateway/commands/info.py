@@ -24,6 +24,8 @@ class Info(NamedTuple):
     key_flags: str = ""
     tips: str = ""
     notes: str = ""
+    destination_flags: str = ""
+    """The flags of the last key, if they differ from `key_flags`."""
 
     def key_words(self, request: Sequence[bytes]) -> slice:
         """The positions of the keys in a request. EVAL and EVALSHA contain the number of keys before the keys."""
@@ -49,18 +51,26 @@ class Info(NamedTuple):
             step,
             _statuses(self.categories, "@"),
             [tip.encode() for tip in self.tips.split()],
-            [self._key_specification()] if first else [],
+            self._key_specifications(),
             [],
         ]
 
-    def _key_specification(self) -> Reply:
+    def _key_specifications(self) -> list[Reply]:
         first, last, step = self.keys
+        if self.destination_flags:
+            return [
+                self._key_specification(first, first, step, self.key_flags),
+                self._key_specification(last, last, step, self.destination_flags),
+            ]
+        return [self._key_specification(first, last, step, self.key_flags)] if first else []
+
+    def _key_specification(self, first: int, last: int, step: int, flags: str) -> Reply:
         position: Reply = {b"type": b"index", b"spec": {b"index": first}}
         count: Reply = {b"lastkey": last if last < 0 else last - first, b"keystep": step, b"limit": 0}
         notes: Mapping[bytes, Reply] = {b"notes": self.notes.encode()} if self.notes else {}
         return {
             **notes,
-            b"flags": _statuses(self.key_flags),
+            b"flags": _statuses(flags),
             b"begin_search": position,
             b"find_keys": {b"type": b"range", b"spec": count},
         }
@@ -154,6 +164,11 @@ COMMAND_INFO: Final[Mapping[bytes, Info]] = {
         "RM delete",
         tips="request_policy:multi_shard response_policy:agg_sum",
     ),
+    b"RENAME": Info(3, "write", "keyspace write slow", (1, 2, 1), "RW access delete", destination_flags="OW update"),
+    b"RENAMENX": Info(
+        3, "write fast", "keyspace write fast", (1, 2, 1), "RW access delete", destination_flags="OW insert"
+    ),
+    b"COPY": Info(-3, "write denyoom", "keyspace write slow", (1, 2, 1), "RO access", destination_flags="OW update"),
     b"TTL": Info(2, "readonly fast", "keyspace read fast", (1, 1, 1), "RO access", tips="nondeterministic_output"),
     b"PTTL": Info(2, "readonly fast", "keyspace read fast", (1, 1, 1), "RO access", tips="nondeterministic_output"),
     b"EXPIRETIME": Info(2, "readonly fast", "keyspace read fast", (1, 1, 1), "RO access"),

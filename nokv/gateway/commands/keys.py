@@ -1,21 +1,16 @@
-"""Commands on keys: expiry, deletion and listing."""
+"""Commands on keys: deletion, renaming, expiry and listing."""
 
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Final
 
-from nokv.gateway.arguments import (
-    SYNTAX_ERROR,
-    CommandError,
-    expire_conditions,
-    literal_prefix,
-    number_in,
-    pattern_of,
-    scan_options,
-    ttl_ms_of,
-)
+from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, expire_conditions, number_in, scan_options, ttl_ms_of
 from nokv.gateway.call import Call, Request
+from nokv.gateway.databases import copy_options
+from nokv.gateway.patterns import literal_prefix, pattern_of
 from nokv.gateway.resp import OK, Reply, Status
+from nokv.gateway.time_slice import TimeSlice
 from nokv.gateway.transaction import RedisTransaction
+from nokv.proto.region import KEY_BYTES_MAX
 
 if TYPE_CHECKING:
     from nokv import AsyncTxn
@@ -52,6 +47,37 @@ async def _delete_found(tx: "AsyncTxn | RedisTransaction", keys: Request) -> int
     return len(found)
 
 
+# ---- renaming and copying -------------------------------------------------------------------------------------------
+
+
+async def rename(call: Call, request: Request) -> Reply:
+    """RENAME and RENAMENX. The value keeps its expiry."""
+    name, source, destination = request
+    if_absent = name.upper() == b"RENAMENX"
+    tx = call.transaction
+    if await tx.get(source) is None:
+        raise CommandError("ERR no such key")
+    if if_absent and await tx.get(destination) is not None:
+        return 0
+    if source != destination:
+        tx.copy(source, destination)
+        await tx.delete_many([source])
+    return 1 if if_absent else OK
+
+
+async def copy(call: Call, request: Request) -> Reply:
+    """COPY, with the expiry. `with_prefix` has put the destination into its database."""
+    _name, source, destination, *options = request
+    _database, replace = copy_options(options, call.database)
+    if source == destination:
+        raise CommandError("ERR source and destination objects are the same")
+    tx = call.transaction
+    if await tx.get(source) is None or (not replace and await tx.get(destination) is not None):
+        return 0
+    tx.copy(source, destination)
+    return 1
+
+
 # ---- expiry ---------------------------------------------------------------------------------------------------------
 
 
@@ -72,6 +98,7 @@ async def expiretime(call: Call, request: Request) -> Reply:
     expire_ms = call.transaction.expire_ms(request[1])
     if not expire_ms:
         return -1
+    expire_ms += call.now_ms - call.transaction.now_ms
     return expire_ms if request[0][:1].upper() == b"P" else (expire_ms + 500) // 1000
 
 
@@ -80,16 +107,14 @@ async def expire(call: Call, request: Request) -> Reply:
     name, key, number, *options = request
     command = name.decode().lower()
     conditions = expire_conditions(options)
-    since_ms = call.now_ms if command.endswith("at") else 0
+    is_time = command.endswith("at")
+    since_ms = call.now_ms if is_time else 0
     ttl_ms = ttl_ms_of(number_in(number), 1 if command.startswith("p") else 1000, command, since_ms=since_ms)
     if not isinstance(call.store, RedisTransaction):
         return int(await call.store.touch(key, ttl_ms / 1000))
     if await call.store.get(key) is None or not _may_expire(call.store, key, ttl_ms, conditions):
         return 0
-    if ttl_ms <= 0:
-        await call.store.delete_many([key])
-    else:
-        await call.store.touch(key, ttl_ms / 1000)
+    call.store.set_expiry(key, ttl_ms, is_time=is_time)
     return 1
 
 
@@ -129,13 +154,13 @@ async def dbsize(call: Call, _request: Request) -> Reply:
 
 async def keys(call: Call, request: Request) -> Reply:
     pattern = pattern_of(request[1])
-    found = [key async for key in _keys_of(call, literal_prefix(request[1]))]
-    return [name for name in call.database.names(found) if pattern.fullmatch(name)]
+    names = (call.database.name_of(key) async for key in _keys_of(call, literal_prefix(request[1])))
+    return [name async for name in names if pattern.fullmatch(name)]
 
 
 async def randomkey(call: Call, _request: Request) -> Reply:
     found = [key async for key in _keys_of(call, limit=SAMPLE_KEYS)]
-    return call.database.names([call.cursors.random.choice(found)])[0] if found else None
+    return call.database.name_of(call.cursors.random.choice(found)) if found else None
 
 
 async def scan(call: Call, request: Request) -> Reply:
@@ -144,10 +169,14 @@ async def scan(call: Call, request: Request) -> Reply:
     options = scan_options(request[2:])
     pattern = pattern_of(options.pattern)
     limit = min(SCAN_KEYS_MAX, options.count if options.pattern == b"*" else max(options.count, SCAN_KEYS_MIN))
-    found = [key async for key in _keys_of(call, literal_prefix(options.pattern), start=next_key, limit=limit + 1)]
-    cursor = call.cursors.add(found.pop()) if len(found) > limit else 0
-    names = [name for name in call.database.names(found) if pattern.fullmatch(name)]
-    return [b"%d" % cursor, names if options.type in (b"", b"string") else []]
+    cursor, count, names = 0, 0, []
+    async for key in _keys_of(call, literal_prefix(options.pattern), start=next_key, limit=limit + 1):
+        count += 1
+        if count > limit:
+            cursor = call.cursors.add(key)
+        elif pattern.fullmatch(name := call.database.name_of(key)):
+            names.append(name)
+    return [b"%d" % cursor, names if options.type == b"string" else []]
 
 
 async def flushdb(call: Call, request: Request) -> Reply:
@@ -166,8 +195,11 @@ async def flushdb(call: Call, request: Request) -> Reply:
 async def _keys_of(
     call: Call, prefix: bytes = b"", *, start: bytes = b"", limit: int | None = None
 ) -> AsyncIterator[bytes]:
-    """The keys of the database with this prefix, from `start` on."""
+    """The keys of the database with this prefix, from `start` on. Other connections run in between."""
+    if len(call.database.prefix + prefix) > KEY_BYTES_MAX:
+        return
     count = 0
+    time_slice = TimeSlice()
     for first, end in call.database.ranges(prefix):
         first = max(first, start)
         if count == limit or (end is not None and first >= end):
@@ -180,6 +212,7 @@ async def _keys_of(
             found = (pair.key async for pair in pairs)
         async for key in found:
             count += 1
-            if count % SCAN_KEYS_MAX == 0:
+            if time_slice.is_over:
+                await time_slice.pause()
                 call.session.timer.check()
             yield key

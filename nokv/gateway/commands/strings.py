@@ -1,5 +1,7 @@
 """Commands on values. Each function executes one command, or several commands that differ in one argument."""
 
+import re
+from contextlib import suppress
 from decimal import Decimal, InvalidOperation, localcontext
 from typing import Final
 
@@ -10,8 +12,15 @@ from nokv.proto.kv import INTEGER_MIN
 
 FLOAT_DIGITS: Final = 17
 """Number of digits after the decimal point that INCRBYFLOAT keeps, as in Redis."""
+FLOAT_BYTES_MAX: Final = 5119
+"""The longest number that Redis reads."""
+FLOAT_MIN: Final = Decimal("1.82e-4951")
+FLOAT_MAX: Final = Decimal("1.189731495357231765e4932")
+"""The range of the long double of Redis."""
+_DECIMAL: Final = re.compile(rb"[+-]?(?:(?:\d++\.?\d*+|\.\d++)(?:e[+-]?\d++)?|inf|infinity)", re.IGNORECASE)
+_HEXADECIMAL: Final = re.compile(rb"[+-]?0x[0-9a-f.]++(?:p[+-]?\d++)?", re.IGNORECASE)
 VALUE_BYTES_MAX: Final = 512 << 20
-"""The longest value of Redis. NoKV has a lower limit, which the store checks."""
+"""The longest value of Redis. Below it, the limit of the cluster applies."""
 
 # ---- reads ----------------------------------------------------------------------------------------------------------
 
@@ -94,10 +103,10 @@ async def set_(call: Call, request: Request) -> Reply:
     allowed = old is None if options.if_absent else old is not None or not options.if_present
     if allowed and options.keep_ttl:
         tx.replace(key, value)
-    elif allowed and ttl is not None and ttl <= 0:
-        await tx.delete_many([key])
     elif allowed:
-        await tx.put(key, value, ttl=ttl)
+        await tx.put(key, value)
+        if options.ttl_ms is not None:
+            tx.set_expiry(key, options.ttl_ms, is_time=options.is_time)
     if options.get:
         return old
     return OK if allowed else None
@@ -146,31 +155,41 @@ async def getex(call: Call, request: Request) -> Reply:
         if value is None and str(error) != SYNTAX_ERROR:  # Redis checks the number only if the key exists
             return None
         raise
-    if value is not None and options.ttl_ms is not None and options.ttl_ms <= 0:
-        await call.transaction.delete_many([request[1]])
-    elif options.ttl_ms is not None or options.persist:
-        await call.store.touch(request[1], None if options.ttl_ms is None else options.ttl_ms / 1000)
+    if value is not None and options.ttl_ms is not None:
+        call.transaction.set_expiry(request[1], options.ttl_ms, is_time=options.is_time)
+    elif options.persist:
+        await call.transaction.touch(request[1], None)
     return value
 
 
 async def add(call: Call, request: Request) -> Reply:
     """INCR, DECR, INCRBY and DECRBY."""
-    name, key, *operand = request
-    number = number_in(operand[0]) if operand else 1
-    if name[:1].upper() == b"D":
-        if number == INTEGER_MIN:
-            raise CommandError("ERR decrement would overflow")
-        number = -number
-    return await call.store.add(key, number)
+    return await call.store.add(request[1], increment_of(request))
+
+
+def increment_of(request: Request) -> int:
+    """The number that an INCR, DECR, INCRBY or DECRBY adds.
+
+    Raises:
+        CommandError: the number is invalid.
+    """
+    number = number_in(request[2]) if len(request) > 2 else 1
+    if request[0][:1].upper() != b"D":
+        return number
+    if number == INTEGER_MIN:
+        raise CommandError("ERR decrement would overflow")
+    return -number
 
 
 async def incrbyfloat(call: Call, request: Request) -> Reply:
-    """INCRBYFLOAT: decimal arithmetic leads to the same digits as the long double of Redis."""
+    """INCRBYFLOAT: decimal arithmetic in the range of the long double of Redis."""
     old = await call.transaction.get(request[1])
-    with localcontext(prec=60):
-        result = round(_float_in(b"0" if old is None else old) + _float_in(request[2]), FLOAT_DIGITS)
-        text = f"{result:f}"
-    value = (text.rstrip("0").rstrip(".") if "." in text else text).replace("-0", "0", text == "-0").encode()
+    terms = _float_in(b"0" if old is None else old), _float_in(request[2])
+    with localcontext(prec=FLOAT_BYTES_MAX):
+        if not all(term.is_finite() for term in terms) or abs(result := terms[0] + terms[1]) > FLOAT_MAX:
+            raise CommandError("ERR increment would produce NaN or Infinity")
+        result = round(result, FLOAT_DIGITS)
+    value = f"{result:f}".rstrip("0").rstrip(".").encode() if result else b"0"
     call.transaction.replace(request[1], value)
     return value
 
@@ -190,6 +209,7 @@ async def setrange(call: Call, request: Request) -> Reply:
         return len(value)
     if offset + len(part) > VALUE_BYTES_MAX:
         raise CommandError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
+    call.transaction.check_value_size(offset + len(part))
     value = value[:offset].ljust(offset, b"\0") + part + value[offset + len(part) :]
     call.transaction.replace(key, value)
     return len(value)
@@ -202,12 +222,14 @@ def _pairs(request: Request) -> list[tuple[bytes, bytes]]:
 
 
 def _float_in(text: bytes) -> Decimal:
-    try:
-        number = Decimal(text.decode("ascii"))
-    except (InvalidOperation, UnicodeDecodeError):
-        number = Decimal("nan")
-    if number.is_infinite():
-        raise CommandError("ERR increment would produce NaN or Infinity")
-    if not number.is_finite() or text != text.strip() or b"_" in text or abs(number.adjusted()) > 300:
+    """A number in the forms of C's strtold. It may be infinite."""
+    number = Decimal("nan")
+    if len(text) <= FLOAT_BYTES_MAX:
+        with suppress(InvalidOperation, ValueError, OverflowError):
+            if _DECIMAL.fullmatch(text):
+                number = Decimal(text.decode())
+            elif _HEXADECIMAL.fullmatch(text):
+                number = Decimal(float.fromhex(text.decode()))
+    if number.is_nan() or (number.is_finite() and number and not FLOAT_MIN < number.copy_abs() <= FLOAT_MAX):
         raise CommandError("ERR value is not a valid float")
-    return number
+    return number or Decimal(0)  # a zero may have any exponent

@@ -5,7 +5,9 @@ NX. So these commands take one round trip and never lose an update. A refused co
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from enum import Enum
+from itertools import accumulate
 from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -15,13 +17,13 @@ from nokv.gateway.call import Call, Request
 from nokv.gateway.commands import connection, keys, scripts, strings
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.commands.lcs import lcs
-from nokv.gateway.databases import Cursors, Database
+from nokv.gateway.databases import Cursors, Database, copy_options
 from nokv.gateway.key_queues import KeyQueues
 from nokv.gateway.metrics import OTHER, GatewayMetrics
 from nokv.gateway.outcomes import commit_ts_of, reply_to_write
-from nokv.gateway.resp import NO_LIST, OK, ClusterError, ErrorReply, Reply
+from nokv.gateway.resp import NO_LIST, OK, ClusterError, ErrorReply, Reply, size_of
+from nokv.gateway.time_slice import TimeSlice
 from nokv.gateway.transaction import KeyState, RedisTransaction, read_keys
-from nokv.proto.ids import Ts, physical_ms
 
 if TYPE_CHECKING:
     from nokv import AsyncClient, AsyncTxn
@@ -29,7 +31,17 @@ if TYPE_CHECKING:
 
 SHOWN_BYTES_MAX: Final = 128
 """Number of bytes of an unknown command and its arguments that the error repeats."""
-COMMIT_MS_MAX: Final = 1000
+EXPIRY_DELAY_MS_MAX: Final = 1000
+"""A longer delay comes from a failure, and says nothing about the next commit."""
+CLOCK_SKEW_MS_MAX: Final = 5000
+"""Times since 1970 refer to the oracle's clock, by which values expire. If it differs from the wall clock by more than
+it jumps after a crash, they refer to the wall clock."""
+REPLY_BYTES_MAX: Final = 128 << 20
+"""Maximum size of the replies of one transaction, in addition to the values that it has read."""
+COUNTERS_MIN: Final = 4
+"""Fewer increments of different keys are executed one by one, because a transaction takes more round trips."""
+COUNTER_WAIT_S: Final = 0.002
+"""About the duration of one increment. A batch waits this long per command for other transactions on its keys."""
 
 
 class Batching(Enum):
@@ -39,6 +51,7 @@ class Batching(Enum):
     LOCAL = "the commands do not use the cluster"
     READS = "the commands change nothing"
     SETS = "each command sets one key without reading the old value"
+    COUNTERS = "each command adds to one integer"
 
 
 class Needs(Enum):
@@ -88,10 +101,10 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"GETSET": Command(strings.getset, Needs.VALUES, needs_transaction=_always),
     b"GETDEL": Command(strings.getdel, Needs.VALUES, needs_transaction=_always),
     b"GETEX": Command(strings.getex, Needs.VALUES, needs_transaction=strings.getex_needs_transaction),
-    b"INCR": Command(strings.add, Needs.EXPIRY),
-    b"DECR": Command(strings.add, Needs.EXPIRY),
-    b"INCRBY": Command(strings.add, Needs.EXPIRY),
-    b"DECRBY": Command(strings.add, Needs.EXPIRY),
+    b"INCR": Command(strings.add, Needs.EXPIRY, Batching.COUNTERS),
+    b"DECR": Command(strings.add, Needs.EXPIRY, Batching.COUNTERS),
+    b"INCRBY": Command(strings.add, Needs.EXPIRY, Batching.COUNTERS),
+    b"DECRBY": Command(strings.add, Needs.EXPIRY, Batching.COUNTERS),
     b"INCRBYFLOAT": Command(strings.incrbyfloat, Needs.EXPIRY, needs_transaction=_always),
     b"APPEND": Command(strings.append, Needs.EXPIRY),
     b"SETRANGE": Command(strings.setrange, Needs.EXPIRY, needs_transaction=_always),
@@ -101,6 +114,9 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"TYPE": Command(keys.type_, Needs.VALUES, Batching.READS),
     b"DEL": Command(keys.delete, Needs.VALUES),
     b"UNLINK": Command(keys.delete, Needs.VALUES),
+    b"RENAME": Command(keys.rename, Needs.EXPIRY, needs_transaction=_always),
+    b"RENAMENX": Command(keys.rename, Needs.EXPIRY, needs_transaction=_always),
+    b"COPY": Command(keys.copy, Needs.EXPIRY, needs_transaction=_always),
     b"TTL": Command(keys.ttl, Needs.EXPIRY, Batching.READS),
     b"PTTL": Command(keys.ttl, Needs.EXPIRY, Batching.READS),
     b"EXPIRETIME": Command(keys.expiretime, Needs.EXPIRY, needs_transaction=_always),
@@ -138,7 +154,7 @@ class Commands:
     """Executes the commands of all connections.
 
     Args:
-        now_ms: the wall clock, for options that contain a time.
+        now_ms: the wall clock.
     """
 
     def __init__(
@@ -150,18 +166,30 @@ class Commands:
         self.started_ms: Final = now_ms()
         self._queues: Final = KeyQueues()
         self._cursors: Final = Cursors(random or Random())
-        self._commit_ms = 0
-        """Time from the snapshot to the commit of the last transaction. When a transaction keeps the expiry of a key,
-        it subtracts this estimate from the remaining TTL. So the expiry does not drift over many transactions on one
-        key."""
+        self._expiry_delay_ms = 0
+        """The `expiry_delay_ms` of the last transaction that wrote expiry times, as an estimate for the next one."""
 
-    async def execute(self, session: "Session", requests: Sequence[Request]) -> list[Reply]:
-        """Execute one request, or several with the same batching. Returns their replies."""
-        if len(requests) > 1 and batching_of(requests[0]) is Batching.READS:
-            return await self._read_together(session, requests)
-        if len(requests) > 1 and batching_of(requests[0]) is Batching.SETS:
-            return await self._set_together(session, requests)
-        return [await self._execute_alone(session, request, session.database) for request in requests]
+    async def execute(self, session: "Session", requests: Sequence[Request]) -> list[Reply] | None:
+        """Execute one request, or several with the same batching. Returns their replies.
+
+        None: the requests had no effect, and must be executed one by one, for example so that each gets its own error.
+        """
+        if len(requests) == 1:
+            return [await self._execute_alone(session, requests[0], session.database)]
+        match batching_of(requests[0]):
+            case Batching.READS:
+                return await self._read_together(session, requests)
+            case Batching.SETS:
+                return await self._set_together(requests)
+            case Batching.COUNTERS:
+                return await self._add_together(session, requests)
+        replies = []
+        time_slice = TimeSlice()
+        for request in requests:
+            if time_slice.is_over:
+                await time_slice.pause()
+            replies.append(await self._execute_alone(session, request, session.database))
+        return replies
 
     async def transaction(
         self, session: "Session", requests: Sequence[tuple[Request, Database]], watched: Mapping[bytes, KeyState]
@@ -192,9 +220,16 @@ class Commands:
         _count(self._metrics, name)
 
     async def _commit(
-        self, session: "Session", requests: Sequence[tuple[Request, Database]], watched: Mapping[bytes, KeyState]
+        self,
+        session: "Session",
+        requests: Sequence[tuple[Request, Database]],
+        watched: Mapping[bytes, KeyState],
+        *,
+        patience_s: float | None = None,
     ) -> Reply:
         """Execute requests in a transaction of the SDK, and retry after a conflict.
+
+        `patience_s`: give up if other transactions use the keys for longer, and after the second conflict.
 
         Raises:
             NokvError: the transaction failed. Nothing was written, unless the error says otherwise.
@@ -214,26 +249,56 @@ class Commands:
             if store.state(watched) != watched:
                 reply = NO_LIST
                 return tx
-            reply = replies = []
-            for request, database in requests:
-                call = Call(store, session, database, self._cursors, self.now_ms())
-                replies.append(await _run(call, request, metrics))
-            await store.write(tx, self._commit_ms)
+            reply = await self._run_all(session, store, requests, metrics)
+            await store.write(tx, self._expiry_delay_ms)
             return tx
 
         only_reads = all(batching_of(request) is Batching.READS for request, _database in requests)
+        wait_s = session.timer.left_s() if patience_s is None else patience_s
         try:
-            async with self._queues.at(() if only_reads else keys, session.timer.left_s()):
-                tx = await self._db.run(attempt)
+            async with self._queues.at(() if only_reads else keys, wait_s) as is_reserved:
+                if patience_s is None:
+                    tx = await self._db.run(attempt)
+                elif is_reserved:
+                    tx = await self._db.attempts(max_attempts=2).run(attempt)
+                else:
+                    raise nokv.TransientError("other transactions use the keys")
         except nokv.CommitUnknownError as error:
             await commit_ts_of(self._db, error)  # raises unless the transaction was committed
         else:
-            if tx.commit_ts:
-                commit_ms = physical_ms(Ts(tx.commit_ts)) - physical_ms(Ts(tx.start_ts))
-                self._commit_ms = min(COMMIT_MS_MAX, max(0, commit_ms))
+            if tx.expiry_delay_ms is not None:
+                self._expiry_delay_ms = min(EXPIRY_DELAY_MS_MAX, tx.expiry_delay_ms)
         self._metrics.commands += metrics.commands
         self._metrics.errors += metrics.errors
         return reply
+
+    async def _run_all(
+        self,
+        session: "Session",
+        store: RedisTransaction,
+        requests: Sequence[tuple[Request, Database]],
+        metrics: GatewayMetrics,
+    ) -> list[Reply]:
+        """Run the commands of a transaction.
+
+        Raises:
+            NokvError: the transaction exceeds a limit or its deadline.
+        """
+        wall_ms = self.now_ms()
+        now_ms = store.now_ms if abs(store.now_ms - wall_ms) <= CLOCK_SKEW_MS_MAX else wall_ms
+        replies: list[Reply] = []
+        reply_bytes, reply_bytes_max = 0, REPLY_BYTES_MAX + store.read_bytes
+        time_slice = TimeSlice()
+        for request, database in requests:
+            if time_slice.is_over:
+                await time_slice.pause()
+                if not session.timer.left_s():
+                    raise nokv.TimeoutError(f"the time was over after {len(replies)} of {len(requests)} commands")
+            replies.append(await _run(Call(store, session, database, self._cursors, now_ms), request, metrics))
+            reply_bytes += size_of(replies[-1])
+            if reply_bytes > reply_bytes_max:
+                raise nokv.LimitError("exec_reply_bytes_max", reply_bytes_max, reply_bytes)
+        return replies
 
     async def _execute_alone(self, session: "Session", request: Request, database: Database) -> Reply:
         """Execute one request that is not part of a transaction."""
@@ -255,26 +320,27 @@ class Commands:
         reply: Reply = replies[0]
         return reply
 
-    async def _read_together(self, session: "Session", requests: Sequence[Request]) -> list[Reply]:
+    async def _read_together(self, session: "Session", requests: Sequence[Request]) -> list[Reply] | None:
         """Execute consecutive reads at one timestamp: with separate requests, a later read could return older data than
-        an earlier one.
-
-        If some reads of a batch cannot be executed, all reads are executed separately.
-        """
+        an earlier one."""
         try:
             store = await read_keys(self._db, *_keys_needed(requests))
         except (nokv.LimitError, nokv.UsageError):
-            return [await self._execute_alone(session, request, session.database) for request in requests]
+            return None
         except nokv.NokvError as error:
-            for request in requests:
-                self.count(request[0].upper())
-            self._metrics.errors += len(requests)
-            return [error_reply(error)] * len(requests)
+            return self._counted(requests, [error_reply(error)] * len(requests))
         call = Call(store, session, session.database, self._cursors, self.now_ms())
-        return [await _run(call, request, self._metrics) for request in requests]
+        replies = []
+        time_slice = TimeSlice()
+        for request in requests:
+            if time_slice.is_over:
+                await time_slice.pause()
+            replies.append(await _run(call, request, self._metrics))
+        return replies
 
-    async def _set_together(self, session: "Session", requests: Sequence[Request]) -> list[Reply]:
-        """Execute consecutive SETs together, or separately if some fail, so that each gets its own error."""
+    async def _set_together(self, requests: Sequence[Request]) -> list[Reply] | None:
+        """Execute consecutive SETs in one commit."""
+        reply: Reply = OK
         try:
             puts = [strings.put_of(request, self.now_ms()) for request in requests]
             if all(ttl is None for _key, _value, ttl in puts):
@@ -282,15 +348,57 @@ class Commands:
             else:
                 await self._db.run(_put_all, puts)
         except (CommandError, nokv.LimitError, nokv.UsageError):
-            return [await self._execute_alone(session, request, session.database) for request in requests]
+            return None
         except nokv.NokvError as error:
-            self._metrics.errors += len(requests)
-            reply: Reply = error_reply(error, can_repeat=True)
-        else:
-            reply = OK
+            reply = error_reply(error, can_repeat=True)
+        return self._counted(requests, [reply] * len(requests))
+
+    async def _add_together(self, session: "Session", requests: Sequence[Request]) -> list[Reply] | None:
+        """Execute consecutive increments in one commit.
+
+        Increments of one key in one direction are one addition at the store, which never conflicts: if the last sum is
+        in range, so are the others. Other increments need a transaction, which gives up if its keys are busy.
+        """
+        try:
+            steps = [strings.increment_of(request) for request in requests]
+            if len({request[1] for request in requests}) == 1 and (min(steps) >= 0 or max(steps) <= 0):
+                return self._counted(requests, await self._add_sum(requests[0][1], steps))
+            if len(requests) < COUNTERS_MIN:
+                return None
+            queue = [(request, session.database) for request in requests]
+            replies = await self._commit(session, queue, {}, patience_s=len(requests) * COUNTER_WAIT_S)
+        except CommandError:
+            return None
+        except nokv.NokvError as error:
+            if error.outcome == "not_applied" and not isinstance(error, nokv.UnreachableError):
+                return None
+            return self._counted(requests, [error_reply(error)] * len(requests))
+        assert isinstance(replies, list)
+        return replies
+
+    async def _add_sum(self, key: bytes, steps: Sequence[int]) -> list[Reply]:
+        """Add numbers to a key at once. Returns the sum after each number.
+
+        Raises:
+            NokvError: as for `add`.
+        """
+        total = sum(steps)
+        try:
+            last: Reply = await self._db.add(key, total)
+        except nokv.NokvError as error:
+            if error.outcome != "unknown":
+                raise
+            last = await reply_to_write(self._db, (b"INCRBY", key), error)
+        if not isinstance(last, int):
+            return [last] * len(steps)
+        return [last - total + added for added in accumulate(steps)]
+
+    def _counted(self, requests: Sequence[Request], replies: list[Reply]) -> list[Reply]:
+        """Count requests that were executed together, and return their replies."""
         for request in requests:
             self.count(request[0].upper())
-        return [reply] * len(requests)
+        self._metrics.errors += sum(isinstance(reply, ErrorReply) for reply in replies)
+        return replies
 
 
 async def _put_all(tx: "AsyncTxn", puts: Iterable[tuple[bytes, bytes, float | None]]) -> None:
@@ -366,11 +474,15 @@ def can_repeat(request: Request) -> bool:
 def with_prefix(request: Request, database: Database) -> Request:
     """Return the request with the stored names of its keys, which contain the prefix of the database."""
     entry = COMMAND_INFO.get(request[0].upper())
-    if not database.prefix or entry is None:
+    is_copy = len(request) > 3 and request[0].upper() == b"COPY"
+    if entry is None or not (database.prefix or is_copy):
         return request
     words = list(request)
     keys = entry.key_words(request)
     words[keys] = [database.prefix + key for key in words[keys]]
+    if is_copy:
+        with suppress(CommandError):  # the command reports it
+            words[2] = copy_options(request[3:], database)[0].prefix + request[2]
     return words
 
 
@@ -418,6 +530,6 @@ def _count(metrics: GatewayMetrics, name: bytes) -> None:
 def _unknown(request: Request) -> str:
     """The error for an unknown command. The text of the error is that of Redis, from which clients recognise that a
     command is not available."""
-    name, *arguments = (word[:SHOWN_BYTES_MAX].decode("utf-8", "replace") for word in request)
+    name, *arguments = (word[:SHOWN_BYTES_MAX].decode("utf-8", "replace") for word in request[:SHOWN_BYTES_MAX])
     shown = "".join(f"'{argument}' " for argument in arguments)[:SHOWN_BYTES_MAX]
     return f"ERR unknown command '{name}', with args beginning with: {shown}"

@@ -119,8 +119,8 @@ def _check_append(raft: "Raft", message: Message) -> None:
 
 def _check_heartbeat(raft: "Raft", message: Message) -> None:
     _check_no_rival(raft, message)
-    if message.commit > raft.log.last_index():
-        raise StepMalformed(f"commit {message.commit} is behind the end of the log: was it cut?")
+    if message.commit >= NUMBER_MAX:
+        raise StepMalformed("a number is out of range")
 
 
 def _check_snapshot(raft: "Raft", message: Message) -> None:

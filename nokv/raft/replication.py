@@ -4,6 +4,7 @@
 - An index is committed by counting only if its entry belongs to the leader's term.
 - A follower acknowledges an index only if its log equals the leader's log up to this index.
 - The commit index never decreases.
+- A follower whose disk has lost acknowledged entries gets them again.
 """
 
 from collections.abc import Sequence
@@ -205,7 +206,7 @@ def _on_rejection(raft: "Raft", message: Message, progress: Progress) -> None:
     hint = message.reject_hint
     if message.log_term > 0:
         hint, _ = raft.log.find_conflict_by_term(hint, message.log_term)
-    if progress.rejected(message.index, hint):
+    if progress.lost(message.index, hint) or progress.rejected(message.index, hint):
         if sink is not None:
             sink.debug(f"{raft.id:x} decreased progress of {peer:x} to [{progress.describe()}]")
         if progress.flow is Flow.REPLICATE:
@@ -314,7 +315,16 @@ def on_heartbeat(raft: "Raft", message: Message) -> None:
     """Handle a heartbeat."""
     raft.election_elapsed = 0
     raft.lead = message.sender
-    raft.log.commit_to(message.commit)
+    log, commit = raft.log, message.commit
+    if commit <= log.last_index():
+        log.commit_to(commit)
+    else:
+        # This node has acknowledged the entry at `commit`, and its disk has lost the entry since. The rest of the log
+        # may differ from the leader's log, so nothing is committed. The rejection makes the leader probe the log. It
+        # names the next index, because the leader ignores rejections of acknowledged entries as outdated.
+        raft.send(
+            MessageType.APP_RESP, message.sender, index=LogIndex(commit + 1), reject=True, reject_hint=log.last_index()
+        )
     raft.send(MessageType.HEARTBEAT_RESP, message.sender, context=message.context)
 
 

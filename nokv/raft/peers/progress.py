@@ -6,7 +6,7 @@ within a window, or sends a snapshot if the entries are compacted.
     PROBE ──accepted──▶ REPLICATE ──rejected, unreachable──▶ PROBE
     PROBE, REPLICATE ──entries are compacted──▶ SNAPSHOT ──applied or failed──▶ PROBE
 
-- match < next. Entries up to match are durable on the peer.
+- match < next. Entries up to match are durable on the peer. match decreases only if the peer reports their loss.
 - In REPLICATE, the entries from match + 1 to next - 1 are in flight.
 - The window never contains more messages than its limit.
 """
@@ -184,6 +184,19 @@ class Progress:
         if self.next <= index:
             self.next = index + 1
         self.paused_after_append = False
+        return True
+
+    def lost(self, index: int, hint: int) -> bool:
+        """Start over if the peer has refused a probe after the last entry that it acknowledged: its disk has lost
+        this entry. The peer's log may agree with the leader's log at `hint`. Returns whether `next` has moved back.
+
+        A rejection that was overtaken by the acknowledgement looks the same. That costs one probe and is safe, because
+        `match` is only a lower bound and the commit index never decreases.
+        """
+        if self.flow is not Flow.PROBE or not hint < index == self.match == self.next - 1:
+            return False
+        self.match, self.next, self.paused_after_append = 0, hint + 1, False
+        self._sent_commit = min(self._sent_commit, hint)
         return True
 
     def rejected(self, index: int, hint: int) -> bool:

@@ -281,7 +281,7 @@ MALFORMED = {
     "proposal of a term": message(T.PROP, 2, 3, entries=entries([0])),
     "own append": message(T.APP, 1, 3),
     "own refusal": message(T.APP_RESP, 1, 3, reject=True),
-    "commit beyond the log": message(T.HEARTBEAT, 2, 3, commit=LogIndex(6)),
+    "commit beyond every log": message(T.HEARTBEAT, 2, 3, commit=LogIndex(NUMBER_MAX)),
     "gap": message(T.APP, 2, 3, index=LogIndex(5), log_term=Term(3), entries=entries([3], 7)),
     "terms that go back": message(T.APP, 2, 3, index=LogIndex(5), log_term=Term(3), entries=entries([3, 2], 6)),
     "entries of the future": message(T.APP, 2, 3, index=LogIndex(5), log_term=Term(3), entries=entries([4], 6)),

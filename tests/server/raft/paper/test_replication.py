@@ -1,6 +1,8 @@
 """The rules of the Raft paper on replication, commits, failures and timing: sections 5.3, 5.4.2, 5.5 and 5.6. Each
 docstring begins with the section."""
 
+from copy import deepcopy
+
 import pytest
 
 from nokv.proto.ids import LogIndex, Term
@@ -314,3 +316,39 @@ def test_an_answer_to_an_older_term_is_no_acknowledgement() -> None:
     assert (progress.flow, progress.next) == (Flow.PROBE, 4)
     member.take(message(T.APP_RESP, 2, member.raft.term, index=LogIndex(3), reject=True, reject_hint=LogIndex(2)))
     assert progress.next == 3, "the leader must probe the entry after the hint"
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_follower_that_has_lost_acknowledged_entries_gets_them_again(writes: bool) -> None:
+    """5.3: the leader retries until all followers store all entries. The paper assumes that disks lose nothing."""
+    rig = Rig(3)
+    rig.elect(1)
+    older = deepcopy(rig[3].storage)
+    for data in (b"a", b"b", b"c"):
+        rig.propose(1, data)
+    rig.members[3] = Member(3, older)
+    if writes:
+        rig.propose(1, b"d")
+    else:
+        rig.tick(2)
+    assert (rig[3].log, data_of(rig[3])) == (rig[1].log, data_of(rig[1]))
+    assert rig[1].role is Role.LEADER
+
+
+def test_a_heartbeat_beyond_the_end_of_the_log_commits_nothing() -> None:
+    """5.3: only entries that are known to equal those of the leader are committed."""
+    member = lone(log=[1, 1])
+    sent = member.take(message(T.HEARTBEAT, 2, 2, commit=LogIndex(5)))
+    assert (member.committed, member.raft.lead) == (0, 2)
+    assert [(one.reject, one.reject_hint) for one in of(T.APP_RESP, sent)] == [(True, 2)]
+
+
+def test_lost_entries_do_not_count_toward_a_majority() -> None:
+    """5.3: an entry is committed when a majority stores it."""
+    member = lone(5)
+    make_leader(member)
+    member.take(message(T.APP_RESP, 2, 1, index=LogIndex(1)))
+    for index in (2, 1):  # the rejection of a heartbeat, then that of the probe
+        member.take(message(T.APP_RESP, 2, 1, index=LogIndex(index), reject=True))
+    member.take(message(T.APP_RESP, 3, 1, index=LogIndex(1)))
+    assert member.committed == 0

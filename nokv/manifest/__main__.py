@@ -151,7 +151,6 @@ def run(config: NodeConfig) -> bool:
     process.on_reload(loop.apply_settings)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     status = StatusService(config, started.identity.workers, exchange)
-    process.on_reload(status.apply_settings)
     status.start()
     try:
         loop.run()

@@ -688,6 +688,7 @@ class ManifestCore:
             safepoint_ms=physical_ms(self.machine.state.safe_point.ts),
             oracle_steps_back=oracle.steps_back,
             oracle_jumps=oracle.jumps,
+            missing=self._scheduler.missing,
         )
 
     def _group_zero_status(self) -> GroupZeroStatus:

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from nokv.proto.control import RegionRoute, StatusReply, StoreHeartbeat, StoreInfo
 from nokv.proto.ids import ClusterId, StoreId
-from nokv.proto.placement.scheduling import RegionLoad
+from nokv.proto.placement.scheduling import MissingReplicas, RegionLoad
 from nokv.proto.stats import ChildStatus, NodeSummary, Problem
 
 CLUSTER_STATE_MS: Final = 500
@@ -48,6 +48,8 @@ class ClusterState(Struct, frozen=True):
     """Physical time of the garbage collection's safe point, in milliseconds since the epoch; 0: there is none yet."""
     oracle_steps_back: int = 0
     oracle_jumps: int = 0
+    missing: tuple[MissingReplicas, ...] = ()
+    """Why regions lack replicas. Only the control plane's leader knows this."""
 
 
 class StatusExchange:

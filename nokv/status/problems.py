@@ -15,9 +15,9 @@ The problem then appears in `nokv-node status` (exit code 3), `nokv-node top`, t
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from nokv.proto.control import RegionRoute, StoreInfo
+from nokv.proto.control import StoreInfo
 from nokv.proto.ids import StoreId
-from nokv.proto.region import PeerRole
+from nokv.proto.placement.scheduling import MissingReplicas
 from nokv.proto.stats import SERVING, Problem
 from nokv.status.cluster_state import ClusterState
 from nokv.status.node_monitor import NodeMonitor
@@ -32,14 +32,18 @@ UNHEARD: Final = "unheard"
 LAGGING: Final = "lagging"
 """Replicas of a store do not keep up with their leaders."""
 MISSING: Final = "missing-copies"
-"""Regions have fewer replicas than configured."""
+"""Regions have fewer replicas than configured, or replicas on stores that are gone."""
 
 CAUSED_BY_NODE_DOWN: Final = frozenset({UNREACHABLE, LAGGING})
 """Problems that a store always has when its node is down. In that case the health shows only that the node is down."""
 
-SETTLE_MS: Final = {UNREACHABLE: 5_000, REFUSES: 5_000, UNHEARD: 5_000, LAGGING: 0, MISSING: 120_000}
+SETTLE_MS: Final = {UNREACHABLE: 5_000, REFUSES: 5_000, UNHEARD: 5_000, LAGGING: 0, MISSING: 60_000}
 """How long each kind must last until it is reported. A worker reports lagging replicas only after a while, so they
 need no further time. The cluster adds missing replicas by itself, starting 30 s after the last change of a region."""
+BLOCKED_SETTLE_MS: Final = 15_000
+"""Replaces the settling time of missing replicas if the cluster cannot add them without an administrator."""
+REASONS_MAX: Final = 4
+"""Number of reasons for missing replicas that a problem names. Problems are part of each store heartbeat."""
 SILENT_MS: Final = 15_000
 """A store that accepts connections but has sent nothing for this long cannot reach this store. Stores send a heartbeat
 each second."""
@@ -53,19 +57,19 @@ class ProblemDetector:
     def __init__(self) -> None:
         self._since_ms: dict[Key, int] = {}
         self._silent_since_ms: dict[StoreId, int] = {}
-        self._counted_input: tuple[Sequence[RegionRoute], int] = ((), 0)
-        self._counted = 0
 
-    def detect(self, monitor: NodeMonitor, cluster: ClusterState, replicas: int) -> tuple[Problem, ...]:
-        """The problems to report now. `replicas`: the configured number of replicas of a region; 0: any number."""
-        found = {(problem.kind, problem.store_id): problem for problem in self._problems(monitor, cluster, replicas)}
+    def detect(self, monitor: NodeMonitor, cluster: ClusterState) -> tuple[Problem, ...]:
+        """The problems to report now."""
+        found = {(problem.kind, problem.store_id): problem for problem in self._problems(monitor, cluster)}
         now_ms = monitor.now_ms
         self._since_ms = {key: self._since_ms.get(key, now_ms) for key in found}
+        is_blocked = any(one.remedy for one in cluster.missing)
+        settle_ms = {**SETTLE_MS, MISSING: BLOCKED_SETTLE_MS} if is_blocked else SETTLE_MS
         return tuple(
-            problem for key, problem in found.items() if now_ms - self._since_ms[key] >= SETTLE_MS[problem.kind]
+            problem for key, problem in found.items() if now_ms - self._since_ms[key] >= settle_ms[problem.kind]
         )
 
-    def _problems(self, monitor: NodeMonitor, cluster: ClusterState, replicas: int) -> Iterator[Problem]:
+    def _problems(self, monitor: NodeMonitor, cluster: ClusterState) -> Iterator[Problem]:
         """The current problems, at most one of each kind for each store."""
         dials = [status.dials for name, status in monitor.statuses().items() if monitor.state_of(name)[0] in SERVING]
         stores = {info.id: info for info in cluster.stores}
@@ -79,9 +83,8 @@ class ProblemDetector:
         for store_id in sorted({lag.store_id for one in dials for lag in one.lags}):
             lags = [lag for one in dials for lag in one.lags if lag.store_id == store_id]
             yield _lagging(store_id, sum(lag.replicas for lag in lags), max(lag.entries_max for lag in lags))
-        missing = self._missing_replicas(cluster, replicas)
-        if missing:
-            yield _missing(missing, replicas)
+        if cluster.missing:
+            yield _missing(cluster.missing)
 
     def _silent_stores(self, monitor: NodeMonitor, cluster: ClusterState) -> list[StoreId]:
         """Stores that accept connections of this manifest, but have sent nothing for SILENT_MS."""
@@ -95,28 +98,6 @@ class ProblemDetector:
                 since_ms[store_id] = max(since_ms[store_id], peer.seen_ms)
         self._silent_since_ms = since_ms
         return sorted(store_id for store_id, at_ms in since_ms.items() if now_ms - at_ms >= SILENT_MS)
-
-    def _missing_replicas(self, cluster: ClusterState, replicas: int) -> int:
-        """Number of regions with too few voters. Only the control plane's leader counts them."""
-        if not replicas or cluster.own.node.control_role != "leader":
-            return 0
-        wanted = _voters_wanted(len(cluster.stores), replicas)
-        routes, wanted_before = self._counted_input
-        # Counting many regions takes time, so the result is cached.
-        if routes is not cluster.routes or wanted != wanted_before:
-            self._counted_input = cluster.routes, wanted
-            self._counted = sum(_voters(route) < wanted for route in cluster.routes)
-        return self._counted
-
-
-def _voters_wanted(stores: int, replicas: int) -> int:
-    """The number of voters that a region can have with this number of stores. With fewer stores than `replicas`, the
-    result is rounded down to an odd number."""
-    return replicas if stores >= replicas else stores - 1 + stores % 2
-
-
-def _voters(route: RegionRoute) -> int:
-    return sum(peer.role is PeerRole.VOTER for peer in route.region.peers)
 
 
 # ---- messages -------------------------------------------------------------------------------------------------------
@@ -153,7 +134,11 @@ def _lagging(store_id: StoreId, replicas: int, entries: int) -> Problem:
     return Problem(LAGGING, cause, remedy, store_id)
 
 
-def _missing(regions: int, replicas: int) -> Problem:
-    cause = f"{regions} region{'s have' if regions > 1 else ' has'} fewer than {replicas} replicas"
-    remedy = "the cluster adds them by itself where stores have room; nokv-node scheduler shows what is under way"
-    return Problem(MISSING, cause, remedy)
+def _missing(missing: Sequence[MissingReplicas]) -> Problem:
+    regions = sum(one.regions for one in missing)
+    reasons = [one.describe() for one in missing[:REASONS_MAX]]
+    if len(missing) > REASONS_MAX:
+        reasons.append("nokv-node ctl operations lists further reasons")
+    cause = f"{regions} region{'s lack' if regions > 1 else ' lacks'} replicas ({'; '.join(reasons)})"
+    remedy = "; ".join(dict.fromkeys(one.remedy for one in missing if one.remedy))
+    return Problem(MISSING, cause, remedy or "the cluster adds them by itself; nokv-node ctl operations shows how far")

@@ -49,7 +49,9 @@ def operations(url: str, topology: str, history: int, timeout: float, as_json: b
         raise CommandError(f"operations are not known: {error}", EXIT_UNREACHABLE) from error
     if as_json:
         counts = {name: getattr(found.queue, name) for name in found.queue.__struct_fields__}
-        emit_json("nokv.operations.v1", {"operations": [row_of(one) for one in found.operations], "queue": counts})
+        missing = [{name: getattr(one, name) for name in one.__struct_fields__} for one in found.missing]
+        rows = [row_of(one) for one in found.operations]
+        emit_json("nokv.operations.v1", {"operations": rows, "queue": counts, "missing_replicas": missing})
         return EXIT_FINE
     click.echo(table(OPERATION_HEADER, [cells_of(one) for one in found.operations]))
     queue = found.queue
@@ -57,6 +59,8 @@ def operations(url: str, topology: str, history: int, timeout: float, as_json: b
         f"{queue.queued} queued, {queue.running} running; {queue.done} done, {queue.cancelled} cancelled, "
         f"{queue.timed_out} timed out, {queue.dropped} dropped"
     )
+    for one in found.missing:
+        click.echo(f"replicas are missing in {one.describe()}" + (f"\n  remedy: {one.remedy}" if one.remedy else ""))
     return EXIT_FINE
 
 

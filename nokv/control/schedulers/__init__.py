@@ -13,6 +13,7 @@ A scheduler is called as `scheduler(view, settings) -> plans`, and must keep to 
 
 `repair` replaces replicas on stores that are gone or leaving, and `replica_count` adds replicas up to the configured
 number. `leader_balance`, `replica_balance` and `worker_balance` spread the load. `splits` and `merges` change regions.
+`missing_replicas` explains why `repair` and `add-replicas` have not given a region its replicas yet.
 """
 
 from collections.abc import Callable, Sequence

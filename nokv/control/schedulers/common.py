@@ -50,10 +50,14 @@ def can_change(region: RegionView, view: ClusterView) -> bool:
 
 def stores_to_vacate(view: ClusterView, settings: ScheduleSection) -> dict[StoreId, str]:
     """Stores whose replicas must be replaced, with the reason."""
-    gone_ms = int(settings.store_gone_s * 1000)
     bad = {id_: "is leaving" for id_, store in view.stores.items() if store.leaving}
-    bad.update({id_: "is gone" for id_, store in view.stores.items() if store.age_ms > gone_ms})
+    bad.update({id_: "is gone" for id_, store in view.stores.items() if is_gone(store, settings)})
     return bad
+
+
+def is_gone(store: StoreView, settings: ScheduleSection) -> bool:
+    """Whether a store has been silent for so long that its replicas count as lost."""
+    return store.age_ms > int(settings.store_gone_s * 1000)
 
 
 def is_fresh(store: StoreView) -> bool:

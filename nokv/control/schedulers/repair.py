@@ -78,7 +78,7 @@ def _replacement_plan(
     lost = [store_id for store_id in region.stores if store_id in bad or store_id not in stores]
     if not lost:
         return None
-    possible = _possible_stores(region, bad, stores)
+    possible = possible_stores(region, bad, stores)
     gone = min(lost, key=lambda store_id: (bad.get(store_id) == "is leaving", store_id))
     if not possible:
         # If all other stores already have a replica, the one on the leaving store is removed without a replacement:
@@ -99,7 +99,7 @@ def _replacement_plan(
     return OperationPlan(OperationKind.REPLACE_PEER, region.id, steps, "repair", why)
 
 
-def _possible_stores(
+def possible_stores(
     region: RegionView, bad: Mapping[StoreId, str], stores: Mapping[StoreId, StoreView]
 ) -> list[StoreId]:
     """The stores that accept another replica of a region."""
@@ -124,7 +124,7 @@ def _learner_plan(
         return None
     made = [id_ for id_ in learners if has_replica(stores[id_], region.id)]
     new = (made or learners)[0]
-    if not made and had_copy_timeout(stores[new]) and _possible_stores(region, bad, stores):
+    if not made and had_copy_timeout(stores[new]) and possible_stores(region, bad, stores):
         why = f"store {new} has not created its learner"
         return OperationPlan(OperationKind.REMOVE_PEER, region.id, (RemovePeer(new),), "repair", why)
     why = f"store {lost[0]} {why_bad[lost[0]]}, and store {new} has a learner"

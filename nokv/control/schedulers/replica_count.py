@@ -9,10 +9,12 @@ they get replicas.
 - A region that has just changed is left alone, because an administrator may be working on it.
 - An existing learner is promoted first. Such a learner remains when a change of group 0's leader interrupts an
   operation.
+- A region whose size is not known yet counts as empty. Measuring a large region takes many minutes, and the region
+  would have no fault tolerance until then.
 - Regions with a replica on a store that is gone or leaving are left to `repair`.
 """
 
-from collections.abc import Set
+from collections.abc import Mapping, Set
 from typing import Final
 
 from nokv.config import ScheduleSection
@@ -30,7 +32,7 @@ from nokv.control.schedulers.common import (
 )
 from nokv.control.steps import AddLearner, GiveVotes, Step
 from nokv.proto.ids import StoreId
-from nokv.proto.placement.scheduling import UNKNOWN_BYTES, OperationKind
+from nokv.proto.placement.scheduling import OperationKind
 
 COOLDOWNS: Final = 6
 """A region gets replicas only if it has not changed for this many times `schedule.cooldown_ms`: by default half a
@@ -45,12 +47,9 @@ def add_replicas(view: ClusterView, settings: ScheduleSection) -> list[Operation
     for region in underreplicated_regions(view, settings):
         if len(plans) >= BATCH or room <= 0:
             break
-        has_just_changed = region.epoch_age_ms < COOLDOWNS * settings.cooldown_ms
-        if not can_change(region, view) or region.description.joint or has_just_changed:
+        if not can_change(region, view) or region.description.joint or has_just_changed(region, settings):
             continue
-        if region.size_bytes == UNKNOWN_BYTES:
-            continue  # not measured yet, so it might not fit on any store
-        new = _new_voters(region, stores, weights, settings.replicas)
+        new = next_voters(region, stores, weights, settings.replicas)
         if not new:
             continue
         added = [store_id for store_id in new if store_id not in region.stores]
@@ -65,10 +64,15 @@ def add_replicas(view: ClusterView, settings: ScheduleSection) -> list[Operation
     return plans
 
 
+def has_just_changed(region: RegionView, settings: ScheduleSection) -> bool:
+    """Whether a region must stay unchanged for longer before it gets replicas."""
+    return region.epoch_age_ms < COOLDOWNS * settings.cooldown_ms
+
+
 def underreplicated_regions(view: ClusterView, settings: ScheduleSection) -> list[RegionView]:
     """Regions that have fewer voters than possible, and no replica on a store that is gone or leaving."""
     sound = view.stores.keys() - stores_to_vacate(view, settings).keys()
-    goal = _goal(len(sound), settings.replicas)
+    goal = voters_wanted(len(sound), settings.replicas)
     return [region for region in view.regions.values() if len(region.voters) < goal and _is_on(region, sound)]
 
 
@@ -76,13 +80,13 @@ def _is_on(region: RegionView, stores: Set[StoreId]) -> bool:
     return all(store_id in stores for store_id in region.stores)
 
 
-def _goal(stores: int, replicas: int) -> int:
+def voters_wanted(stores: int, replicas: int) -> int:
     """How many voters a region should have if `stores` stores are available."""
     return replicas if stores >= replicas else stores - 1 + stores % 2
 
 
-def _new_voters(
-    region: RegionView, stores: dict[StoreId, StoreView], weights: dict[StoreId, int], replicas: int
+def next_voters(
+    region: RegionView, stores: Mapping[StoreId, StoreView], weights: Mapping[StoreId, int], replicas: int
 ) -> list[StoreId]:
     """The stores whose replicas become voters next, so that the number of voters is odd again. Empty if there are too
     few stores."""
@@ -95,5 +99,5 @@ def _new_voters(
     possible = [id_ for id_, store in stores.items() if id_ not in voters and (accepts_replicas(store) or id_ in begun)]
     possible = [id_ for id_ in possible if id_ in region.stores or has_room(stores[id_], region)]
     possible.sort(key=lambda id_: (id_ not in region.stores, weights[id_], id_))
-    missing = _goal(len(voters) + len(possible), replicas) - len(voters)
+    missing = voters_wanted(len(voters) + len(possible), replicas) - len(voters)
     return possible[: max(0, min(missing, 1 + len(voters) % 2))]

@@ -20,6 +20,7 @@ from nokv.control.operations import Operation, OperationQueue
 from nokv.control.schedulers import DESCRIPTIONS, SCHEDULERS, configured_on
 from nokv.control.schedulers.common import FRESH_MS, has_replica, stores_to_vacate
 from nokv.control.schedulers.leader_balance import is_idle
+from nokv.control.schedulers.missing_replicas import explain_missing_replicas
 from nokv.control.schedulers.repair import impaired_regions
 from nokv.control.schedulers.replica_count import underreplicated_regions
 from nokv.control.state import ControlState
@@ -31,6 +32,7 @@ from nokv.proto.ids import RegionId, StoreId, Term
 from nokv.proto.link import TO_OWN_STORE
 from nokv.proto.placement.moves import MoveWorkerReply, MoveWorkerRequest
 from nokv.proto.placement.scheduling import (
+    MissingReplicas,
     OperationsReply,
     OperationsRequest,
     OperationState,
@@ -98,13 +100,15 @@ class SchedulerDriver:
         self._copy_timeout_ms: dict[StoreId, int] = {}
         self._changes: Final = ChangeDetector()
         self._skip_until_ms = 0
+        self.missing: tuple[MissingReplicas, ...] = ()
+        """Why regions lacked replicas in the last pass. Empty unless this replica leads."""
 
     # ---- time -------------------------------------------------------------------------------------------------------
 
     def tick(self, effects: Effects, now_ms: int) -> None:
         """Run the schedulers if it is time, and send the requests that are due."""
         if not self._replica.serves_reads:
-            self._queue = None
+            self._queue, self.missing = None, ()
             return
         if self._queue is None or self._term != self._replica.term:
             self._begin(now_ms)
@@ -134,6 +138,7 @@ class SchedulerDriver:
                     self._plan_counts[name] += 1
         for operation, request in queue.tick(view, now_ms):
             self._send_step(operation, request, effects, now_ms)
+        self.missing = explain_missing_replicas(view, settings, self._enabled, queue.pending())
 
     def _depends_on_loads(self) -> bool:
         """Whether the result of an enabled scheduler depends on loads, which always change.
@@ -191,7 +196,7 @@ class SchedulerDriver:
                 self._switch(queue, name, now_ms, on=on)
 
     def _switch(self, queue: OperationQueue, name: str, now_ms: int, *, on: bool) -> None:
-        self._enabled[name] = on
+        self._enabled[name], self._skip_until_ms = on, now_ms
         if not on:
             own = [one.id for one in queue.pending() if one.plan.scheduler == name]
             queue.cancel(own, "its scheduler was switched off", now_ms)
@@ -342,7 +347,8 @@ class SchedulerDriver:
         if queue is None:
             return errors.ServerIsBusy("the leader of the control plane has just been elected", 200)
         if isinstance(request, OperationsRequest):
-            return OperationsReply(queue.statuses(now_ms, history=request.history), queue.queue_status(now_ms))
+            operations = queue.statuses(now_ms, history=request.history)
+            return OperationsReply(operations, queue.queue_status(now_ms), self.missing)
         if request.name and request.name not in SCHEDULERS:
             return errors.InvalidArgument("name", f"the schedulers are {', '.join(SCHEDULERS)}")
         if request.name:

@@ -117,6 +117,23 @@ class QueueStatus(Struct, array_like=True, frozen=True):
     """Number of plans that were refused because the region had an operation of the same type a moment ago."""
 
 
+class MissingReplicas(Struct, array_like=True, frozen=True):
+    """Regions that lack replicas for the same reason."""
+
+    regions: int
+    region_ids: tuple[RegionId, ...]
+    """The first few of these regions."""
+    reason: str
+    remedy: str = ""
+    """What an administrator must do; "": the cluster adds the replicas by itself."""
+
+    def describe(self) -> str:
+        """The regions and the reason as a text, such as "regions 4, 7 and 20 more: the scheduler repair is off"."""
+        more = self.regions - len(self.region_ids)
+        listed = ", ".join(map(str, self.region_ids)) + (f" and {more} more" if more else "")
+        return f"region{'s' if self.regions > 1 else ''} {listed}: {self.reason}"
+
+
 class OperationsRequest(Struct, array_like=True, frozen=True):
     """Ask group 0's leader for running operations, and for the newest `history` operations that have ended."""
 
@@ -128,6 +145,8 @@ class OperationsReply(Struct, array_like=True, frozen=True):
 
     operations: tuple[OperationStatus, ...]
     queue: QueueStatus
+    missing: tuple[MissingReplicas, ...] = ()
+    """Why regions lack replicas."""
 
 
 class SchedulersRequest(Struct, array_like=True, frozen=True):

@@ -64,7 +64,6 @@ class StatusService:
 
         self._count_unhealthy: Final = CachedUnhealthyCount()
         self._problems: Final = ProblemDetector()
-        self._replicas = config.schedule.replicas
         self._next_second_ms = 0
         self._last_shown = ""
         self._new_events: list[dict[str, object]] = []
@@ -73,10 +72,6 @@ class StatusService:
         self._loop = asyncio.new_event_loop()
         self._stopped = asyncio.Event()
         self._thread: Final = threading.Thread(target=self._run, name="status", daemon=True)
-
-    def apply_settings(self, now: NodeConfig) -> None:
-        """Apply settings that were changed at run time (nokv.node.runtime_settings)."""
-        self._replicas = now.schedule.replicas
 
     def start(self) -> None:
         """Start the thread."""
@@ -137,7 +132,7 @@ class StatusService:
         own = monitor.summary(api.events.of(self._store_id), _disk_bytes(self._config.node.data_dir))
         self._exchange.summary, self._exchange.children = own, own.children
         if cluster is not None:
-            self._exchange.problems = self._problems.detect(monitor, cluster, self._replicas)
+            self._exchange.problems = self._problems.detect(monitor, cluster)
         view = view_of(cluster, own, now_ms, self._count_unhealthy) if cluster is not None else None
         if view is not None:
             self._collect_events(api.events.add(event for summary in view.summaries for event in summary.events))

@@ -4,10 +4,13 @@ while."""
 import msgspec
 import pytest
 
+from nokv.proto.ids import RegionId
+from nokv.proto.placement.scheduling import MissingReplicas
 from nokv.proto.stats import Problem
 from nokv.status.cluster_state import ClusterState
 from nokv.status.node_monitor import NodeMonitor
 from nokv.status.problems import (
+    BLOCKED_SETTLE_MS,
     LAGGING,
     MISSING,
     REFUSES,
@@ -52,8 +55,7 @@ class Node:
         worker: DialFigures = BOTH,
         own: DialFigures = BOTH,
         heard: tuple[int, ...] = (2, 3),
-        stores: int = 3,
-        replicas: int = 3,
+        missing: tuple[MissingReplicas, ...] = (),
     ) -> tuple[Problem, ...]:
         """One second passes.
 
@@ -65,16 +67,16 @@ class Node:
         self.now_ms += SECOND_MS
         statuses = msgspec.structs.replace(worker_status(0, self.now_ms), dials=worker), manifest(self.now_ms, own)
         update(self.monitor, self.now_ms, supervisor_status(self.now_ms), *statuses)
-        return self.watch.detect(self.monitor, drawn(self.now_ms, heard, stores), replicas)
+        return self.watch.detect(self.monitor, drawn(self.now_ms, heard, missing))
 
     def until(self, seconds: int, **said: object) -> list[tuple[str, ...]]:
         """The kinds of problems that are reported in each second."""
         return [tuple(problem.kind for problem in self.second(**said)) for _ in range(seconds)]  # type: ignore[arg-type]
 
 
-def drawn(now_ms: int, heard: tuple[int, ...] = (2, 3), stores: int = 3) -> ClusterState:
+def drawn(now_ms: int, heard: tuple[int, ...] = (2, 3), missing: tuple[MissingReplicas, ...] = ()) -> ClusterState:
     made = cluster_state(now_ms, heard=dict.fromkeys(heard, now_ms))
-    return msgspec.structs.replace(made, stores=tuple(map(store, range(1, stores + 1))))
+    return msgspec.structs.replace(made, stores=tuple(map(store, (1, 2, 3))), missing=missing)
 
 
 def test_a_healthy_node_reports_no_problem() -> None:
@@ -120,13 +122,14 @@ def test_lagging_replicas_are_counted_over_all_processes() -> None:
     assert problem.cause == wanted
 
 
-def test_missing_replicas_are_reported_if_the_cluster_does_not_add_them() -> None:
-    node, settle_s = Node(), SETTLE_MS[MISSING] // SECOND_MS
-    assert set(node.until(settle_s, replicas=5, stores=4)) == {()}, "there are too few stores"
-    assert set(node.until(settle_s, replicas=5, stores=5)) == {()}
-    (problem,) = node.second(replicas=5, stores=5)
+@pytest.mark.parametrize(("remedy", "settle_ms"), [("", SETTLE_MS[MISSING]), ("add a node", BLOCKED_SETTLE_MS)])
+def test_missing_replicas_are_reported_with_their_reason(remedy: str, settle_ms: int) -> None:
+    node, missing = Node(), (MissingReplicas(2, (RegionId(4), RegionId(7)), "the reason", remedy),)
+    assert set(node.until(settle_ms // SECOND_MS, missing=missing)) == {()}
+    (problem,) = node.second(missing=missing)
     assert (problem.kind, problem.store_id) == (MISSING, 0)
-    assert problem.cause == "2 regions have fewer than 5 replicas"
+    assert problem.cause == "2 regions lack replicas (regions 4, 7: the reason)"
+    assert problem.remedy.startswith(remedy or "the cluster adds them")
 
 
 def test_the_last_status_of_a_dead_worker_does_not_count() -> None:
@@ -136,4 +139,4 @@ def test_the_last_status_of_a_dead_worker_does_not_count() -> None:
     assert node.second(worker=failing)
     node.now_ms += SECOND_MS
     update(node.monitor, node.now_ms, supervisor_status(node.now_ms, "worker 0"), manifest(node.now_ms, BOTH))
-    assert node.watch.detect(node.monitor, drawn(node.now_ms), 3) == ()
+    assert node.watch.detect(node.monitor, drawn(node.now_ms)) == ()

@@ -172,6 +172,7 @@ PURE = [
     "workers.snapshots.sender",
     "workers.snapshots.service",
     "workers.transport.raft_sender",
+    "workers.transport.stalls",
     "workers.worker",
     "status.buckets",
     "status.cluster_state",

@@ -49,6 +49,8 @@ class StoreView(Struct, frozen=True):
     slow_disk: bool = False
     """Whether syncs take much longer on this store than on other stores. A store with slow syncs transfers its
     leaderships to other stores."""
+    lossy_network: bool = False
+    """Whether the store's network loses packets. Such a store transfers its leaderships too."""
 
 
 class RegionView(Struct, frozen=True):

@@ -85,11 +85,14 @@ class Heartbeats:
         return same_clock and heartbeat.sent_us < known.sent_us
 
     def degraded_disks(self) -> tuple[StoreId, ...]:
-        """Stores whose last heartbeat reports a disk that is slow or nearly full."""
+        """Stores whose last heartbeat reports a disk that is slow or nearly full, or a lossy network."""
         return tuple(
             store_id
             for store_id, seen in sorted(self._stores.items())
-            if any(one.state == "disk_full" or one.stats.slow_disk for one in seen.heartbeat.node.workers)
+            if any(
+                one.state == "disk_full" or one.stats.slow_disk or one.stats.lossy_network
+                for one in seen.heartbeat.node.workers
+            )
         )
 
     def clock_ms(self, store_id: StoreId, now_ms: int) -> int | None:

@@ -609,6 +609,8 @@ class ManifestCore:
         self.processes.set_degraded_disks(degraded_disks, self.host.effects)
         self.host.leader_eviction.set_degraded_stores(degraded_disks, self.store_id)
         state, replica, store_id = self.machine.state, self._replica, heartbeat.store.id
+        if store_id == self.store_id:  # only workers get the group heartbeats that show packet loss
+            self.host.leader_eviction.lossy_network = any(one.stats.lossy_network for one in heartbeat.node.workers)
         if not self._changes.unchanged(("cleared", store_id), heartbeat.leads):
             self._safe_point.schedule.record_reports(heartbeat.leads)
         if not replica.leads:

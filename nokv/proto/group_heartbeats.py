@@ -72,6 +72,8 @@ class HeartbeatEcho(Struct, array_like=True, frozen=True, gc=False):
     worker_id: WorkerId
     incarnation: Incarnation
     sent_ms: Clock
+    stalls: Annotated[int, Meta(ge=0, le=NUMBER_MAX)] = 0
+    """How often the network has delayed the heartbeats of that worker (nokv.workers.transport.stalls)."""
 
 
 class GroupHeartbeats(Struct, array_like=True, frozen=True):
@@ -92,6 +94,9 @@ class GroupHeartbeats(Struct, array_like=True, frozen=True):
     wakes_sent: Annotated[int, Meta(ge=0, le=NUMBER_MAX)] = 0
     """Number of WAKE messages that this worker has sent to this store, including those in this heartbeat. If the
     receiver has counted fewer, a WAKE message was lost."""
+    posted_ms: Clock = 0
+    """The sender's clock when it encoded this heartbeat; `sent_ms` is the time of the preceding tick. 0: the sender's
+    version does not fill this field."""
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()

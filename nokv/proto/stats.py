@@ -68,6 +68,8 @@ class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
     """Client connections that have read changes in the last 10 s."""
     watch_lag_ms: int = 0
     """The largest lag of a watch in the last 30 to 60 s: the time from `after_ts` to `ts` of a ChangesRequest."""
+    lossy_network: bool = False
+    """Whether the connections to most other stores have lately stalled, as they do when packets are lost."""
 
 
 class Histogram(Struct, array_like=True, frozen=True, gc=False):

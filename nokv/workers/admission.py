@@ -270,7 +270,10 @@ class Admission:
             return self._refuse(address, frame, errors.MalformedFrame(str(error)), effects)
         detail: errors.ErrorDetail | None
         if request.to_store in self.degraded_disks and self._store_id not in self.degraded_disks:
-            reason = f"the disk of store {request.to_store} is nearly full or slow, so leadership would return"
+            reason = (
+                f"the disk of store {request.to_store} is nearly full or slow, or its network loses packets, so "
+                "leadership would return"
+            )
             detail = errors.InvalidArgument("to_store", reason)
         else:
             detail = replica.transfer_leader(request.to_store)

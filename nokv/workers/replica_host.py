@@ -262,6 +262,7 @@ class ReplicaHost:
         self._sync_ended = True  # followers must now apply entries, even if the sync has not ended
         if self.hibernation is not None:
             self.hibernation.tick(effects, now_ms, ticks)
+            self.leader_eviction.lossy_network = self.hibernation.lossy_network
         for replica in self.awake.values():
             replica.tick(effects, now_ms)
             self._touched[replica.region_id] = replica
@@ -413,7 +414,7 @@ class ReplicaHost:
             return NO_EFFECTS
         self._owner.before_send(effects)
         if hibernation is not None:
-            hibernation.add_to(effects)
+            hibernation.add_to(effects, self._clock_ms)
         self.effects = Effects(self.pending, group_heartbeats=effects.group_messages is not None)
         return effects
 

@@ -590,6 +590,7 @@ class Worker:
             throttled=admission.throttled,
             wal_position=self.wal.durable_position,
             slow_disk=self.host.leader_eviction.declines,
+            lossy_network=self.host.leader_eviction.lossy_network,
             watches=len(self.change_waits),
             watchers=len(self.admission.watchers),
             watch_lag_ms=self.admission.watchers.lag_ms,

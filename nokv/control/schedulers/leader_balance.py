@@ -132,8 +132,8 @@ def _by_count(view: ClusterView, scheduler: str) -> list[OperationPlan]:
 
 
 def _takes_leaders(store: StoreView) -> bool:
-    """Whether a store accepts leaders. A store with a slow disk would transfer them away at once."""
-    return accepts_replicas(store) and not store.slow_disk
+    """Whether a store accepts leaders. A store with a slow disk or lossy network would transfer them away at once."""
+    return accepts_replicas(store) and not (store.slow_disk or store.lossy_network)
 
 
 def _least_loaded_voter(region: RegionView, view: ClusterView, leads: dict[StoreId, int]) -> StoreId | None:

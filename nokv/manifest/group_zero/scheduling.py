@@ -271,6 +271,7 @@ class SchedulerDriver:
             last_move_age_ms=INFINITE_MS if moved_ms is None else now_ms - moved_ms,
             copy_timeout_age_ms=copy_timeout_age_ms,
             slow_disk=any(one.stats.slow_disk for one in workers),
+            lossy_network=any(one.stats.lossy_network for one in workers),
         )
 
     def _region_view(self, region: Region, stores: Mapping[StoreId, StoreView], now_ms: int) -> RegionView:

@@ -36,10 +36,12 @@ for the lease: a hibernating follower is in the leader's term, so it has not vot
 
 Elections. If the process of a leader fails or is disconnected, no heartbeats arrive. The followers of this leader wake
 up and campaign as if the last group heartbeats had been a Raft heartbeat. So the election begins at most one heartbeat
-interval later than without hibernation. A leader that steps down gets ticks, and its vote requests wake the other
-replicas. A replica that starts sends WAKE to all other replicas. If the replica was the leader before its restart, the
-other replicas must no longer rely on it. If the replica was a follower, its leader must send heartbeats to it. If the
-WAKE messages are lost, the started replica campaigns, which wakes all other replicas.
+interval later than without hibernation. The worker of a leader that steps down continues to send heartbeats, and the
+former leader may be unable to campaign. So it sends WAKE to all other replicas at its next tick, and again after each
+election timeout until it knows a leader. A replica that starts sends WAKE to all other replicas too. If the replica was
+the leader before its restart, the other replicas must no longer rely on it. If the replica was a follower, its leader
+must send heartbeats to it. If these WAKE messages are lost, the started replica campaigns, which wakes all other
+replicas.
 
 Older versions of NoKV do not echo heartbeats. A follower with an older version wakes up with each message, and
 hibernates only together with its leader. The leader sends SLEEP_REQUEST after `hibernate_ticks` without work, and SLEEP
@@ -114,6 +116,7 @@ class _LedGroup:
         "requested_commit",
         "term",
         "ticked_at",
+        "wake_at",
     )
 
     def __init__(self, replica: Replica) -> None:
@@ -133,6 +136,8 @@ class _LedGroup:
         self.ticked_at = NO_INDEX
         """Applied index at the last tick. A tick must follow each change, because ticks truncate the log."""
         self.notified_absent: Final[set[PeerId]] = set()
+        self.wake_at = 0
+        """After the leader has stepped down: tick at which it sends the next WAKE to its former followers."""
 
         # for followers of an older version
         self.activity: Activity = (Term(0), LogIndex(0), 0)
@@ -217,6 +222,11 @@ class Hibernation:
         """Number of hibernating replicas."""
         return len(self._hibernating)
 
+    @property
+    def lossy_network(self) -> bool:
+        """Whether group heartbeats show that the network of this store loses packets."""
+        return self._heartbeats.stalls.lossy
+
     # ---- replicas ----------------------------------------------------------------------------------------------------
 
     def add(self, replica: Replica) -> None:
@@ -224,6 +234,9 @@ class Hibernation:
         their leader."""
         self.awake[replica.region_id] = replica
         replica.log_retention.groups = self._replicas
+        self._wake_others(replica)
+
+    def _wake_others(self, replica: Replica) -> None:
         for other in replica.region.peers:
             if other.id != replica.peer_id:
                 self._send(GroupMessageKind.WAKE, replica, other)
@@ -444,7 +457,7 @@ class Hibernation:
     def _receive_wake(self, replica: Replica, sender: Peer) -> None:
         followed, group = self._followed.get(replica.region_id), self._groups.get(replica.region_id)
         if followed is not None and followed.leader == sender.id:
-            self._stop_following(replica)  # the leader has just restarted, so it is no longer the leader
+            self._stop_following(replica)  # the leader has restarted or stepped down
         elif group is not None:
             group.hibernating.pop(sender.id, None)
             group.ready.pop(sender.id, None)
@@ -545,6 +558,9 @@ class Hibernation:
                     self._prepare_hibernation(replica)
             elif (followed := self._followed.get(replica.region_id)) is not None:
                 replica.node.resume(max(0, self._silent_ticks(followed) - 1))  # not counting the tick that follows
+            elif not replica.leader and (group := self._groups.get(replica.region_id)) and self._ticks >= group.wake_at:
+                group.wake_at = self._ticks + self._config.election_ticks
+                self._wake_others(replica)
         self._heartbeats.schedule(self._stores, effects, now_ms, self.idle_ticks)
 
     def _other_stores(self) -> tuple[StoreId, ...]:
@@ -661,10 +677,10 @@ class Hibernation:
         """Whether `add_to` has messages to add."""
         return bool(self._messages)
 
-    def add_to(self, effects: Effects) -> None:
+    def add_to(self, effects: Effects, clock_ms: Callable[[], int]) -> None:
         """Add all waiting messages and heartbeats to the effects, as the last step in each half of a pass."""
         if self._messages:
             messages, self._messages = self._messages, []
             for store_id, message in messages:
                 effects.add_group_message(store_id, message)
-        self._heartbeats.add_to(effects)
+        self._heartbeats.add_to(effects, clock_ms)

@@ -17,7 +17,7 @@ notice that the worker of their leader has failed.
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from nokv.config import LEASE_MS_MAX, RaftSection
@@ -34,6 +34,7 @@ from nokv.proto.group_heartbeats import (
 from nokv.proto.ids import Incarnation, StoreId, WorkerId
 from nokv.proto.raft import Message, MessageType, encode_message
 from nokv.workers.effects import Effects
+from nokv.workers.transport.stalls import StallDetector
 
 Address = tuple[StoreId, WorkerId]
 """Identifies a worker of another store."""
@@ -126,6 +127,7 @@ class StoreHeartbeats:
         self._due: set[StoreId] = set()
         self._numbers: Counter[StoreId] = Counter()
         self._wakes: Counter[StoreId] = Counter()
+        self.stalls: Final = StallDetector(worker_id)
 
     # ---- receiving ---------------------------------------------------------------------------------------------------
 
@@ -137,6 +139,13 @@ class StoreHeartbeats:
         """Whether some worker of a store has lately sent heartbeats."""
         return store_id in self._alive
 
+    def _responds(self, store_id: StoreId) -> bool:
+        """Whether heartbeats have lately passed in both directions. An echo normally takes up to two intervals."""
+        if not self.supports_echo(store_id):
+            return self.is_alive(store_id)
+        since_ms = self._last_tick_ms - 4 * self._interval_ticks * self._tick_ms
+        return any(one.address[0] == store_id and one.echoed_ms > since_ms for one in self._remotes.values())
+
     def supports_echo(self, store_id: StoreId) -> bool:
         """Whether a store is alive and its version echoes heartbeats."""
         return store_id in self._supporting_echo
@@ -144,6 +153,7 @@ class StoreHeartbeats:
     def receive(self, heartbeats: GroupHeartbeats, now_ms: int) -> bool:
         """Handle heartbeats of another store's worker. False: a WAKE message was lost."""
         address = heartbeats.store_id, heartbeats.worker_id
+        self.stalls.receive(heartbeats, now_ms)
         if heartbeats.store_id not in self._alive:
             self._alive |= {heartbeats.store_id}
         known = self._remotes.get(address)
@@ -199,7 +209,7 @@ class StoreHeartbeats:
 
     # ---- sending -----------------------------------------------------------------------------------------------------
 
-    def schedule(self, stores: Iterable[StoreId], effects: Effects, now_ms: int, next_ticks: int) -> None:
+    def schedule(self, stores: Collection[StoreId], effects: Effects, now_ms: int, next_ticks: int) -> None:
         """Schedule heartbeats to each of `stores` that cannot wait for the next tick, which is `next_ticks` away.
 
         While ticks are short, group heartbeats are as frequent as Raft heartbeats, so that leases do not expire between
@@ -208,6 +218,7 @@ class StoreHeartbeats:
         messages = effects.group_messages
         assert messages is not None, "a worker collects group messages"
         self._last_tick_ms = now_ms
+        self.stalls.tick(stores, self._responds, now_ms, now_ms + next_ticks * self._tick_ms)
         interval_ticks = self._heartbeat_ticks if next_ticks == 1 else self._interval_ticks
         for store_id in stores:
             since_ms = now_ms - self._sent_ms.get(store_id, 0)
@@ -223,7 +234,7 @@ class StoreHeartbeats:
         """
         self._wakes[store_id] += count
 
-    def add_to(self, effects: Effects) -> None:
+    def add_to(self, effects: Effects, clock_ms: Callable[[], int]) -> None:
         """Encode the group messages of this pass."""
         for store_id, messages in (effects.group_messages or {}).items():
             single = store_id not in self._alive or 0 < len(messages) <= SINGLE_MAX
@@ -235,13 +246,13 @@ class StoreHeartbeats:
                 else:
                     grouped.append(message)
             if grouped or store_id in self._due:
-                self._send(store_id, grouped, effects)
+                self._send(store_id, grouped, effects, clock_ms())
 
-    def _send(self, store_id: StoreId, messages: list[GroupMessage], effects: Effects) -> None:
+    def _send(self, store_id: StoreId, messages: list[GroupMessage], effects: Effects, now_ms: int) -> None:
         self._sent_ms[store_id] = self._last_tick_ms
         self._due.discard(store_id)
         heard = tuple(
-            HeartbeatEcho(address[1], one.incarnation, one.sent_ms)
+            HeartbeatEcho(address[1], one.incarnation, one.sent_ms, self.stalls.stalls_of(address))
             for address, one in self._remotes.items()
             if address[0] == store_id and one.supports_echo
         )
@@ -258,6 +269,7 @@ class StoreHeartbeats:
                 self._last_tick_ms,
                 heard,
                 self._wakes[store_id],
+                now_ms,
             )
             effects.to_store(
                 store_id, encode(Kind.GROUP_HEARTBEATS, 0, EVERY_WORKER, encode_group_heartbeats(heartbeats))

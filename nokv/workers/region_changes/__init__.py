@@ -100,5 +100,6 @@ A replica can move to another worker of its store. A move changes only one store
 Leaderships (`leader_eviction`)
 -------------------------------
 Heartbeats need no disk, so followers do not notice that the disk of their leader is slow, blocked or full. A store that
-detects a problem of its disk transfers its leaderships to stores with better disks.
+detects a problem of its disk transfers its leaderships to stores with better disks. So does a store whose network
+loses packets.
 """

@@ -1,4 +1,4 @@
-"""Transfers leaderships away from a store whose disk is slow, blocked or full.
+"""Transfers leaderships away from a store whose disk is slow, blocked or full, or whose network loses packets.
 
 Heartbeats need no disk. So followers do not notice such a disk. The followers elect no other leader, although the
 region is not served.
@@ -12,10 +12,13 @@ region is not served.
 - Syncs take much longer than on the other stores, and each write waits for this disk: leaderships go to faster
   stores.
 
+Followers do not reliably notice a lossy network either (transport/stalls.py). A store with such a network transfers
+each leadership at once, to any responding voter whose store has no problem.
+
 Limits:
 
-- If all stores are slow or full, they keep their leaderships. A transfer needs a majority of voters without the
-  problem.
+- If all stores are slow or full, they keep their leaderships. A transfer because of a disk needs a majority of
+  voters without the problem.
 - A store that can serve nothing (`unavailable`) accepts no leadership. If such a store is elected because other stores
   are silent, it transfers the leadership again.
 - Delays are counted in ticks. A process or a machine that is suspended has no ticks, so it does not mistake the
@@ -59,6 +62,9 @@ SIBLING_TRANSFER_TICKS: Final = 30
 within a second."""
 RETRY_TICKS: Final = 50
 """Ticks between two attempts to transfer a leadership. During an attempt the region accepts no writes."""
+LOSSY_RETRY_TIMEOUTS: Final = 2
+"""Election timeouts between two attempts of a store with a lossy network, whose attempts often fail. An attempt takes
+up to one election timeout."""
 
 
 class LeaderEviction:
@@ -72,6 +78,7 @@ class LeaderEviction:
         self._touch: Final = touch
         self._tick_ms: Final = raft.tick_ms
         self._blocked_ticks: Final = max(raft.election_ticks, BLOCKED_MS // raft.tick_ms)
+        self._lossy_retry_ticks: Final = LOSSY_RETRY_TIMEOUTS * raft.election_ticks
 
         self.unavailable = False
         """Whether this store could serve nothing at the last tick."""
@@ -79,11 +86,12 @@ class LeaderEviction:
         """Whether writes are refused for lack of space. Set by the owner."""
         self.slow = False
         """Whether the disk is much slower than those of the other stores."""
+        self.lossy_network = False
+        """Whether the network of this store loses packets. Set by the owner."""
         self._degraded_stores: frozenset[StoreId] = frozenset()
-        """Stores whose disks are slow or nearly full."""
+        """Stores whose disks are slow or nearly full, or whose networks lose packets."""
         self._degraded = False
-        """Whether this store's disk is slow or nearly full. Another process of the store may have detected the bad
-        disk first."""
+        """Whether this store is one of them. Another process of the store may have detected the problem first."""
 
         self._flushed = self._durable = 0
         self._sync_ticks = 0
@@ -99,10 +107,10 @@ class LeaderEviction:
         self._slow_syncs = 0
         """Number of slow syncs since the disk was last fast for STALL_MS."""
         self._transfer_ticks: dict[RegionId, int] = {}
-        """Ticks until the leadership of a region is transferred because of a bad disk."""
+        """Ticks until the leadership of a region is transferred because of a bad disk or network."""
 
     def set_degraded_stores(self, degraded: Collection[StoreId], own: StoreId) -> None:
-        """Store the manifest's report about stores with slow or nearly full disks."""
+        """Store the manifest's report about stores with bad disks or networks."""
         self._degraded_stores, self._degraded = frozenset(degraded), own in degraded
 
     @property
@@ -149,7 +157,9 @@ class LeaderEviction:
             if (stuck and replica.commit > replica.applied) or (blocked and self._others_commit(replica)):
                 self._touch(replica)
                 replica.transfer_leader(successor)
-        if (self.disk_full or self.slow or self._degraded) and not self.unavailable:
+        if self.lossy_network and not self.unavailable:
+            self._leave_lossy_network(ticks)
+        elif (self.disk_full or self.slow or self._degraded) and not self.unavailable:
             self._transfer_to_better_stores()
         elif self._transfer_ticks:
             self._transfer_ticks.clear()
@@ -162,6 +172,20 @@ class LeaderEviction:
             self._touch(replica)
             replica.propose_empty()
         return replica.commit > end
+
+    def _leave_lossy_network(self, ticks: int) -> None:
+        """Transfer all leaderships. Hibernating regions are included, because their requests may fail to arrive."""
+        for replica in self._replicas.values():
+            if not replica.leads:
+                self._transfer_ticks.pop(replica.region_id, None)
+                continue
+            wait = min(self._transfer_ticks.get(replica.region_id, 0), self._lossy_retry_ticks) - ticks
+            successor = self._better_store(replica, needs_majority=False) if wait <= 0 else None
+            if successor is not None:
+                self._touch(replica)
+                replica.transfer_leader(successor)
+                wait = self._lossy_retry_ticks
+            self._transfer_ticks[replica.region_id] = max(wait, 0)
 
     # ---- slow and nearly full disks --------------------------------------------------------------------------------
 
@@ -199,13 +223,14 @@ class LeaderEviction:
                 wait = RETRY_TICKS
             self._transfer_ticks[replica.region_id] = wait - 1
 
-    def _better_store(self, replica: Replica) -> StoreId | None:
-        """The store that should lead the region instead. None unless a majority of the voters has good disks."""
+    def _better_store(self, replica: Replica, *, needs_majority: bool = True) -> StoreId | None:
+        """The store that should lead the region instead, or None. `needs_majority`: most voters must be on stores
+        without a problem, because each write waits for the disks of a majority."""
         voters = [peer for peer in replica.region.peers if peer.role is PeerRole.VOTER]
         node = replica.node
         good = [peer for peer in voters if peer.store_id not in self._degraded_stores and node.hears(peer.id)]
         good = [peer for peer in good if peer.id != replica.peer_id]
-        if 2 * len(good) <= len(voters):
+        if not good or (needs_majority and 2 * len(good) <= len(voters)):
             return None
         matches = node.match_indexes()
         return max(good, key=lambda peer: (-node.declined(peer.id), matches.get(peer.id, 0), -peer.id)).store_id

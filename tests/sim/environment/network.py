@@ -7,6 +7,8 @@ Raft must handle the replacement of a connection.
 - A connection between stores holds a limited number of messages.
 - A message that arrives at a cut link is either dropped or held. Held messages are delivered in order when the
   link is repaired, like data in the buffers of a kernel. The sender does not notice at once that a link is cut.
+- A link that loses packets delivers every message in order, like TCP: a connection stalls until a retransmission gets
+  through, and then delivers all waiting messages at once.
 """
 
 from collections.abc import Callable
@@ -23,6 +25,10 @@ from tests.sim.trace import Trace
 FIRST_CLIENT: Final = 101
 """Number of the first client. Places with lower numbers are stores."""
 PIPE_MESSAGES_MAX: Final = 4096
+RETRANSMIT_US: Final = 200_000
+"""Time after which TCP repeats a lost packet. It doubles with each further loss."""
+RETRANSMITS_MAX: Final = 5
+"""Limits a stall to 6.2 s. Real connections are replaced after 8 s (`router.heartbeat_timeout_ms`)."""
 
 
 class Cut(Enum):
@@ -54,6 +60,8 @@ class Network:
         self.base_us = base_us
         self.slow_us: Final[dict[tuple[int, int], int]] = {}
         """Additional delay of slow links."""
+        self.packet_loss: Final[dict[tuple[int, int], float]] = {}
+        """Share of the packets that lossy links lose."""
         self.loss = 0.0
         self.client_loss = 0.0
         self.duplication = 0.0
@@ -85,6 +93,7 @@ class Network:
         for source, target in sorted(self._cuts):
             self.heal(source, target)
         self.slow_us.clear()
+        self.packet_loss.clear()
         self.loss = self.client_loss = self.duplication = self.reordering = 0.0
 
     @property
@@ -98,6 +107,18 @@ class Network:
         """The delay of the next message between two places."""
         base_us = self.base_us
         return base_us + self._rng.randrange(base_us) + self.slow_us.get((source, target), 0)
+
+    def arrival_us(self, source: int, target: int, at_us: int, previous_us: int) -> int:
+        """When a message arrives that would arrive at `at_us` without packet loss. `previous_us`: arrival of the
+        previous message of the connection. A message that waits for it is in the same retransmission."""
+        if at_us <= previous_us:
+            return previous_us
+        loss = self.packet_loss.get((source, target), 0.0)
+        for attempt in range(RETRANSMITS_MAX):
+            if not self.chance(loss):
+                break
+            at_us += RETRANSMIT_US << attempt
+        return at_us
 
     def move(self, source: int, target: int, at_us: int, callback: Callable[..., None], args: tuple[Any, ...]) -> None:
         """Call `callback` at the target at `at_us`, unless the link is cut."""
@@ -180,7 +201,7 @@ class PeerPipe:
             net.reordered += 1
             at_us += 5 * net.delay_us(source, target)
         else:
-            self._last_at_us = at_us = max(at_us, self._last_at_us)
+            self._last_at_us = at_us = net.arrival_us(source, target, at_us, self._last_at_us)
         if net._cuts.get(way) is not Cut.DROP:
             self.under_way += 1
         net.move(source, target, at_us, net.arrive_at_peer, (self, message, True))
@@ -252,14 +273,16 @@ class ClientConnection:
 
     def _send_to_store(self, callback: Callable[..., None], *args: object) -> None:
         net, place, store_id = self._net, self.place, self.store_id
-        at_us = max(self._last_arrival_us, self._loop.now_us + net.delay_us(place, store_id))
+        at_us = net.arrival_us(
+            place, store_id, self._loop.now_us + net.delay_us(place, store_id), self._last_arrival_us
+        )
         self._last_arrival_us = at_us
         net.move(place, store_id, at_us, callback, args)
 
     def _send_to_client(self, callback: Callable[..., None], *args: object, stall_us: int = 0) -> None:
         net, place, store_id = self._net, self.place, self.store_id
-        at_us = max(self._back_at_us, self._loop.now_us + stall_us + net.delay_us(store_id, place))
-        self._back_at_us = at_us
+        at_us = self._loop.now_us + stall_us + net.delay_us(store_id, place)
+        self._back_at_us = at_us = net.arrival_us(store_id, place, at_us, self._back_at_us)
         net.move(store_id, place, at_us, callback, args)
 
     # ---- events at the store ---------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ leaders are elected during the impairment.
 The run checks, in virtual time:
 
 - Every region accepts a write within OUTAGE_US after the impairment has begun, and later at least one write in
-  each period of PAUSE_US.
+  each period of PAUSE_US. For impairments in DETECTION_US, this time and HOLD_US are longer.
 - In the last JUDGED_US the median write to each region takes less than SLOW_US. So one slow store does not slow
   down the cluster for good.
 """
@@ -32,7 +32,7 @@ from nokv.workers.replica.replica import Replica
 from tests.sim.environment.loop import US_PER_S
 from tests.sim.faults.admin import ask_split, ask_transfer
 from tests.sim.faults.aim import leading
-from tests.sim.impairments.kinds import HOLD_US, IMPAIRMENTS
+from tests.sim.impairments.kinds import DETECTION_US, HOLD_US, IMPAIRMENTS, PROBER
 from tests.sim.options import MS, Options, draw, log_uniform
 from tests.sim.watch import Broken
 from tests.sim.world import SERVES_WITHIN_US, World
@@ -47,8 +47,6 @@ HEALTHY_US: Final = 3 * US_PER_S
 LOOK_US: Final = US_PER_S // 4
 WRITE_EVERY_S: Final = 0.25
 AGAIN_S: Final = 0.05
-PROBER: Final = 98
-"""The number of the client that writes to every region."""
 CHANGES_PER_S: Final = 0.4
 """Rate of administrators' actions, in the seeds that have any."""
 
@@ -102,6 +100,7 @@ class ImpairedWorld(World):
     def __init__(self, options: Options, impairment: str, out: Callable[[str], None] | None = None) -> None:
         super().__init__(options, out)
         self._impairment: Final = impairment
+        self._detection_us: Final = DETECTION_US.get(impairment, 0)
         self._rng: Final = Random(f"impairment {options.seed}")
         self._probes: Final[dict[RegionId, Probe]] = {}
         self._probing = True
@@ -118,9 +117,10 @@ class ImpairedWorld(World):
         cluster.faults[self._impairment] += 1
         began_us = loop.now_us
         repair = IMPAIRMENTS[self._impairment](cluster, rng)
+        end_us = began_us + self._detection_us + HOLD_US
         if rng.random() < 0.8:
-            self._administer(began_us + HOLD_US - 2 * JUDGED_US)
-        while loop.now_us < began_us + HOLD_US:
+            self._administer(end_us - 2 * JUDGED_US)
+        while loop.now_us < end_us:
             loop.run_for(LOOK_US)
             self._probe_all(client)
             for probe in self._probes.values():
@@ -184,7 +184,7 @@ class ImpairedWorld(World):
         now_us = self.loop.now_us
         outage_us = now_us - probe.accepted_us
         self.outage_us = max(self.outage_us, outage_us)
-        if now_us > began_us + OUTAGE_US and outage_us > PAUSE_US:
+        if now_us > began_us + self._detection_us + OUTAGE_US and outage_us > PAUSE_US:
             raise Broken(
                 f"r{probe.region.id} has accepted no write for {outage_us / US_PER_S:.1f} s, "
                 f"{(now_us - began_us) / US_PER_S:.1f} s after {self._impairment} began; last answer: {probe.error}"

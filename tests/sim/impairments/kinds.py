@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from nokv.proto.ids import GROUP_ZERO
 from tests.sim.environment.loop import US_PER_S
+from tests.sim.environment.network import FIRST_CLIENT
 from tests.sim.faults.aim import between, cut_all, leading
 from tests.sim.faults.kinds import Begin, Undo
 from tests.sim.options import MS
@@ -24,6 +25,11 @@ IMPAIRMENTS: Final[dict[str, Begin]] = {}
 
 HOLD_US: Final = 22 * US_PER_S
 """How long an impairment lasts. The cluster needs less time to detect problems that are visible only in averages."""
+DETECTION_US: Final = {"node-lossy": 10 * US_PER_S}
+"""Additional time for impairments that show only by chance. Packet loss is usually detected within 4 s, but in one of
+300 runs the connections have too few stalls for 12 s."""
+PROBER: Final = 98
+"""The number of the client that writes to every region."""
 
 
 def impairment(begin: Begin) -> Begin:
@@ -88,6 +94,17 @@ def isolated_one_way(cluster: "Cluster", rng: Random) -> Undo:
     one, mute = _some_store(cluster, rng), rng.random() < 0.5
     others = [other for other in cluster.stores() if other != one]
     return cut_all(cluster, rng, [(one, other) if mute else (other, one) for other in others])
+
+
+@impairment
+def node_lossy(cluster: "Cluster", rng: Random) -> Undo:
+    """One node loses half of the packets that it receives, sends, or both. This includes those of clients."""
+    one, (receives, sends) = _some_store(cluster, rng), rng.choice(((True, False), (False, True), (True, True)))
+    others = [place for place in (*cluster.places(), FIRST_CLIENT + PROBER) if place != one]
+    ways = [(other, one) for other in others if receives] + [(one, other) for other in others if sends]
+    cluster.net.packet_loss.update(dict.fromkeys(ways, 0.5))
+    cluster.trace.event(f"n{one} loses packets on {ways}")
+    return cluster.net.packet_loss.clear
 
 
 # ---- disks -----------------------------------------------------------------------------------------------------------

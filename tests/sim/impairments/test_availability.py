@@ -11,7 +11,7 @@ from tests.sim.runner import Job, one
 
 SEEDS = 1
 """Seeds for each impairment."""
-FOUND = (723,)
+FOUND = ((723, "disk-slow"),)
 """Further seeds that have found a bug. 723: schedulers transferred leaderships to a store with a slow
 disk repeatedly."""
 
@@ -27,9 +27,9 @@ def test_regions_accept_writes_during_an_impairment(impairment: str) -> None:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("seed", FOUND)
-def test_seeds_that_have_found_a_bug_pass(seed: int) -> None:
-    job = Job(impaired="all")
+@pytest.mark.parametrize(("seed", "impairment"), FOUND)
+def test_seeds_that_have_found_a_bug_pass(seed: int, impairment: str) -> None:
+    job = Job(impaired=impairment)
     report = one(seed, job)
     assert not report.failure, f"{replay(seed, job)}\n{report.failure}"
 

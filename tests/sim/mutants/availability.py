@@ -38,3 +38,9 @@ def leaders_need_no_answers() -> Patches:
     """A leader continues to lead although it receives no messages. The heartbeats of this leader still arrive and
     prevent an election."""
     return [patch.object(replication, "check_quorum", lambda _raft: None)]
+
+
+@mutant(impaired="node-lossy", workload="registers")
+def leaderships_stay_with_a_lossy_network() -> Patches:
+    """A store that loses half of its packets continues to lead."""
+    return [patch.object(LeaderEviction, "_leave_lossy_network", lambda _self, _ticks: None)]

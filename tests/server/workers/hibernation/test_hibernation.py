@@ -495,6 +495,37 @@ def test_followers_wake_up_when_the_process_of_their_leader_restarts(seed: int) 
     assert cluster.value(cluster.answer(cluster.get(new, b"k"))) == b"v"
 
 
+def test_a_leader_that_receives_nothing_is_replaced_within_five_election_timeouts() -> None:
+    """Its worker still sends heartbeats, on which the followers rely."""
+    cluster, old = hibernating()
+    others = followers_of(cluster, old)
+    cluster.blocked |= {(other, old) for other in others}
+    cluster.until(lambda: not replica_on(cluster, old).leads, within_ms=2 * TIMEOUT_MS + HEARTBEAT_MS)
+    cluster.run(2 * TICK_MS)
+    assert none_hibernate(cluster)
+    cluster.until(lambda: any(replica_on(cluster, other).leads for other in others), within_ms=2 * TIMEOUT_MS)
+
+
+def test_followers_do_not_hibernate_behind_a_former_leader_that_cannot_campaign() -> None:
+    """The first WAKE messages are lost too."""
+    cluster, old = hibernating()
+    others = followers_of(cluster, old)
+    cluster.blocked |= {(other, old) for other in others}
+    lost: list[int] = []
+
+    def loses(source: int, target: int, frame: Frame) -> bool:
+        if source != old or frame.kind != Kind.GROUP_HEARTBEATS:
+            return source == old and frame.kind == Kind.RAFT and decode_message(frame.body).type is MessageType.PRE_VOTE
+        messages = decode_group_heartbeats(frame.body).messages
+        is_first_wake = target not in lost and any(one.kind is GroupMessageKind.WAKE for one in messages)
+        lost.extend([target] * is_first_wake)
+        return is_first_wake
+
+    cluster.loses = loses
+    cluster.until(lambda: any(replica_on(cluster, other).leads for other in others), within_ms=8 * TIMEOUT_MS)
+    assert sorted(lost) == others
+
+
 def test_a_leader_that_was_disconnected_while_hibernating_answers_no_read() -> None:
     """The lease of the leader has expired, and the leader finds no quorum to renew it. After a while without a quorum,
     the leader steps down."""

@@ -309,7 +309,10 @@ class Loop:
             if lag_ms > self._config.raft.tick_ms * self._config.raft.heartbeat_ticks // 2:
                 statistics.stalls += 1
                 log.warning("a tick was %d ms late, which delays heartbeats", lag_ms)
+        was_lossy = core.host.leader_eviction.lossy_network
         core.host.tick(now_ms, self._environment.wall_ms(), timer.ticks)
+        if core.host.leader_eviction.lossy_network and not was_lossy:
+            log.warning("connections to most other nodes stall, as with packet loss: leaderships go to other nodes")
         # Read the clock again: if the process was suspended since `now_ms`, the missed ticks do not count.
         timer.restart(self._boot_ms(), core.idle_ticks)
         if core.stores_changed:

@@ -87,8 +87,9 @@ async def test_waiters_are_served_in_order_at_a_constant_cost(shares_client: boo
     assert many < 1.5 * few
 
 
+@pytest.mark.parametrize(("dead", "limit_s"), [(3, 4.5), (30, 9.5)])
 @virtual
-async def test_dead_waiters_delay_the_living_ones_by_seconds_and_do_not_change_their_order() -> None:
+async def test_dead_waiters_delay_the_living_ones_by_seconds_and_keep_their_order(dead: int, limit_s: float) -> None:
     store, served = Store(), []
     async with AsyncExitStack() as stack:
         db = await stack.enter_async_context(ClusterLikeClient(store))
@@ -98,15 +99,15 @@ async def test_dead_waiters_delay_the_living_ones_by_seconds_and_do_not_change_t
                 served.append(number)
 
         async with AsyncLock(db, KEY):
-            await db.put_many({KEY + b"\0nokv:wait:%016x" % number: b"" for number in range(30)}, ttl=600)
+            await db.put_many({KEY + b"\0nokv:wait:%016x" % number: b"" for number in range(dead)}, ttl=600)
             first = await start_in_order([wait(0), wait(1)])
             await asyncio.sleep(1.5)
             last = await start_in_order([wait(2), wait(3)])
-            await asyncio.sleep(2)  # the last waiters check next
+            await asyncio.sleep(2 if dead == 3 else 7)  # the last waiters check next
         released = now()
         await asyncio.gather(*first, *last)
         assert served == [0, 1, 2, 3]
-        assert now() < released + 5
+        assert now() < released + limit_s
 
 
 @virtual

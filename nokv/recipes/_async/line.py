@@ -29,6 +29,9 @@ from nokv.recipes.local_line import Place, line_of
 
 CHECK_S: Final = 3.0
 """How often a waiter checks for dead waiters before it."""
+FAR_PLACES: Final = 12
+FAR_CHECK_S: Final = 8.0
+"""The same with FAR_PLACES or more waiters before it. One of those probably lives and checks sooner."""
 GRACE_S: Final = 1.0
 """How long the first waiter may leave a free resource before it counts as dead."""
 RETURN_S: Final = 0.25
@@ -96,7 +99,7 @@ class Waiter(Generic[T]):
         # Volatile
         self._ticket: Place | None = None
         self._rewrite_at = 0.0
-        self._check_s = CHECK_S
+        self._was_reserved = False
 
     async def take(self) -> tuple[T, Written] | None:
         """Wait for the resource and take it. None: it was not free within the timeout.
@@ -166,7 +169,7 @@ class Waiter(Generic[T]):
 
     async def _join(self, blocked: Blocked) -> None:
         self._ticket = ticket = Place(b"%s%016x" % (self._prefix, blocked.read_ts), self._retries.helper.notify)
-        self._check_s = GRACE_S if blocked.is_reserved else CHECK_S
+        self._was_reserved = blocked.is_reserved
         self._local.add(ticket)
         # Not a blind write: that could arrive after the removal of the ticket.
         await self._db.run(lambda tx: tx.put(ticket.key, b"", ttl=TICKET_TTL_S))
@@ -200,21 +203,23 @@ class Waiter(Generic[T]):
             await self._rewrite()
         end = ticket.key + b"\0"
         async with self._db.begin() as tx:
-            keys = [key async for key, _ in tx.scan(self._prefix, end, reverse=True, limit=2)]
+            keys = [key async for key, _ in tx.scan(self._prefix, end, reverse=True, limit=FAR_PLACES + 1)]
         if keys == [ticket.key]:
             return True
         if ticket.key in keys:
             async with self._db.watch(keys[1], end, since=tx.start_ts) as changes:
-                await self._wait_behind(ticket, changes)
+                await self._wait_behind(ticket, changes, is_far=len(keys) > FAR_PLACES)
         else:
             await self._rewrite()
             await self._retries.wait_for(lambda: False, min(RETURN_S, self._retries.left_s))
         return False
 
-    async def _wait_behind(self, ticket: Place, changes: AsyncWatch[Change[bytes, bytes]]) -> None:
+    async def _wait_behind(self, ticket: Place, changes: AsyncWatch[Change[bytes, bytes]], *, is_far: bool) -> None:
         """Wait until the ticket before this one is gone, and remove the tickets of dead waiters."""
         suspect: bytes | None = None
-        while not await self._has_changed(changes, min(self._check_s, self._left_s()), lambda one: one.kind != "put"):
+        period_s = FAR_CHECK_S if is_far else CHECK_S
+        check_s = GRACE_S if self._was_reserved and not is_far else period_s
+        while not await self._has_changed(changes, min(check_s, self._left_s()), lambda one: one.kind != "put"):
             if not self._left_s():
                 return
             first = await self._first_ticket() if await self._resource.is_free() else None
@@ -222,7 +227,8 @@ class Waiter(Generic[T]):
                 await self._db.delete_range(self._prefix, ticket.key)
                 await self._retries.wait_for(lambda: False, min(RETURN_S, self._retries.left_s))
                 return
-            suspect, self._check_s = first, CHECK_S if first is None else GRACE_S
+            is_moving = first is None or suspect is not None
+            suspect, check_s = (None, period_s) if is_moving else (first, GRACE_S)
 
     async def _first_ticket(self) -> bytes | None:
         async for key, _ in self._db.scan(prefix=self._prefix, limit=1):

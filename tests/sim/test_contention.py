@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from random import Random
 from typing import Any
 
 import pytest
@@ -55,6 +56,20 @@ def test_many_writers_of_the_same_keys_share_the_rate_of_one_writer(reads: bool)
 
         assert sum(each) > 0.7 * alone
         assert min(each) > max(each) / 2
+
+    run(scenario)
+
+
+def test_transactions_with_overlapping_keys_never_wait_for_an_unused_reservation() -> None:
+    async def scenario(world: World, keys: list[bytes]) -> None:
+        random = Random(1)
+
+        def call(db: nokv.AsyncClient) -> Awaitable[None]:
+            return db.run(increment, random.sample(keys, 2))
+
+        each = await asyncio.gather(*(repeat(world, at, call, 1.0) for at in range(8)))
+
+        assert max(map(max, each)) < 0.25
 
     run(scenario)
 

@@ -41,7 +41,7 @@ from nokv.workers.replica.replica import Replica
 WAITING_MAX: Final = 4096
 """Reservations and waits for locks in one region. Each takes about 500 bytes plus its keys."""
 REFUSED_MAX: Final = 1024
-"""Refused writes that a region remembers, to recognise their repetitions."""
+"""Calls whose refused writes a region remembers, to recognise their repetitions."""
 EXEMPT_MS: Final = 1000
 """How long the writes of a connection are admitted after it has repeated a refused write."""
 LOCK_REPORT_MS: Final = 50
@@ -92,7 +92,8 @@ class _RegionQueues:
         self._queues: Final[dict[bytes, list[Ts]]] = {}  # key -> ascending priorities
         self._writes: Final[dict[tuple[bytes, int], _Reservation]] = {}  # unanswered writes of holders
         self._lock_waits: list[tuple[_Request, AwaitUnlockRequest]] = []
-        self._refused: Final[dict[tuple[bytes, int, bytes, int], None]] = {}
+        # (connection, trace id) -> (first key, number of keys) of the writes that were refused since the call queued
+        self._refused: Final[dict[tuple[bytes, int], set[tuple[bytes, int]]]] = {}
         self._exempt_until_ms: Final[dict[bytes, int]] = {}
 
         self._applied = replica.applied
@@ -113,6 +114,7 @@ class _RegionQueues:
         """Add, replace or release the reservation of a call."""
         self._has_requests = True
         self._exempt_until_ms.pop(request.address, None)
+        self._refused.pop((request.address, trace), None)
         previous = self._reservations.get(body.priority)
         if previous is not None:
             if previous.request is not None:
@@ -151,12 +153,12 @@ class _RegionQueues:
         """Whether the connection does not queue. If not, the write is remembered as refused."""
         if now_ms < self._exempt_until_ms.get(address, 0):
             return True
-        write = (address, trace, keys[0], len(keys))
-        if write in self._refused:
-            del self._refused[write]
+        refused, write = self._refused.setdefault((address, trace), set()), (keys[0], len(keys))
+        if write in refused:
+            del self._refused[address, trace]
             self._exempt_until_ms[address] = now_ms + EXEMPT_MS
             return True
-        self._refused[write] = None
+        refused.add(write)
         if len(self._refused) > REFUSED_MAX:
             del self._refused[next(iter(self._refused))]
         return False

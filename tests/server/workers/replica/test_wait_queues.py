@@ -109,6 +109,16 @@ def test_a_connection_that_repeats_a_refused_write_is_admitted_for_a_second() ->
     assert put(cluster, b"k", trace=5).refused
 
 
+def test_a_call_that_has_queued_after_a_refusal_is_refused_again() -> None:
+    cluster = Cluster()
+    reply(cluster, reserve(cluster, cluster.timestamp(), b"k", trace=1))
+    assert put(cluster, b"k", trace=2, client=b"Cx").refused
+
+    assert waits(cluster, reserve(cluster, cluster.timestamp(), b"k", trace=2))
+
+    assert put(cluster, b"k", trace=2, client=b"Cx").refused
+
+
 def test_callers_that_hold_nothing_continue_together() -> None:
     cluster = Cluster()
     holder = cluster.timestamp()

@@ -132,8 +132,20 @@ def draw(
         config=_with_apply_limit(seed, _with_gc(seed, _with_schedulers(seed, _with_hibernation(seed, _config(rng))))),
     )
     if options.workload == Contention.name:
-        options = msgspec.structs.replace(options, regions=max(4, options.regions), clients=2 * options.clients)
+        options = _with_hot_keys(options)
     return msgspec.structs.replace(options, patient=_slow_voter(options), config=_with_replicas(options))
+
+
+def _with_hot_keys(options: Options) -> Options:
+    """More clients and several regions. The cluster is fast enough to serve all clients in turn within a timeout."""
+    return msgspec.structs.replace(
+        options,
+        regions=max(4, options.regions),
+        clients=2 * options.clients,
+        base_us=min(max(options.base_us, 1 * MS), 3 * MS),
+        turn_us=tuple(min(turn_us, 1 * MS) for turn_us in options.turn_us),
+        sync_us=tuple(min(sync_us, 3 * MS) for sync_us in options.sync_us),
+    )
 
 
 def _slow_voter(options: Options) -> int:

@@ -162,7 +162,9 @@ class Commits:
                 machine.set_timestamp(ts, self._net.now())
                 continue
             delay_s = await self._run_round(ctx, machine)
-            if machine.locks_met:
+            if machine.reservation_met is not None and machine.is_open:
+                machine.give_up(machine.reservation_met)
+            elif machine.locks_met:
                 delay_s = max(delay_s, await self._resolve_locks(ctx, machine))
             if delay_s and machine.is_open:
                 await self._sender.pause(ctx, delay_s)

@@ -79,7 +79,9 @@ class Reservations(Forkable):
         Raises:
             NokvError: the oracle did not answer before the deadline, or the client was closed.
         """
-        return self._wait(ctx, reservation, reservation.hold_ms, ctx.deadline - reservation.attempt_s)
+        # A commit that runs out of time leaves locks, which would delay the whole queue until they expire.
+        needed_s = min(reservation.hold_ms / 1000, (ctx.deadline - self._net.now()) / 2)
+        return self._wait(ctx, reservation, reservation.hold_ms, ctx.deadline - needed_s)
 
     def release(self, reservation: Reservation, written: Collection[bytes] = ()) -> None:
         """End a reservation. `written` has the keys that the call has committed."""

@@ -180,6 +180,7 @@ class CommitMachine:
         "_mutations",
         "_one_phase_met_lock",
         "_pending",
+        "_prewrite_unanswered",
         "_prewritten",
         "_size_bytes",
         "_timestamp_s",
@@ -188,6 +189,7 @@ class CommitMachine:
         "locks_met",
         "phase",
         "primary",
+        "reservation_met",
         "start_ts",
         "yields",
     )
@@ -227,6 +229,8 @@ class CommitMachine:
         """The first refusal that made the commit impossible."""
         self.locks_met: list[KeyIsLocked] = []
         """Locks of other transactions that block this one. The driver resolves them and empties the list."""
+        self.reservation_met: ErrorDetail | None = None
+        """The refusal for a reserved key to which this commit yields. The driver gives up after the round."""
         # The primary comes first, so that its region is the first group, too.
         self._pending: dict[bytes, None] = {self.primary: None} | dict.fromkeys(self._mutations)
         """Keys that this phase still has to process."""
@@ -241,6 +245,7 @@ class CommitMachine:
         self._decision_in_flight = False
         self._decision_unanswered = False
         self._one_phase_met_lock = False
+        self._prewrite_unanswered = False
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
@@ -444,6 +449,7 @@ class CommitMachine:
         """Handle the loss of the answer to a request that was sent."""
         if self._decides(request):
             self._decision_in_flight, self._decision_unanswered = False, True
+        self._prewrite_unanswered |= request.kind == _PREWRITE
 
     def accepted(self, request: RegionRequest, reply: object) -> None:
         """Handle the success of a request."""
@@ -482,8 +488,7 @@ class CommitMachine:
             return False
         self.not_sent(request)
         if reserved_key(detail):
-            if self.yields and not self.may_be_committed:
-                self.give_up(detail)
+            self._met_reservation(request, detail)
             return True
         if REMEDY[type(detail)] in (Remedy.REROUTE, Remedy.BACK_OFF) or isinstance(detail, DeadlineExceeded):
             return False
@@ -564,6 +569,13 @@ class CommitMachine:
     def _drop_keys_without_lock(self) -> None:
         if not self._all_keys_lock:
             self._drop([key for key in self._pending if not self._locks(key)])
+
+    def _met_reservation(self, request: RegionRequest, detail: ErrorDetail) -> None:
+        if request.kind == _PREWRITE and not self._prewrite_unanswered:
+            for key in request.keys:  # these keys need no rollback, whose log entries would delay the holder
+                self._prewritten.pop(key, None)
+        if self.yields and not self.may_be_committed:
+            self.reservation_met = detail
 
     def _one_phase_refused(self, detail: ErrorDetail) -> None:
         if isinstance(detail, KeyIsLocked):

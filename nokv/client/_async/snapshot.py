@@ -16,6 +16,7 @@ from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.link import Session
 from nokv.client.errors import UsageError
+from nokv.client.fences import note_given
 from nokv.client.limits import BytesLike, checked_key, checked_page
 from nokv.client.routing.scan_range import scan_range
 from nokv.proto.ids import Ts
@@ -70,6 +71,7 @@ class AsyncSnapshot:
                 raise UsageError(f"timestamp {given} is in the future: the store's time is {now}")
             self._ts = now if given is None else given
             self._protected.protect(self, self._ts, old=given is not None)
+        note_given()
         return self
 
     async def __aexit__(

@@ -39,6 +39,7 @@ from nokv.client.errors import (
     UsageError,
     WrongThreadError,
 )
+from nokv.client.fences import START_TS_AGE_S_MAX, last_given
 from nokv.client.hooks import Hooks
 from nokv.client.limits import BytesLike, checked_key, checked_page, checked_ttl, checked_value
 from nokv.client.routing.backoff import Backoff
@@ -101,6 +102,7 @@ class AsyncTxn:
         # Set when the block is entered
         self._start_ts = Ts(0)
         self._begun_s = 0.0
+        self._last_given: object = None
         self._owner: object = None
 
         # Volatile
@@ -167,6 +169,7 @@ class AsyncTxn:
         self._owner = current_owner()
         with self._parts.begin("begin", self._deadline) as ctx:
             await self._prepare_begin(ctx)
+            self._last_given = last_given()
             self._start_ts = await self._parts.oracle.get_timestamp(ctx)
             self._begun_s = self._parts.now()
         if self._deadline - self._begun_s > self._parts.protected.grace_s:
@@ -432,6 +435,8 @@ class AsyncTxn:
             with parts.begin("commit", self._deadline) as ctx:
                 self._check_age()
                 machine.yields = self._prepare_commit(ctx)
+                if self._last_given is not last_given() or parts.now() > self._begun_s + START_TS_AGE_S_MAX:
+                    machine.set_timestamp(await parts.oracle.get_timestamp(ctx), parts.now())
                 await parts.commits.commit(ctx, machine)
         finally:
             self._is_committing = False

@@ -42,6 +42,7 @@ from nokv.client.errors import (
     UsageError,
     WrongThreadError,
 )
+from nokv.client.fences import START_TS_AGE_S_MAX, last_given
 from nokv.client.hooks import Hooks
 from nokv.client.limits import BytesLike, checked_key, checked_page, checked_ttl, checked_value
 from nokv.client.routing.backoff import Backoff
@@ -104,6 +105,7 @@ class Txn:
         # Set when the block is entered
         self._start_ts = Ts(0)
         self._begun_s = 0.0
+        self._last_given: object = None
         self._owner: object = None
 
         # Volatile
@@ -170,6 +172,7 @@ class Txn:
         self._owner = current_owner()
         with self._parts.begin("begin", self._deadline) as ctx:
             self._prepare_begin(ctx)
+            self._last_given = last_given()
             self._start_ts = self._parts.oracle.get_timestamp(ctx)
             self._begun_s = self._parts.now()
         if self._deadline - self._begun_s > self._parts.protected.grace_s:
@@ -435,6 +438,8 @@ class Txn:
             with parts.begin("commit", self._deadline) as ctx:
                 self._check_age()
                 machine.yields = self._prepare_commit(ctx)
+                if self._last_given is not last_given() or parts.now() > self._begun_s + START_TS_AGE_S_MAX:
+                    machine.set_timestamp(parts.oracle.get_timestamp(ctx), parts.now())
                 parts.commits.commit(ctx, machine)
         finally:
             self._is_committing = False

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from nokv.client.errors import CommitUnknownError as CommitUnknownError
     from nokv.client.errors import ConflictError as ConflictError
     from nokv.client.errors import ConnectError as ConnectError
+    from nokv.client.errors import FuturePositionError as FuturePositionError
+    from nokv.client.errors import HistoryChangedError as HistoryChangedError
     from nokv.client.errors import LimitError as LimitError
     from nokv.client.errors import LockedError as LockedError
     from nokv.client.errors import MembershipError as MembershipError
@@ -114,6 +116,8 @@ _HOMES: Final = {
         "CommitUnknownError",
         "ConflictError",
         "ConnectError",
+        "FuturePositionError",
+        "HistoryChangedError",
         "LimitError",
         "LockedError",
         "MembershipError",

@@ -9,6 +9,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -165,14 +166,22 @@ def scan(
     return EXIT_FINE
 
 
+def _moment(text: str) -> int | datetime:
+    """A timestamp of the store, or a time such as 2027-01-15T08:30:00Z."""
+    try:
+        return int(text) if text.isdecimal() else datetime.fromisoformat(text)
+    except ValueError:
+        raise ValueError(f"{text!r} is neither a commit_ts nor a time such as 2027-01-15T08:30:00Z") from None
+
+
 @data.command()
 @click.argument("prefix", default="")
-@click.option("--since", type=click.IntRange(min=1), metavar="TS", help="Begin after this timestamp, not now.")
+@click.option("--since", type=_moment, metavar="TS", help="Begin after this commit_ts or ISO 8601 time, not now.")
 @click.option("--limit", type=click.IntRange(min=1), help="End after this number of changes.")
 @_common
 def watch(
     prefix: str,
-    since: int | None,
+    since: int | datetime | None,
     limit: int | None,
     url: str | None,
     timeout: float | None,

@@ -358,6 +358,22 @@ class WatchCompactedError(NokvError):
         self.earliest = earliest
 
 
+class HistoryChangedError(WatchCompactedError):
+    """The position of a watch is not from the history of this cluster, e.g. because the cluster was founded again and
+    filled from a backup. The store may differ from what the program has seen, so read a new snapshot.
+
+    `earliest`: the store's time.
+    """
+
+    default_code = "history_changed"
+
+
+class FuturePositionError(HistoryChangedError, UsageError):
+    """The position of a watch is in the future: it is from another history, or it is no timestamp."""
+
+    default_code = "future_position"
+
+
 class AlreadyExistsError(NokvError):
     """An insert found a value under the key."""
 

@@ -48,6 +48,7 @@ from nokv.storage.keys import (
     CONTROL_STORE_PREFIX,
     CONTROL_STORE_STATE_PREFIX,
     CONTROL_TSO_KEY,
+    CONTROL_TSO_ORIGIN_KEY,
     CONTROL_TSO_RELEASE_KEY,
     control_region_key,
     control_store_key,
@@ -113,6 +114,7 @@ class ControlState:
 
         # Copies of the records in the engine
         self._tso_ahead = Ts(0)
+        self._tso_origin = Ts(0)
         self._release = (Ts(0), Ts(0))  # `until` and `unused_from` of the last released window
         self._ids = IdAllocator()
         self._stores: dict[StoreId, StoreInfo] = {}
@@ -131,6 +133,7 @@ class ControlState:
         tso_ahead, next_id = _read_int(engine, CONTROL_TSO_KEY, 0), _read_int(engine, CONTROL_NEXT_ID_KEY, FIRST_ID)
         assert tso_ahead >= self._tso_ahead and next_id >= self.next_id, "a snapshot is newer than what it replaces"
         self._tso_ahead = Ts(tso_ahead)
+        self._tso_origin = Ts(_read_int(engine, CONTROL_TSO_ORIGIN_KEY, 0))
         self._release = _read_release(engine)
         self._ids = IdAllocator(next_id)
         self._stores = {store.id: store for store in read_stores(engine)}
@@ -171,6 +174,11 @@ class ControlState:
     def tso_ahead(self) -> Ts:
         """The highest `until` of all ExtendTsoWindow entries. `Oracle.lead` needs this value."""
         return self._tso_ahead
+
+    @property
+    def tso_origin(self) -> Ts:
+        """The lowest timestamp of the cluster, or 0. See TsoReply."""
+        return self._tso_origin
 
     @property
     def tso_unused_from(self) -> Ts:
@@ -271,6 +279,9 @@ class ControlState:
             return InvalidArgument("until", f"must be above 0 and at most {TS_MAX}")
         if not 0 <= command.unused_from <= command.until:
             return InvalidArgument("unused_from", f"must be 0 to {command.until}, not {command.unused_from}")
+        if not self._tso_ahead and 0 < command.origin < command.until:
+            self._tso_origin = command.origin
+            self._put_int(CONTROL_TSO_ORIGIN_KEY, command.origin)
         if command.until > self._tso_ahead:
             self._tso_ahead = command.until
             self._put_int(CONTROL_TSO_KEY, command.until)

@@ -52,6 +52,8 @@ timestamp, so the oracle can always continue above every accepted reading."""
 TS_MAX: Final = ts_of(PHYSICAL_MS_MAX + (1 << 44))
 """Highest end of a window. Replicas refuse an ExtendTsoWindow above it."""
 
+_UNKNOWN: Final = Ts(0)
+
 assert (1 << TS_LOGICAL_BITS) % TS_STEP == 0, "a physical timestamp is a multiple of the step"
 
 
@@ -238,12 +240,12 @@ class Oracle:
         assert self._leading
         self._clock_ms = max(self._clock_ms, physical_ms(above) + 1)
 
-    def grant(self, now_physical_ms: int, count: int) -> TsoReply | None:
+    def grant(self, now_physical_ms: int, count: int, origin: Ts = _UNKNOWN) -> TsoReply | None:
         """Issue up to `count` timestamps, which are all above every earlier one. None means that the request must wait
         for the next window.
 
         A request for more than `count_max` timestamps gets `count_max`, and the client requests the remaining ones
-        again.
+        again. `origin` is passed on in the reply.
 
         REQUIRES: `refusal(count)` is None, and this replica leads. The caller has checked group 0's leader lease on a
         clock that was read after the request arrived, or a ReadIndex round that began after the request arrived has
@@ -264,7 +266,7 @@ class Oracle:
         self._grants += 1
         self._timestamps += count
         assert first % TS_STEP == 0
-        return TsoReply(first, count, TS_STEP)
+        return TsoReply(first, count, TS_STEP, origin)
 
     def statistics(self) -> OracleStatistics:
         """Counters since the process started."""

@@ -1,12 +1,15 @@
 """A dict that only its owner changes, while other threads read it.
 
-Reads use the method of `dict` itself. Looking up that method through a subclass adds about 30 ns.
+Reads use the method of `dict` itself. Looking up that method through a subclass adds about 30 ns. A check in
+each read would cost more, so a copy that must not be read has another class for that time, whose reads raise an error.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, NoReturn, TypeVar
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from nokv.client.connections.guard import Guard
+from nokv.client.errors import UsageError
 
 if TYPE_CHECKING:
     from _collections_abc import dict_items, dict_keys, dict_values
@@ -14,14 +17,36 @@ if TYPE_CHECKING:
 K = TypeVar("K")
 V = TypeVar("V")
 
+_READS: Final = (
+    *("__contains__", "__eq__", "__getitem__", "__iter__", "__len__", "__ne__", "__or__", "__reversed__", "__ror__"),
+    *("copy", "get"),
+)
+_PLACEHOLDER: Final[Any] = "<not started>"
+"""The only key of a copy that must not be read. Code in C, as in `json`, calls no method of an empty dict."""
+
 
 class LocalCopy(dict[K, V]):
     """`keys`, `values`, `items` and `copy` show one moment, with complete transactions. A loop over the dict itself may
-    end with a RuntimeError, because another thread changes it."""
+    end with a RuntimeError, because another thread changes it. It cannot be read before its first `_replace`."""
 
     def __init__(self) -> None:
         super().__init__()
+        self._readable_class = type(self)
+        self._forbid_reads("this copy was not started: use it in a with block, or call start() first")
+
+    def _forbid_reads(self, reason: str) -> None:
+        """Drop the content, and let reads raise UsageError. REQUIRES: no other thread uses the copy."""
         self._changing = Guard()  # a signal handler may read during a read
+        self._unreadable = reason
+        dict.clear(self)
+        dict.__setitem__(self, _PLACEHOLDER, _PLACEHOLDER)
+        self.__class__ = _unreadable_twin(self._readable_class)
+
+    def _replace(self, content: Mapping[K, V]) -> None:
+        """Replace all pairs, and allow reads. A key that stays is never missing meanwhile."""
+        with self._changing:
+            self._change(content, dict.keys(self) - content.keys())
+            self.__class__, self._unreadable = self._readable_class, ""
 
     def copy(self) -> dict[K, V]:
         """All pairs of one moment."""
@@ -51,3 +76,11 @@ class LocalCopy(dict[K, V]):
         raise TypeError("a local copy cannot be changed: write to the space, and the copy follows")
 
     __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _refuse
+
+
+@cache
+def _unreadable_twin(readable: type[Any]) -> type[Any]:
+    def refuse(self: LocalCopy[Any, Any], *_arguments: object) -> NoReturn:
+        raise UsageError(self._unreadable)
+
+    return type(readable.__name__, (readable,), {"__module__": readable.__module__, **dict.fromkeys(_READS, refuse)})

@@ -9,6 +9,7 @@ Grammar (column family: key):
               "I"                       store identity
               "C" "t"                   group 0: upper end of the oracle's committed window
               "C" "u"                   group 0: end of the last released window, and its first unused timestamp
+              "C" "o"                   group 0: the lowest timestamp of the cluster
               "C" "i"                   group 0: next id
               "C" "g"                   group 0: safe point and its holds
               "C" "s" u64(store_id)     group 0: a store's addresses
@@ -313,6 +314,7 @@ def decode_raft_region_id(meta_key: bytes) -> RegionId:
 
 CONTROL_TSO_KEY: Final = control_key(b"t")
 CONTROL_TSO_RELEASE_KEY: Final = control_key(b"u")
+CONTROL_TSO_ORIGIN_KEY: Final = control_key(b"o")
 CONTROL_NEXT_ID_KEY: Final = control_key(b"i")
 CONTROL_SAFE_POINT_KEY: Final = control_key(b"g")
 CONTROL_STORE_PREFIX: Final = control_key(b"s")

@@ -1,8 +1,11 @@
 """A CachedSpace equals the store, and says how old it can be."""
 
 import asyncio
+import json
 import logging
+import os
 import threading
+from collections.abc import Callable
 from random import Random
 
 import pytest
@@ -10,8 +13,8 @@ import pytest
 import nokv
 from nokv.proto.ids import Ts
 from nokv.recipes import AsyncCachedSpace, CachedSpace
-from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
-from tests.client.fakes.memory_stores import CollectingStore
+from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient, MemoryStore
+from tests.client.fakes.memory_stores import CollectingStore, RebuiltStore
 
 
 def ages_in(db: nokv.Client) -> nokv.Space[str, int]:
@@ -183,6 +186,64 @@ def test_the_copy_is_read_again_if_the_next_changes_were_removed() -> None:
             ages["eve"] = 4
             cache.refresh()
             assert cache == {"ada": 3, "eve": 4}
+
+
+@pytest.mark.parametrize(("later_s", "regions"), [(-3600, 1), (-0.5, 3), (60, 1)])
+def test_the_copy_is_read_again_after_the_cluster_was_founded_again(later_s: float, regions: int) -> None:
+    clock = ManualClock()
+    store, successor = RebuiltStore(clock=clock), MemoryStore(regions=regions, clock=ManualClock(clock() + later_s))
+    store.split(b"age:b")  # the client knows newer epochs than the successor has
+    with MemoryClient(store) as db, MemoryClient(successor) as other:
+        ages_in(db).update(ada=1, bob=2)
+        ages_in(other).update(ada=1, eve=3)
+        with CachedSpace(ages_in(db)) as cache:
+            cache.refresh()
+            store.successor = successor
+            cache.refresh()
+            assert cache == {"ada": 1, "eve": 3}
+
+
+READS: list[Callable[[CachedSpace[str, int]], object]] = [
+    *(len, bool, list, dict, json.dumps, CachedSpace.copy, CachedSpace.items),
+    *(lambda cache: cache["ada"], lambda cache: cache.get("ada"), lambda cache: "ada" in cache),
+    *(lambda cache: cache == {}, lambda cache: {} | cache, lambda cache: {**cache}),
+]
+
+
+@pytest.mark.parametrize("read", READS)
+def test_a_copy_cannot_be_read_before_it_is_started(
+    db: MemoryClient, read: Callable[[CachedSpace[str, int]], object]
+) -> None:
+    ages_in(db)["ada"] = 1
+    cache = CachedSpace(ages_in(db))
+    assert "unstarted" in repr(cache)
+    with pytest.raises(nokv.UsageError, match="not started"):
+        read(cache)
+    with cache:
+        read(cache)
+        assert type(cache) is CachedSpace
+        assert cache == {"ada": 1}
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_the_child_of_a_fork_must_start_the_copy_again(db: MemoryClient) -> None:
+    ages = ages_in(db)
+    with CachedSpace(ages) as cache:
+        with db.store._lock:  # the helper must not hold the lock of the store at the fork
+            pid = os.fork()
+        if not pid:
+            code = 1
+            try:
+                with pytest.raises(nokv.UsageError, match="before a fork"):
+                    cache.get("ada")
+                cache.start()
+                ages["ada"] = 2
+                cache.refresh()
+                code = cache != {"ada": 2}
+            finally:
+                os._exit(code)
+        assert os.waitpid(pid, 0)[1] == 0
+        assert cache == {}
 
 
 async def test_the_copy_of_an_asynchronous_client_follows_the_store() -> None:

@@ -20,14 +20,15 @@ from nokv.client._async.request_sender import RequestSender
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.async_net import AsyncNet
-from nokv.client.errors import LockedError, NokvError, TimeoutError, UnavailableError, UsageError, error_of
+from nokv.client.errors import LockedError, NokvError, TimeoutError, UnavailableError, error_of
 from nokv.client.limits import BytesLike, checked_key
 from nokv.client.results import TxnStatus
 from nokv.client.routing.backoff import BACKOFF_S_MAX, pause_for_lock
 from nokv.client.routing.region_cache import RegionCache
+from nokv.client.timestamps import checked_ts, refuse_unix_time
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, TxnNotFound
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import LATEST, Ts, physical_ms
+from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import (
     CheckTxnStatusReply,
     CheckTxnStatusRequest,
@@ -333,23 +334,10 @@ class AsyncLocks:
 
     async def _status(self, ctx: CallContext, primary: bytes, start_ts: Ts) -> TxnStatus:
         now_ts = await self._oracle.get_timestamp(ctx)
+        refuse_unix_time(start_ts, origin=self._oracle.origin, now=now_ts)
         reply = await self._resolver.ask(
             ctx, primary=primary, start_ts=start_ts, read_ts=Ts(0), now_ts=now_ts, rollback_if_missing=True
         )
         if reply is None or reply.lock_ttl_ms:
             return TxnStatus("alive", ttl_left=reply.lock_ttl_ms / 1000 if reply is not None else 0.0)
         return TxnStatus("committed", reply.commit_ts) if reply.commit_ts else TxnStatus("rolled_back")
-
-
-def checked_ts(ts: int) -> Ts:
-    """A timestamp that a program has passed.
-
-    Raises:
-        UsageError: it is out of range.
-        TypeError: not an int.
-    """
-    if not isinstance(ts, int):
-        raise TypeError(f"a timestamp must be an int, not {type(ts).__name__}")
-    if not 0 < ts < LATEST:
-        raise UsageError(f"{ts} is not a timestamp")
-    return Ts(ts)

@@ -6,6 +6,7 @@ Arguments are checked before anything is sent.
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from copy import copy
+from datetime import datetime
 from typing import Generic, Literal, Protocol, Self, TypeVar, cast, overload
 
 from nokv.client._async.loader import AsyncLoader
@@ -70,7 +71,7 @@ class AsyncStore(AsyncWritable, Protocol):
         end: bytes | None,
         *,
         prefix: bytes | None,
-        since: int | None,
+        since: int | datetime | None,
         previous: bool,
         progress: bool,
         batches: Literal[False],
@@ -256,7 +257,7 @@ class AsyncSpaceCalls(Generic[K, V]):
         end: K | None = None,
         *,
         prefix: bytes = b"",
-        since: int | None = None,
+        since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
         batches: Literal[False] = False,
@@ -269,7 +270,7 @@ class AsyncSpaceCalls(Generic[K, V]):
         end: K | None = None,
         *,
         prefix: bytes = b"",
-        since: int | None = None,
+        since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
         batches: Literal[True],
@@ -281,7 +282,7 @@ class AsyncSpaceCalls(Generic[K, V]):
         end: K | None = None,
         *,
         prefix: bytes = b"",
-        since: int | None = None,
+        since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
         batches: bool = False,

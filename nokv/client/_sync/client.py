@@ -9,6 +9,7 @@ work. Nothing is sent before the arguments are checked.
 
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from datetime import datetime
 from os import PathLike
 from random import Random
 from types import TracebackType
@@ -347,8 +348,10 @@ class Client:
             holds=self._protected,
         )
 
-    def snapshot(self, at: int | None = None) -> Snapshot:
-        """A read-only view at timestamp `at` (None: now), for a `with` block.
+    def snapshot(self, at: int | datetime | None = None) -> Snapshot:
+        """A read-only view at `at` (None: now), for a `with` block.
+
+        `at` is a timestamp of the store, e.g. the `ts` of another snapshot, or a datetime. It is not a Unix time.
 
         Raises:
             UsageError: `at` is not a timestamp.
@@ -363,7 +366,7 @@ class Client:
         end: BytesLike | None = None,
         *,
         prefix: BytesLike | None = None,
-        since: int | None = None,
+        since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
         batches: Literal[False] = False,
@@ -375,7 +378,7 @@ class Client:
         end: BytesLike | None = None,
         *,
         prefix: BytesLike | None = None,
-        since: int | None = None,
+        since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
         batches: Literal[True],
@@ -386,7 +389,7 @@ class Client:
         end: BytesLike | None = None,
         *,
         prefix: BytesLike | None = None,
-        since: int | None = None,
+        since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
         batches: bool = False,
@@ -401,8 +404,8 @@ class Client:
 
         Args:
             since: return the changes above this timestamp, e.g. the `ts` of a snapshot or the `position` of another
-                watch. None: the watch begins now, and returns every change that a later read does not see. The watch
-                of a blocking client begins in this call, and in asyncio it begins when its block is entered.
+                watch, or after this datetime. None: the watch begins now, and returns every change that a later read
+                does not see. For a blocking client, now is this call. In asyncio it is the start of the block.
             previous: also return the value that the key had before.
             progress: also return a change of the kind "progress" about once a second while nothing changes.
             batches: return all changes with the same commit timestamp together, as a tuple. So a transaction is never

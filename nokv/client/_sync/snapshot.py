@@ -8,10 +8,10 @@ collection keeps the versions that the snapshot reads. A timestamp that is too o
 """
 
 from collections.abc import Callable, Iterable
+from datetime import datetime
 from types import TracebackType
 from typing import TypeVar, overload
 
-from nokv.client._sync.locks import checked_ts
 from nokv.client._sync.protected_timestamps import Holds
 from nokv.client._sync.reads import Reads
 from nokv.client._sync.scan import Scan
@@ -22,7 +22,8 @@ from nokv.client.errors import UsageError
 from nokv.client.fences import note_given
 from nokv.client.limits import BytesLike, checked_key, checked_page
 from nokv.client.routing.scan_range import scan_range
-from nokv.proto.ids import Ts
+from nokv.client.timestamps import checked_moment, snapshot_ts
+from nokv.proto.ids import LATEST, Ts
 
 D = TypeVar("D")
 
@@ -37,7 +38,7 @@ class Snapshot:
         oracle: BlockingOracle,
         session: Session,
         holds: Holds,
-        at: int | None,
+        at: int | datetime | None,
         address: str = "",
     ) -> None:
         self._begin = begin
@@ -45,11 +46,13 @@ class Snapshot:
         self._oracle = oracle
         self._session = session
         self._protected = holds
-        self._ts = None if at is None else checked_ts(at)
+        self._at = None if at is None else checked_moment(at)
+        self._ts: Ts | None = None
         self._address = address
 
     def __repr__(self) -> str:
-        state = "not entered" if self._ts is None else f"at {self._ts}"
+        at = self._ts or self._at
+        state = "not entered" if at is None else f"at {at}"
         return f"<{type(self).__name__} {self._address} {state}>"
 
     @property
@@ -65,14 +68,13 @@ class Snapshot:
         """Take the snapshot.
 
         Raises:
-            UsageError: the given timestamp is in the future. NokvError.
+            UsageError: `at` is no timestamp of the store, or in the future.
+            SnapshotTooOldError: the cluster did not exist then.
+            NokvError: the oracle does not answer.
         """
         with self._begin("snapshot") as ctx:
-            given, now = self._ts, self._oracle.get_timestamp(ctx)
-            if given is not None and given > now:
-                # A read in the future would push later commits above its timestamp and hide them until that time.
-                raise UsageError(f"timestamp {given} is in the future: the store's time is {now}")
-            self._ts = now if given is None else given
+            given, now = self._ts or self._at, self._oracle.get_timestamp(ctx)
+            self._ts = now if given is None else snapshot_ts(given, origin=self._oracle.origin, now=now)
             self._protected.protect(self, self._ts, old=given is not None)
         note_given()
         return self
@@ -131,6 +133,8 @@ class Snapshot:
         )
 
     def _entered_ts(self) -> Ts:
-        if self._ts is None:
+        if self._ts is not None:
+            return self._ts
+        if not isinstance(self._at, int):
             raise UsageError("enter the with block of the snapshot first")
-        return self._ts
+        return snapshot_ts(self._at, origin=self._oracle.origin, now=LATEST)

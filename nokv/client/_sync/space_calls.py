@@ -9,6 +9,7 @@ Arguments are checked before anything is sent.
 
 from collections.abc import Iterator, Callable, Iterable, Mapping
 from copy import copy
+from datetime import datetime
 from typing import Generic, Literal, Protocol, Self, TypeVar, cast, overload
 
 from nokv.client._sync.loader import Loader
@@ -73,7 +74,7 @@ class Store(Writable, Protocol):
         end: bytes | None,
         *,
         prefix: bytes | None,
-        since: int | None,
+        since: int | datetime | None,
         previous: bool,
         progress: bool,
         batches: Literal[False],
@@ -259,7 +260,7 @@ class SpaceCalls(Generic[K, V]):
         end: K | None = None,
         *,
         prefix: bytes = b"",
-        since: int | None = None,
+        since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
         batches: Literal[False] = False,
@@ -272,7 +273,7 @@ class SpaceCalls(Generic[K, V]):
         end: K | None = None,
         *,
         prefix: bytes = b"",
-        since: int | None = None,
+        since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
         batches: Literal[True],
@@ -284,7 +285,7 @@ class SpaceCalls(Generic[K, V]):
         end: K | None = None,
         *,
         prefix: bytes = b"",
-        since: int | None = None,
+        since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
         batches: bool = False,

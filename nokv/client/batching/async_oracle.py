@@ -34,6 +34,8 @@ class AsyncOracle(Forkable):
     def __init__(self, net: AsyncNet, sender: RequestSender) -> None:
         self._net = net
         self._sender = sender
+        self.origin = Ts(0)
+        """The last origin that the oracle has named. See TsoReply."""
         self.begin_anew()
         restart_after_fork(self)
         net.on_expiry(self._expire)
@@ -86,7 +88,7 @@ class AsyncOracle(Forkable):
         except NokvError as error:
             _fail(batch, error)
         else:
-            ts = reply.first
+            ts, self.origin = reply.first, reply.origin or self.origin
             for waiter, _ in batch[: reply.count]:
                 if not waiter.done():
                     waiter.set_result(ts)

@@ -24,6 +24,8 @@ class BlockingOracle:
     def __init__(self, net: BlockingNet, sender: RequestSender) -> None:
         self._net = net
         self._sender = sender
+        self.origin = Ts(0)
+        """The last origin that the oracle has named. See TsoReply."""
 
     def get_timestamp(self, ctx: CallContext) -> Ts:
         """A timestamp that is issued after this call.
@@ -32,4 +34,6 @@ class BlockingOracle:
             NokvError: the oracle did not answer before the deadline.
         """
         own = ctx.child("timestamp", self._net.now())
-        return self._sender.call_control(own, Kind.TSO, _BODY, _decode).first
+        reply = self._sender.call_control(own, Kind.TSO, _BODY, _decode)
+        self.origin = reply.origin or self.origin
+        return reply.first

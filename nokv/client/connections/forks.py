@@ -13,6 +13,7 @@ that does not exist, and ids from a copied generator would occur twice.
 
 import gc
 import os
+from collections.abc import Callable
 from typing import Final
 from weakref import WeakSet
 
@@ -29,6 +30,18 @@ class Forkable:
         """Set these fields as in a new object. Runs in the child, before the program uses a client there. It must not
         make another Forkable."""
         raise NotImplementedError
+
+
+class ForkNotice(Forkable):
+    """Calls a method in the child of each fork, for an object that cannot be a Forkable because it has no hash."""
+
+    def __init__(self, method: Callable[[], None]) -> None:
+        self._method = method
+        restart_after_fork(self)
+
+    def begin_anew(self) -> None:
+        """See Forkable."""
+        self._method()
 
 
 _watched: "Final[WeakSet[Forkable]]" = WeakSet()

@@ -4,11 +4,12 @@ import asyncio
 import builtins
 import math
 from collections.abc import AsyncIterator, Callable
+from datetime import datetime
 from random import Random
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
-from nokv.client._async.locks import LockResolver, checked_ts
+from nokv.client._async.locks import LockResolver
 from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.batching.async_oracle import AsyncOracle
@@ -21,9 +22,11 @@ from nokv.client.errors import NokvError, SnapshotTooOldError, TimeoutError, Usa
 from nokv.client.results import Change
 from nokv.client.routing.key_range import KeyRange
 from nokv.client.routing.region_cache import RegionCache
+from nokv.client.timestamps import checked_moment, watch_position
 from nokv.client.watching.delivery import Commit, Decode, Delivery
 from nokv.client.watching.feed import IDLE_S, Feed, Feeds
-from nokv.client.watching.reader import RangeReader, ReaderParts
+from nokv.client.watching.reader import RangeReader, ReaderParts, Subject
+from nokv.proto.ids import Ts
 
 PROGRESS_S: Final = 1.0
 """How often a watch with `progress` returns if nothing changes."""
@@ -36,7 +39,14 @@ class ChangeSource:
     """Reads changes for one watch, from a feed that covers the watch's position."""
 
     def __init__(
-        self, feeds: Feeds, parts: ReaderParts, wanted: KeyRange, since: int | None, *, previous: bool, progress: bool
+        self,
+        feeds: Feeds,
+        parts: ReaderParts,
+        wanted: KeyRange,
+        since: int | datetime | None,
+        *,
+        previous: bool,
+        progress: bool,
     ) -> None:
         # Constant
         self._feeds = feeds
@@ -46,9 +56,11 @@ class ChangeSource:
         self._progress = progress
 
         # Volatile
-        self._since = None if since is None else checked_ts(since)
+        self._since = None if since is None else checked_moment(since)
         self.position = 0
         """See feed.Reader. 0: not begun yet."""
+        self._origin = Ts(0)
+        """The origin of the history to which `position` belongs."""
         self._feed: Feed | None = None
         self._told_at = 0.0
         """When the last change was returned, on the clock of the loop."""
@@ -60,16 +72,17 @@ class ChangeSource:
         """Take the position at which the watch begins, and fence the range (see `nokv.client.fences`).
 
         Raises:
-            UsageError: the given timestamp is in the future. NokvError: the oracle or a region does not answer.
+            UsageError, HistoryChangedError: see `watch_position`. NokvError: the oracle or a region does not answer.
         """
         if self.position or self.closed:
             return
         with self._parts.begin("watch") as ctx:
             ts = await self._parts.oracle.get_timestamp(ctx)
-            if self._since is not None and self._since > ts:
-                raise UsageError(f"timestamp {self._since} is in the future: the store's time is {ts}")
-            await RangeReader(self._parts, self._wanted, previous=False, call=ctx).fence(ts)
-        self.position = ts if self._since is None else self._since
+            origin = self._parts.oracle.origin
+            position = ts if self._since is None else watch_position(self._since, origin=origin, now=ts)
+            await RangeReader(self._parts, Subject(self._wanted, False, origin), ctx).fence(ts)
+        self.position = self.position or position  # another task may have begun the watch meanwhile
+        self._origin = origin
         self._told_at = self._parts.net.now()
 
     async def take(self, due: float = math.inf) -> list[Commit]:
@@ -111,7 +124,7 @@ class ChangeSource:
 
     def _join(self) -> Feed:
         """Join the feed that covers this position and is furthest ahead."""
-        feed = self._feeds.find(self._wanted, self.position, previous=self._previous)
+        feed = self._feeds.find(Subject(self._wanted, self._previous, self._origin), self.position)
         if feed is not self._feed:
             if self._feed is not None:
                 self._feed.leave(self)
@@ -129,7 +142,9 @@ class ChangeSource:
         except SnapshotTooOldError as error:
             if not self.closed and self.position < max(error.safepoint, feed.end + 1):  # else only the feed is too old
                 raise _compacted(error, self.position) from None
-        except NokvError:
+        except NokvError as error:
+            if isinstance(error, WatchCompactedError):
+                error.position = self.position
             if not self.closed:
                 raise
 
@@ -179,7 +194,8 @@ class AsyncWatch(AsyncIterator[T]):
         """Begin the watch. It returns every change that a later read does not see, and all changes after `since`.
 
         Raises:
-            UsageError: `since` is in the future. NokvError: the cluster cannot be reached.
+            UsageError: `since` is no timestamp. HistoryChangedError: it is not from the history of this cluster.
+            NokvError: the cluster cannot be reached.
         """
         await self._source.begin()
         return self
@@ -240,12 +256,12 @@ class AsyncWatches:
         self._feeds = Feeds(self._parts)
 
     def watch(
-        self, wanted: KeyRange, since: int | None, *, previous: bool, progress: bool, batches: bool
+        self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool, batches: bool
     ) -> AsyncWatch[Any]:
         """A new watch."""
         source = self.source(wanted, since, previous=previous, progress=progress)
         return AsyncWatch(source, Delivery(batches=batches))
 
-    def source(self, wanted: KeyRange, since: int | None, *, previous: bool, progress: bool) -> ChangeSource:
+    def source(self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool) -> ChangeSource:
         """The part of a watch that reads."""
         return ChangeSource(self._feeds, self._parts, wanted, since, previous=previous, progress=progress)

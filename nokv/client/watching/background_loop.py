@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Coroutine
 from contextlib import suppress
+from datetime import datetime
 from typing import Any, TypeVar
 
 from nokv.client._async.client import AsyncClient
@@ -46,7 +47,9 @@ class BackgroundLoop:
             work.close()
             raise ClientClosedError("the client is closed") from None
 
-    def source(self, wanted: KeyRange, since: int | None, *, previous: bool, progress: bool) -> "BackgroundSource":
+    def source(
+        self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool
+    ) -> "BackgroundSource":
         """The part of a watch that reads."""
         source = self._client._watches.source(wanted, since, previous=previous, progress=progress)
         return BackgroundSource(self, source)

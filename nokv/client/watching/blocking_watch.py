@@ -11,6 +11,7 @@ with the first watch.
 
 import weakref
 from collections.abc import Callable, Iterator
+from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
@@ -76,7 +77,8 @@ class Watch(Iterator[T]):
         """Begin the watch. A watch without `since` has begun already.
 
         Raises:
-            UsageError: `since` is in the future. NokvError: the cluster cannot be reached.
+            UsageError: `since` is no timestamp. HistoryChangedError: it is not from the history of this cluster.
+            NokvError: the cluster cannot be reached.
         """
         self._begun().begin()
         return self
@@ -166,7 +168,7 @@ class BlockingWatches(Forkable):
             return self.background
 
     def watch(
-        self, wanted: KeyRange, since: int | None, *, previous: bool, progress: bool, batches: bool
+        self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool, batches: bool
     ) -> Watch[Any]:
         """A new watch. Without `since` it begins at once, so that it misses nothing before its first use.
 

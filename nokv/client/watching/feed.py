@@ -23,21 +23,21 @@ from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
 from nokv.client.connections.forks import Forkable, restart_after_fork
-from nokv.client.errors import ClientClosedError, NokvError
+from nokv.client.errors import ClientClosedError, HistoryChangedError, NokvError
 from nokv.client.results import Change
 from nokv.client.routing.backoff import Backoff
-from nokv.client.routing.key_range import KeyRange
 from nokv.client.watching.delivery import Commit
 from nokv.client.watching.expiries import Expiries, Expiry
-from nokv.client.watching.reader import RangeReader, ReaderParts
-from nokv.client.watching.window import CHANGE_BYTES, Window, size_of
+from nokv.client.watching.reader import RangeReader, ReaderParts, Subject
+from nokv.client.watching.spool import CHANGE_BYTES, size_of
+from nokv.client.watching.window import Window
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import KeyChange
 
 BUFFER_BYTES_MAX: Final = 16 << 20
 """Changes that a feed keeps for slower watches."""
 WINDOW_BYTES_MAX: Final = 4 << 20
-"""Changes that are read together, or one transaction if it is larger."""
+"""Changes that a window has in memory and adds to the feed at once, or one transaction if it is larger."""
 TAKEN_MAX: Final = 512
 """Commits that a watch takes at once."""
 TAKEN_BYTES_MAX: Final = 128 << 10
@@ -77,15 +77,13 @@ class Reader(Protocol):
 class Feed:
     """The changes of one range from `begin` on."""
 
-    def __init__(
-        self, parts: ReaderParts, wanted: KeyRange, position: int, siblings: "_Siblings", *, previous: bool
-    ) -> None:
+    def __init__(self, parts: ReaderParts, subject: Subject, position: int, siblings: "_Siblings") -> None:
         # Constant
         self._siblings = siblings  # keeps the entry in `Feeds` alive
         self._net = parts.net
         self._random = parts.random
-        self._reader = RangeReader(parts, wanted, previous=previous)
-        self._previous = previous
+        self._reader = RangeReader(parts, subject)
+        self._previous = subject.previous
 
         # Volatile
         self.begin = position
@@ -97,10 +95,12 @@ class Feed:
         """The timestamps of `_commits`."""
         self._size_bytes = 0
         self._expiries: Expiries | None = None
+        self._window: Window | None = None
+        """A window with changes after `end` that were read already."""
         self._read_at = 0.0
         """When the changes up to `end` were read, on the clock of the loop."""
         self._is_behind = False
-        """Whether there are more changes than the last read has returned."""
+        """Whether there are more changes than the feed has got with its last step."""
         self._is_busy = False
         """Whether the last read has returned several changes. Then the next one probably finds some, too."""
         self._waited_at = 0.0
@@ -160,6 +160,7 @@ class Feed:
             waiter.set_result(None)
         if not self.watches:
             self.failed = True
+            self._drop_window()
             if self._task is not None:
                 self._task.cancel()
 
@@ -188,14 +189,39 @@ class Feed:
         self._lingering = None
         return bool(self._waiting)
 
+    def _drop_window(self) -> None:
+        if self._window is not None:
+            self._window.close()
+            self._window = None
+
     def _fail(self, error: Exception) -> None:
         self.failed = True
+        self._drop_window()
         for waiter, _idle_s in self._waiting.values():
             if not waiter.done():
                 waiter.set_exception(error.copy() if isinstance(error, NokvError) else error)
 
     async def _advance(self) -> None:
         """Read the next changes, and let all watches continue."""
+        if self._window is None:
+            self._window = await self._read()
+        window = self._window
+        changes = window.take()
+        until, self._is_behind = window.taken_ts, window.is_shortened or not window.is_done
+        if window.is_done:
+            self._window = None
+        expired = self._expired(changes, until)
+        values = await self._values_of(expired) if self._previous else {}
+        self._add(_commits(changes, expired, values), until)
+        self._is_busy = len(changes) > 1
+        waiting, self._waiting = self._waiting, {}
+        for waiter, _idle_s in waiting.values():
+            if not waiter.done():
+                waiter.set_result(None)
+        await asyncio.sleep(0)  # lets watches call `wait` again before the feed ends
+
+    async def _read(self) -> Window:
+        """Wait until there may be changes after `end`, and read them."""
         reader, end = self._reader, Ts(self.end)
         if self._expiries is None:
             self._expiries = Expiries(await self._persist(lambda: reader.expiring(end)), end)
@@ -208,15 +234,8 @@ class Feed:
                 self._waited_at, self._idle_s = self._net.now(), 0.0
         began = self._net.now()
         window = await self._persist(lambda: reader.window(end, bytes_max=WINDOW_BYTES_MAX))
-        changes, expired = self._in_order(window)
-        values = await self._values_of(expired) if self._previous else {}
-        self._add(_commits(changes, expired, values), window)
-        self._read_at, self._is_busy = began, len(changes) > 1
-        waiting, self._waiting = self._waiting, {}
-        for waiter, _idle_s in waiting.values():
-            if not waiter.done():
-                waiter.set_result(None)
-        await asyncio.sleep(0)  # lets watches call `wait` again before the feed ends
+        self._read_at = began
+        return window
 
     async def _persist(self, step: Callable[[], Awaitable[R]]) -> R:
         """Repeat a step until it succeeds.
@@ -230,8 +249,23 @@ class Feed:
                 return await step()
             except NokvError as error:
                 if not error.retryable:
+                    if not isinstance(error, HistoryChangedError):
+                        await self._check_history()
                     raise
                 await self._net.sleep(backoff.next())
+
+    async def _check_history(self) -> None:
+        """Look for the cause of a refusal: nodes refuse the timestamps of another history whose clock was ahead.
+
+        Raises:
+            HistoryChangedError.
+        """
+        try:
+            await self._reader.now(Ts(self.end))
+        except HistoryChangedError:
+            raise
+        except NokvError:
+            pass  # the refusal is the better explanation
 
     def _pause_s(self) -> float:
         """How long to wait for a change: until the shortest idle interval of a watch ends, or a value expires."""
@@ -243,16 +277,15 @@ class Feed:
             pause_s = min(pause_s, max(PERIOD_S, left_s))
         return pause_s
 
-    def _in_order(self, window: Window) -> tuple[list[KeyChange], list[Expiry]]:
-        """The changes of a window in commit order, and the values that have expired in its time."""
-        expiries, expired, changes = self._expiries, list[Expiry](), window.in_order()
+    def _expired(self, changes: list[KeyChange], until: Ts) -> list[Expiry]:
+        """The values that have expired up to `until`. `changes`: all changes of this time, in commit order."""
+        expiries, expired = self._expiries, list[Expiry]()
         assert expiries is not None
         for change in changes:
             if change.expire_ms or expiries.next_ms is not None:
                 expired += expiries.take(change.commit_ts)
                 expiries.changed(change)
-        expired += expiries.take(window.until)
-        return changes, expired
+        return expired + expiries.take(until)
 
     async def _values_of(self, expired: list[Expiry]) -> dict[Expiry, bytes]:
         """The values that have expired. One read returns all values that existed at the same time."""
@@ -272,12 +305,12 @@ class Feed:
 
     # ---- buffer -----------------------------------------------------------------------------------------------------
 
-    def _add(self, commits: list[Commit], window: Window) -> None:
+    def _add(self, commits: list[Commit], until: Ts) -> None:
         """Add what was read, and drop commits that all watches have taken or that exceed BUFFER_BYTES_MAX."""
         self._commits += commits
         self._times += map(_ts, commits)
         self._size_bytes += sum(map(_size_bytes, commits))
-        self.end, self._is_behind = window.until, window.is_shortened
+        self.end = until
         taken = min((watch.position for watch in self.watches), default=self.end)
         drop = bisect_right(self._times, taken)
         size_bytes = self._size_bytes - sum(map(_size_bytes, self._commits[:drop]))
@@ -303,20 +336,20 @@ class Feeds(Forkable):
 
     def begin_anew(self) -> None:
         """See Forkable. The feeds belong to the parent."""
-        self._ranges: WeakValueDictionary[tuple[KeyRange, bool], _Siblings] = WeakValueDictionary()
+        self._ranges: WeakValueDictionary[Subject, _Siblings] = WeakValueDictionary()
         """An entry ends with the last of its feeds."""
         self._made = 0
 
-    def find(self, wanted: KeyRange, position: int, *, previous: bool) -> Feed:
+    def find(self, subject: Subject, position: int) -> Feed:
         """The feed of the range that covers `position` and is furthest ahead, or a new feed."""
-        siblings = self._ranges.get((wanted, previous))
+        siblings = self._ranges.get(subject)
         if siblings is None:
-            siblings = self._ranges[wanted, previous] = WeakValueDictionary()
+            siblings = self._ranges[subject] = WeakValueDictionary()
         suitable = [feed for feed in siblings.values() if feed.has(position)]
         if suitable:
             return max(suitable, key=lambda feed: feed.end)
         self._made += 1
-        feed = siblings[self._made] = Feed(self._parts, wanted, position, siblings, previous=previous)
+        feed = siblings[self._made] = Feed(self._parts, subject, position, siblings)
         return feed
 
 

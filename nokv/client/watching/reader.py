@@ -7,6 +7,7 @@
 """
 
 import asyncio
+import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from random import Random
 from typing import Final, NamedTuple
@@ -20,9 +21,11 @@ from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.connection import Endpoint
+from nokv.client.errors import NokvError
 from nokv.client.routing.key_range import Cursor, KeyRange
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import learn
+from nokv.client.timestamps import check_position
 from nokv.client.watching.window import Window
 from nokv.proto.changes import AwaitChangeRequest, decode_await_reply
 from nokv.proto.control import RegionRoute
@@ -47,6 +50,7 @@ FAILED_PAUSE_S: Final = 0.05
 ASK_AGAIN_S: Final = 0.005
 """Pause before the next request if a store answers at once that nothing has changed, as the store in memory does."""
 
+_log: Final = logging.getLogger("nokv.client")
 _decode_changes: Final = msgspec.msgpack.Decoder(ChangesReply).decode
 _decode_scan: Final = msgspec.msgpack.Decoder(ScanReply).decode
 
@@ -68,6 +72,15 @@ class ReaderParts(NamedTuple):
     timeout_s: float
 
 
+class Subject(NamedTuple):
+    """What a watch reads. Watches with the same subject can share their requests."""
+
+    keys: KeyRange
+    previous: bool
+    origin: Ts
+    """The history in which the watch has begun. See `nokv.client.timestamps`."""
+
+
 class _Part(NamedTuple):
     """The keys of a range that lie in one region, and the leader of the region."""
 
@@ -80,18 +93,15 @@ class _Part(NamedTuple):
 class RangeReader:
     """Reads one range. Not for concurrent calls."""
 
-    def __init__(
-        self, parts: ReaderParts, wanted: KeyRange, *, previous: bool, call: CallContext | None = None
-    ) -> None:
+    def __init__(self, parts: ReaderParts, subject: Subject, call: CallContext | None = None) -> None:
         """`call`: the call of the program that waits for this reader, if there is one."""
         # Constant
         self._call = call
         self._client = parts
-        self._wanted = wanted
-        self._previous = previous
+        self._wanted, self._previous, self._origin = subject
 
         # Volatile
-        self._lanes: list[list[KeyRange]] = [[wanted]]
+        self._lanes: list[list[KeyRange]] = [[subject.keys]]
         """The range, divided at the borders of the regions as the cache knew them last. The parts in one lane are read
         one after the other."""
         self._asked: set[_WaitKey] = set()
@@ -101,6 +111,8 @@ class RangeReader:
         self._recorders: dict[RegionId, int] = {}
         """The id of each region leader's record of recent changes (proto.changes.AwaitChangeReply)."""
         self._waits: dict[_WaitKey, asyncio.Task[bool]] = {}
+        self._has_file = True
+        """Whether a window can use a temporary file."""
         self._must_end_wait = False
         self._wait_ended: asyncio.Future[None] | None = None
 
@@ -207,18 +219,38 @@ class RangeReader:
         window = Window(ts, ts, bytes_max=0)
         await _together([self._read_parts(lane, window, {}) for lane in self._lanes])
 
-    async def window(self, after: Ts, *, bytes_max: int) -> Window:
-        """The changes above `after`, up to now if they fit into `bytes_max`.
+    async def now(self, position: Ts) -> Ts:
+        """A new timestamp of the history to which `position` belongs.
 
         Raises:
-            SnapshotTooOldError: garbage collection may have removed the data. NokvError: a region does not answer.
+            HistoryChangedError: the store has another history. NokvError: the oracle does not answer.
+        """
+        oracle = self._client.oracle
+        ts = await oracle.get_timestamp(self.context())
+        check_position(position, self._origin, origin=oracle.origin, now=ts)
+        return ts
+
+    async def window(self, after: Ts, *, bytes_max: int) -> Window:
+        """The changes above `after`, up to now if they fit into a window. `bytes_max`: see Window.
+
+        Raises:
+            SnapshotTooOldError: garbage collection may have removed the data.
+            HistoryChangedError: the store has another history. NokvError: a region does not answer.
         """
         # Copy the ids first: only a timestamp requested after the leader sent an id proves that record complete.
         recorders = dict(self._recorders)
-        until = await self._client.oracle.get_timestamp(self.context())
-        window = Window(after, until, bytes_max=bytes_max)
-        if after < until:
-            await _together([self._read_parts(lane, window, recorders) for lane in self._lanes])
+        window = Window(after, await self.now(after), bytes_max=bytes_max, has_file=self._has_file)
+        try:
+            if after < window.until:
+                await _together([self._read_parts(lane, window, recorders) for lane in self._lanes])
+            window.finish()
+        except BaseException as error:
+            window.close()
+            if not isinstance(error, OSError) or isinstance(error, NokvError) or not self._has_file:
+                raise
+            _log.warning("a watch catches up more slowly, because it cannot write a temporary file: %s", error)
+            self._has_file = False
+            return await self.window(after, bytes_max=bytes_max)
         return window
 
     async def _read_parts(self, parts: Sequence[KeyRange], window: Window, recorders: Mapping[RegionId, int]) -> None:

@@ -1,37 +1,43 @@
 """Collects the changes of a range between two timestamps, and returns them in commit order.
 
 The regions return their changes in key order. So all of them must be read before the first one can be delivered. A
-watch that begins in the past may have a backlog that does not fit into memory. If the changes exceed the limit, the
-window becomes shorter: it drops the latest changes, which the next window reads again.
+watch that begins in the past may have a backlog that does not fit into memory. The window then sorts it in a temporary
+file (`spool`), so that each change is transferred once. If the file is full as well, the window becomes shorter: it
+drops the latest changes, which the next window reads again.
 """
 
 from collections.abc import Iterable
 from operator import attrgetter
 from typing import Final
 
-from nokv.proto.ids import Ts
+from nokv.client.watching.spool import Spool, size_of
+from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import KeyChange
-
-CHANGE_BYTES: Final = 300
-"""Memory of a change in addition to its key and values."""
-
-
-def size_of(change: KeyChange) -> int:
-    """The memory that a change needs, in bytes."""
-    return CHANGE_BYTES + len(change.key) + len(change.value or b"") + len(change.previous or b"")
 
 
 class Window:
-    """The changes with after < commit_ts <= until. `until` may decrease while changes are added."""
+    """The changes with after < commit_ts <= until. First `add` all of them and `finish`, then `take` until it is done.
 
-    def __init__(self, after: Ts, until: Ts, *, bytes_max: int) -> None:
+    `until` may decrease while changes are added. All methods raise OSError if the temporary file fails.
+    """
+
+    def __init__(self, after: Ts, until: Ts, *, bytes_max: int, has_file: bool = True) -> None:
+        """`bytes_max`: changes in memory. Without `has_file`, the spool uses memory, too."""
         self.after: Final = after
         self.until = until
         self.is_shortened = False
         """Whether there are more changes than fit into the window."""
+        self.taken_ts = after
+        """`take` has returned all changes up to here."""
         self._bytes_max: Final = bytes_max
+        self._spool: Final = Spool(in_memory=not has_file)
         self._changes: list[KeyChange] = []
         self._size_bytes = 0
+
+    @property
+    def is_done(self) -> bool:
+        """Whether all changes were taken."""
+        return self.taken_ts == self.until
 
     def add(self, changes: Iterable[KeyChange]) -> None:
         """Add changes of a page that was read up to `until`, or further."""
@@ -40,25 +46,43 @@ class Window:
         self._changes += added
         self._size_bytes += sum(map(size_of, added))
         if self._size_bytes > self._bytes_max:
-            self._shorten()
+            self._spill()
+            if self._spool.is_full:
+                self.until = min(until, self._spool.halve())
+                self.is_shortened |= self.until < until
 
-    def _shorten(self) -> None:
-        """Keep the earlier half of the changes, but at least those of the first commit."""
-        self._changes.sort(key=_commit_ts)
-        size_bytes = 0
-        for at, change in enumerate(self._changes):
-            if size_bytes > self._bytes_max // 2 and change.commit_ts != self._changes[at - 1].commit_ts:
-                del self._changes[at:]
-                self.until, self._size_bytes = self._changes[-1].commit_ts, size_bytes
-                self.is_shortened = True
-                return
-            size_bytes += size_of(change)
+    def finish(self) -> None:
+        """End the adding."""
+        if self._spool.next_ts != LATEST:
+            self._spill()
 
-    def in_order(self) -> list[KeyChange]:
-        """The changes in commit order, and those of one commit in the order of their keys."""
-        self._changes.sort(key=_key)
+    def take(self) -> list[KeyChange]:
+        """The next changes, about `bytes_max` or one larger commit. They are in commit order, and those of one commit
+        are in the order of their keys."""
+        spool, changes = self._spool, self._changes
+        first_ts, size_bytes = spool.next_ts, 0
+        while spool.next_ts <= self.until and (size_bytes < self._bytes_max or spool.next_ts == first_ts):
+            chunk, chunk_bytes = spool.take()
+            changes += chunk
+            size_bytes += chunk_bytes
+        self.taken_ts = until = Ts(min(self.until, spool.next_ts - 1))
+        self._changes = [change for change in changes if change.commit_ts > until]
+        if self.is_done:
+            self.close()
+        taken = [change for change in changes if change.commit_ts <= until]
+        taken.sort(key=_key)
+        taken.sort(key=_commit_ts)
+        return taken
+
+    def close(self) -> None:
+        """Drop the changes that were not taken."""
+        self._changes = []
+        self._spool.close()
+
+    def _spill(self) -> None:
         self._changes.sort(key=_commit_ts)
-        return self._changes
+        self._spool.add(self._changes)
+        self._changes, self._size_bytes = [], 0
 
 
 _key: Final = attrgetter("key")

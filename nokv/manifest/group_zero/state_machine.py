@@ -108,4 +108,4 @@ class ControlMachine:
             return None
         if request.above:
             self.oracle.advance(request.above)
-        return self.oracle.grant(self.wall_ms, request.count)
+        return self.oracle.grant(self.wall_ms, request.count, self.state.tso_origin)

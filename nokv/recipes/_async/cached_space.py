@@ -1,7 +1,8 @@
 """A local copy of a space that a watch keeps up to date.
 
 The copy begins with a snapshot. The watch starts at the snapshot's timestamp, so no change is missed. If the program
-pauses for so long that garbage collection removes unread changes, the copy is loaded again.
+pauses for so long that garbage collection removes unread changes, or if the cluster is founded again, the copy is
+loaded again.
 
 The age of the copy is measured without comparing clocks: the helper requests a timestamp from the cluster and records
 the local time of the request. As soon as the watch has passed this timestamp, the copy has everything that was
@@ -15,11 +16,13 @@ from types import TracebackType
 from typing import Final, Self, TypeVar
 
 from nokv.client._async.client import AsyncClient
+from nokv.client.connections.forks import ForkNotice, leave_to_parent, notice_fork
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
     ClientClosedError,
     CodecError,
     NokvError,
+    SnapshotTooOldError,
     TimeoutError,
     UnreachableError,
     UsageError,
@@ -51,6 +54,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
     - Reading a key is about as fast as with any dict, and never fails or waits because of the cluster.
     - `age` says how old the copy can be. `refresh` waits until the copy has caught up.
     - A loop over `items()`, `keys()` or `values()` sees one moment of the store, with complete transactions.
+    - Reads raise UsageError before `start`. In the child of a fork, call `start` again.
     - The copy is read-only. Write to the space instead.
     - A value that the codec cannot read is left out, with a warning of the logger `nokv.recipes`.
     """
@@ -69,6 +73,10 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         self._space = space
         self._prefix = prefix
 
+        self._reset()
+        self._forks = ForkNotice(self._forked)
+
+    def _reset(self) -> None:
         # Set by `start`
         self._helper: AsyncHelper | None = None
 
@@ -83,8 +91,16 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         self._changes: AsyncWatch[tuple[Change[K, V], ...]] | None = None
         self._failure: NokvError | None = None
 
+    def _forked(self) -> None:
+        """The helper belongs to the parent, so nothing would update the content."""
+        if self._helper is not None and not self._helper.is_ending:
+            leave_to_parent(self._helper, self._changes)
+            self._reset()
+            self._forbid_reads("this copy was started before a fork: call start() in this process")
+
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {len(self)} keys of {self._space!r}>"
+        state = "unstarted copy" if self._unreadable else f"{len(self)} keys"
+        return f"<{type(self).__name__} {state} of {self._space!r}>"
 
     async def start(self) -> None:
         """Read the space, and follow its changes until `close`. The `with` block does this, too.
@@ -93,6 +109,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
             UsageError: it was started before.
             NokvError: the space cannot be read.
         """
+        notice_fork()
         if self._helper is not None:
             raise UsageError("this copy was started before: make another one")
         self._helper = helper = AsyncHelper("nokv-cached-space")
@@ -105,6 +122,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
 
     async def close(self) -> None:
         """Stop following. The content stays, and becomes older. Closing twice has no effect."""
+        notice_fork()
         if self._helper is not None:
             self._helper.end()
             if self._changes is not None:
@@ -128,6 +146,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
 
         Usually below 2. It grows while the cluster cannot be reached.
         """
+        notice_fork()
         return math.inf if self._helper is None else self._helper.now() - self._complete_at
 
     async def refresh(self, max_age: float = 0.0) -> None:
@@ -139,6 +158,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
             UsageError: the copy is not open.
             NokvError: the cluster cannot be reached, or the copy is not updated any more.
         """
+        notice_fork()
         helper = self._helper
         if helper is None or helper.is_ending:
             raise UsageError("the copy is not open: use it in a with block, or call start()")
@@ -146,10 +166,11 @@ class AsyncCachedSpace(LocalCopy[K, V]):
             return
         until = min(helper.now() + self._db.config.timeout, block_deadline())
         began = helper.now()
+        old_position = self._position  # it may be higher than any new timestamp if the cluster was founded again
         wanted_ts = await self._db.now()
 
         def is_complete() -> bool:
-            return self._failure is not None or self._position >= wanted_ts
+            return self._failure is not None or (self._position >= wanted_ts and self._position != old_position)
 
         while not is_complete():
             if self._changes is not None:
@@ -169,7 +190,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         while not helper.is_ending:
             try:
                 await self._read_changes(helper)
-            except WatchCompactedError:
+            except (WatchCompactedError, SnapshotTooOldError):
                 self._position = 0
             except ClientClosedError as error:
                 self._failure = error
@@ -188,8 +209,9 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         async with self._db.snapshot() as snapshot:
             pairs = self._space.on(snapshot).scan(prefix=self._prefix, errors=self._leave_out)
             found = {key: value async for key, value in pairs}
-        self._change(found, self.copy().keys() - found.keys())
+        self._replace(found)
         self._position, self._complete_at = snapshot.ts, began
+        self._measured_ts, self._measured_at = 0, -math.inf
 
     async def _read_changes(self, helper: AsyncHelper) -> None:
         if not self._position:

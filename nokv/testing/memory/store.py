@@ -39,7 +39,7 @@ from nokv.proto.errors import (
     UnknownKind,
 )
 from nokv.proto.frame import VERSION, Frame, Kind, encode, encode_body, split
-from nokv.proto.ids import TS_STEP, ClusterId, PeerId, RegionId, StoreId, Ts, physical_ms
+from nokv.proto.ids import TS_STEP, ClusterId, PeerId, RegionId, StoreId, Ts, physical_ms, ts_of
 from nokv.proto.region import FIRST_EPOCH, Peer, Region, RegionEpoch
 from nokv.proto.stats import NodeStatus, OracleStats, RouterStats
 from nokv.region.presplit import split_keys
@@ -95,6 +95,7 @@ class MemoryStore:
 
         self._oracle = Oracle()
         self._oracle.lead(Ts(TS_STEP))  # a clock may begin at 0, which is not a timestamp
+        self._origin = max(Ts(TS_STEP), ts_of(round(clock() * 1000)))
         self._leaders: dict[RegionId, Leader] = {}
         for at, (start, end) in enumerate(pairwise(borders), start=1):
             self._leaders[RegionId(at)] = Leader(_region(at, start, end, FIRST_EPOCH), self._engine, self._new_ts)
@@ -222,7 +223,8 @@ class MemoryStore:
             self._oracle.window_committed(until)
             reply = self._oracle.grant(now_ms, request.count)
             assert reply is not None, "every grant fits into the window just committed"
-        return reply
+        self._origin = min(self._origin, reply.first)  # the clock may go back before the first timestamp
+        return TsoReply(reply.first, reply.count, reply.step, self._origin)
 
     # ---- what nodes say about themselves ----------------------------------------------------------------------------
 

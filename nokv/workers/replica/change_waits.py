@@ -11,8 +11,8 @@ be transferred to another leader.
 - Waiting requests do not keep a replica awake. They bypass admission, so the latency metrics do not include them.
 """
 
-from bisect import bisect_left
 from collections.abc import Mapping
+from heapq import heapify, heappop, heappush
 from typing import Final
 
 from nokv.mvcc.validate import bounds_fault
@@ -28,7 +28,7 @@ from nokv.workers.effects import Effects
 from nokv.workers.region_changes.requests import arrival_fault, refuse
 from nokv.workers.replica.replica import FROZEN, FROZEN_RETRY_MS, Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
-from nokv.workers.snapshots.rate_limit import NOTHING_DUE_MS
+from nokv.workers.replica.waiting_ranges import Waiting, WaitingRanges
 
 ENTRIES_MAX: Final = 65_536
 """Maximum number of entries in all change records of a worker. An entry takes 200 to 450 bytes plus the length of its
@@ -36,23 +36,10 @@ key. Each record gets an equal share."""
 ENTRIES_MIN: Final = 256
 """Each record may hold at least this many entries."""
 WAITING_MAX: Final = 16_384
-"""Maximum number of waiting requests in one worker. Each takes about 500 bytes."""
+"""Maximum number of waiting requests in one worker. Each takes about 1 KiB."""
 RECORD_IDLE_MS: Final = 30_000
 """How long a record is kept without requests. If a client needs longer to process changes, its next read must search
 the engine."""
-
-
-class _Waiting:
-    """A request that waits for a change of low <= encoded key < high (b"": no bound)."""
-
-    __slots__ = ("address", "due_ms", "high", "low", "request_id")
-
-    def __init__(self, address: bytes, request_id: int, low: bytes, high: bytes, due_ms: int) -> None:
-        self.address: Final = address
-        self.request_id: Final = request_id
-        self.low: Final = low
-        self.high: Final = high
-        self.due_ms: Final = due_ms
 
 
 class _WatchedRegion:
@@ -67,7 +54,7 @@ class _WatchedRegion:
         self.term: Final[Term] = replica.term
         self.epoch: Final[RegionEpoch] = replica.region.epoch
         self.used_ms = 0
-        self.waiting: list[_Waiting] = []
+        self.waiting: Final = WaitingRanges()
 
     def is_current(self, replica: Replica | None) -> bool:
         """Whether `replica`, which the worker has now, still leads the same region in the same term."""
@@ -91,12 +78,14 @@ class ChangeWaits:
         """Id of the newest record. The first id is random, so that a leader never mistakes another leader's record for
         its own."""
         self._regions: Final[dict[RegionId, _WatchedRegion]] = {}
-        self._count = 0
-        self._due_ms = NOTHING_DUE_MS
+        self._waiting: Final[set[Waiting]] = set()
+        self._deadlines: list[tuple[int, int, Waiting]] = []
+        """A heap by deadline and number of arrival. It may still contain requests that were answered."""
+        self._arrivals = 0
 
     def __len__(self) -> int:
         """Number of waiting requests."""
-        return self._count
+        return len(self._waiting)
 
     def request(self, address: bytes, frame: Frame, effects: Effects, now_ms: int) -> None:
         """Handle a request of a client."""
@@ -115,13 +104,17 @@ class ChangeWaits:
         region.used_ms = now_ms
         low, high = encode_bounds(request.start, request.end)
         due_ms = now_ms + min(request.wait_ms, frame.deadline_ms)
-        waiting = _Waiting(address, frame.request_id, low, high, due_ms)
+        waiting = Waiting(address, frame.request_id, replica.region_id, low, high, due_ms)
         if region.record.commits(low, high, request.after_ts) != []:  # None: the record does not go back this far
             _answer(region, waiting, effects, changed=True)
             return
-        region.waiting.append(waiting)
-        self._count += 1
-        self._due_ms = min(self._due_ms, due_ms)
+        region.waiting.add(waiting)
+        self._waiting.add(waiting)
+        self._arrivals += 1
+        heappush(self._deadlines, (due_ms, self._arrivals, waiting))
+        if len(self._deadlines) > 2 * len(self._waiting) + 64:
+            self._deadlines = [entry for entry in self._deadlines if entry[2] in self._waiting]
+            heapify(self._deadlines)
 
     def _refusal(self, frame: Frame, request: AwaitChangeRequest, replica: Replica | None) -> errors.ErrorDetail | None:
         if replica is None:
@@ -134,7 +127,7 @@ class ChangeWaits:
             return replica.not_leader()
         if replica.frozen or replica.leaving or replica.region_without_self is not None:
             return errors.ServerIsBusy(FROZEN, FROZEN_RETRY_MS)
-        if self._count >= WAITING_MAX:
+        if len(self._waiting) >= WAITING_MAX:
             return errors.ServerIsBusy("requests that wait for changes", 1000)
         return bounds_fault(start, end)
 
@@ -168,53 +161,37 @@ class ChangeWaits:
         for region in tuple(self._regions.values()):
             if region.record.has_new:
                 self._answer_changed(region, effects)
-            idle = not region.waiting and now_ms >= region.used_ms + RECORD_IDLE_MS
+            idle = region.waiting.is_empty and now_ms >= region.used_ms + RECORD_IDLE_MS
             if idle or not region.is_current(self._replicas.get(region.replica.region_id)):
                 self._end(region, effects)
-        if now_ms >= self._due_ms:
-            self._expire(effects, now_ms)
+        while self._deadlines and self._deadlines[0][0] <= now_ms:
+            waiting = heappop(self._deadlines)[2]
+            if waiting in self._waiting:
+                region = self._regions[waiting.region_id]
+                region.used_ms = now_ms
+                self._end_wait(region, waiting, effects, changed=False)
 
     def _answer_changed(self, region: _WatchedRegion, effects: Effects) -> None:
         new = region.record.take_new()
-        if not region.waiting:
-            return
-        keys = sorted([stored for _ts, stored, _raw in new])
-        left = []
-        for waiting in region.waiting:
-            at = bisect_left(keys, waiting.low)
-            if at < len(keys) and (not waiting.high or keys[at] < waiting.high):
-                _answer(region, waiting, effects, changed=True)
-            else:
-                left.append(waiting)
-        self._count -= len(region.waiting) - len(left)
-        region.waiting = left
+        if not region.waiting.is_empty:
+            for waiting in region.waiting.covering(sorted([stored for _ts, stored, _raw in new])):
+                self._end_wait(region, waiting, effects, changed=True)
 
-    def _expire(self, effects: Effects, now_ms: int) -> None:
-        due_ms = NOTHING_DUE_MS
-        for region in self._regions.values():
-            left = []
-            for waiting in region.waiting:
-                if waiting.due_ms <= now_ms:
-                    region.used_ms = now_ms
-                    _answer(region, waiting, effects, changed=False)
-                else:
-                    left.append(waiting)
-                    due_ms = min(due_ms, waiting.due_ms)
-            self._count -= len(region.waiting) - len(left)
-            region.waiting = left
-        self._due_ms = due_ms
+    def _end_wait(self, region: _WatchedRegion, waiting: Waiting, effects: Effects, *, changed: bool) -> None:
+        region.waiting.remove(waiting)
+        self._waiting.remove(waiting)
+        _answer(region, waiting, effects, changed=changed)
 
     def _end(self, region: _WatchedRegion, effects: Effects) -> None:
         """End the record of a region, and answer the requests that wait."""
         del self._regions[region.replica.region_id]
         if region.machine.recent is region.record:
             region.machine.record_changes(None)
-        for waiting in region.waiting:
-            _answer(region, waiting, effects, changed=True)
-        self._count -= len(region.waiting)
+        for waiting in list(region.waiting.all()):
+            self._end_wait(region, waiting, effects, changed=True)
         self._share_entries()
 
 
-def _answer(region: _WatchedRegion, waiting: _Waiting, effects: Effects, *, changed: bool) -> None:
+def _answer(region: _WatchedRegion, waiting: Waiting, effects: Effects, *, changed: bool) -> None:
     body = encode_body(AwaitChangeReply(changed, region.record.id))
     effects.refuse(waiting.address, encode(Kind.OK, waiting.request_id, region.replica.region_id, body))

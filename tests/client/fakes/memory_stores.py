@@ -38,3 +38,12 @@ class CollectingStore(MemoryStore):
                     continue
             answers.append(super().receive(frame.whole))
         return b"".join(answers)
+
+
+class RebuiltStore(MemoryStore):
+    """A cluster that can be lost and founded again at the same address, with the same id."""
+
+    successor: MemoryStore | None = None
+
+    def receive(self, message: bytes) -> bytes:
+        return super().receive(message) if self.successor is None else self.successor.receive(message)

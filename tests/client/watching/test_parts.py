@@ -6,9 +6,11 @@ import pytest
 
 from nokv.client.errors import CodecError
 from nokv.client.results import Change
+from nokv.client.watching import spool
 from nokv.client.watching.delivery import Commit, Delivery
 from nokv.client.watching.expiries import Expiries
-from nokv.client.watching.window import CHANGE_BYTES, Window
+from nokv.client.watching.spool import CHANGE_BYTES
+from nokv.client.watching.window import Window
 from nokv.proto.ids import Ts, ts_of
 from nokv.proto.kv import KeyChange
 
@@ -18,9 +20,13 @@ def change(key: bytes, ts: int, value: bytes | None = b"", expire_ms: int = 0) -
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_consecutive_windows_return_each_change_once_in_order_however_small_they_are(seed: int) -> None:
+def test_consecutive_windows_return_each_change_once_in_order_however_small_they_are(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Pages come in key order. A window that becomes too large drops its latest changes."""
     rng = Random(seed)
+    monkeypatch.setattr(spool, "CHUNK_BYTES", CHANGE_BYTES * rng.randint(1, 8))
+    monkeypatch.setattr(spool, "FILE_BYTES_MAX", CHANGE_BYTES * rng.randint(1, 150))
     history = [change(b"%d" % key, ts) for ts in range(1, 60) for key in rng.sample(range(50), rng.randint(0, 4))]
     after, found = Ts(0), list[KeyChange]()
     while after < 60:
@@ -30,7 +36,11 @@ def test_consecutive_windows_return_each_change_once_in_order_however_small_they
             size = rng.randint(1, 9)
             page, by_key = by_key[:size], by_key[size:]
             window.add(one for one in page if after < one.commit_ts <= window.until)
-        found += window.in_order()
+        window.finish()
+        while not window.is_done:
+            before, part = window.taken_ts, window.take()
+            assert all(before < one.commit_ts <= window.taken_ts for one in part)
+            found += part
         assert window.until > after
         assert window.is_shortened == (window.until < 60)
         after = window.until
@@ -40,8 +50,9 @@ def test_consecutive_windows_return_each_change_once_in_order_however_small_they
 def test_a_commit_is_never_divided_between_windows() -> None:
     window = Window(Ts(0), Ts(9), bytes_max=CHANGE_BYTES)
     window.add(change(b"%d" % number, 5) for number in range(10))
-    assert len(window.in_order()) == 10
-    assert window.until == 9
+    window.finish()
+    assert len(window.take()) == 10
+    assert window.taken_ts == 9
 
 
 def test_values_expire_in_order_unless_they_were_replaced_before() -> None:

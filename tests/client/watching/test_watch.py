@@ -1,6 +1,7 @@
 """Watches return each committed change exactly once and in order. The store in memory answers as a node."""
 
 import asyncio
+import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -11,7 +12,7 @@ import nokv
 from nokv.client.watching import feed
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts, physical_ms
-from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
+from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient, MemoryStore
 from tests.client.fakes.memory_stores import CollectingStore, CountingStore
 
 Seen = tuple[str, bytes, bytes | None]
@@ -260,6 +261,40 @@ def test_a_history_that_does_not_fit_into_memory_is_read_in_parts(monkeypatch: p
             assert [value for _kind, _key, value in seen(changes, 300)] == [b"%d" % number for number in range(300)]
             db.put(b"last", b"1")
             assert seen(changes, 1) == [("put", b"last", b"1")]
+
+
+class MeasuringStore(MemoryStore):
+    sent_bytes = 0
+
+    def receive(self, message: bytes) -> bytes:
+        reply = super().receive(message)
+        self.sent_bytes += len(reply)
+        return reply
+
+
+@pytest.mark.parametrize("keys", [1, 400])
+@pytest.mark.parametrize("has_file", [True, False])
+def test_catching_up_transfers_each_change_once(monkeypatch: pytest.MonkeyPatch, keys: int, has_file: bool) -> None:
+    monkeypatch.setattr(feed, "WINDOW_BYTES_MAX", 100_000)
+    if not has_file:
+        monkeypatch.setattr(tempfile, "tempdir", "/no/such/directory")
+    store = MeasuringStore()
+    values = [b"%010000d" % number for number in range(400)]
+    with MemoryClient(store) as db:
+        start = db.now()
+        for number, value in enumerate(values):
+            db.put(b"%03d" % (number * 7 % keys), value)
+        store.sent_bytes = 0
+        with db.watch(since=start) as changes:
+            assert [value for _kind, _key, value in seen(changes, len(values))] == values
+    assert store.sent_bytes < (1.05 if has_file else 1.35) * sum(map(len, values))  # one page before the file fails
+
+
+def test_a_blocking_watch_works_where_the_default_event_loop_has_no_selector(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(asyncio, "new_event_loop", lambda: pytest.fail("on Windows this loop cannot wait for sockets"))
+    with MemoryClient() as db, db.watch() as changes:
+        db.put(b"k", b"1")
+        assert seen(changes, 1) == [("put", b"k", b"1")]
 
 
 # ---- event loops ----------------------------------------------------------------------------------------------------

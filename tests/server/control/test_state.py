@@ -365,3 +365,11 @@ def test_applying_a_command_twice_has_no_further_effect(log: list[ControlCommand
         again = twice.apply(command)
         assert again is None or again is False or isinstance(again, InvalidArgument)
     assert once.snapshot() == twice.snapshot()
+
+
+def test_only_the_first_window_sets_the_origin() -> None:
+    engine = MemoryEngine()
+    state = ControlState(engine)
+    state.apply(ExtendTsoWindow(ts_of(5_000), origin=ts_of(2_000)))
+    state.apply(ExtendTsoWindow(ts_of(6_000), origin=ts_of(3_000)))
+    assert state.tso_origin == ControlState(engine).tso_origin == ts_of(2_000)

@@ -95,7 +95,11 @@ def watch_with_a_gap_after_a_split() -> Patches:
 @mutant(workload="watch", seed=1, seconds=4)
 def watch_repeats_after_resuming() -> Patches:
     """A watch begins half a second before the timestamp at which it should continue."""
-    return [patch("nokv.client.watching.async_watch.checked_ts", lambda ts: Ts(max(1, ts - ts_of(500))))]
+
+    def earlier(since: Ts, *, origin: Ts, now: Ts) -> Ts:
+        return Ts(max(origin, since - ts_of(500)))
+
+    return [patch("nokv.client.watching.async_watch.watch_position", earlier)]
 
 
 @mutant(workload="watch", seed=1, seconds=4)

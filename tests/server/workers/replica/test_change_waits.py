@@ -1,13 +1,16 @@
 """Leaders answer clients that wait for changes, and record recent changes only while there are such clients."""
 
+from random import Random
+
 import pytest
 
 from nokv.proto import errors, kv
 from nokv.proto.changes import AwaitChangeReply, AwaitChangeRequest, decode_await_reply
 from nokv.proto.frame import Kind
-from nokv.proto.ids import Ts
+from nokv.proto.ids import RegionId, Ts
 from nokv.proto.region import FIRST_EPOCH, RegionEpoch
 from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.replica.waiting_ranges import Waiting, WaitingRanges
 from tests.server.workers.cluster import NEVER, Cluster
 from tests.server.workers.regions import replica_on, request_split, split_regions, transfer_leadership
 
@@ -127,3 +130,25 @@ def test_requests_outside_the_region_and_to_followers_are_refused() -> None:
     request = AwaitChangeRequest(FIRST_EPOCH, b"", b"", Ts(0), 1000)
     assert isinstance(cluster.answer(cluster.send(follower, Kind.KV_AWAIT_CHANGE, request)).detail, errors.NotLeader)
     assert isinstance(cluster.answer(wait(cluster, b"k" * 500)).detail, errors.LimitExceeded)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_index_finds_exactly_the_ranges_that_contain_a_key(seed: int) -> None:
+    rng = Random(seed)
+
+    def key() -> bytes:
+        return bytes(rng.choices(b"\0ab\xff", k=rng.randint(0, 4)))
+
+    ranges, present = WaitingRanges(), set[Waiting]()
+    for number in range(300):
+        waiting = Waiting(b"", number, RegionId(1), key(), key(), 0)
+        ranges.add(waiting)
+        present.add(waiting)
+        keys = sorted(key() for _ in range(rng.randint(0, 4)))
+        found = ranges.covering(keys)
+        expected = {one for one in present if any(one.low <= at and (not one.high or at < one.high) for at in keys)}
+        assert (set(found), len(found)) == (expected, len(expected))
+        for one in found[::4]:
+            ranges.remove(one)
+            present.remove(one)
+    assert set(ranges.all()) == present

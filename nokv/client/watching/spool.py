@@ -1,0 +1,122 @@
+"""A temporary file for changes that were read and do not fit into memory. It returns them in about commit order.
+
+Changes are added in sorted runs and stored in chunks. Only the first timestamp and the place of each chunk stay in
+memory. Chunks are read in the order of these timestamps, so the reader has to hold at most one chunk of each run.
+"""
+
+import io
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from heapq import heapify, heappop, heappush
+from operator import attrgetter
+from typing import IO, Final, NamedTuple
+
+import msgspec
+
+from nokv.proto.ids import LATEST, Ts
+from nokv.proto.kv import KeyChange
+
+FILE_BYTES_MAX: Final = 1 << 30
+"""Changes in the file. A larger backlog is read in several windows, and its later part more than once."""
+MEMORY_BYTES_MAX: Final = 64 << 20
+"""The same limit for a program that cannot write a temporary file."""
+CHUNK_BYTES: Final = 32 << 10
+"""Changes in one chunk, or one larger change."""
+CHANGE_BYTES: Final = 300
+"""Memory of a change in addition to its key and values."""
+
+_encode: Final = msgspec.msgpack.encode
+_decode: Final = msgspec.msgpack.Decoder(list[KeyChange]).decode
+
+
+def size_of(change: KeyChange) -> int:
+    """The memory that a change needs, in bytes. All limits count this size."""
+    return CHANGE_BYTES + len(change.key) + len(change.value or b"") + len(change.previous or b"")
+
+
+class _Chunk(NamedTuple):
+    first_ts: Ts
+    offset: int
+    length: int
+    size_bytes: int
+
+
+class Spool:
+    """The file is created with the first change. It has no name, and only this process can open it.
+
+    All methods that touch the file raise OSError if it fails.
+    """
+
+    def __init__(self, *, in_memory: bool = False) -> None:
+        self._in_memory: Final = in_memory
+        self._file: IO[bytes] | None = None
+        self._chunks: list[_Chunk] = []
+        """A heap."""
+        self._size_bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the changes exceed the limit."""
+        return self._size_bytes > (MEMORY_BYTES_MAX if self._in_memory else FILE_BYTES_MAX)
+
+    @property
+    def next_ts(self) -> Ts:
+        """The lowest timestamp of all changes. LATEST: there are none."""
+        return self._chunks[0].first_ts if self._chunks else LATEST
+
+    def add(self, run: Sequence[KeyChange]) -> None:
+        """Store changes that are in commit order."""
+        if self._file is None:
+            self._file = io.BytesIO() if self._in_memory else tempfile.TemporaryFile(prefix="nokv-watch-")  # noqa: SIM115
+        file, first, size_bytes = self._file, 0, 0
+        offset = file.seek(0, io.SEEK_END)
+        for end, change in enumerate(run, start=1):
+            size_bytes += size_of(change)
+            if end == len(run) or size_bytes + size_of(run[end]) > CHUNK_BYTES:
+                length = file.write(_encode(run[first:end]))
+                heappush(self._chunks, _Chunk(run[first].commit_ts, offset, length, size_bytes))
+                self._size_bytes += size_bytes
+                first, offset, size_bytes = end, offset + length, 0
+        file.flush()
+
+    def take(self) -> tuple[list[KeyChange], int]:
+        """Remove the chunk that begins at `next_ts`. Returns its changes and their size."""
+        chunk = heappop(self._chunks)
+        self._size_bytes -= chunk.size_bytes
+        return _decode(self._read(chunk)), chunk.size_bytes
+
+    def halve(self) -> Ts:
+        """Drop the later half of the chunks. Returns the timestamp up to which all changes are kept."""
+        assert self._file is not None
+        size_bytes = 0
+        for chunk in sorted(self._chunks):
+            size_bytes, until = size_bytes + chunk.size_bytes, chunk.first_ts
+            if size_bytes >= self._size_bytes // 2:
+                break
+        kept = sorted((chunk for chunk in self._chunks if chunk.first_ts <= until), key=attrgetter("offset"))
+        self._chunks, self._size_bytes, offset = [], 0, 0
+        for chunk in kept:  # move the chunks to the start of the file
+            data = self._read(chunk)
+            self._file.seek(offset)
+            self._file.write(data)
+            self._chunks.append(chunk._replace(offset=offset))
+            self._size_bytes += chunk.size_bytes
+            offset += chunk.length
+        self._file.truncate(offset)
+        heapify(self._chunks)
+        return until
+
+    def close(self) -> None:
+        """Drop all changes and the file."""
+        file, self._file, self._chunks, self._size_bytes = self._file, None, [], 0
+        if file is not None:
+            with suppress(OSError):  # closing writes what a full disk has refused before
+                file.close()
+
+    __del__ = close
+
+    def _read(self, chunk: _Chunk) -> bytes:
+        assert self._file is not None
+        self._file.seek(chunk.offset)
+        return self._file.read(chunk.length)

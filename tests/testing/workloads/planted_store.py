@@ -132,8 +132,10 @@ class PlantedStore:
     async def now(self) -> int:
         return self.time
 
-    def watch(self, *, since: int | None, batches: bool, progress: bool) -> "PlantedWatch":
-        assert batches and progress
+    def watch(
+        self, key: bytes = b"", *, since: int | None = None, batches: bool = False, progress: bool = False
+    ) -> "PlantedWatch":
+        assert key or (batches and progress), "of the watch of one key, only the position is used"
         return PlantedWatch(self, since)
 
     # ---- within ----
@@ -223,8 +225,14 @@ class PlantedWatch:
         await self._store.lag()
         return self
 
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        self.close()
+
     def close(self) -> None:
         """Nothing has to be released."""
+
+    def request_progress(self) -> None:
+        """Do nothing: this watch never waits."""
 
     async def __anext__(self) -> tuple[nokv.Change[bytes, bytes], ...]:
         store = self._store

@@ -420,7 +420,7 @@ def test_no_malformed_heartbeat_stops_a_manifest(origin: bytes) -> None:
     core = cores.core(cores.leader())
     node = core.node_status(cores.now_ms)
     fields = list(msgspec.msgpack.decode(encode_body(StoreHeartbeat(store(3), Incarnation(9), (), node))))
-    body = msgspec.msgpack.encode([*fields, 0])[:-1] + b"\x91" * 100_000 + b"\xc0"
+    body = msgspec.msgpack.encode([*fields, 0])[:-1] + b"\x91" * 1_000_000 + b"\xc0"
     refused = core.host.statistics.peer_frames_refused
     core.receive(origin, encode(Kind.STORE_HEARTBEAT, 0, 0, body), cores.now_ms)
     assert core.host.statistics.peer_frames_refused == refused + 1

@@ -229,7 +229,7 @@ def test_no_message_of_another_store_stops_a_worker() -> None:
     core = cluster.core(cluster.leader())
     for kind, good in OF_PEERS.items():
         body, refused = msgspec.msgpack.encode(good), core.host.statistics.peer_frames_refused
-        hostile = bytes([body[0] + 1]) + body[1:] + b"\x91" * 100_000 + b"\xc0"
+        hostile = bytes([body[0] + 1]) + body[1:] + b"\x91" * 1_000_000 + b"\xc0"
         core.receive(b"P", encode(kind, 0, ONE, hostile), cluster.now_ms)
         assert core.host.statistics.peer_frames_refused == refused + 1, Kind(kind)
 

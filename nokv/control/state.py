@@ -177,7 +177,7 @@ class ControlState:
 
     @property
     def tso_origin(self) -> Ts:
-        """The lowest timestamp of the cluster, or 0. See TsoReply."""
+        """The lowest timestamp of the cluster's history, or 0. See TsoReply."""
         return self._tso_origin
 
     @property
@@ -279,7 +279,7 @@ class ControlState:
             return InvalidArgument("until", f"must be above 0 and at most {TS_MAX}")
         if not 0 <= command.unused_from <= command.until:
             return InvalidArgument("unused_from", f"must be 0 to {command.until}, not {command.unused_from}")
-        if not self._tso_ahead and 0 < command.origin < command.until:
+        if self._tso_ahead < command.origin < command.until:
             self._tso_origin = command.origin
             self._put_int(CONTROL_TSO_ORIGIN_KEY, command.origin)
         if command.until > self._tso_ahead:

@@ -102,6 +102,9 @@ class Oracle:
         self._proposed: deque[Ts] = deque(maxlen=PROPOSED_MAX)  # ends of proposed windows, ascending
         self._proposed_at_ms = 0  # oracle's clock at the last proposal
 
+        self.advanced_to = Ts(0)
+        """The first timestamp after the last jump that `advance` has caused, or 0."""
+
         self._requested_ms: int | None = None  # oracle's clock at the last request for timestamps
         self._window_exhausted = False  # whether the last request had to wait for a window
 
@@ -149,6 +152,7 @@ class Oracle:
         self._window = self._next
         self._reserved = self._inherited = ahead_until
         self._proposed.clear()
+        self.advanced_to = Ts(0)
         self._requested_ms, self._window_exhausted = None, False
         self._clock_ms = physical_ms(first)
         self._wall_ms = None
@@ -238,7 +242,9 @@ class Oracle:
     def advance(self, above: Ts) -> None:
         """Move the clock forward if necessary, so that all further timestamps are higher than `above`."""
         assert self._leading
-        self._clock_ms = max(self._clock_ms, physical_ms(above) + 1)
+        if physical_ms(above) >= self._clock_ms:
+            self._clock_ms = physical_ms(above) + 1
+            self.advanced_to = ts_of(self._clock_ms)
 
     def grant(self, now_physical_ms: int, count: int, origin: Ts = _UNKNOWN) -> TsoReply | None:
         """Issue up to `count` timestamps, which are all above every earlier one. None means that the request must wait

@@ -95,8 +95,10 @@ class TsoRequest(Struct, array_like=True, frozen=True, omit_defaults=True):
 class TsoReply(Struct, array_like=True, frozen=True):
     """The timestamps first, first + step, ..., `count` of them, all newer than every timestamp issued before.
 
-    `origin`: no timestamp of this cluster is lower. A cluster that is founded again has another origin, even with the
-    same id. 0: unknown, because an older version has founded the cluster or runs on this node.
+    `origin`: no timestamp of this cluster's history is lower. A cluster that is founded again has another origin, even
+    with the same id. So has a cluster that `TsoRequest.above` has moved beyond its window, because the skipped
+    timestamps belong to the cluster of a backup. 0: unknown, because an older version has founded the cluster or runs
+    on this node.
     """
 
     first: Ts
@@ -248,7 +250,8 @@ class ExtendTsoWindow(Struct, array_like=True, frozen=True, omit_defaults=True, 
     With `unused_from`, the leader releases its window instead: it has stopped, and no timestamp from `unused_from` on
     was issued. The next leader may begin there. Older nodes ignore the field and begin at `until`, which is also safe.
 
-    The first window of a cluster has the `origin` of TsoReply. Older nodes ignore the field. No command depends on it.
+    `origin` becomes that of TsoReply if it is above all earlier windows. Older nodes ignore the field. No command
+    depends on it.
     """
 
     until: Ts

@@ -119,7 +119,8 @@ class Cluster:
         """Make all later timestamps of the cluster higher than `above`, and return the first of them.
 
         A restore uses this so that fencing tokens continue to rise. It cannot be undone: if `above` is in the future,
-        the cluster's time jumps there, and values and locks that are due until then expire at once.
+        the cluster's time jumps there, and values and locks that are due until then expire at once. A
+        new history begins, so watches may raise HistoryChangedError.
 
         Raises:
             UsageError: `above` is not a timestamp, or the leader of the control plane has a version without this call.

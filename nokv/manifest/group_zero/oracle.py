@@ -17,7 +17,7 @@ from nokv.control.heartbeats import Heartbeats
 from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.proto import control
 from nokv.proto.frame import encode_body
-from nokv.proto.ids import StoreId, Term, Ts, ts_of
+from nokv.proto.ids import StoreId, Term, ts_of
 from nokv.proto.region import PeerRole
 from nokv.proto.stats import ORACLE_CLOCK, Problem
 from nokv.workers.replica.replica import Replica
@@ -99,7 +99,7 @@ class OracleDriver:
             oracle.lead(self._machine.state.tso_ahead, self._machine.state.tso_unused_from)
         until = oracle.wanted_window(self._machine.wall_ms)
         if until is not None:
-            origin = Ts(0) if self._machine.state.tso_ahead else ts_of(oracle.clock_ms)
+            origin = oracle.advanced_to if self._machine.state.tso_ahead else ts_of(oracle.clock_ms)
             if not replica.propose_control(encode_body(control.ExtendTsoWindow(until, origin=origin)), None):
                 oracle.window_dropped()
                 self.has_deferred_window = True

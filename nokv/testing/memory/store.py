@@ -215,6 +215,7 @@ class MemoryStore:
             return refusal
         if request.above:
             self._oracle.advance(request.above)
+            self._origin = max(self._origin, self._oracle.advanced_to)
         now_ms = round(self._clock() * 1000)  # rounding of float seconds may lose a millisecond
         reply = self._oracle.grant(now_ms, request.count)
         if reply is None:

@@ -7,11 +7,12 @@ from random import Random
 import pytest
 from msgspec import structs
 
+from nokv import HistoryChangedError
 from nokv.cli.backup.blocks import BackupDamagedError
 from nokv.cli.backup.dump import BackupRefusedError, back_up
 from nokv.cli.backup.files import Folder
 from nokv.cli.backup.restore import BATCH_KEYS, restore
-from nokv.proto.ids import TS_STEP
+from nokv.proto.ids import TS_STEP, ts_of
 from nokv.testing import AsyncMemoryClient
 
 NOW_S = 1_800_000_000.0
@@ -76,6 +77,16 @@ async def test_a_repeated_restore_does_not_move_the_oracle_again(tmp_path: Path)
         assert (await restore(db, Folder(tmp_path))).jump_ms == pytest.approx(YEAR_S * 1000, abs=10)
         assert (await restore(db, Folder(tmp_path), overwrite=True)).jump_ms == 0
         assert await db.ttl(b"session") == pytest.approx(600, abs=0.01)
+
+
+async def test_a_watch_position_of_the_lost_cluster_is_refused_after_the_oracle_has_passed_it(tmp_path: Path) -> None:
+    position = await sessions(tmp_path, lead_s=YEAR_S) + ts_of(5_000)
+    async with await cluster(at_s=NOW_S + 100) as db:
+        await restore(db, Folder(tmp_path))
+        assert await db.now() > position
+        with pytest.raises(HistoryChangedError):
+            async with db.watch(prefix=b"user", since=position):
+                pass
 
 
 async def test_a_jump_that_would_expire_values_of_the_cluster_is_refused(tmp_path: Path) -> None:

@@ -367,7 +367,7 @@ def test_applying_a_command_twice_has_no_further_effect(log: list[ControlCommand
     assert once.snapshot() == twice.snapshot()
 
 
-def test_only_the_first_window_sets_the_origin() -> None:
+def test_an_origin_within_an_earlier_window_is_ignored() -> None:
     engine = MemoryEngine()
     state = ControlState(engine)
     state.apply(ExtendTsoWindow(ts_of(5_000), origin=ts_of(2_000)))

@@ -70,9 +70,13 @@ def test_two_wrong_clocks_of_five_change_nothing_while_two_others_are_unknown() 
 def test_a_request_can_move_the_oracle_above_a_timestamp_for_all_later_leaders() -> None:
     cores = Cores(3)
     above = ts_of(WALL_MS + MONTH_MS)
-    assert cores.ask(Kind.TSO, TsoRequest(1, above), TsoReply).first > above
+    cores.ask(Kind.TSO, TsoRequest(1), TsoReply)
+    moved = cores.ask(Kind.TSO, TsoRequest(1, above), TsoReply)
+    assert moved.first >= moved.origin > above, "the skipped timestamps are not part of the history"
+    cores.run(4_000)
     cores.crash(cores.leader())
-    assert cores.ask(Kind.TSO, TsoRequest(1), TsoReply).first > above
+    later = cores.ask(Kind.TSO, TsoRequest(1), TsoReply)
+    assert later.first > moved.first and later.origin == moved.origin
 
 
 def test_the_leader_reports_an_oracle_that_is_far_ahead_until_the_clocks_reach_it() -> None:

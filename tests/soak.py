@@ -62,6 +62,14 @@ def simulator(rng: Random) -> Iterator[Command]:
         yield "./run", "sim", "--seeds", f"{first}:{first + 3}", "--jobs", "1", "--quiet"
 
 
+def contention(rng: Random) -> Iterator[Command]:
+    """Simulate clients that all write the same keys, under random faults."""
+    while True:
+        first = rng.randrange(SEED_MAX)
+        seeds = "--seeds", f"{first}:{first + 2}"
+        yield "./run", "sim", "--workload", "contention", *seeds, "--jobs", "1", "--quiet"
+
+
 def impaired(rng: Random) -> Iterator[Command]:
     """Simulate whole clusters on virtual time, with one store or link that stays broken for long."""
     while True:
@@ -146,6 +154,7 @@ def files_with(text: str) -> list[str]:
 
 COMPUTING: Mapping[str, Kind] = {
     "simulator": simulator,
+    "contention": contention,
     "impaired": impaired,
     "raft": raft,
     "properties": properties,

@@ -199,6 +199,7 @@ class AsyncClient:
             resolver,
             self._begin,
             self._random,
+            self._session,
         )
         self._closed = False
 

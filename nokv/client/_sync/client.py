@@ -202,6 +202,7 @@ class Client:
             resolver,
             self._begin,
             self._random,
+            self._session,
         )
         self._closed = False
 

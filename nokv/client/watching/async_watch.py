@@ -17,6 +17,7 @@ from nokv.client.call_context import CallContext
 from nokv.client.config import ClientConfig
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.connection import Dial
+from nokv.client.connections.link import Session
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import NokvError, SnapshotTooOldError, TimeoutError, UsageError, WatchCompactedError
 from nokv.client.results import Change
@@ -24,7 +25,7 @@ from nokv.client.routing.key_range import KeyRange
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.timestamps import checked_moment, watch_position
 from nokv.client.watching.delivery import Commit, Decode, Delivery
-from nokv.client.watching.feed import IDLE_S, Feed, Feeds
+from nokv.client.watching.feed import Feed, Feeds
 from nokv.client.watching.reader import RangeReader, ReaderParts, Subject
 from nokv.proto.ids import Ts
 
@@ -133,7 +134,7 @@ class ChangeSource:
         return feed
 
     async def _wait(self, feed: Feed, due: float) -> None:
-        idle_s = PROGRESS_S if self._progress else IDLE_S
+        idle_s = PROGRESS_S if self._progress else self._feeds.idle_s
         try:
             async with asyncio.timeout_at(None if due == math.inf else due):
                 await feed.wait(self, idle_s)
@@ -250,9 +251,10 @@ class AsyncWatches:
         resolver: LockResolver,
         begin: Callable[[str], CallContext],
         random: Random,
+        session: Session,
     ) -> None:
         """`begin` begins a call that the program has made."""
-        self._parts = ReaderParts(net, sender, cache, oracle, reads, resolver, begin, random, config.timeout)
+        self._parts = ReaderParts(net, sender, cache, oracle, reads, resolver, begin, random, config.timeout, session)
         self._feeds = Feeds(self._parts)
 
     def watch(

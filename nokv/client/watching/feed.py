@@ -44,8 +44,12 @@ TAKEN_BYTES_MAX: Final = 128 << 10
 """Bytes that a watch takes at once, or one larger transaction. A watch that stops reading keeps them in memory."""
 IDLE_S: Final = 5.0
 """How long a feed waits for a change before it reads the range anyway, to keep its position recent."""
+IDLE_READS_PER_S: Final = 50
+"""A client with many ranges waits longer than IDLE_S, so that all its idle feeds together read about this often."""
+IDLE_S_MAX: Final = 60.0
+"""The limit for this longer wait. It is also how late a watch may notice a leader that hangs."""
 AHEAD_MS_MAX: Final = round(IDLE_S * 1000) + 1000
-"""How far a watch may be ahead of a feed that it joins. The end of an idle feed is up to IDLE_S old."""
+"""How far a watch may be ahead of a feed that it joins. The end of an idle feed is usually up to IDLE_S old."""
 LINGER_S: Final = 1.0
 """How long a feed stays ready while its watches process changes. Most of them wait again soon."""
 PERIOD_S: Final = 0.005
@@ -136,7 +140,7 @@ class Feed:
         """
         waiter: asyncio.Future[None] = self._net.loop.create_future()
         self._waiting[watch] = waiter, idle_s
-        if idle_s < self._idle_s:
+        if idle_s < self._idle_s / 2:
             self.read_now()
         if self._task is None:
             # The `deadline` block around one watch must not end requests that other watches share.
@@ -339,6 +343,12 @@ class Feeds(Forkable):
         self._ranges: WeakValueDictionary[Subject, _Siblings] = WeakValueDictionary()
         """An entry ends with the last of its feeds."""
         self._made = 0
+
+    @property
+    def idle_s(self) -> float:
+        """How long a feed may wait for a change. It must read well before garbage collection passes its position."""
+        wanted_s = min(max(IDLE_S, len(self._ranges) / IDLE_READS_PER_S), IDLE_S_MAX)
+        return min(wanted_s, self._parts.session.limits.gc_lifetime_ms / 4000)
 
     def find(self, subject: Subject, position: int) -> Feed:
         """The feed of the range that covers `position` and is furthest ahead, or a new feed."""

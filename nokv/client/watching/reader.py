@@ -21,6 +21,7 @@ from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.connection import Endpoint
+from nokv.client.connections.link import Session
 from nokv.client.errors import NokvError
 from nokv.client.routing.key_range import Cursor, KeyRange
 from nokv.client.routing.region_cache import RegionCache
@@ -70,6 +71,7 @@ class ReaderParts(NamedTuple):
     """Begins a call that the program has made."""
     random: Random
     timeout_s: float
+    session: Session
 
 
 class Subject(NamedTuple):

@@ -10,9 +10,10 @@ writes have no additional cost.
   below this timestamp.
 - A record has at most `entries_max` entries. A full record drops its older half, and `since` rises.
 - An entry is a commit record as it is stored. A commit record never changes, so reads need not fetch it again.
+- If many commits are newer than a request, the record is also sorted by key, so that the request visits only its range.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable
 from operator import itemgetter
 from typing import Final, cast
@@ -29,17 +30,34 @@ Entry = tuple[Ts, bytes, bytes]
 _commit_ts: Final = itemgetter(0)
 _stored_key: Final = itemgetter(1)
 
+_FEW: Final = 128
+"""Up to this number of entries, visiting each one is cheaper than sorting all by key."""
+
 
 class RecentChanges:
     """The recent commits of one region."""
 
-    __slots__ = ("_added", "_entries", "_forgotten_ts", "_known_ts", "_unseen", "entries_max", "id", "writer")
+    __slots__ = (
+        "_added",
+        "_by_key",
+        "_entries",
+        "_forgotten_ts",
+        "_known_ts",
+        "_unseen",
+        "_unsorted",
+        "entries_max",
+        "id",
+        "writer",
+    )
 
     def __init__(self, record_id: int, engine: Engine, *, entries_max: int = 1024) -> None:
         self.id: Final = record_id
         self.entries_max = entries_max
         self._entries: list[Entry] = []
         """In the order of their timestamps."""
+        self._by_key: list[Entry] = []
+        """Empty, or the same entries in the order of their keys, except for `_unsorted`."""
+        self._unsorted: list[Entry] = []
         self._added: list[Entry] = []
         """Commits that are not in `_entries` yet."""
         self._unseen: list[Entry] = []
@@ -75,16 +93,36 @@ class RecentChanges:
         self._process_added()
         if after_ts < self.since:
             return None
-        found = self._entries[bisect_right(self._entries, after_ts, key=_commit_ts) :]
-        found = [entry for entry in found if low <= entry[1] and (not high or entry[1] < high)]
+        first = bisect_right(self._entries, after_ts, key=_commit_ts)
+        newer = len(self._entries) - first
+        if newer > _FEW:
+            by_key = self._sorted_by_key()
+            start = bisect_left(by_key, low, key=_stored_key)
+            end = bisect_left(by_key, high, key=_stored_key) if high else len(by_key)
+            if end - start <= newer:
+                return [entry for entry in by_key[start:end] if entry[0] > after_ts]
+        found = [entry for entry in self._entries[first:] if low <= entry[1] and (not high or entry[1] < high)]
         found.sort(key=_stored_key)
         return found
+
+    def _sorted_by_key(self) -> list[Entry]:
+        if not self._by_key:
+            self._by_key = sorted(self._entries, key=_stored_key)
+        elif len(self._unsorted) > _FEW:
+            self._by_key = sorted(self._by_key + self._unsorted, key=_stored_key)
+        else:
+            for entry in self._unsorted:
+                insort(self._by_key, entry, key=_stored_key)
+        self._unsorted = []
+        return self._by_key
 
     def _process_added(self) -> None:
         added, entries = self._added, self._entries
         if not added:
             return
         self._unseen += added
+        if self._by_key:
+            self._unsorted += added
         added.sort(key=_commit_ts)
         if (
             entries and added[0][0] < entries[-1][0]
@@ -98,6 +136,7 @@ class RecentChanges:
             forgotten = len(entries) - self.entries_max // 2
             self._forgotten_ts = max(self._forgotten_ts, entries[forgotten - 1][0])
             del entries[:forgotten]
+            self._by_key, self._unsorted = [], []
 
 
 class _RecordingEngine:

@@ -1,5 +1,7 @@
 """Reads of changes return the puts and deletes between two timestamps. test_model.py compares them with a model."""
 
+from random import Random
+
 import pytest
 
 from nokv.mvcc.evaluate import evaluate_read
@@ -10,7 +12,7 @@ from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import ChangesReply, ChangesRequest, KeyChange, Mutation, MutationOp, ScanReply, ScanRequest
 from nokv.proto.region import FIRST_EPOCH
 from nokv.storage.engine import ColumnFamily
-from nokv.storage.keys import versioned_key
+from nokv.storage.keys import encode_bounds, versioned_key
 from nokv.storage.memory_engine import MemoryEngine
 from tests.server.mvcc.backends.ask import Store, commit_keys, delete, lock, ms, one_phase, prewrite, put
 from tests.server.mvcc.backends.counting_engine import CountingEngine
@@ -115,6 +117,21 @@ def test_a_record_finds_commits_that_were_applied_after_later_ones() -> None:
         committed(recent, b"k", at)
         recent.take_new()
     assert [entry[0] for entry in recent.commits(b"", b"", ms(20)) or ()] == [ms(50), ms(40), ms(30)]
+
+
+def test_a_large_record_returns_the_commits_of_any_range_and_time() -> None:
+    rng, recent, stored = Random(1), RecentChanges(1, MemoryEngine(), entries_max=900), list[tuple[bytes, int]]()
+    recent.known_at(Ts(0))
+    for _ in range(100):
+        for _ in range(rng.choice((1, 5, 5, 150))):
+            key, at = b"%02d" % rng.randrange(100), len(stored) + 2
+            committed(recent, key, at)
+            stored.append((versioned_key(key, ms(at)), at))
+        low, high = encode_bounds(*sorted(b"%02d" % number for number in rng.sample(range(100), 2)))
+        after = max(0, len(stored) - rng.randrange(400))
+        entries = recent.commits(low, high, ms(after))
+        assert entries is not None
+        assert [entry[1] for entry in entries] == sorted(key for key, at in stored if low <= key < high and at > after)
 
 
 def test_with_a_record_the_cost_does_not_depend_on_the_size_of_the_range(store: Store) -> None:

@@ -173,14 +173,10 @@ class RawNode:
     def learn_commit(self, commit: LogIndex) -> bool:
         """Tell a follower that its log equals the leader's log up to `commit`, and that these entries are committed.
 
-        A heartbeat contains the same information. Returns False without any change if the log of this node ends
-        earlier.
+        A heartbeat contains the same information. Returns False without any change if the log of this node may lack
+        these entries.
         """
-        log = self._raft.log
-        if commit > log.last_index():
-            return False
-        log.commit_to(commit)
-        return True
+        return replication.learn_commit(self._raft, commit)
 
     # ---- output ----------------------------------------------------------------------------------------------------
 

@@ -316,16 +316,29 @@ def on_heartbeat(raft: "Raft", message: Message) -> None:
     raft.election_elapsed = 0
     raft.lead = message.sender
     log, commit = raft.log, message.commit
-    if commit <= log.last_index():
-        log.commit_to(commit)
-    else:
-        # This node has acknowledged the entry at `commit`, and its disk has lost the entry since. The rest of the log
-        # may differ from the leader's log, so nothing is committed. The rejection makes the leader probe the log. It
-        # names the next index, because the leader ignores rejections of acknowledged entries as outdated.
+    if not learn_commit(raft, commit):
+        # The rejection makes the leader probe the log. It names the next index, because the leader ignores rejections
+        # of acknowledged entries as outdated.
         raft.send(
             MessageType.APP_RESP, message.sender, index=LogIndex(commit + 1), reject=True, reject_hint=log.last_index()
         )
     raft.send(MessageType.HEARTBEAT_RESP, message.sender, context=message.context)
+
+
+def learn_commit(raft: "Raft", commit: LogIndex) -> bool:
+    """Commit up to an index that this follower has acknowledged to its leader. Returns False without any change if the
+    log may not have the leader's entry at this index.
+
+    A disk that loses its last writes can leave a shorter log, or entries that the leader had replaced. A log that ends
+    with an entry of the leader's term has no such entries.
+    """
+    log = raft.log
+    if commit > log.committed:
+        last_term, last = log.last_id()
+        if commit > last or last_term < raft.term:
+            return False
+        log.commit_to(commit)
+    return True
 
 
 def on_append_as_candidate(raft: "Raft", message: Message) -> None:

@@ -11,7 +11,7 @@ from tests.server.raft.explorer.world import World
 
 SEEDS = 60
 MUTANT_SEEDS_MAX = 400
-FOUND_LATE = {"read_without_quorum": 123, "stored_in_any_term": 213, "two_changes_at_once": 72}
+FOUND_LATE = {"read_without_quorum": 123, "stored_in_any_term": 213, "two_changes_at_once": 634}
 """Planted bugs that few seeds find -> a seed that finds them, which is tried first."""
 
 

@@ -343,6 +343,23 @@ def test_a_heartbeat_beyond_the_end_of_the_log_commits_nothing() -> None:
     assert [(one.reject, one.reject_hint) for one in of(T.APP_RESP, sent)] == [(True, 2)]
 
 
+def test_a_follower_that_has_lost_the_replacement_of_an_entry_does_not_commit_the_old_one() -> None:
+    """5.4.3: no two servers apply different entries at the same index."""
+    rig = Rig(3)
+    rig.elect(3)
+    rig.isolated = {3}
+    for data in (b"never", b"committed", b"anywhere"):
+        rig.propose(3, data)
+    older = deepcopy(rig[3].storage)
+    rig.elect(1)
+    rig.isolated = set()
+    rig.propose(1, b"a")
+    rig.tick(2)
+    rig.members[3] = Member(3, older)
+    rig.tick(2)
+    assert (rig[3].log, data_of(rig[3])) == (rig[1].log, [b"a"])
+
+
 def test_lost_entries_do_not_count_toward_a_majority() -> None:
     """5.3: an entry is committed when a majority stores it."""
     member = lone(5)

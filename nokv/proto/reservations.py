@@ -13,8 +13,10 @@ from nokv.proto.errors import ErrorDetail, KeyIsLocked, ServerIsBusy
 from nokv.proto.ids import Ts
 from nokv.proto.region import KEY_BYTES_MAX, RegionEpoch
 
-RESERVED_KEYS_MAX: Final = 64
-"""Keys of one reservation. A larger transaction reserves the keys of its conflicts first."""
+RESERVED_KEYS_MAX: Final = 10_000
+"""Keys of one reservation, as many as a transaction has by default. A larger write reserves its lowest keys."""
+CONTENDED_KEYS_MAX: Final = 64
+"""Contended keys that one reply names."""
 WAIT_MS_MAX: Final = 500
 """Longest wait of one request. The client then asks again, which shows that it is alive."""
 HOLD_MS_MAX: Final = 3000
@@ -44,7 +46,7 @@ class ReserveRequest(Struct, array_like=True, frozen=True):
 
 
 class ReserveReply(Struct, array_like=True, frozen=True):
-    """`contended`: the keys that had another reservation when the request arrived. `lock`: the only remaining obstacle
+    """`contended`: keys that had another reservation when the request arrived. `lock`: the only remaining obstacle
     is this lock, which has lasted so long that the caller should resolve it."""
 
     granted: bool

@@ -60,14 +60,15 @@ def test_many_writers_of_the_same_keys_share_the_rate_of_one_writer(reads: bool)
     run(scenario)
 
 
-def test_transactions_with_overlapping_keys_never_wait_for_an_unused_reservation() -> None:
+@pytest.mark.parametrize(("each_region", "chosen", "seconds"), [(1, 2, 1.0), (120, 180, 0.1)], ids=["small", "large"])
+def test_transactions_whose_keys_overlap_in_part_take_turns(each_region: int, chosen: int, seconds: float) -> None:
     async def scenario(world: World, keys: list[bytes]) -> None:
-        random = Random(1)
+        random, keys = Random(1), [key + b"%d" % at for key in keys for at in range(each_region)]
 
         def call(db: nokv.AsyncClient) -> Awaitable[None]:
-            return db.run(increment, random.sample(keys, 2))
+            return db.run(increment, random.sample(keys, chosen))
 
-        each = await asyncio.gather(*(repeat(world, at, call, 1.0) for at in range(8)))
+        each = await asyncio.gather(*(repeat(world, at, call, seconds) for at in range(8)))
 
         assert max(map(max, each)) < 0.25
 
@@ -134,6 +135,27 @@ def test_other_writers_continue_after_the_holder_of_a_reservation_has_ended(end:
 
             await asyncio.wait_for(put, within_s)
             holder.cancel()
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("reads", "error"), [(True, nokv.ConflictError), (False, nokv.TimeoutError)])
+def test_a_call_whose_time_ends_in_the_queue_names_the_cause(reads: bool, error: type[nokv.NokvError]) -> None:
+    async def scenario(world: World, keys: list[bytes]) -> None:
+        async def slow(tx: nokv.AsyncTxn, other: nokv.AsyncClient) -> None:
+            await tx.put(keys[0], b"0")
+            await (other.put(keys[0], b"0") if tx.attempt == 1 else asyncio.sleep(0))
+            await asyncio.sleep(1)
+
+        async with world.clients.connect(0) as db, world.clients.connect(1) as other:
+            holder = asyncio.ensure_future(db.run(slow, other))
+            await asyncio.sleep(1.1)
+
+            with nokv.deadline(0.8), pytest.raises(error, match="older transactions wait") as caught:
+                await (other.run(increment, keys) if reads else other.put_many(dict.fromkeys(keys, b"0")))
+
+            assert caught.value.outcome == "not_applied"
+            await holder
 
     run(scenario)
 

@@ -103,7 +103,7 @@ class Commits:
         delay_s, is_committed = 0.0, False
         try:
             while True:
-                is_reserved = reservation is not None and await reservations.acquire(ctx, reservation)
+                is_reserved = reservation is not None and await self._reserve(ctx, reservation)
                 if delay_s and not is_reserved:
                     await self._sender.pause(ctx, delay_s)
                 start_ts = await self._oracle.get_timestamp(ctx)
@@ -125,6 +125,14 @@ class Commits:
         finally:
             if reservation is not None:
                 reservations.release(reservation, keys if is_committed else ())
+
+    async def _reserve(self, ctx: CallContext, reservation: Reservation) -> bool:
+        """See Reservations.acquire. A write without reads does not fail with a conflict, so it times out instead."""
+        try:
+            return await self._reservations.acquire(ctx, reservation)
+        except ConflictError as conflict:
+            ctx.last, ctx.met_leader = conflict, True
+            raise ctx.expired() from conflict
 
     async def commit(self, ctx: CallContext, machine: CommitMachine) -> None:
         """Commit a transaction. `machine.phase` tells the outcome, also if this raises.

@@ -564,8 +564,12 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
             NokvError: see Reservations.acquire.
         """
         began_s = self._parts.now()
-        if await self._parts.reservations.acquire(ctx, reservation) and self._is_conflict:
-            return
+        try:
+            if await self._parts.reservations.acquire(ctx, reservation) and self._is_conflict:
+                return
+        except ConflictError as conflict:
+            conflict.gave_up(self._count, self._parts.now() - self.begun_s)
+            raise
         if (left_s := began_s + self._delay_s - self._parts.now()) > 0:
             await self._net.sleep(left_s)
 

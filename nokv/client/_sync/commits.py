@@ -106,7 +106,7 @@ class Commits:
         delay_s, is_committed = 0.0, False
         try:
             while True:
-                is_reserved = reservation is not None and reservations.acquire(ctx, reservation)
+                is_reserved = reservation is not None and self._reserve(ctx, reservation)
                 if delay_s and not is_reserved:
                     self._sender.pause(ctx, delay_s)
                 start_ts = self._oracle.get_timestamp(ctx)
@@ -128,6 +128,14 @@ class Commits:
         finally:
             if reservation is not None:
                 reservations.release(reservation, keys if is_committed else ())
+
+    def _reserve(self, ctx: CallContext, reservation: Reservation) -> bool:
+        """See Reservations.acquire. A write without reads does not fail with a conflict, so it times out instead."""
+        try:
+            return self._reservations.acquire(ctx, reservation)
+        except ConflictError as conflict:
+            ctx.last, ctx.met_leader = conflict, True
+            raise ctx.expired() from conflict
 
     def commit(self, ctx: CallContext, machine: CommitMachine) -> None:
         """Commit a transaction. `machine.phase` tells the outcome, also if this raises.

@@ -5,8 +5,8 @@
 polling. nokv.workers.replica.wait_queues has the rules of the leaders.
 
 - A transaction waits between two attempts, so it holds no locks while it waits.
-- A reservation only avoids conflicts. If a leader does not grant it in time or belongs to an older version, the call
-  continues with its next attempt.
+- A reservation only avoids conflicts. If a leader does not answer or belongs to an older version, the call continues
+  with its next attempt.
 - A leader ends a reservation when it has answered the write of the call. Reservations that no write has used are
   released in the background, and expire if the release is lost.
 """
@@ -15,6 +15,7 @@ import math
 from collections import deque
 from collections.abc import Collection
 from contextlib import suppress
+from enum import Enum
 from typing import Final
 
 from nokv.client._sync.locks import LockResolver
@@ -25,7 +26,7 @@ from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.net import Request
-from nokv.client.errors import NokvError, UnreachableError
+from nokv.client.errors import ConflictError, NokvError, UnreachableError
 from nokv.client.routing.region_cache import SharedRegionCache
 from nokv.client.routing.retry import learn
 from nokv.client.transactions.contention import HOLD_MS_MIN, HotKeys, Reservation, is_nested
@@ -33,6 +34,7 @@ from nokv.proto.control import RegionRoute
 from nokv.proto.errors import REMEDY, KeyIsLocked, Remedy, UnknownKind, decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import StoreId
+from nokv.proto.region import printable
 from nokv.proto.reservations import HOLD_MS_MAX, WAIT_MS_MAX, ReserveReply, ReserveRequest, decode_reserve_reply
 
 REDIRECTS_MAX: Final = 2
@@ -43,6 +45,14 @@ OLD_NODE_S: Final = 60.0
 """How long commits do not yield after a node has answered that it has no reservations."""
 SINGLE_WRITE_WAIT_S: Final = 1.0
 """Longest wait of a single write for reservations. A queue of slow transactions must not make the write time out."""
+
+
+class _Outcome(Enum):
+    """How a wait for a reservation has ended."""
+
+    GRANTED = "all leaders have granted the reservation"
+    STILL_QUEUED = "the time has ended while older calls had the keys"
+    NO_QUEUE = "a leader was not asked or has refused, or a lock has stayed"
 
 
 class Reservations(Forkable):
@@ -77,11 +87,16 @@ class Reservations(Forkable):
         needed for the attempt.
 
         Raises:
+            ConflictError: older transactions have used the keys for all that time.
             NokvError: the oracle did not answer before the deadline, or the client was closed.
         """
         # A commit that runs out of time leaves locks, which would delay the whole queue until they expire.
         needed_s = min(reservation.hold_ms / 1000, (ctx.deadline - self._net.now()) / 2)
-        return self._wait(ctx, reservation, reservation.hold_ms, ctx.deadline - needed_s)
+        outcome = self._wait(ctx, reservation, reservation.hold_ms, ctx.deadline - needed_s)
+        if outcome is _Outcome.STILL_QUEUED:
+            key = min(reservation.contended)
+            raise ConflictError(f"too many older transactions wait for {printable(key)}", key=key)
+        return outcome is _Outcome.GRANTED
 
     def release(self, reservation: Reservation, written: Collection[bytes] = ()) -> None:
         """End a reservation. `written` has the keys that the call has committed."""
@@ -123,24 +138,25 @@ class Reservations(Forkable):
     def _wait_for_key(self, ctx: CallContext, reservation: Reservation, key: bytes, hold_ms: int) -> bool:
         reservation.keys = (key,)
         until = ctx.started + min(SINGLE_WRITE_WAIT_S, (ctx.deadline - ctx.started) / 2)
-        return self._wait(ctx, reservation, hold_ms, until)
+        return self._wait(ctx, reservation, hold_ms, until) is _Outcome.GRANTED
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
-    def _wait(self, ctx: CallContext, reservation: Reservation, hold_ms: int, until: float) -> bool:
+    def _wait(self, ctx: CallContext, reservation: Reservation, hold_ms: int, until: float) -> _Outcome:
         """Ask the leaders in rounds until all of them have granted the reservation."""
         if is_nested() or until - self._net.now() <= TICK_S:
-            return False
+            return _Outcome.NO_QUEUE
         reservation.priority = reservation.priority or self._oracle.get_timestamp(ctx)
         reservation.trace = reservation.trace or ctx.trace
         own = ctx.child(f"{ctx.name}/reserve", self._net.now())
         own.deadline = until
-        redirects = 0
+        redirects, outcome = 0, _Outcome.NO_QUEUE
         with suppress(UnreachableError):
             while redirects <= REDIRECTS_MAX and until - self._net.now() > TICK_S:
+                outcome = _Outcome.NO_QUEUE
                 replies = self._ask(own, reservation, hold_ms)
                 if replies is None:
-                    return False
+                    return outcome
                 if not replies:
                     redirects += 1
                     continue
@@ -148,11 +164,13 @@ class Reservations(Forkable):
                     reservation.contended.update(reply.contended)
                 if all(reply.granted for reply in replies):
                     reservation.is_queued = hold_ms > 0
-                    return True
+                    return _Outcome.GRANTED
+                if any(reply.contended and not reply.granted and reply.lock is None for reply in replies):
+                    outcome = _Outcome.STILL_QUEUED
                 if locks := [reply.lock for reply in replies if reply.lock is not None]:
                     self._resolver.resolve(own, locks)
         self.release(reservation)
-        return False
+        return outcome
 
     def _ask(self, ctx: CallContext, reservation: Reservation, hold_ms: int) -> list[ReserveReply] | None:
         """Send one round. Returns the replies of all regions; none after a redirect; or None after another failure."""

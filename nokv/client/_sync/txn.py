@@ -567,8 +567,12 @@ class Attempts(Iterator["Attempt"]):
             NokvError: see Reservations.acquire.
         """
         began_s = self._parts.now()
-        if self._parts.reservations.acquire(ctx, reservation) and self._is_conflict:
-            return
+        try:
+            if self._parts.reservations.acquire(ctx, reservation) and self._is_conflict:
+                return
+        except ConflictError as conflict:
+            conflict.gave_up(self._count, self._parts.now() - self.begun_s)
+            raise
         if (left_s := began_s + self._delay_s - self._parts.now()) > 0:
             self._net.sleep(left_s)
 

@@ -50,7 +50,7 @@ class Reservation:
 
     def add_conflict(self, key: bytes, written: Iterable[bytes], start_ts: Ts, attempt_s: float) -> None:
         """Record an attempt that has failed because of `key`. The next attempt probably writes the same keys."""
-        wanted = chain((key,) if key else (), self.keys, islice(written, RESERVED_KEYS_MAX))
+        wanted = chain((key,) if key else (), sorted(written), self.keys)
         self.keys = tuple(islice(dict.fromkeys(wanted), RESERVED_KEYS_MAX))
         self.priority = self.priority or start_ts
         self.attempt_s = attempt_s

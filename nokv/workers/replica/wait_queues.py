@@ -14,7 +14,7 @@ timestamp of the call, so all regions serve the calls in the same order, and no 
 """
 
 from bisect import insort
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
@@ -25,6 +25,7 @@ from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import RegionId, Term, Ts
 from nokv.proto.region import RegionEpoch
 from nokv.proto.reservations import (
+    CONTENDED_KEYS_MAX,
     RESERVED,
     AwaitUnlockReply,
     AwaitUnlockRequest,
@@ -39,7 +40,9 @@ from nokv.workers.region_changes.requests import arrival_fault, refuse
 from nokv.workers.replica.replica import Replica
 
 WAITING_MAX: Final = 4096
-"""Reservations and waits for locks in one region. Each takes about 500 bytes plus its keys."""
+"""Reservations and waits for locks in one region. Each takes about 500 bytes."""
+KEYS_MAX: Final = 500_000
+"""Keys of all reservations in one region. Each takes up to 200 bytes plus its length."""
 REFUSED_MAX: Final = 1024
 """Calls whose refused writes a region remembers, to recognise their repetitions."""
 EXEMPT_MS: Final = 1000
@@ -64,19 +67,22 @@ class _Request:
 class _Reservation:
     """The position of one call in the queues of its keys."""
 
-    __slots__ = ("contended", "expires_ms", "hold_ms", "keys", "lock_met_ms", "priority", "request", "trace")
+    __slots__ = ("behind", "contended", "expires_ms", "hold_ms", "keys", "lock", "priority", "request", "trace")
 
-    def __init__(self, request: _Request, body: ReserveRequest, trace: int, contended: tuple[bytes, ...]) -> None:
-        self.priority: Final = body.priority
-        self.keys: Final = tuple(dict.fromkeys(body.keys))
-        self.hold_ms: Final = body.hold_ms
+    def __init__(self, priority: Ts, keys: tuple[bytes, ...], trace: int) -> None:
+        self.priority: Final = priority
+        self.keys: Final = keys
         self.trace: Final = trace
-        self.contended: Final = contended
-        self.request: _Request | None = request
+        self.behind = 0
+        """Number of its keys that have an older reservation."""
+        self.contended: tuple[bytes, ...] = ()
+        self.request: _Request | None = None
         """None after the reply."""
-        self.expires_ms = request.due_ms
+        self.hold_ms = 0
+        self.expires_ms = 0
         """Before the reply: the end of the wait. After the reply: the end of the reservation."""
-        self.lock_met_ms = 0
+        self.lock: tuple[bytes, int] | None = None
+        """The last key that was found locked, and the time at which the request first met a lock."""
 
 
 class _RegionQueues:
@@ -96,6 +102,7 @@ class _RegionQueues:
         self._refused: Final[dict[tuple[bytes, int], set[tuple[bytes, int]]]] = {}
         self._exempt_until_ms: Final[dict[bytes, int]] = {}
 
+        self.reserved_keys = 0
         self._applied = replica.applied
         self._has_requests = False
         self._check_ms = 0
@@ -115,18 +122,32 @@ class _RegionQueues:
         self._has_requests = True
         self._exempt_until_ms.pop(request.address, None)
         self._refused.pop((request.address, trace), None)
-        previous = self._reservations.get(body.priority)
-        if previous is not None:
-            if previous.request is not None:
-                self._reply(previous.request, ReserveReply(False), effects)
-            self._remove(previous)
-        if not body.keys:
+        keys, reservation = tuple(dict.fromkeys(body.keys)), self._reservations.get(body.priority)
+        if reservation is not None:
+            if reservation.request is not None:
+                self._reply(reservation.request, ReserveReply(False), effects)
+            if reservation.keys != keys or reservation in self._writes.values():
+                self._remove(reservation)
+                reservation = None
+        if not keys:
             self._reply(request, ReserveReply(False), effects)
             return
-        contended = tuple([key for key in body.keys if key in self._queues])
-        reservation = self._reservations[body.priority] = _Reservation(request, body, trace, contended)
-        for key in reservation.keys:
-            insort(self._queues.setdefault(key, []), body.priority)
+        reservation = reservation or self._add(body.priority, keys, trace)
+        reservation.request, reservation.expires_ms = request, request.due_ms
+        reservation.hold_ms, reservation.lock = body.hold_ms, None
+
+    def _add(self, priority: Ts, keys: tuple[bytes, ...], trace: int) -> _Reservation:
+        reservation = self._reservations[priority] = _Reservation(priority, keys, trace)
+        contended: list[bytes] = []
+        for key in keys:
+            queue = self._queues.setdefault(key, [])
+            if queue:
+                contended.append(key)
+                self._reservations[max(priority, queue[0])].behind += 1
+            insort(queue, priority)
+        reservation.contended = tuple(contended[:CONTENDED_KEYS_MAX])
+        self.reserved_keys += len(keys)
+        return reservation
 
     def await_unlock(self, request: _Request, body: AwaitUnlockRequest) -> None:
         """Add a request that waits for the end of a lock."""
@@ -172,12 +193,13 @@ class _RegionQueues:
             return
         self._applied, self._has_requests = self._replica.applied, False
         for write in [write for write in self._writes if write not in effects.pending]:
-            self._remove(self._writes.pop(write))
+            reservation = self._writes.pop(write)
+            if reservation not in self._writes.values():  # a large commit sends several requests together
+                self._remove(reservation)
         if is_due:
             self._check_ms = now_ms + EXPIRY_CHECK_MS
             self._expire(effects, now_ms)
-        while self._grant(effects, now_ms):
-            pass
+        self._grant(effects, now_ms)
         if self._lock_waits:
             self._answer_lock_waits(effects, now_ms)
 
@@ -190,20 +212,19 @@ class _RegionQueues:
         for address in [address for address, until_ms in self._exempt_until_ms.items() if until_ms <= now_ms]:
             del self._exempt_until_ms[address]
 
-    def _grant(self, effects: Effects, now_ms: int) -> bool:
-        """Answer the reservations that are the oldest on all their keys. Returns whether a queue has advanced."""
-        count = len(self._reservations)
-        for priority in dict.fromkeys([queue[0] for queue in self._queues.values()]):
+    def _grant(self, effects: Effects, now_ms: int) -> None:
+        """Answer the reservations that are the oldest on all their keys."""
+        for priority in sorted(self._reservations):
             reservation = self._reservations[priority]
-            if reservation.request is None or any(self._queues[key][0] != priority for key in reservation.keys):
+            if reservation.behind or reservation.request is None:
                 continue
-            lock = self._first_lock(reservation.keys)
+            lock = self._lock_of(reservation)
             if lock is not None:
-                reservation.lock_met_ms = reservation.lock_met_ms or now_ms
-                if now_ms < reservation.lock_met_ms + LOCK_REPORT_MS:
+                since_ms = now_ms if reservation.lock is None else reservation.lock[1]
+                reservation.lock = lock.key, since_ms
+                if now_ms < since_ms + LOCK_REPORT_MS:
                     continue
             self._answer(reservation, ReserveReply(lock is None, reservation.contended, lock), effects, now_ms)
-        return len(self._reservations) < count
 
     def _answer_lock_waits(self, effects: Effects, now_ms: int) -> None:
         locks = {key: read_lock(self._engine, key) for key in dict.fromkeys([body.key for _, body in self._lock_waits])}
@@ -225,8 +246,9 @@ class _RegionQueues:
         for request, _ in self._lock_waits:
             self._reply(request, AwaitUnlockReply(False), effects)
 
-    def _first_lock(self, keys: Sequence[bytes]) -> errors.KeyIsLocked | None:
-        for key in keys:
+    def _lock_of(self, reservation: _Reservation) -> errors.KeyIsLocked | None:
+        """A lock on one of the keys. The key that was locked before comes first, because it usually still is."""
+        for key in reservation.keys if reservation.lock is None else (reservation.lock[0], *reservation.keys):
             lock = read_lock(self._engine, key)
             if lock is not None:
                 return lock
@@ -243,11 +265,15 @@ class _RegionQueues:
         if self._reservations.get(reservation.priority) is not reservation:
             return  # it has expired or was replaced while its write was in progress
         del self._reservations[reservation.priority]
+        self.reserved_keys -= len(reservation.keys)
         for key in reservation.keys:
             queue = self._queues[key]
-            queue.remove(reservation.priority)
-            if not queue:
+            if len(queue) == 1:
                 del self._queues[key]
+                continue
+            if queue[0] == reservation.priority:
+                self._reservations[queue[1]].behind -= 1
+            queue.remove(reservation.priority)
 
     def _reply(self, request: _Request, reply: msgspec.Struct, effects: Effects) -> None:
         frame = encode(Kind.OK, request.request_id, self._replica.region_id, encode_body(reply))
@@ -299,7 +325,8 @@ class WaitQueues:
             return errors.EpochNotMatch(region_id, (replica.region,))
         if not replica.leads:
             return replica.not_leader()
-        if keys and len(self.regions.get(region_id, ())) >= WAITING_MAX:
+        queues = self.regions.get(region_id)
+        if keys and queues is not None and (len(queues) >= WAITING_MAX or queues.reserved_keys >= KEYS_MAX):
             return errors.ServerIsBusy("requests that wait for keys")
         return None
 

@@ -43,14 +43,14 @@ def test_a_write_of_given_keys_reserves_only_those_that_are_hot() -> None:
     assert hot.predict_for({b"c"}) is None
 
 
-def test_a_reservation_keeps_its_age_and_the_keys_of_its_conflicts() -> None:
-    reservation, written = Reservation(), [b"%04d" % at for at in range(1000)]
+def test_a_reservation_keeps_its_age_and_has_the_conflict_and_the_lowest_keys() -> None:
+    reservation, written = Reservation(), [b"%05d" % at for at in reversed(range(20_000))]
 
-    reservation.add_conflict(b"0900", written, Ts(16), 0.1)
-    reservation.add_conflict(b"0800", written, Ts(32), 0.1)
+    reservation.add_conflict(b"19000", written, Ts(16), 0.1)
+    reservation.add_conflict(b"18000", written, Ts(32), 0.1)
 
     assert reservation.priority == 16
-    assert reservation.keys[:2] == (b"0800", b"0900")
+    assert reservation.keys[:2] == (b"18000", b"00000")
     assert len(reservation.keys) == RESERVED_KEYS_MAX
 
 

@@ -147,14 +147,11 @@ def conflicting_commits_do_not_queue() -> Patches:
     """After a conflict, a transaction sleeps and begins again without its age, and a commit holds its locks while it
     sleeps for the lock of an older transaction."""
 
-    async def no_reservation(*_arguments: Any) -> bool:
-        return False
-
     async def no_wait(*_arguments: Any) -> None:
         return None
 
     return [
         patch.object(Reservations, "can_queue", lambda _self, _allowed_s: False),
-        patch.object(Reservations, "_wait", no_reservation),
+        patch.object(Reservations, "_wait", no_wait),
         patch.object(LockResolver, "_await_unlock", no_wait),
     ]

@@ -11,7 +11,7 @@ from nokv.client.connections.guard import Guard
 
 
 class Place(NamedTuple):
-    """A waiter. Lower keys come first, and `wake` is called when the waiter becomes the first one."""
+    """A waiter. Lower keys come first, and `wake` is called when the waiter becomes the first or second one."""
 
     key: bytes
     wake: Callable[[], None]
@@ -31,17 +31,21 @@ class LocalLine:
             insort(self._places, place, key=attrgetter("key"))
 
     def remove(self, place: Place) -> None:
-        """Remove a waiter if it is present, and wake the next one."""
+        """Remove a waiter if it is present, and wake the first two."""
         with self.lock:
             if place in self._places:
                 self._places.remove(place)
-            first = self._places[:1]
-        for waiter in first:
+            front = self._places[:2]
+        for waiter in front:
             waiter.wake()
 
     def is_first(self, place: Place) -> bool:
         """Whether no waiter comes before this one."""
         return self._places[:1] == [place]
+
+    def is_first_or_second(self, place: Place) -> bool:
+        """Whether at most one waiter comes before this one."""
+        return place in self._places[:2]
 
     def keys_of_waiters(self) -> list[bytes]:
         """The keys of all waiters."""

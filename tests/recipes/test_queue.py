@@ -300,6 +300,41 @@ async def test_a_cancellation_at_any_step_loses_no_job_and_no_attempt() -> None:
                 assert (job.value, job.attempt) == (steps, 1)
 
 
+@pytest.mark.parametrize("stop", [KeyboardInterrupt(), SystemExit(0), BaseExceptionGroup("", [SystemExit()])])
+@pytest.mark.parametrize("failures", [0, 1])
+def test_a_worker_that_is_shut_down_gives_its_job_back(db: MemoryClient, stop: BaseException, failures: int) -> None:
+    queue = Queue(db, b"queue:", nokv.Utf8(), backoff=0, max_attempts=failures + 1)
+    queue.put("wash")
+    for error in [OSError()] * failures + [stop, stop]:
+        with pytest.raises(type(error)), queue.get(timeout=10):
+            raise error
+    with queue.get(timeout=10) as job:
+        assert (job.value, job.attempt) == ("wash", failures + 1)
+    assert list(db.scan(prefix=b"queue:")) == []
+
+
+def test_a_shutdown_does_not_bring_back_a_finished_job(db: MemoryClient) -> None:
+    queue = queue_in(db)
+    queue.put("wash")
+
+    def work() -> None:
+        with queue.get() as job:
+            db.run(job.finish)
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        work()
+    assert queue.size() == 0
+
+
+@pytest.mark.parametrize("wrong", [1e18, float("inf")])
+def test_the_error_about_a_long_delay_names_the_argument(db: MemoryClient, wrong: float) -> None:
+    with pytest.raises(nokv.UsageError, match="delay must be at most"):
+        queue_in(db).put("wash", delay=wrong)
+    with pytest.raises(nokv.UsageError, match="backoff must be at most"):
+        Queue(db, b"queue:", nokv.Raw(), backoff=wrong)
+
+
 @pytest.mark.parametrize("wrong", [-1, float("nan")])
 def test_wrong_delays_and_limits_are_refused(db: MemoryClient, wrong: float) -> None:
     with pytest.raises(nokv.UsageError, match="delay must be 0 or more"):

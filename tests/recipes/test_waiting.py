@@ -13,6 +13,7 @@ import nokv
 from nokv.proto.frame import Kind, split
 from nokv.proto.ids import Ts
 from nokv.recipes import AsyncLock, AsyncQueue, AsyncRegistration
+from nokv.recipes.async_helper import AsyncHelper
 from nokv.testing import MemoryStore
 from tests.client.fakes.memory_stores import CollectingStore
 from tests.recipes.support import ClusterLikeClient, in_virtual_time, keys_of, now
@@ -265,3 +266,95 @@ async def test_waiters_keep_their_order_longer_than_the_ttl_of_a_ticket(monkeypa
         assert await keys_of(db, KEY + b"\0") == tickets
         assert await asyncio.gather(*waiters) == [False] * 3
         assert await keys_of(db, KEY + b"\0") == []
+
+
+@virtual
+async def test_the_job_of_a_cancelled_worker_goes_to_an_idle_worker_as_the_same_attempt() -> None:
+    async with ClusterLikeClient(Store()) as db:
+        queue = AsyncQueue(db, b"queue:", nokv.Int(), max_attempts=1)
+        await queue.put(1)
+
+        async def work() -> None:
+            async with await queue.get():
+                await asyncio.sleep(60)
+
+        [worker] = await start_in_order([work()])
+        idle = asyncio.create_task(queue.get(timeout=2))
+        await asyncio.sleep(1)
+        worker.cancel()
+        assert (await idle).attempt == 1
+        assert now() < 1.5
+
+
+@virtual
+async def test_only_an_unfinished_job_that_is_dropped_causes_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    async with ClusterLikeClient(Store()) as db:
+        queue = AsyncQueue(db, b"queue:", nokv.Int())
+        await queue.put(1)
+        await db.run((await queue.get()).finish)
+        await asyncio.sleep(16)
+        assert await keys_of(db, b"") == []
+        assert "dropped" not in caplog.text
+        await queue.put(2)
+        await queue.get()
+        await asyncio.sleep(16)
+        assert "dropped" in caplog.text
+
+
+@pytest.mark.parametrize("overlap_s", [0, 3, 6, 42])
+@pytest.mark.parametrize("new_ttl", [6, 15, 60])
+@virtual
+async def test_the_entry_stays_during_an_overlapping_restart(overlap_s: float, new_ttl: float) -> None:
+    async with ClusterLikeClient(Store()) as db:
+        workers = db.space(b"worker:", key=nokv.Int(), value=nokv.Int())
+        old = AsyncRegistration(workers, 1, 80)
+        await old.start()
+        async with AsyncRegistration(workers, 1, 80, ttl=new_ttl):
+            await asyncio.sleep(overlap_s)
+            assert old.is_held
+            await old.close()
+            assert await workers.get(1) == 80
+        assert await keys_of(db, b"") == []
+
+
+@pytest.mark.parametrize("dies", [False, True])
+@virtual
+async def test_a_registration_takes_the_entry_back_when_its_successor_ends(dies: bool) -> None:
+    async with ClusterLikeClient(Store()) as db:
+        workers = db.space(b"worker:", key=nokv.Int(), value=nokv.Int())
+        async with AsyncRegistration(workers, 1, 80) as old:
+            new = AsyncRegistration(workers, 1, 80)
+            await new.start()
+            await asyncio.sleep(7)
+            if not dies:
+                await new.close()
+                await asyncio.sleep(5)
+            del new
+            for _ in range(30):
+                assert old.is_held
+                assert await workers.get(1) == 80
+                await asyncio.sleep(1)
+        assert await keys_of(db, b"") == []
+
+
+@virtual
+async def test_tasks_that_share_a_lock_wake_a_constant_number_of_times(monkeypatch: pytest.MonkeyPatch) -> None:
+    waits, wait_for = list[float](), AsyncHelper.wait_for
+
+    async def counted(helper: AsyncHelper, condition: Callable[[], bool], seconds: float) -> bool:
+        waits.append(seconds)
+        return await wait_for(helper, condition, seconds)
+
+    async def waits_per_turn(tasks: int) -> float:
+        async def hold() -> None:
+            async with lock:
+                await asyncio.sleep(1)
+
+        waits.clear()
+        await asyncio.gather(*(hold() for _ in range(tasks)))
+        return len(waits) / tasks
+
+    monkeypatch.setattr(AsyncHelper, "wait_for", counted)
+    async with ClusterLikeClient(Store()) as db:
+        lock = AsyncLock(db, KEY)
+        assert await waits_per_turn(100) < 1.5 * await waits_per_turn(10)

@@ -252,6 +252,17 @@ class Txn:
         """
         return self.get(key) is not None
 
+    def written_at(self, key: BytesLike) -> int | None:
+        """The commit timestamp of a key's value in the snapshot, or None. The transaction's own writes do not count.
+
+        Raises:
+            NokvError: the request has failed.
+        """
+        self._check_usable()
+        with self._begin_call("get") as ctx:
+            found = self._parts.reads.read_version(ctx, checked_key(key), self._start_ts)
+        return None if found.value is None else found.commit_ts
+
     def get_many(self, keys: Iterable[BytesLike]) -> dict[bytes, bytes]:
         """Values by key, in the order of `keys`. Keys without a value are missing.
 

@@ -1,6 +1,7 @@
 """A job that a worker has claimed, and the writes that move a job. `queue_layout` describes the keys."""
 
 import os
+from asyncio import CancelledError
 from contextlib import suppress
 from types import TracebackType
 from typing import Final, Generic, Self, TypeVar
@@ -9,13 +10,15 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.txn import AsyncTxn
 from nokv.client.errors import NokvError
 from nokv.proto.region import printable
-from nokv.recipes._async.lease import TTL_S, AsyncLease
+from nokv.recipes._async.lease import TTL_S, AsyncLease, Terms
 from nokv.recipes._async.retries import Retries, clean_up, log
 from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at
 
 ERROR_CHARACTERS_MAX: Final = 1000
 """Of the error that is stored with a dead job."""
 DEFAULT_POLICY: Final = RetryPolicy(TTL_S)
+SHUTDOWNS: Final = (KeyboardInterrupt, SystemExit, CancelledError)
+"""Exceptions that stop a worker and say nothing about its job."""
 
 V = TypeVar("V")
 
@@ -42,6 +45,26 @@ async def make_dead(tx: AsyncTxn, keys: QueueKeys, job_id: bytes, value: bytes, 
     await tx.put(keys.dead_reasons + job_id, b"%d %s" % (attempts, text))
 
 
+async def give_back_job(tx: AsyncTxn, keys: QueueKeys, job_id: bytes, claim: Terms, attempt: int) -> None:
+    """Undo a claim, so that the job is free at once and the attempt does not count.
+
+    This needs the claim: without it, the count may belong to the next worker, whose attempt has the same number.
+    """
+    if not await claim.remove(tx) or (value := await tx.get(keys.jobs + job_id)) is None:
+        return
+    if attempt > 1:
+        await tx.put(keys.attempts(job_id), b"%d" % (attempt - 1))
+    else:
+        await tx.delete(keys.attempts(job_id))
+    await tx.put(keys.jobs + job_id, value)  # wakes an idle worker
+
+
+def _is_shutdown(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_shutdown, error.exceptions))
+    return isinstance(error, SHUTDOWNS)
+
+
 def error_text(error: BaseException) -> str:
     """The class and the message of an error."""
     with suppress(Exception):  # `__str__` is code of the program
@@ -54,6 +77,7 @@ class AsyncJob(Generic[V]):
     for the end of an outage.
 
     If the block raises, the job moves to the end of the queue and is tried again after a pause, or becomes a dead job.
+    After KeyboardInterrupt, SystemExit or a cancellation, the job is free at once and the attempt does not count.
     """
 
     def __init__(
@@ -88,6 +112,7 @@ class AsyncJob(Generic[V]):
         self._is_finished = False
         self._may_be_finished = False
         """Whether this object has sent a commit that removes the job."""
+        self._is_given_back = False
         self._entered_pid = 0
 
     @property
@@ -125,7 +150,10 @@ class AsyncJob(Generic[V]):
             return
         self._lease.stop()
         finishing = self._lease.ends_with
-        if error is not None:
+        if error is not None and _is_shutdown(error):
+            self._is_given_back = True
+            await clean_up(self._db, self._give_back, after=error, within_s=self._lease.terms.ttl)
+        elif error is not None:
             await self._end_unfinished(error_text(error), error)
         elif finishing is None:
             await self._finish_block()
@@ -149,6 +177,9 @@ class AsyncJob(Generic[V]):
                 raise self._lease.lost()
             log.warning("%s, so the job may be done twice", self._lease.lost())
 
+    async def _give_back(self, tx: AsyncTxn) -> None:
+        await give_back_job(tx, self._keys, self._id, self._lease.terms, int(self._attempts))
+
     async def _end_unfinished(self, reason: str, error: BaseException | None) -> None:
         """Remove the claim. Unless a transaction has finished the job, retry it later or make it a dead job."""
 
@@ -159,7 +190,7 @@ class AsyncJob(Generic[V]):
                 await self._move(tx, reason)
 
         within_s = self._lease.terms.ttl
-        if error is not None and not isinstance(error, Exception):  # a cancelled worker does not wait for an outage
+        if error is not None and not isinstance(error, Exception):  # the program may end next
             await clean_up(self._db, end, after=error, within_s=within_s)
             return
         try:
@@ -174,7 +205,7 @@ class AsyncJob(Generic[V]):
         count_key = self._keys.attempts(self._id)
         found = await tx.get_many((self._claim_key, count_key))
         has_claim = found.get(self._claim_key) == self._lease.terms.value
-        return found.get(count_key) == self._attempts and (has_claim or not needs_claim)
+        return found.get(count_key) == self._attempts and (has_claim or not (needs_claim or self._is_given_back))
 
     async def _remove(self, tx: AsyncTxn, *, needs_claim: bool) -> bool:
         if not await self._is_ours(tx, needs_claim=needs_claim):

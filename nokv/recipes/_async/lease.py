@@ -25,6 +25,7 @@ from nokv.client.limits import checked_seconds, checked_ttl
 from nokv.client.results import KV
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.region import printable
+from nokv.recipes._async.renewer import Renewer
 from nokv.recipes._async.retries import clean_up, log
 from nokv.recipes.async_helper import AsyncHelper
 from nokv.recipes.errors import LeaseLostError
@@ -126,6 +127,9 @@ class Predecessors:
 class AsyncLease:
     """A lease that this process has."""
 
+    ends_with: AsyncTxn | None = None
+    """A transaction whose commit makes the lease unnecessary."""
+
     def __init__(
         self, db: AsyncClient, terms: Terms, written: Written, *, auto_renew: bool = True, restores: bool = False
     ) -> None:
@@ -133,12 +137,12 @@ class AsyncLease:
 
         Args:
             auto_renew: renew it in the background.
-            restores: write the value again if it has expired.
+            restores: write the value again if it has expired. Other owners may use the same value, see `renewer`.
         """
         # Constant
         self._db = db
         self.terms = terms
-        self._restores = restores
+        self._renewer = Renewer(terms.key, written.ts) if restores else None
         self._now = db.expiry_clock().now
         self._helper = helper = AsyncHelper("nokv-lease")
         self._pid = os.getpid()
@@ -149,12 +153,14 @@ class AsyncLease:
         """The timestamp of the last write of the key. Infinite while a write may be in flight."""
         self._committing: list[AsyncTxn] = []
         """Transactions that have locked the key and begun to commit."""
-        self.ends_with: AsyncTxn | None = None
-        """A transaction whose commit makes the lease unnecessary."""
 
         if auto_renew:
             lease, pause_s = weakref.ref(self), written.since + terms.ttl / RENEWALS - self._now()
             helper.start(lambda: _keep(lease, terms, helper, pause_s))
+
+    def __del__(self) -> None:
+        if self._is_unnecessary():  # the renewal ends without a warning. A finalizer must not take the lock of `end`
+            self._helper.is_ending = True
 
     @property
     def is_held(self) -> bool:
@@ -183,13 +189,16 @@ class AsyncLease:
             NokvError: the request has failed.
         """
 
-        async def write(tx: AsyncTxn) -> bool:
+        async def write(tx: AsyncTxn) -> float | None:
+            """Returns the part of the TTL that has passed since the last write, or None if the lease is lost."""
             found = await tx.get(self.terms.key)
-            is_ours = found == self.terms.value or (found is None and self._restores)
+            is_ours = found == self.terms.value or (found is None and self._renewer is not None)
             if not is_ours or self._helper.is_ending:
-                return False
+                return None
+            if self._renewer is not None and (age := await self._renewer.foreign_age(tx)) is not None:
+                return age
             await self.terms.write(tx)
-            return True
+            return 0.0
 
         self._check_process()
         self._written_ts = math.inf  # from here on, `lock_in` adds no transaction to wait for
@@ -197,10 +206,10 @@ class AsyncLease:
         while any(tx.outcome == "open" for tx in self._committing.copy()) and self._helper.now() < until:
             if await self._helper.wait_for(lambda: self._helper.is_ending, COMMIT_POLL_S):
                 break
-        is_renewed, written = await run_repeatable(self._db, write)
-        if not is_renewed:
+        age, written = await run_repeatable(self._db, write)
+        if age is None:
             raise self._give_up()
-        self._since, self._written_ts = written
+        self._since, self._written_ts = written.since - age * self.terms.ttl, written.ts
 
     def _give_up(self) -> LeaseLostError:
         error = self.lost()
@@ -239,11 +248,17 @@ class AsyncLease:
         self._check_process()
         try:
             self.stop()
-            was_valid, _ = await run_repeatable(self._db, self.terms.remove)
+            was_valid, _ = await run_repeatable(self._db, self._remove)
         except BaseException as error:
-            await clean_up(self._db, self.terms.remove, after=error, within_s=self.terms.ttl)
+            await clean_up(self._db, self._remove, after=error, within_s=self.terms.ttl)
             raise
         return was_valid
+
+    async def _remove(self, tx: AsyncTxn) -> bool:
+        if self._renewer is not None and await self._renewer.is_foreign(tx):
+            await tx.lock(self.terms.key)  # a renewal that is still in flight fails
+            return False
+        return await self.terms.remove(tx)
 
     def _check_process(self) -> None:
         if self.is_inherited:

@@ -36,7 +36,7 @@ SUFFIX: Final = b"\0nokv:"
 PLAIN_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - 32
 """The further keys of a longer key end with its hash, so that they do not exceed the limit."""
 LOSS_POLL_S: Final = 0.5
-"""How often those who wait for the same object check whether its holder has lost the lock."""
+"""How often the next user of a shared object checks whether its holder has lost the lock. The other users sleep."""
 
 
 class _Keys:
@@ -145,6 +145,10 @@ class AsyncLock:
             holding = self._holding
             if holding is not None and not holding.lease.is_held:
                 self._replace(holding, turns)
+            if not turns.is_first_or_second(turn):
+                if not await retries.wait_for(lambda: turns.is_first_or_second(turn), retries.left_s):
+                    return False
+                continue
             if await retries.wait_for(lambda: turns.is_first(turn), min(LOSS_POLL_S, retries.left_s)):
                 return True
             if not retries.left_s:

@@ -16,12 +16,12 @@ from typing import Final, Generic, NamedTuple, Self, TypeVar
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.txn import AsyncTxn
 from nokv.client.errors import CodecError, TimeoutError, UsageError
-from nokv.client.limits import BytesLike, as_bytes, checked_seconds, checked_ttl
+from nokv.client.limits import VALUE_TTL_MS_MAX, BytesLike, as_bytes, checked_seconds
 from nokv.client.results import Change
 from nokv.client.spaces.codecs import Codec
 from nokv.client.watching.async_watch import AsyncWatch
 from nokv.proto.region import printable
-from nokv.recipes._async.job import AsyncJob, add_job, error_text, make_dead, remove_job
+from nokv.recipes._async.job import AsyncJob, add_job, error_text, give_back_job, make_dead, remove_job
 from nokv.recipes._async.lease import TTL_S, AsyncLease, Predecessors, Terms, checked_lease_ttl, seconds_until
 from nokv.recipes._async.line import Blocked, Waiter
 from nokv.recipes._async.retries import Retries, log
@@ -345,15 +345,8 @@ class _NextJob(Generic[V]):
 
     async def give_back(self, tx: AsyncTxn, tried: _Claimed[V] | _Undecodable) -> None:
         """The attempt does not count."""
-        if isinstance(tried, _Undecodable) or not await tried.claim.remove(tx):
-            return
-        key, count_key = self._keys.jobs + tried.job_id, self._keys.attempts(tried.job_id)
-        if tried.attempt > 1:
-            await tx.put(count_key, b"%d" % (tried.attempt - 1))
-        else:
-            await tx.delete(count_key)
-        if (raw := await tx.get(key)) is not None:
-            await tx.put(key, raw)  # wakes an idle worker
+        if isinstance(tried, _Claimed):
+            await give_back_job(tx, self._keys, tried.job_id, tried.claim, tried.attempt)
 
     async def is_free(self) -> bool:
         free, _ = await self._db.run(self._find, 1)
@@ -379,5 +372,6 @@ def _decode(codec: Codec[V], raw: bytes) -> V:
 def _checked_delay(name: str, seconds: float) -> float:
     if not checked_seconds(name, seconds) >= 0:
         raise UsageError(f"{name} must be 0 or more seconds, not {seconds!r}")
-    checked_ttl(seconds or None)
+    if seconds * 1000 > VALUE_TTL_MS_MAX:
+        raise UsageError(f"{name} must be at most {VALUE_TTL_MS_MAX // 1000} seconds (34 years), not {seconds!r}")
     return seconds

@@ -26,6 +26,7 @@ class AsyncRegistration(Generic[K, V]):
 
     - The entry is renewed in the background. After an outage or a pause it is written again.
     - If another program registers the same key with another value, the other value wins, and this registration ends.
+    - If it registers the same value, it takes over the entry, which then stays when this registration is closed.
     - Keep a reference to the object. The entry of a dropped object expires.
     """
 
@@ -75,7 +76,7 @@ class AsyncRegistration(Generic[K, V]):
             self._starting_pid = 0
 
     async def close(self) -> None:
-        """Remove the entry. Closing twice has no effect.
+        """Remove the entry, unless another registration has taken it over. Closing twice has no effect.
 
         Raises:
             NokvError: the cluster does not answer. The entry expires.

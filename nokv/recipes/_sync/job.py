@@ -4,6 +4,7 @@
 """A job that a worker has claimed, and the writes that move a job. `queue_layout` describes the keys."""
 
 import os
+from asyncio import CancelledError
 from contextlib import suppress
 from types import TracebackType
 from typing import Final, Generic, Self, TypeVar
@@ -12,13 +13,15 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.txn import Txn
 from nokv.client.errors import NokvError
 from nokv.proto.region import printable
-from nokv.recipes._sync.lease import TTL_S, Lease
+from nokv.recipes._sync.lease import TTL_S, Lease, Terms
 from nokv.recipes._sync.retries import Retries, clean_up, log
 from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at
 
 ERROR_CHARACTERS_MAX: Final = 1000
 """Of the error that is stored with a dead job."""
 DEFAULT_POLICY: Final = RetryPolicy(TTL_S)
+SHUTDOWNS: Final = (KeyboardInterrupt, SystemExit, CancelledError)
+"""Exceptions that stop a worker and say nothing about its job."""
 
 V = TypeVar("V")
 
@@ -45,6 +48,26 @@ def make_dead(tx: Txn, keys: QueueKeys, job_id: bytes, value: bytes, attempts: i
     tx.put(keys.dead_reasons + job_id, b"%d %s" % (attempts, text))
 
 
+def give_back_job(tx: Txn, keys: QueueKeys, job_id: bytes, claim: Terms, attempt: int) -> None:
+    """Undo a claim, so that the job is free at once and the attempt does not count.
+
+    This needs the claim: without it, the count may belong to the next worker, whose attempt has the same number.
+    """
+    if not claim.remove(tx) or (value := tx.get(keys.jobs + job_id)) is None:
+        return
+    if attempt > 1:
+        tx.put(keys.attempts(job_id), b"%d" % (attempt - 1))
+    else:
+        tx.delete(keys.attempts(job_id))
+    tx.put(keys.jobs + job_id, value)  # wakes an idle worker
+
+
+def _is_shutdown(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_shutdown, error.exceptions))
+    return isinstance(error, SHUTDOWNS)
+
+
 def error_text(error: BaseException) -> str:
     """The class and the message of an error."""
     with suppress(Exception):  # `__str__` is code of the program
@@ -57,6 +80,7 @@ class Job(Generic[V]):
     for the end of an outage.
 
     If the block raises, the job moves to the end of the queue and is tried again after a pause, or becomes a dead job.
+    After KeyboardInterrupt, SystemExit or a cancellation, the job is free at once and the attempt does not count.
     """
 
     def __init__(
@@ -91,6 +115,7 @@ class Job(Generic[V]):
         self._is_finished = False
         self._may_be_finished = False
         """Whether this object has sent a commit that removes the job."""
+        self._is_given_back = False
         self._entered_pid = 0
 
     @property
@@ -128,7 +153,10 @@ class Job(Generic[V]):
             return
         self._lease.stop()
         finishing = self._lease.ends_with
-        if error is not None:
+        if error is not None and _is_shutdown(error):
+            self._is_given_back = True
+            clean_up(self._db, self._give_back, after=error, within_s=self._lease.terms.ttl)
+        elif error is not None:
             self._end_unfinished(error_text(error), error)
         elif finishing is None:
             self._finish_block()
@@ -152,6 +180,9 @@ class Job(Generic[V]):
                 raise self._lease.lost()
             log.warning("%s, so the job may be done twice", self._lease.lost())
 
+    def _give_back(self, tx: Txn) -> None:
+        give_back_job(tx, self._keys, self._id, self._lease.terms, int(self._attempts))
+
     def _end_unfinished(self, reason: str, error: BaseException | None) -> None:
         """Remove the claim. Unless a transaction has finished the job, retry it later or make it a dead job."""
 
@@ -162,7 +193,7 @@ class Job(Generic[V]):
                 self._move(tx, reason)
 
         within_s = self._lease.terms.ttl
-        if error is not None and not isinstance(error, Exception):  # a cancelled worker does not wait for an outage
+        if error is not None and not isinstance(error, Exception):  # the program may end next
             clean_up(self._db, end, after=error, within_s=within_s)
             return
         try:
@@ -177,7 +208,7 @@ class Job(Generic[V]):
         count_key = self._keys.attempts(self._id)
         found = tx.get_many((self._claim_key, count_key))
         has_claim = found.get(self._claim_key) == self._lease.terms.value
-        return found.get(count_key) == self._attempts and (has_claim or not needs_claim)
+        return found.get(count_key) == self._attempts and (has_claim or not (needs_claim or self._is_given_back))
 
     def _remove(self, tx: Txn, *, needs_claim: bool) -> bool:
         if not self._is_ours(tx, needs_claim=needs_claim):

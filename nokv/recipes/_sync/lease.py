@@ -28,6 +28,7 @@ from nokv.client.limits import checked_seconds, checked_ttl
 from nokv.client.results import KV
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.region import printable
+from nokv.recipes._sync.renewer import Renewer
 from nokv.recipes._sync.retries import clean_up, log
 from nokv.recipes.blocking_helper import BlockingHelper
 from nokv.recipes.errors import LeaseLostError
@@ -129,6 +130,9 @@ class Predecessors:
 class Lease:
     """A lease that this process has."""
 
+    ends_with: Txn | None = None
+    """A transaction whose commit makes the lease unnecessary."""
+
     def __init__(
         self, db: Client, terms: Terms, written: Written, *, auto_renew: bool = True, restores: bool = False
     ) -> None:
@@ -136,12 +140,12 @@ class Lease:
 
         Args:
             auto_renew: renew it in the background.
-            restores: write the value again if it has expired.
+            restores: write the value again if it has expired. Other owners may use the same value, see `renewer`.
         """
         # Constant
         self._db = db
         self.terms = terms
-        self._restores = restores
+        self._renewer = Renewer(terms.key, written.ts) if restores else None
         self._now = db.expiry_clock().now
         self._helper = helper = BlockingHelper("nokv-lease")
         self._pid = os.getpid()
@@ -152,12 +156,14 @@ class Lease:
         """The timestamp of the last write of the key. Infinite while a write may be in flight."""
         self._committing: list[Txn] = []
         """Transactions that have locked the key and begun to commit."""
-        self.ends_with: Txn | None = None
-        """A transaction whose commit makes the lease unnecessary."""
 
         if auto_renew:
             lease, pause_s = weakref.ref(self), written.since + terms.ttl / RENEWALS - self._now()
             helper.start(lambda: _keep(lease, terms, helper, pause_s))
+
+    def __del__(self) -> None:
+        if self._is_unnecessary():  # the renewal ends without a warning. A finalizer must not take the lock of `end`
+            self._helper.is_ending = True
 
     @property
     def is_held(self) -> bool:
@@ -186,13 +192,16 @@ class Lease:
             NokvError: the request has failed.
         """
 
-        def write(tx: Txn) -> bool:
+        def write(tx: Txn) -> float | None:
+            """Returns the part of the TTL that has passed since the last write, or None if the lease is lost."""
             found = tx.get(self.terms.key)
-            is_ours = found == self.terms.value or (found is None and self._restores)
+            is_ours = found == self.terms.value or (found is None and self._renewer is not None)
             if not is_ours or self._helper.is_ending:
-                return False
+                return None
+            if self._renewer is not None and (age := self._renewer.foreign_age(tx)) is not None:
+                return age
             self.terms.write(tx)
-            return True
+            return 0.0
 
         self._check_process()
         self._written_ts = math.inf  # from here on, `lock_in` adds no transaction to wait for
@@ -200,10 +209,10 @@ class Lease:
         while any(tx.outcome == "open" for tx in self._committing.copy()) and self._helper.now() < until:
             if self._helper.wait_for(lambda: self._helper.is_ending, COMMIT_POLL_S):
                 break
-        is_renewed, written = run_repeatable(self._db, write)
-        if not is_renewed:
+        age, written = run_repeatable(self._db, write)
+        if age is None:
             raise self._give_up()
-        self._since, self._written_ts = written
+        self._since, self._written_ts = written.since - age * self.terms.ttl, written.ts
 
     def _give_up(self) -> LeaseLostError:
         error = self.lost()
@@ -242,11 +251,17 @@ class Lease:
         self._check_process()
         try:
             self.stop()
-            was_valid, _ = run_repeatable(self._db, self.terms.remove)
+            was_valid, _ = run_repeatable(self._db, self._remove)
         except BaseException as error:
-            clean_up(self._db, self.terms.remove, after=error, within_s=self.terms.ttl)
+            clean_up(self._db, self._remove, after=error, within_s=self.terms.ttl)
             raise
         return was_valid
+
+    def _remove(self, tx: Txn) -> bool:
+        if self._renewer is not None and self._renewer.is_foreign(tx):
+            tx.lock(self.terms.key)  # a renewal that is still in flight fails
+            return False
+        return self.terms.remove(tx)
 
     def _check_process(self) -> None:
         if self.is_inherited:

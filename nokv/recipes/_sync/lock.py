@@ -39,7 +39,7 @@ SUFFIX: Final = b"\0nokv:"
 PLAIN_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - 32
 """The further keys of a longer key end with its hash, so that they do not exceed the limit."""
 LOSS_POLL_S: Final = 0.5
-"""How often those who wait for the same object check whether its holder has lost the lock."""
+"""How often the next user of a shared object checks whether its holder has lost the lock. The other users sleep."""
 
 
 class _Keys:
@@ -148,6 +148,10 @@ class Lock:
             holding = self._holding
             if holding is not None and not holding.lease.is_held:
                 self._replace(holding, turns)
+            if not turns.is_first_or_second(turn):
+                if not retries.wait_for(lambda: turns.is_first_or_second(turn), retries.left_s):
+                    return False
+                continue
             if retries.wait_for(lambda: turns.is_first(turn), min(LOSS_POLL_S, retries.left_s)):
                 return True
             if not retries.left_s:

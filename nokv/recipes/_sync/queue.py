@@ -19,12 +19,12 @@ from typing import Final, Generic, NamedTuple, Self, TypeVar
 from nokv.client._sync.client import Client
 from nokv.client._sync.txn import Txn
 from nokv.client.errors import CodecError, TimeoutError, UsageError
-from nokv.client.limits import BytesLike, as_bytes, checked_seconds, checked_ttl
+from nokv.client.limits import VALUE_TTL_MS_MAX, BytesLike, as_bytes, checked_seconds
 from nokv.client.results import Change
 from nokv.client.spaces.codecs import Codec
 from nokv.client.watching.blocking_watch import Watch
 from nokv.proto.region import printable
-from nokv.recipes._sync.job import Job, add_job, error_text, make_dead, remove_job
+from nokv.recipes._sync.job import Job, add_job, error_text, give_back_job, make_dead, remove_job
 from nokv.recipes._sync.lease import TTL_S, Lease, Predecessors, Terms, checked_lease_ttl, seconds_until
 from nokv.recipes._sync.line import Blocked, Waiter
 from nokv.recipes._sync.retries import Retries, log
@@ -348,15 +348,8 @@ class _NextJob(Generic[V]):
 
     def give_back(self, tx: Txn, tried: _Claimed[V] | _Undecodable) -> None:
         """The attempt does not count."""
-        if isinstance(tried, _Undecodable) or not tried.claim.remove(tx):
-            return
-        key, count_key = self._keys.jobs + tried.job_id, self._keys.attempts(tried.job_id)
-        if tried.attempt > 1:
-            tx.put(count_key, b"%d" % (tried.attempt - 1))
-        else:
-            tx.delete(count_key)
-        if (raw := tx.get(key)) is not None:
-            tx.put(key, raw)  # wakes an idle worker
+        if isinstance(tried, _Claimed):
+            give_back_job(tx, self._keys, tried.job_id, tried.claim, tried.attempt)
 
     def is_free(self) -> bool:
         free, _ = self._db.run(self._find, 1)
@@ -382,5 +375,6 @@ def _decode(codec: Codec[V], raw: bytes) -> V:
 def _checked_delay(name: str, seconds: float) -> float:
     if not checked_seconds(name, seconds) >= 0:
         raise UsageError(f"{name} must be 0 or more seconds, not {seconds!r}")
-    checked_ttl(seconds or None)
+    if seconds * 1000 > VALUE_TTL_MS_MAX:
+        raise UsageError(f"{name} must be at most {VALUE_TTL_MS_MAX // 1000} seconds (34 years), not {seconds!r}")
     return seconds

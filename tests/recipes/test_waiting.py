@@ -358,3 +358,16 @@ async def test_tasks_that_share_a_lock_wake_a_constant_number_of_times(monkeypat
     async with ClusterLikeClient(Store()) as db:
         lock = AsyncLock(db, KEY)
         assert await waits_per_turn(100) < 1.5 * await waits_per_turn(10)
+
+
+@virtual
+async def test_workers_that_share_a_client_do_not_conflict_with_each_other() -> None:
+    store = Store()
+    async with ClusterLikeClient(store) as db:
+        queue = AsyncQueue(db, b"queue:", nokv.Int())
+        for number in range(30):
+            await queue.put(number)
+        store.requests.clear()
+        jobs = await asyncio.gather(*(queue.get() for _ in range(30)))
+        assert [job.value for job in jobs] == list(range(30))
+        assert store.requests[Kind.KV_ONE_PHASE] == 30

@@ -98,6 +98,7 @@ class Waiter(Generic[T]):
         self._retries = retries
         self._now = retries.helper.now
         self._local = line_of(db, prefix)
+        self._arrivals = line_of(db, prefix + b"arrivals")
 
         # Volatile
         self._ticket: Place | None = None
@@ -134,7 +135,7 @@ class Waiter(Generic[T]):
                     self._leave_local()
                 elif self._ticket is not None and not self._is_first(self._ticket):
                     continue
-                found, written = run_timed(self._db, partial(self._try, is_last=is_last))
+                found, written = self._try_in_order(is_last=is_last)
                 if not isinstance(found, Blocked):
                     return found, written
                 if found.retry_s <= 0:
@@ -145,6 +146,17 @@ class Waiter(Generic[T]):
             if not found.is_soon:
                 return None
             self._retries.wait_for(lambda: False, found.retry_s)
+
+    def _try_in_order(self, *, is_last: bool) -> tuple[T | Blocked, Written]:
+        """Calls of one client that have no ticket try one at a time, because they would all take the same thing."""
+        place = Place(b"", self._retries.helper.notify)
+        try:
+            if self._ticket is None and not is_last:
+                self._arrivals.add(place)
+                self._retries.wait_for(lambda: self._arrivals.is_first(place), self._retries.left_s)
+            return run_timed(self._db, partial(self._try, is_last=is_last))
+        finally:
+            self._arrivals.remove(place)
 
     def _try(self, tx: Txn, *, is_last: bool) -> T | Blocked:
         self._resource.tried = None  # an earlier attempt of this transaction has written nothing

@@ -78,9 +78,18 @@ def snapshot_ts(at: Ts | datetime, *, origin: Ts, now: Ts) -> Ts:
     if ts > now:
         # A read in the future would push later commits above its timestamp and hide them until that time.
         raise UsageError(_in_future(ts, now))
+    refuse_before_origin(ts, origin)
+    return ts
+
+
+def refuse_before_origin(ts: Ts, origin: Ts) -> None:
+    """Refuse to read at a timestamp at which the cluster did not exist.
+
+    Raises:
+        SnapshotTooOldError.
+    """
     if ts < origin - 1:
         raise SnapshotTooOldError(_before_origin(ts, origin), ts=ts, safepoint=origin)
-    return ts
 
 
 def watch_position(since: Ts | datetime, *, origin: Ts, now: Ts) -> Ts:

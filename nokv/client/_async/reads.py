@@ -4,6 +4,7 @@
 - Single keys are read at LATEST, which needs no timestamp unless the value has a TTL, the key is locked, or `fences`
   needs one.
 - Whether a value has expired is decided by a timestamp that is issued after the call began, never by a clock.
+- A cluster that was founded again is empty at the timestamps of its predecessor. Such a read raises an error.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -24,6 +25,7 @@ from nokv.client.fences import Fences
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
+from nokv.client.timestamps import refuse_before_origin
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
@@ -69,6 +71,7 @@ class Reads:
         self._oracle = oracle
         self._resolver = resolver
         self._coalescer = AsyncCoalescer(net, cache, self._read_batch, self._read_one, writes=False)
+        self._checked_handshakes = 0
         self.fences = Fences()
 
     async def get_newest(
@@ -101,7 +104,10 @@ class Reads:
             NokvError: see RequestSender.call.
         """
         assert ts != LATEST
-        return (await self.read_version(ctx, key, ts)).value
+        value = (await self.read_version(ctx, key, ts)).value
+        if value is None:
+            await self._check_history(ctx, ts)
+        return value
 
     async def read_version(
         self, ctx: CallContext, key: bytes, ts: Ts = LATEST, mode: ReadMode = ReadMode.LEASE, staleness_ms: int = 0
@@ -166,6 +172,8 @@ class Reads:
                     size = min(size, len(group) // 2)  # the values did not fit into one reply
             if missing and delay_s:
                 await self._sender.pause(ctx, delay_s)
+        if None in found.values():
+            await self._check_history(ctx, ts)
         return {key: value for key in keys if (value := found[key]) is not None}
 
     async def get_all(
@@ -179,7 +187,7 @@ class Reads:
         found: dict[bytes, bytes] = {}
         for at in range(0, max(1, len(keys)), CALL_KEYS):
             with begin("get_many") as ctx:
-                ts = ts or await self._oracle.get_timestamp(ctx)
+                ts = ts or await self._timestamp_and_origin(ctx)
                 found.update(await self.get_many(ctx, keys[at : at + CALL_KEYS], ts))
         return found
 
@@ -203,8 +211,30 @@ class Reads:
         reply = await self._sender.call(
             ctx, Kind.KV_SCAN, locate, at, build, _decode_scan, resolve_lock=self._resolver.resolve_one
         )
+        if not reply.pairs:
+            await self._check_history(ctx, ts)
         cursor.advance(requested, reply)
         return reply
+
+    async def _check_history(self, ctx: CallContext, ts: Ts) -> None:
+        """Check that a read which has found nothing was answered by the cluster that issued `ts`.
+
+        Only a new connection can lead to another cluster, so the oracle is asked at most once for each connection.
+
+        Raises:
+            SnapshotTooOldError: the cluster was founded after `ts`.
+            NokvError: the oracle does not answer.
+        """
+        if self._session.handshakes != self._checked_handshakes:
+            await self._timestamp_and_origin(ctx)
+        refuse_before_origin(ts, self._oracle.origin)
+
+    async def _timestamp_and_origin(self, ctx: CallContext) -> Ts:
+        """A new timestamp. Its reply also names the origin that holds for all connections so far."""
+        handshakes = self._session.handshakes
+        ts = await self._oracle.get_timestamp(ctx)
+        self._checked_handshakes = handshakes
+        return ts
 
     async def _ask_regions(
         self, ctx: CallContext, keys: Sequence[bytes], ts: Ts, *, size: int

@@ -7,6 +7,7 @@
 - Single keys are read at LATEST, which needs no timestamp unless the value has a TTL, the key is locked, or `fences`
   needs one.
 - Whether a value has expired is decided by a timestamp that is issued after the call began, never by a clock.
+- A cluster that was founded again is empty at the timestamps of its predecessor. Such a read raises an error.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -27,6 +28,7 @@ from nokv.client.fences import Fences
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.region_cache import SharedRegionCache
 from nokv.client.routing.retry import OnRefusal
+from nokv.client.timestamps import refuse_before_origin
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
@@ -72,6 +74,7 @@ class Reads:
         self._oracle = oracle
         self._resolver = resolver
         self._coalescer = BlockingCoalescer(net, cache, self._read_batch, self._read_one, writes=False)
+        self._checked_handshakes = 0
         self.fences = Fences()
 
     def get_newest(
@@ -104,7 +107,10 @@ class Reads:
             NokvError: see RequestSender.call.
         """
         assert ts != LATEST
-        return (self.read_version(ctx, key, ts)).value
+        value = (self.read_version(ctx, key, ts)).value
+        if value is None:
+            self._check_history(ctx, ts)
+        return value
 
     def read_version(
         self, ctx: CallContext, key: bytes, ts: Ts = LATEST, mode: ReadMode = ReadMode.LEASE, staleness_ms: int = 0
@@ -169,6 +175,8 @@ class Reads:
                     size = min(size, len(group) // 2)  # the values did not fit into one reply
             if missing and delay_s:
                 self._sender.pause(ctx, delay_s)
+        if None in found.values():
+            self._check_history(ctx, ts)
         return {key: value for key in keys if (value := found[key]) is not None}
 
     def get_all(
@@ -182,7 +190,7 @@ class Reads:
         found: dict[bytes, bytes] = {}
         for at in range(0, max(1, len(keys)), CALL_KEYS):
             with begin("get_many") as ctx:
-                ts = ts or self._oracle.get_timestamp(ctx)
+                ts = ts or self._timestamp_and_origin(ctx)
                 found.update(self.get_many(ctx, keys[at : at + CALL_KEYS], ts))
         return found
 
@@ -206,8 +214,30 @@ class Reads:
         reply = self._sender.call(
             ctx, Kind.KV_SCAN, locate, at, build, _decode_scan, resolve_lock=self._resolver.resolve_one
         )
+        if not reply.pairs:
+            self._check_history(ctx, ts)
         cursor.advance(requested, reply)
         return reply
+
+    def _check_history(self, ctx: CallContext, ts: Ts) -> None:
+        """Check that a read which has found nothing was answered by the cluster that issued `ts`.
+
+        Only a new connection can lead to another cluster, so the oracle is asked at most once for each connection.
+
+        Raises:
+            SnapshotTooOldError: the cluster was founded after `ts`.
+            NokvError: the oracle does not answer.
+        """
+        if self._session.handshakes != self._checked_handshakes:
+            self._timestamp_and_origin(ctx)
+        refuse_before_origin(ts, self._oracle.origin)
+
+    def _timestamp_and_origin(self, ctx: CallContext) -> Ts:
+        """A new timestamp. Its reply also names the origin that holds for all connections so far."""
+        handshakes = self._session.handshakes
+        ts = self._oracle.get_timestamp(ctx)
+        self._checked_handshakes = handshakes
+        return ts
 
     def _ask_regions(
         self, ctx: CallContext, keys: Sequence[bytes], ts: Ts, *, size: int

@@ -78,6 +78,8 @@ class Session:
         self.limits = Limits()
         self.knows_limits = False
         """Whether a node has sent `limits`. Until then they are the defaults."""
+        self.handshakes = 0
+        """Connections that nodes have accepted. Each new one may lead to a cluster that was founded again."""
 
     def hello(self) -> bytes:
         """The body of the Hello."""
@@ -94,6 +96,7 @@ class Session:
         self.cluster_id = reply.cluster_id
         self.limits = Limits.from_hello(reply.limits)
         self.knows_limits = True
+        self.handshakes += 1
         return None
 
 

@@ -44,6 +44,11 @@ class RebuiltStore(MemoryStore):
     """A cluster that can be lost and founded again at the same address, with the same id."""
 
     successor: MemoryStore | None = None
+    breaks_connection = False
+    """Whether the next message finds its connection lost."""
 
     def receive(self, message: bytes) -> bytes:
+        if self.breaks_connection:
+            self.breaks_connection = False
+            raise ConnectionResetError("the cluster was lost")
         return super().receive(message) if self.successor is None else self.successor.receive(message)

@@ -1,5 +1,6 @@
 """`at` and `since` take timestamps of the store's own history and datetimes. Other values raise an error."""
 
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -84,3 +85,44 @@ def test_an_open_watch_fails_after_the_cluster_was_founded_again_even_if_its_pos
             with pytest.raises(nokv.HistoryChangedError, match="founded again"):
                 next(old)
             assert next(new).value == b"1"
+
+
+def rebuild(store: RebuiltStore, *, at: float) -> None:
+    store.successor, store.breaks_connection = MemoryStore(clock=ManualClock(at)), True
+
+
+@pytest.mark.parametrize(
+    "read",
+    [lambda view: view.get(b"k"), lambda view: view.get_many([b"k"]), lambda view: list(view.scan())],
+    ids=["get", "get_many", "scan"],
+)
+@pytest.mark.parametrize("kind", ["snapshot", "begin"])
+def test_an_open_snapshot_or_transaction_fails_after_the_cluster_was_founded_again(
+    kind: str, read: Callable[[nokv.Snapshot | nokv.Txn], object]
+) -> None:
+    store = RebuiltStore(clock=ManualClock(1e9))
+    with MemoryClient(store) as db:
+        db.put(b"k", b"1")
+        with pytest.raises(nokv.SnapshotTooOldError, match="older than this cluster"), getattr(db, kind)() as view:
+            assert view.get(b"missing") is None
+            rebuild(store, at=1e9 + 60)
+            read(view)
+        assert db.get_many([b"k"]) == {}
+
+
+def test_a_scan_fails_instead_of_ending_early_after_the_cluster_was_founded_again() -> None:
+    store = RebuiltStore(clock=ManualClock(1e9))
+    with MemoryClient(store) as db:
+        db.put_many({b"a": b"1", b"b": b"2"})
+        pairs = db.scan(page=1)
+        assert next(pairs).key == b"a"
+        rebuild(store, at=1e9 + 60)
+        with pytest.raises(nokv.SnapshotTooOldError, match="older than this cluster"):
+            next(pairs)
+
+
+def test_a_snapshot_without_a_block_refuses_a_timestamp_from_before_the_cluster() -> None:
+    with MemoryClient(clock=ManualClock(1e9)) as lost:
+        ts = lost.now()
+    with MemoryClient(clock=ManualClock(1e9 + 60)) as db, pytest.raises(nokv.SnapshotTooOldError):
+        db.snapshot(at=ts).get(b"k")

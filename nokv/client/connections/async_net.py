@@ -534,6 +534,8 @@ class _Node:
             self._net.flush_soon()
             return
         _log.info("no connection to a node: %s", self.link.refusal)
+        if warning := self.link.take_warning():
+            _log.warning("%s", warning)
         pause_s = BACKOFF_S_MAX if self.link.state is LinkState.REFUSED else self.backoff.next()
         self.retry_at = self._net.now() + pause_s
         if self.connection is not None:

@@ -489,6 +489,8 @@ class SocketConnections(Forkable):
     def _disconnected(self, node: _Node) -> None:
         """Close the sockets of a link that has ended, and pause before the next connection."""
         _log.info("no connection to a node: %s", node.link.refusal)
+        if warning := node.link.take_warning():
+            _log.warning("%s", warning)
         pause_s = BACKOFF_S_MAX if node.link.state is LinkState.REFUSED else node.backoff.next()
         node.retry_at = time.monotonic() + pause_s
         node.unsent.clear()

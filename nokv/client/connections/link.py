@@ -80,6 +80,7 @@ class Session:
         """Whether a node has sent `limits`. Until then they are the defaults."""
         self.handshakes = 0
         """Connections that nodes have accepted. Each new one may lead to a cluster that was founded again."""
+        self._foreign_addresses: set[str] = set()
 
     def hello(self) -> bytes:
         """The body of the Hello."""
@@ -98,6 +99,12 @@ class Session:
         self.knows_limits = True
         self.handshakes += 1
         return None
+
+    def note_foreign(self, address: str) -> bool:
+        """Note that a node belongs to another cluster. Returns whether that is new to a client that was connected."""
+        is_new = self.handshakes > 0 and address not in self._foreign_addresses
+        self._foreign_addresses.add(address)
+        return is_new
 
 
 class LinkState(Enum):
@@ -257,6 +264,13 @@ class Link:
     def refuse(self, refusal: NokvError) -> None:
         """The node does not match, and a new connection would not change that."""
         self._end(LinkState.REFUSED, refusal)
+
+    def take_warning(self) -> str | None:
+        """The warning for a node of another cluster, once for each address. Watches would wait silently otherwise."""
+        refusal = self.refusal
+        if refusal is None or refusal.code != "cluster_mismatch" or not self._session.note_foreign(self.address):
+            return None
+        return f"{self.address}: {refusal}; if the cluster was replaced, create a new client or restart the program"
 
     def _end(self, state: LinkState, refusal: NokvError) -> None:
         if not self.usable():

@@ -16,8 +16,10 @@ import zmq
 
 import nokv
 from nokv.client._sync import scan as sync_scan
+from nokv.client.connections.link import Link, Session
+from nokv.client.errors import error_of
 from nokv.proto.control import HelloReply
-from nokv.proto.errors import ProtocolMismatch, ServerIsBusy, encode_error
+from nokv.proto.errors import ClusterMismatch, ProtocolMismatch, ServerIsBusy, encode_error
 from nokv.proto.frame import HEADER, MAGIC, VERSION, Kind, encode, encode_body
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.router.curve import make_key_file
@@ -158,6 +160,18 @@ def test_a_node_refuses_a_client_of_another_cluster(kind: str, nodes: FakeNodes)
     db = AnyClient(kind, nodes.url + "&cluster_id=5")
     timed(db, nokv.ProtocolError, "belongs to cluster 77, not to 5")
     db.end()
+
+
+def test_a_connected_client_warns_once_about_a_node_of_another_cluster() -> None:
+    session = Session()
+    session.accept(HelloReply(VERSION, ClusterId(5), StoreId(1), "test", FakeCluster().limits))
+    warnings = []
+    for _ in range(2):
+        link = Link("node:6658", session, hello_id=1, handshake_due=0)
+        link.refuse(error_of(ClusterMismatch(ClusterId(77), ClusterId(5))))
+        warnings.append(link.take_warning())
+    assert "node:6658: the node belongs to cluster 77, not to 5" in str(warnings[0])
+    assert warnings[1] is None
 
 
 def test_an_address_that_cannot_be_resolved_is_a_connect_error(kind: str) -> None:

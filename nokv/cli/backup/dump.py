@@ -91,7 +91,7 @@ async def _index(db: "nokv.AsyncClient", folder: Folder, parents: list[tuple[Fol
     index = folder.read_index()
     if index is None:
         folder.path.mkdir(parents=True, exist_ok=True)
-        if any(folder.path.iterdir()):
+        if any(entry != folder.new_index_path for entry in folder.path.iterdir()):
             raise BackupRefusedError(f"{folder.path} is not empty and holds no backup: choose an empty folder")
         regions = [route.region for route in await db.cluster.regions()]
         now = await cluster_time(db)

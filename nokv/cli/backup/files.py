@@ -29,6 +29,11 @@ class Folder:
         """The path of the index."""
         return self.path / BOOK_NAME
 
+    @property
+    def new_index_path(self) -> Path:
+        """The path of an index while it is written. An interrupted backup may leave this file."""
+        return self.index_path.with_suffix(".new")
+
     def read_index(self) -> BackupIndex | None:
         """Read the index; None if there is none.
 
@@ -58,7 +63,7 @@ class Folder:
 
     def write_index(self, index: BackupIndex) -> None:
         """Replace the index durably. Raises OSError."""
-        fresh = self.index_path.with_suffix(".new")
+        fresh = self.new_index_path
         with open(fresh, "wb") as file:
             file.write(encode(index))
             file.flush()

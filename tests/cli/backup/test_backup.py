@@ -130,6 +130,15 @@ def test_an_interrupted_backup_continues_at_the_same_timestamp(source: LocalClus
     assert state(chain(Folder(folder))) == content_at(source.url, cut.ts)
 
 
+def test_a_backup_interrupted_while_it_wrote_its_first_index_can_be_repeated(
+    source: LocalCluster, tmp_path: Path
+) -> None:
+    Folder(tmp_path).new_index_path.write_text("{")
+    done = command("backup", str(tmp_path), "--url", source.url)
+    assert done.returncode == 0, done.stderr
+    assert Folder(tmp_path).need_index().complete
+
+
 def test_impossible_backups_and_restores_are_refused_with_the_reason(source: LocalCluster, tmp_path: Path) -> None:
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "letter").write_text("mine")

@@ -36,12 +36,13 @@ if TYPE_CHECKING:
     from nokv.client.errors import CommitUnknownError as CommitUnknownError
     from nokv.client.errors import ConflictError as ConflictError
     from nokv.client.errors import ConnectError as ConnectError
-    from nokv.client.errors import FuturePositionError as FuturePositionError
     from nokv.client.errors import HistoryChangedError as HistoryChangedError
+    from nokv.client.errors import InvalidPositionError as InvalidPositionError
     from nokv.client.errors import LimitError as LimitError
     from nokv.client.errors import LockedError as LockedError
     from nokv.client.errors import MembershipError as MembershipError
     from nokv.client.errors import NokvError as NokvError
+    from nokv.client.errors import NotATimestampError as NotATimestampError
     from nokv.client.errors import ProtocolError as ProtocolError
     from nokv.client.errors import ServerError as ServerError
     from nokv.client.errors import SnapshotTooOldError as SnapshotTooOldError
@@ -116,12 +117,13 @@ _HOMES: Final = {
         "CommitUnknownError",
         "ConflictError",
         "ConnectError",
-        "FuturePositionError",
+        "InvalidPositionError",
         "HistoryChangedError",
         "LimitError",
         "LockedError",
         "MembershipError",
         "NokvError",
+        "NotATimestampError",
         "ProtocolError",
         "ServerError",
         "SnapshotTooOldError",

@@ -342,6 +342,12 @@ class SnapshotTooOldError(NokvError):
         self.safepoint = safepoint
 
 
+class NotATimestampError(SnapshotTooOldError, UsageError):
+    """The number is too small for a timestamp of the store. It may be a Unix time."""
+
+    default_code = "snapshot_too_old"
+
+
 class WatchCompactedError(NokvError):
     """Garbage collection has removed changes that a watch has not read yet, because the watch fell behind by
     `gc.lifetime_ms` (10 minutes) or starts too far in the past.
@@ -368,10 +374,10 @@ class HistoryChangedError(WatchCompactedError):
     default_code = "history_changed"
 
 
-class FuturePositionError(HistoryChangedError, UsageError):
-    """The position of a watch is in the future: it is from another history, or it is no timestamp."""
+class InvalidPositionError(HistoryChangedError, UsageError):
+    """The position of a watch is in the future or too small: it is from another history, or it is no timestamp."""
 
-    default_code = "future_position"
+    default_code = "invalid_position"
 
 
 class AlreadyExistsError(NokvError):

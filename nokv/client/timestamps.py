@@ -8,7 +8,13 @@ new origin, even with the same id. The origin is 0 if the nodes do not know it (
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from nokv.client.errors import FuturePositionError, HistoryChangedError, SnapshotTooOldError, UsageError
+from nokv.client.errors import (
+    HistoryChangedError,
+    InvalidPositionError,
+    NotATimestampError,
+    SnapshotTooOldError,
+    UsageError,
+)
 from nokv.proto.ids import LATEST, TS_STEP, Ts, physical_ms, ts_of
 
 BEGINNING: Final = 1
@@ -57,10 +63,15 @@ def refuse_unix_time(ts: Ts, *, origin: Ts, now: Ts) -> None:
     """Refuse a number that is too small for a timestamp. Only the clock of a test may show the year 1970.
 
     Raises:
-        UsageError.
+        NotATimestampError.
     """
-    if ts < _UNIX_TIMES_END <= now and not 0 < origin <= ts:
-        raise UsageError(f"{ts} is not a timestamp of the store, but may be a Unix time: {_REMEDY}")
+    if fault := _unix_time_fault(ts, origin, now):
+        raise NotATimestampError(fault, ts=ts, safepoint=origin or _UNIX_TIMES_END)
+
+
+def _unix_time_fault(ts: Ts, origin: Ts, now: Ts) -> str:
+    is_too_small = ts < _UNIX_TIMES_END <= now and not 0 < origin <= ts
+    return f"{ts} is not a timestamp of the store, but may be a Unix time: {_REMEDY}" if is_too_small else ""
 
 
 def snapshot_ts(at: Ts | datetime, *, origin: Ts, now: Ts) -> Ts:
@@ -104,7 +115,8 @@ def watch_position(since: Ts | datetime, *, origin: Ts, now: Ts) -> Ts:
         return max(first, _ts_at(since, now))
     if since in (BEGINNING, first):
         return first
-    refuse_unix_time(since, origin=origin, now=now)
+    if fault := _unix_time_fault(since, origin, now):
+        raise InvalidPositionError(fault, position=since, earliest=now)
     check_position(since, origin, origin=origin, now=now)
     return since
 
@@ -122,7 +134,7 @@ def check_position(position: Ts, its_origin: Ts, *, origin: Ts, now: Ts) -> None
     if position < origin - 1:
         raise HistoryChangedError(f"{_before_origin(position, origin)}: {remedy}", position=position, earliest=now)
     if position > now:
-        raise FuturePositionError(f"{_in_future(position, now)}; {remedy}", position=position, earliest=now)
+        raise InvalidPositionError(f"{_in_future(position, now)}; {remedy}", position=position, earliest=now)
 
 
 def _ts_at(moment: datetime, now: Ts) -> Ts:

@@ -50,5 +50,5 @@ def __getattr__(name: str) -> object:
 
 
 def __dir__() -> list[str]:
-    """All public names, imported or not."""
-    return sorted(_HOME_OF)
+    """The names that programs create, imported or not. A `Harness` comes only from the fixture `nokv_cluster`."""
+    return sorted(_HOME_OF.keys() - {"Harness"})

@@ -14,6 +14,16 @@ def time_of(clock: ManualClock) -> datetime:
     return datetime.fromtimestamp(clock(), UTC)
 
 
+def test_handlers_for_old_timestamps_also_catch_numbers_that_are_too_small() -> None:
+    with MemoryClient() as db:
+        with pytest.raises(nokv.SnapshotTooOldError) as caught, db.snapshot(at=1000):
+            pass
+        with pytest.raises(nokv.WatchCompactedError), db.watch(since=1000):
+            pass
+
+        assert (caught.value.ts, caught.value.code) == (1000, "snapshot_too_old")
+
+
 @pytest.mark.parametrize("unix_time", [5, 1_800_000_000, 1_800_000_000_000, 1_800_000_000_000_000])
 def test_a_unix_time_is_refused_as_a_timestamp(unix_time: int) -> None:
     with MemoryClient() as db:

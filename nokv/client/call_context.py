@@ -204,7 +204,7 @@ class CallContext:
         self.region_attempts: dict[RegionId, RegionAttempts] | None = None
         """None until an attempt fails, which is the usual case."""
         self.reservation: Reservation | None = None
-        """None until a single write meets a lock or a reserved key."""
+        """None until the call has met a conflict, a lock or a reserved key."""
         self._backoff: Backoff | None = None
         self._last_now = now
 

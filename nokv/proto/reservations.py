@@ -17,7 +17,7 @@ RESERVED_KEYS_MAX: Final = 10_000
 """Keys of one reservation, as many as a transaction has by default. A larger write reserves its lowest keys."""
 CONTENDED_KEYS_MAX: Final = 64
 """Contended keys that one reply names."""
-WAIT_MS_MAX: Final = 500
+WAIT_MS_MAX: Final = 2000
 """Longest wait of one request. The client then asks again, which shows that it is alive."""
 HOLD_MS_MAX: Final = 3000
 """Longest reservation after a reply. A client that dies delays other writers about as long as with a lock."""

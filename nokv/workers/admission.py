@@ -226,10 +226,8 @@ class Admission:
             return detail
         if commit_ts > start_ts and (detail := self._unissued("commit_ts", commit_ts, replica, effects, now_ms)):
             return detail
-        if self._wait_queues.regions and type(request) in BEGINNINGS:
-            reserved = self._wait_queues.write_refusal(address, frame, keys_of(request), start_ts, now_ms)
-            if reserved is not None:
-                return reserved
+        if self._wait_queues.regions and (reserved := self._wait_queues.admit(address, frame, request, now_ms)):
+            return reserved
         send_ms = (frame.end - frame.start) // SLOW_LINK_BYTES_PER_S * 1000
         deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.command_timeout_ms + send_ms)
         write = PendingWrite(address, frame.request_id, deadline_ms, frame.whole, start_ts)

@@ -108,6 +108,7 @@ class Commits:
                     await self._sender.pause(ctx, delay_s)
                 start_ts = await self._oracle.get_timestamp(ctx)
                 begun_s = self._net.now()
+                ctx.reservation = reservation
                 yields = reservations.can_queue(ctx.deadline - ctx.started)
                 machine = CommitMachine(mutations, start_ts, begun_s=begun_s, yields=yields)
                 try:
@@ -144,6 +145,9 @@ class Commits:
         error: NokvError | None = None
         try:
             await self._decide(ctx, machine)
+            if ctx.reservation is not None and ctx.reservation.contended and machine.committed and machine.has_cleanup:
+                # Others wait for the locks, and the background thread may have to start and connect first.
+                await self._run_round(ctx, machine)
         except NokvError as failure:
             machine.give_up()
             error = failure

@@ -26,6 +26,7 @@ from nokv.client.results import TxnStatus
 from nokv.client.routing.backoff import BACKOFF_S_MAX, pause_for_lock
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.timestamps import checked_ts, refuse_unix_time
+from nokv.client.transactions.contention import WAIT_MS_MIN
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, TxnNotFound
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts, physical_ms
@@ -37,7 +38,7 @@ from nokv.proto.kv import (
     TxnAction,
 )
 from nokv.proto.region import Region
-from nokv.proto.reservations import WAIT_MS_MAX, AwaitUnlockRequest, decode_await_unlock_reply
+from nokv.proto.reservations import AwaitUnlockRequest, decode_await_unlock_reply
 
 SMALL_TXN_KEYS: Final = 16
 """For a transaction up to this size, resolve only the locks that were met. For a larger one, resolve all its locks in
@@ -157,7 +158,7 @@ class LockResolver:
         endpoint = None if route is None else self._cache.endpoint(route.leader_store)
         if route is None or endpoint is None or ctx.deadline - now < TIME_LEFT_S_MIN:
             return None
-        wait_ms = min(WAIT_MS_MAX, 1 + int(min(wait_s, (ctx.deadline - now) / 2) * 1000))
+        wait_ms = min(WAIT_MS_MIN, 1 + int(min(wait_s, (ctx.deadline - now) / 2) * 1000))
         body = encode_body(AwaitUnlockRequest(route.region.epoch, lock.key, lock.start_ts, wait_ms))
         due = min(ctx.deadline, now + wait_ms / 1000 + ATTEMPT_S)
         request = (endpoint, Kind.KV_AWAIT_UNLOCK, route.region.id, body, due, ctx.trace)

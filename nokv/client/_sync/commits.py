@@ -111,6 +111,7 @@ class Commits:
                     self._sender.pause(ctx, delay_s)
                 start_ts = self._oracle.get_timestamp(ctx)
                 begun_s = self._net.now()
+                ctx.reservation = reservation
                 yields = reservations.can_queue(ctx.deadline - ctx.started)
                 machine = CommitMachine(mutations, start_ts, begun_s=begun_s, yields=yields)
                 try:
@@ -147,6 +148,9 @@ class Commits:
         error: NokvError | None = None
         try:
             self._decide(ctx, machine)
+            if ctx.reservation is not None and ctx.reservation.contended and machine.committed and machine.has_cleanup:
+                # Others wait for the locks, and the background thread may have to start and connect first.
+                self._run_round(ctx, machine)
         except NokvError as failure:
             machine.give_up()
             error = failure

@@ -29,13 +29,13 @@ from nokv.client.connections.net import Request
 from nokv.client.errors import ConflictError, NokvError, UnreachableError
 from nokv.client.routing.region_cache import SharedRegionCache
 from nokv.client.routing.retry import learn
-from nokv.client.transactions.contention import HOLD_MS_MIN, HotKeys, Reservation, is_nested
+from nokv.client.transactions.contention import HOLD_MS_MIN, WAIT_MS_MIN, HotKeys, Reservation, is_nested
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import REMEDY, KeyIsLocked, Remedy, UnknownKind, decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import StoreId
 from nokv.proto.region import printable
-from nokv.proto.reservations import HOLD_MS_MAX, WAIT_MS_MAX, ReserveReply, ReserveRequest, decode_reserve_reply
+from nokv.proto.reservations import HOLD_MS_MAX, ReserveReply, ReserveRequest, decode_reserve_reply
 
 REDIRECTS_MAX: Final = 2
 """Rounds of one wait that may end with a redirect. After that the attempt itself finds the leaders."""
@@ -160,6 +160,7 @@ class Reservations(Forkable):
                 if not replies:
                     redirects += 1
                     continue
+                reservation.waited_s = self._net.now() - own.started
                 for reply in replies:
                     reservation.contended.update(reply.contended)
                 if all(reply.granted for reply in replies):
@@ -176,9 +177,9 @@ class Reservations(Forkable):
         """Send one round. Returns the replies of all regions; none after a redirect; or None after another failure."""
         groups = self._sender.group_by_region(ctx, reservation.keys)
         now = self._net.now()
-        wait_ms = max(0, min(WAIT_MS_MAX, int((ctx.deadline - now - TICK_S) * 1000)))
+        wait_ms = max(0, min(reservation.wait_ms, int((ctx.deadline - now - TICK_S) * 1000)))
         if hold_ms and len(groups) > 1:
-            hold_ms = min(HOLD_MS_MAX, hold_ms + wait_ms)  # another region may answer that much later
+            hold_ms = min(HOLD_MS_MAX, hold_ms + WAIT_MS_MIN)  # another region may answer later
         due = min(ctx.deadline, now + wait_ms / 1000 + ATTEMPT_S)
         asked: list[tuple[RegionRoute, StoreId]] = []
         requests: list[Request] = []

@@ -685,7 +685,7 @@ class Attempt(Txn):
 
     def _prepare_commit(self, ctx: CallContext) -> bool:
         if self._reservation is not None:
-            ctx.trace = self._reservation.trace or ctx.trace
+            ctx.reservation, ctx.trace = self._reservation, self._reservation.trace or ctx.trace
         return not self._is_last and self._parts.reservations.can_queue(ctx.deadline - self._first_begun_s)
 
     def _is_followed(self, error: BaseException, *, at_commit: bool) -> bool:

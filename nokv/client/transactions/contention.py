@@ -11,10 +11,12 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from nokv.proto.ids import Ts
-from nokv.proto.reservations import HOLD_MS_MAX, RESERVED_KEYS_MAX
+from nokv.proto.reservations import HOLD_MS_MAX, RESERVED_KEYS_MAX, WAIT_MS_MAX
 
 HOLD_MS_MIN: Final = 250
 """Shortest reservation. An attempt takes a few milliseconds, but a busy machine can delay its process."""
+WAIT_MS_MIN: Final = 500
+"""How long a request waits at a leader unless the queue is long. A leader that hangs is noticed this much later."""
 FUNCTIONS_MAX: Final = 256
 """Functions whose hot keys a client remembers."""
 MANY_KEYS: Final = "put_many"
@@ -26,12 +28,14 @@ LOOPS: Final = "attempts"
 class Reservation:
     """The keys that one call reserves at their leaders before each further attempt."""
 
-    __slots__ = ("attempt_s", "contended", "is_in_use", "is_queued", "keys", "priority", "trace")
+    __slots__ = ("attempt_s", "contended", "is_in_use", "is_queued", "keys", "priority", "trace", "waited_s")
 
-    def __init__(self, keys: Iterable[bytes] = (), attempt_s: float = 0.0) -> None:
+    def __init__(self, keys: Iterable[bytes] = (), attempt_s: float = 0.0, waited_s: float = 0.0) -> None:
         self.keys = tuple(keys)
         self.attempt_s = attempt_s
         """The duration of the last attempt."""
+        self.waited_s = waited_s
+        """The duration of the last wait in the queue."""
         self.priority = Ts(0)
         """The first timestamp of the call. 0: the call has none yet."""
         self.trace = 0
@@ -47,6 +51,11 @@ class Reservation:
     def hold_ms(self) -> int:
         """How long the next attempt may take."""
         return min(HOLD_MS_MAX, HOLD_MS_MIN + int(2000 * self.attempt_s))
+
+    @property
+    def wait_ms(self) -> int:
+        """How long the next request should wait. Repeated requests of a long queue would slow down the holder."""
+        return min(WAIT_MS_MAX, max(WAIT_MS_MIN, int(2000 * self.waited_s)))
 
     def add_conflict(self, key: bytes, written: Iterable[bytes], start_ts: Ts, attempt_s: float) -> None:
         """Record an attempt that has failed because of `key`. The next attempt probably writes the same keys."""
@@ -74,7 +83,11 @@ def is_nested() -> bool:
 class _History(NamedTuple):
     keys: tuple[bytes, ...]
     attempt_s: float
+    waited_s: float
     is_repeated: bool
+
+    def reservation(self, keys: Iterable[bytes]) -> Reservation:
+        return Reservation(keys, self.attempt_s, self.waited_s)
 
 
 class HotKeys:
@@ -86,13 +99,13 @@ class HotKeys:
     def predict(self, function: Hashable) -> Reservation | None:
         """The reservation for the first attempt of a call, or None."""
         history = self._by_function.get(function)
-        return Reservation(history.keys, history.attempt_s) if history is not None and history.is_repeated else None
+        return history.reservation(history.keys) if history is not None and history.is_repeated else None
 
     def predict_for(self, keys: Collection[bytes]) -> Reservation | None:
         """The reservation for the first attempt of a write of these keys, or None."""
         history = self._by_function.get(MANY_KEYS)
         hot = [] if history is None else [key for key in history.keys if key in keys]
-        return Reservation(hot, history.attempt_s) if history is not None and hot else None
+        return history.reservation(hot) if history is not None and hot else None
 
     def record(self, function: Hashable, reservation: Reservation | None, written: Collection[bytes]) -> None:
         """Record a call that has committed the keys `written`."""
@@ -105,7 +118,8 @@ class HotKeys:
         repeated = tuple(key for key in keys if key in previous.keys) if previous is not None else ()
         if len(self._by_function) >= FUNCTIONS_MAX:
             self._by_function.clear()
-        self._by_function[function] = _History(repeated or keys, reservation.attempt_s, bool(repeated))
+        history = _History(repeated or keys, reservation.attempt_s, reservation.waited_s, bool(repeated))
+        self._by_function[function] = history
 
 
 def identity_of(function: Callable[..., object]) -> Hashable:

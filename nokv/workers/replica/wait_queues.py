@@ -4,8 +4,8 @@ abort each other again and again, and a client that waits for a lock has to poll
 A call that has lost a conflict *reserves* its keys before the next attempt. The priority of a reservation is the first
 timestamp of the call, so all regions serve the calls in the same order, and no calls wait for each other in a cycle.
 
-- A reservation is granted when it is the oldest on all its keys and the keys have no locks. An older reservation goes
-  ahead of a granted one (wound-wait).
+- A reservation is granted when it is the oldest on all its keys, and the keys have no locks or the request that removes
+  them has arrived. An older reservation goes ahead of a granted one (wound-wait).
 - A write that began after the oldest reservation of one of its keys is refused, so that its caller queues too.
 - Older clients and transactions with a single attempt do not queue, but repeat the refused write. The repeated write is
   admitted, and so are further writes of the connection. Otherwise a queue that never empties would exclude them.
@@ -20,9 +20,19 @@ from typing import Final
 import msgspec
 
 from nokv.mvcc.key_state import read_lock
+from nokv.mvcc.validate import keys_of
 from nokv.proto import errors
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import RegionId, Term, Ts
+from nokv.proto.kv import (
+    AtomicRequest,
+    BatchRollbackRequest,
+    CommitRequest,
+    KvRequest,
+    OnePhaseRequest,
+    PrewriteRequest,
+    ResolveLockRequest,
+)
 from nokv.proto.region import RegionEpoch
 from nokv.proto.reservations import (
     CONTENDED_KEYS_MAX,
@@ -97,6 +107,7 @@ class _RegionQueues:
         self._reservations: Final[dict[Ts, _Reservation]] = {}
         self._queues: Final[dict[bytes, list[Ts]]] = {}  # key -> ascending priorities
         self._writes: Final[dict[tuple[bytes, int], _Reservation]] = {}  # unanswered writes of holders
+        self._unlocks: Final[dict[tuple[bytes, int], Ts]] = {}  # unanswered requests that end a transaction's locks
         self._lock_waits: list[tuple[_Request, AwaitUnlockRequest]] = []
         # (connection, trace id) -> (first key, number of keys) of the writes that were refused since the call queued
         self._refused: Final[dict[tuple[bytes, int], set[tuple[bytes, int]]]] = {}
@@ -170,6 +181,11 @@ class _RegionQueues:
             self._writes[address, frame.request_id] = own
         return b""
 
+    def note_unlock(self, address: bytes, frame: Frame, start_ts: Ts) -> None:
+        """Record a request that removes the locks of a transaction. Later requests follow it in the log."""
+        self._has_requests = True
+        self._unlocks[address, frame.request_id] = start_ts
+
     def _is_exempt(self, address: bytes, trace: int, keys: tuple[bytes, ...], now_ms: int) -> bool:
         """Whether the connection does not queue. If not, the write is remembered as refused."""
         if now_ms < self._exempt_until_ms.get(address, 0):
@@ -196,6 +212,8 @@ class _RegionQueues:
             reservation = self._writes.pop(write)
             if reservation not in self._writes.values():  # a large commit sends several requests together
                 self._remove(reservation)
+        for unlock in [unlock for unlock in self._unlocks if unlock not in effects.pending]:
+            del self._unlocks[unlock]
         if is_due:
             self._check_ms = now_ms + EXPIRY_CHECK_MS
             self._expire(effects, now_ms)
@@ -247,10 +265,10 @@ class _RegionQueues:
             self._reply(request, AwaitUnlockReply(False), effects)
 
     def _lock_of(self, reservation: _Reservation) -> errors.KeyIsLocked | None:
-        """A lock on one of the keys. The key that was locked before comes first, because it usually still is."""
+        """A lock that is not being removed. The key that was locked before comes first, because it usually still is."""
         for key in reservation.keys if reservation.lock is None else (reservation.lock[0], *reservation.keys):
             lock = read_lock(self._engine, key)
-            if lock is not None:
+            if lock is not None and lock.start_ts not in self._unlocks.values():
                 return lock
         return None
 
@@ -330,13 +348,17 @@ class WaitQueues:
             return errors.ServerIsBusy("requests that wait for keys")
         return None
 
-    def write_refusal(
-        self, address: bytes, frame: Frame, keys: tuple[bytes, ...], start_ts: Ts, now_ms: int
-    ) -> errors.ServerIsBusy | None:
-        """The refusal for a request that begins a write of a reserved key, or None if the write is admitted."""
+    def admit(self, address: bytes, frame: Frame, write: KvRequest, now_ms: int) -> errors.ServerIsBusy | None:
+        """Record a write that is about to be proposed, or return its refusal because of a reserved key."""
         queues = self.regions.get(RegionId(frame.region_id))
-        key = b"" if queues is None else queues.blocked_key(address, frame, keys, start_ts, now_ms)
-        return errors.ServerIsBusy(RESERVED, 0, key) if key else None
+        if queues is None:
+            return None
+        if isinstance(write, CommitRequest | BatchRollbackRequest | ResolveLockRequest):
+            queues.note_unlock(address, frame, write.start_ts)
+        elif isinstance(write, OnePhaseRequest | PrewriteRequest | AtomicRequest):
+            key = queues.blocked_key(address, frame, keys_of(write), write.start_ts, now_ms)
+            return errors.ServerIsBusy(RESERVED, 0, key) if key else None
+        return None
 
     def step(self, effects: Effects, now_ms: int) -> None:
         """Answer the requests that need not wait any longer. REQUIRES: no checkpoint uses the engine."""

@@ -165,6 +165,18 @@ def test_a_lock_delays_a_reservation_and_is_reported_if_it_stays() -> None:
     assert reply(cluster, reserve(cluster, priority, b"k")).granted
 
 
+def test_a_reservation_is_granted_while_the_last_lock_is_being_removed() -> None:
+    cluster = Cluster()
+    start_ts = lock(cluster, b"k")
+    leader = cluster.leader()
+    cluster.cut(leader)
+
+    rollback = cluster.send(leader, Kind.KV_BATCH_ROLLBACK, kv.BatchRollbackRequest(FIRST_EPOCH, (b"k",), start_ts))
+
+    assert reply(cluster, reserve(cluster, cluster.timestamp(), b"k")).granted
+    assert rollback not in cluster.answers
+
+
 @pytest.mark.parametrize("ends", [True, False])
 def test_a_wait_for_a_lock_ends_with_the_lock_or_with_its_time(ends: bool) -> None:
     cluster = Cluster()

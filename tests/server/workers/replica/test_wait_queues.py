@@ -170,10 +170,11 @@ def test_a_reservation_is_granted_while_the_last_lock_is_being_removed() -> None
     start_ts = lock(cluster, b"k")
     leader = cluster.leader()
     cluster.cut(leader)
+    waiting = reserve(cluster, cluster.timestamp(), b"k")
 
     rollback = cluster.send(leader, Kind.KV_BATCH_ROLLBACK, kv.BatchRollbackRequest(FIRST_EPOCH, (b"k",), start_ts))
 
-    assert reply(cluster, reserve(cluster, cluster.timestamp(), b"k")).granted
+    assert reply(cluster, waiting).granted
     assert rollback not in cluster.answers
 
 

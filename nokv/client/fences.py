@@ -9,7 +9,7 @@ that began earlier can still commit below the timestamp. Such a read is a *fence
   transaction began below the program's timestamp, the get is repeated at a new timestamp.
 - A commit takes a new timestamp if the process has got a timestamp since the transaction began (`last_given`). So a
   snapshot does not contain a transaction whose commit was called after the snapshot was taken. For timestamps of
-  other processes, a commit takes a new timestamp if the transaction is older than START_TS_AGE_S_MAX.
+  other processes, a commit takes a new timestamp if the transaction has paused or is old (`may_be_behind`).
 - A program that asks for no timestamps has no additional cost.
 """
 
@@ -19,8 +19,11 @@ from nokv.proto.control import RegionRoute
 from nokv.proto.ids import RegionId, Ts
 from nokv.proto.region import RegionEpoch
 
-START_TS_AGE_S_MAX: Final = 0.02
-"""A younger transaction may commit just above its start timestamp, which saves one of its three to five round trips."""
+PAUSE_S_MAX: Final = 0.001
+"""After a longer pause before its commit, a transaction may have heard from another process."""
+START_TS_AGE_S_MAX: Final = 0.25
+"""A younger transaction without a pause commits just above its start timestamp, which saves a round trip. The limit is
+above the duration of short transactions on a saturated cluster."""
 
 _last_given: Final = [object()]
 
@@ -28,6 +31,12 @@ _last_given: Final = [object()]
 def last_given() -> object:
     """A value that changes whenever a client of this process gives a timestamp to the program or takes a snapshot."""
     return _last_given[0]
+
+
+def may_be_behind(given: object, *, age_s: float, pause_s: float) -> bool:
+    """Whether a commit needs a new timestamp. `given` is `last_given()` at the beginning of the transaction, and
+    `pause_s` the time since it has received its timestamp or the result of its last get."""
+    return given is not _last_given[0] or pause_s > PAUSE_S_MAX or age_s > START_TS_AGE_S_MAX
 
 
 def note_given() -> None:

@@ -42,7 +42,7 @@ from nokv.client.errors import (
     UsageError,
     WrongThreadError,
 )
-from nokv.client.fences import START_TS_AGE_S_MAX, last_given
+from nokv.client.fences import last_given, may_be_behind
 from nokv.client.hooks import Hooks
 from nokv.client.limits import BytesLike, checked_key, checked_page, checked_ttl, checked_value
 from nokv.client.routing.backoff import Backoff
@@ -110,6 +110,7 @@ class Txn:
 
         # Volatile
         self._buffer = WriteBuffer()
+        self._answered_s = 0.0
         self._commit_ts = 0
         self._outcome: TxnState = "open"
         self._is_committing = False
@@ -174,7 +175,7 @@ class Txn:
             self._prepare_begin(ctx)
             self._last_given = last_given()
             self._start_ts = self._parts.oracle.get_timestamp(ctx)
-            self._begun_s = self._parts.now()
+            self._begun_s = self._answered_s = self._parts.now()
         if self._deadline - self._begun_s > self._parts.protected.grace_s:
             self._parts.protected.protect(self, self._start_ts)
         return self
@@ -242,6 +243,7 @@ class Txn:
         else:
             with self._begin_call("get") as ctx:
                 value = self._parts.reads.get(ctx, key, self._start_ts)
+            self._answered_s = self._parts.now()
         return default if value is None else value
 
     def exists(self, key: BytesLike) -> bool:
@@ -276,6 +278,7 @@ class Txn:
         stored = [key for key in distinct if key not in own]
         if stored:
             found = self._parts.reads.get_all(self._begin_call, stored, self._start_ts)
+            self._answered_s = self._parts.now()
         if not own:
             return found
         merged = {key: value_of(own[key]) if key in own else found.get(key) for key in distinct}
@@ -449,7 +452,8 @@ class Txn:
             with parts.begin("commit", self._deadline) as ctx:
                 self._check_age()
                 machine.yields = self._prepare_commit(ctx)
-                if self._last_given is not last_given() or parts.now() > self._begun_s + START_TS_AGE_S_MAX:
+                now = ctx.started
+                if may_be_behind(self._last_given, age_s=now - self._begun_s, pause_s=now - self._answered_s):
                     machine.set_timestamp(parts.oracle.get_timestamp(ctx), parts.now())
                 parts.commits.commit(ctx, machine)
         finally:

@@ -28,13 +28,13 @@ def test_a_snapshot_that_has_read_nothing_does_not_contain_a_later_commit(keys: 
 
 
 @ONE_OR_TWO_REGIONS
-def test_a_long_transaction_commits_above_the_timestamps_of_other_processes(keys: list[bytes]) -> None:
+def test_a_transaction_that_has_paused_commits_above_the_timestamps_of_other_processes(keys: list[bytes]) -> None:
     sim = Simulation(FakeCluster(cuts=(b"h",)))
 
     async def scenario() -> None:
         async with sim.client() as db, db.begin() as tx:
             await tx.put_many(dict.fromkeys(keys, b"new"))
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.002)
             elsewhere = sim.cluster.next_ts()
             await tx.commit()
 

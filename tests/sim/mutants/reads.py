@@ -17,13 +17,13 @@ from tests.sim.environment.process import LoopProcess
 from tests.sim.mutants.kinds import Patches, mutant
 
 
-@mutant(faults="transfer-cut,kill-client", workload="hot", seed=96, seconds=8)
+@mutant(faults="transfer-cut,kill-client", workload="hot", seed=0, seconds=8)
 def lease_kept_on_transfer() -> Patches:
     """A leader continues to use its lease after it has asked another replica to start an election."""
     return [patch.object(Lease, "void", lambda self, term: None)]
 
 
-@mutant(faults="leader-cut,jump,kill-client", workload="hot", seed=7)
+@mutant(faults="leader-cut,jump,kill-client", workload="hot", seed=4)
 def lease_by_wall_clock() -> Patches:
     """The end of a lease is measured with the wall clock, which may be set."""
     run_pass, serve = LoopProcess.run_pass, Replica.serve_reads
@@ -66,7 +66,7 @@ def lease_not_looked_at_again() -> Patches:
     return [patch.object(ReadQueue, "lease_held", lambda *_given: True)]
 
 
-@mutant(faults="heir-stalled", workload="hot", seed=6)
+@mutant(faults="heir-stalled", workload="hot", seed=3)
 def reads_before_the_first_own_entry() -> Patches:
     """A new leader answers reads although it has not applied all entries that earlier leaders have acknowledged."""
     return [
@@ -102,7 +102,7 @@ def followers_answer_unproven() -> Patches:
     return [patch.object(ReadQueue, "add", patched)]
 
 
-@mutant(faults="isolate,partial,slow-link", workload="stale", seed=1, seconds=4)
+@mutant(faults="isolate,partial,slow-link", workload="stale", seed=0, seconds=4)
 def stale_reads_of_any_age() -> Patches:
     """A follower that has once caught up answers reads with `max_staleness`, however long ago that was."""
     confirm = Freshness.confirm

@@ -25,7 +25,7 @@ def split_keeps_the_version() -> Patches:
     return [patch("nokv.workers.replica.state_machine.split", patched)]
 
 
-@mutant(faults="change-members,disk-stall,isolate", workload="bank", seed=6)
+@mutant(faults="change-members,disk-stall,isolate", workload="bank", seed=2)
 def snapshot_without_locks() -> Patches:
     """A snapshot does not contain the locks of pending transactions."""
     read = vars(sender)["read_chunk"]
@@ -37,7 +37,7 @@ def snapshot_without_locks() -> Patches:
     return [patch.object(sender, "read_chunk", patched)]
 
 
-@mutant(faults="split,transfer-leader,disk-stall,slow-link", workload="registers", seed=44)
+@mutant(faults="split,transfer-leader,disk-stall,slow-link", workload="registers", seed=43)
 def epoch_not_checked_at_apply() -> Patches:
     """An entry that was proposed before a split or merge is applied although the region now has
     another range of keys."""

@@ -22,7 +22,7 @@ from nokv.workers.replica.proposals import Proposals
 from tests.sim.mutants.kinds import Patches, mutant
 
 
-@mutant(faults="process,net", workload="bank", seed=96, seconds=8)
+@mutant(faults="process,net", workload="bank", seed=0, seconds=8)
 def rollback_over_a_commit() -> Patches:
     """A rollback also removes the data of a committed transaction."""
     undo = rollback.rollback
@@ -96,7 +96,7 @@ def oracle_window_not_persisted() -> Patches:
     return [patch.object(ControlState, "_apply_tso_ahead", patched)]
 
 
-@mutant(faults="kill-client", workload="bank", seed=10)
+@mutant(faults="kill-client", workload="bank", seed=6)
 def locks_of_the_dead_stay() -> Patches:
     """Leaders do not look for expired locks, so locks that no reader finds are never resolved."""
     return [patch.object(LockCleanup, "scan_expired", lambda *_given: None)]

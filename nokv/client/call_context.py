@@ -95,11 +95,21 @@ class SkipReason(Enum):
 class RegionAttempts:
     """The stores that one call has asked for one region."""
 
-    __slots__ = ("_asked", "_asked_again", "_redirects", "_seen", "busy_answers", "disk_full", "skipped")
+    __slots__ = (
+        "_asked",
+        "_asked_again",
+        "_redirects",
+        "_seen",
+        "busy_answers",
+        "disk_full",
+        "reserved_answers",
+        "skipped",
+    )
 
     def __init__(self) -> None:
         self.skipped: dict[StoreId, SkipReason] = {}
         self.busy_answers = 0
+        self.reserved_answers = 0
         self.disk_full: NokvError | None = None
         """The last refusal of a leader whose disk is nearly full. It takes precedence as the reported cause."""
         self._asked_again: set[StoreId] = set()

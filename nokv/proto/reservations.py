@@ -36,6 +36,8 @@ class ReserveRequest(Struct, array_like=True, frozen=True):
 
     The reservation lasts until a write with the trace id of this request is answered, and for at most `hold_ms` after
     the reply. With `hold_ms` 0, the caller only waits for the older reservations.
+
+    `strict`: also refuse the writes of callers that do not queue, because a granted attempt of this call has failed.
     """
 
     epoch: RegionEpoch
@@ -43,6 +45,7 @@ class ReserveRequest(Struct, array_like=True, frozen=True):
     priority: Ts
     wait_ms: _WaitMs
     hold_ms: Annotated[int, Meta(ge=0, le=HOLD_MS_MAX)]
+    strict: bool = False
 
 
 class ReserveReply(Struct, array_like=True, frozen=True):

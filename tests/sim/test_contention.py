@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from random import Random
 from typing import Any
 
@@ -109,6 +110,29 @@ def test_a_slow_transaction_commits_beside_fast_writers_of_its_key() -> None:
     run(scenario)
 
 
+@pytest.mark.parametrize("regions", [1, 3])
+def test_transactions_that_do_not_queue_neither_stop_the_queue_nor_starve(regions: int) -> None:
+    async def scenario(world: World, keys: list[bytes]) -> None:
+        keys, commits = keys[:regions], list[None]()
+
+        async def single_attempt(db: nokv.AsyncClient) -> None:
+            with suppress(nokv.ConflictError, nokv.LockedError):
+                async with db.begin() as tx:
+                    await increment(tx, keys)
+                commits.append(None)
+
+        *queued, unqueued = await asyncio.gather(
+            *(repeat(world, at, lambda db: db.run(increment, keys, 0.02), 0.6) for at in range(3)),
+            repeat(world, 3, single_attempt, 0.6),
+        )
+
+        assert max(map(max, queued)) < 0.5
+        assert max(unqueued) < 0.5
+        assert len(commits) > 3
+
+    run(scenario)
+
+
 async def hold(world: World, db: nokv.AsyncClient, key: bytes, second_attempt: Callable[[], Awaitable[Any]]) -> None:
     """Lose a conflict, and then await `second_attempt` with a reservation of the key."""
     async with world.clients.connect(9) as other:
@@ -163,7 +187,7 @@ def test_a_call_whose_time_ends_in_the_queue_names_the_cause(reads: bool, error:
 def test_a_write_inside_a_transaction_does_not_wait_for_its_reservation() -> None:
     async def scenario(world: World, keys: list[bytes]) -> None:
         async with world.clients.connect(0) as db:
-            writes = [db.put(keys[0], b"inside"), asyncio.sleep(0)]
+            writes = [*(db.put(keys[0], b"inside") for _ in range(3)), asyncio.sleep(0)]
             began = world.loop.time()
 
             await hold(world, db, keys[0], lambda: writes.pop(0))

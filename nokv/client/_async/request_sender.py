@@ -30,8 +30,8 @@ Locate = Callable[[bytes], RegionRoute | None]
 """Finds the region of a key in the cache."""
 ResolveLock = Callable[[CallContext, KeyIsLocked], Awaitable[float]]
 """Resolves a lock in the way. Returns how long to wait before the next attempt (seconds)."""
-WaitForReserved = Callable[[CallContext, bytes], Awaitable[float]]
-"""Waits for the reservations of a key. Returns how long to wait before the next attempt (seconds)."""
+WaitForReserved = Callable[[CallContext, bytes, float], Awaitable[float]]
+"""Waits for the reservations of a key. Returns 0, or the given delay (seconds) if the key has not become free."""
 
 _OK: Final = int(Kind.OK)
 _ERROR: Final = int(Kind.ERROR)
@@ -67,7 +67,7 @@ class RequestSender:
             build: makes the body for the region as the cache knows it.
             on_refusal: gets every refusal first. It may raise an exception to end the call.
             resolve_lock: for requests that may meet locks.
-            wait_for_reserved: for writes. Without it, a write of a reserved key is repeated at once and then admitted.
+            wait_for_reserved: for writes. Without it, a write of a reserved key is repeated until it is admitted.
             renew_timestamp: awaited before `build` if time has passed: before a retry, or after a long wait.
             follower_first: send the first attempt to a replica that does not lead.
 
@@ -214,7 +214,7 @@ class RequestSender:
                 raise ctx.failed(error_of(decision.lock))
             return await resolve_lock(ctx, decision.lock)
         elif decision.reserved and wait_for_reserved is not None:
-            return await wait_for_reserved(ctx, decision.reserved)
+            return await wait_for_reserved(ctx, decision.reserved, decision.delay_s)
         return decision.delay_s
 
     async def pause(self, ctx: CallContext, delay_s: float) -> None:

@@ -122,8 +122,8 @@ class Reservations(Forkable):
             return 0.0
         return self._resolver.resolve_one(ctx, lock)
 
-    def wait_for_reserved(self, ctx: CallContext, key: bytes) -> float:
-        """Handle a reserved key that a single write has met. Returns how long to wait before the next attempt.
+    def wait_for_reserved(self, ctx: CallContext, key: bytes, delay_s: float) -> float:
+        """Handle a reserved key that a single write has met. Returns `delay_s` if the key has not become free, else 0.
 
         At first the write only waits for the older reservations, so that waiting writes continue together.
 
@@ -132,8 +132,7 @@ class Reservations(Forkable):
         """
         hold_ms = 0 if ctx.reservation is None else HOLD_MS_MIN
         ctx.reservation = ctx.reservation or Reservation()
-        self._wait_for_key(ctx, ctx.reservation, key, hold_ms)
-        return 0.0
+        return 0.0 if self._wait_for_key(ctx, ctx.reservation, key, hold_ms) else delay_s
 
     def _wait_for_key(self, ctx: CallContext, reservation: Reservation, key: bytes, hold_ms: int) -> bool:
         reservation.keys = (key,)
@@ -150,11 +149,11 @@ class Reservations(Forkable):
         reservation.trace = reservation.trace or ctx.trace
         own = ctx.child(f"{ctx.name}/reserve", self._net.now())
         own.deadline = until
-        redirects, outcome = 0, _Outcome.NO_QUEUE
+        redirects, outcome, strict = 0, _Outcome.NO_QUEUE, reservation.is_strict
         with suppress(UnreachableError):
             while redirects <= REDIRECTS_MAX and until - self._net.now() > TICK_S:
                 outcome = _Outcome.NO_QUEUE
-                replies = self._ask(own, reservation, hold_ms)
+                replies = self._ask(own, reservation, hold_ms, strict=strict)
                 if replies is None:
                     return outcome
                 if not replies:
@@ -164,16 +163,19 @@ class Reservations(Forkable):
                 for reply in replies:
                     reservation.contended.update(reply.contended)
                 if all(reply.granted for reply in replies):
-                    reservation.is_queued = hold_ms > 0
+                    reservation.is_queued = reservation.was_granted = hold_ms > 0
                     return _Outcome.GRANTED
                 if any(reply.contended and not reply.granted and reply.lock is None for reply in replies):
                     outcome = _Outcome.STILL_QUEUED
                 if locks := [reply.lock for reply in replies if reply.lock is not None]:
-                    self._resolver.resolve(own, locks)
+                    # The owner of a live lock may have to write a reserved key before it can remove the lock.
+                    strict &= not self._resolver.resolve(own, locks)
         self.release(reservation)
         return outcome
 
-    def _ask(self, ctx: CallContext, reservation: Reservation, hold_ms: int) -> list[ReserveReply] | None:
+    def _ask(
+        self, ctx: CallContext, reservation: Reservation, hold_ms: int, *, strict: bool
+    ) -> list[ReserveReply] | None:
         """Send one round. Returns the replies of all regions; none after a redirect; or None after another failure."""
         groups = self._sender.group_by_region(ctx, reservation.keys)
         now = self._net.now()
@@ -185,9 +187,9 @@ class Reservations(Forkable):
         requests: list[Request] = []
         for route, keys in groups:
             store_id, endpoint = self._sender.leader_for(ctx, route)
-            body = encode_body(ReserveRequest(route.region.epoch, tuple(keys), reservation.priority, wait_ms, hold_ms))
+            request = ReserveRequest(route.region.epoch, tuple(keys), reservation.priority, wait_ms, hold_ms, strict)
             asked.append((route, store_id))
-            requests.append((endpoint, Kind.KV_RESERVE, route.region.id, body, due, reservation.trace))
+            requests.append((endpoint, Kind.KV_RESERVE, route.region.id, encode_body(request), due, reservation.trace))
         was_queued, reservation.is_queued = reservation.is_queued, True  # the caller may be cancelled while it waits
         answers = self._net.request_many(requests)
         reservation.is_queued = was_queued or any(code != Kind.ERROR for code, _ in answers)

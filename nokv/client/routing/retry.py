@@ -21,6 +21,7 @@ from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, UNSENT, Answer
 from nokv.client.errors import ConnectError, NokvError, ProtocolError, error_of
 from nokv.client.routing.backoff import BACKOFF_S_MAX
 from nokv.client.routing.region_cache import RegionCache
+from nokv.client.transactions.contention import note_refusal
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import (
     REMEDY,
@@ -45,6 +46,8 @@ BUSY_ANSWERS_MAX: Final = 3
 stuck, and the regions of such a worker get new leaders soon."""
 ELECTION_PAUSE_S: Final = 0.25
 """Longest pause while replicas answer but none leads. An election takes a few round trips or an election timeout."""
+RESERVED_PAUSE_S: Final = 0.02
+"""Longest pause of a write that does not queue. Its first repetition is admitted unless the reservation is strict."""
 READ_ONLY_KINDS: Final = READ_KINDS | {Kind.TSO, Kind.STORE_LIST, Kind.OPERATIONS}
 """Requests that change nothing. SCHEDULERS is missing because it can switch schedulers, too."""
 
@@ -176,7 +179,10 @@ def _after_refusal(
                 tried.skipped[store_id] = SkipReason.DISK_FULL
                 return _next_store(ctx, cache, route, tried)
             if key := reserved_key(detail):
-                return RetryDecision(NextStep.RETRY, reserved=key)
+                note_refusal()
+                tried.reserved_answers += 1
+                delay_s = ctx.backoff(at_most_s=RESERVED_PAUSE_S) if tried.reserved_answers > 1 else 0.0
+                return RetryDecision(NextStep.RETRY, delay_s, reserved=key)
             if isinstance(detail, ServerIsBusy):
                 _count_busy_answer(cache, route, store_id, tried)
             return RetryDecision(NextStep.RETRY, ctx.backoff(getattr(cause, "retry_after", 0.0)))

@@ -480,15 +480,15 @@ class CommitMachine:
     def refused(self, request: RegionRequest, detail: ErrorDetail) -> bool:
         """Handle the refusal of a request.
 
-        Returns False if the reason is an outdated route or overload. The driver must then handle the refusal, and the
-        request is sent again.
+        Returns False if the reason is an outdated route, overload, or a reservation to which the commit does not yield.
+        The driver must then handle the refusal, and the request is sent again.
         """
         if isinstance(detail, OutcomeUnknown):
             self.unanswered(request)
             return False
         self.not_sent(request)
-        if reserved_key(detail):
-            self._met_reservation(request, detail)
+        if reserved_key(detail) and self.yields and not self.may_be_committed:
+            self._yield_to_reservation(request, detail)
             return True
         if REMEDY[type(detail)] in (Remedy.REROUTE, Remedy.BACK_OFF) or isinstance(detail, DeadlineExceeded):
             return False
@@ -570,12 +570,11 @@ class CommitMachine:
         if not self._all_keys_lock:
             self._drop([key for key in self._pending if not self._locks(key)])
 
-    def _met_reservation(self, request: RegionRequest, detail: ErrorDetail) -> None:
+    def _yield_to_reservation(self, request: RegionRequest, detail: ErrorDetail) -> None:
         if request.kind == _PREWRITE and not self._prewrite_unanswered:
             for key in request.keys:  # these keys need no rollback, whose log entries would delay the holder
                 self._prewritten.pop(key, None)
-        if self.yields and not self.may_be_committed:
-            self.reservation_met = detail
+        self.reservation_met = detail
 
     def _one_phase_refused(self, detail: ErrorDetail) -> None:
         if isinstance(detail, KeyIsLocked):

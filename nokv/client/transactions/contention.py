@@ -28,7 +28,18 @@ LOOPS: Final = "attempts"
 class Reservation:
     """The keys that one call reserves at their leaders before each further attempt."""
 
-    __slots__ = ("attempt_s", "contended", "is_in_use", "is_queued", "keys", "priority", "trace", "waited_s")
+    __slots__ = (
+        "attempt_s",
+        "contended",
+        "has_nested_calls",
+        "is_in_use",
+        "is_queued",
+        "keys",
+        "priority",
+        "trace",
+        "waited_s",
+        "was_granted",
+    )
 
     def __init__(self, keys: Iterable[bytes] = (), attempt_s: float = 0.0, waited_s: float = 0.0) -> None:
         self.keys = tuple(keys)
@@ -44,6 +55,9 @@ class Reservation:
         """The keys that other calls have reserved too."""
         self.is_queued = False
         """Whether a leader may have this reservation."""
+        self.was_granted = False
+        self.has_nested_calls = False
+        """Whether the program's code has made a further call that a reservation has refused."""
         self.is_in_use = False
         """Whether the program's code runs under this reservation."""
 
@@ -51,6 +65,12 @@ class Reservation:
     def hold_ms(self) -> int:
         """How long the next attempt may take."""
         return min(HOLD_MS_MAX, HOLD_MS_MIN + int(2000 * self.attempt_s))
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether the next attempt needs protection from callers that do not queue. A transaction must not block its
+        own nested calls."""
+        return self.was_granted and not self.has_nested_calls
 
     @property
     def wait_ms(self) -> int:
@@ -71,6 +91,13 @@ class Reservation:
 
 
 _in_use: Final[ContextVar[Reservation | None]] = ContextVar("nokv_reservation", default=None)
+
+
+def note_refusal() -> None:
+    """Record that a write was refused because of a reservation, which may be that of an enclosing transaction."""
+    outer = _in_use.get()
+    if outer is not None and outer.is_in_use:
+        outer.has_nested_calls = True
 
 
 def is_nested() -> bool:

@@ -8,7 +8,8 @@ timestamp of the call, so all regions serve the calls in the same order, and no 
   them has arrived. An older reservation goes ahead of a granted one (wound-wait).
 - A write that began after the oldest reservation of one of its keys is refused, so that its caller queues too.
 - Older clients and transactions with a single attempt do not queue, but repeat the refused write. The repeated write is
-  admitted, and so are further writes of the connection. Otherwise a queue that never empties would exclude them.
+  admitted, and so are further writes of a connection that never queues. Otherwise a queue that never empties would
+  exclude them. These writes cannot stop the queue: after a granted attempt has failed, the reservation is `strict`.
 - The queues exist only in the leader's memory and are dropped when the leadership or the region changes. Isolation
   depends only on the checks of nokv.mvcc.
 """
@@ -56,7 +57,7 @@ KEYS_MAX: Final = 500_000
 REFUSED_MAX: Final = 1024
 """Calls whose refused writes a region remembers, to recognise their repetitions."""
 EXEMPT_MS: Final = 1000
-"""How long the writes of a connection are admitted after it has repeated a refused write."""
+"""How long the writes of a connection are admitted after it has repeated a refused write, unless it queues."""
 LOCK_REPORT_MS: Final = 50
 """A lock that delays the oldest reservation for this long is reported to the caller, because its owner may be dead."""
 EXPIRY_CHECK_MS: Final = 25
@@ -77,7 +78,18 @@ class _Request:
 class _Reservation:
     """The position of one call in the queues of its keys."""
 
-    __slots__ = ("behind", "contended", "expires_ms", "hold_ms", "keys", "lock", "priority", "request", "trace")
+    __slots__ = (
+        "behind",
+        "contended",
+        "expires_ms",
+        "hold_ms",
+        "keys",
+        "lock",
+        "priority",
+        "request",
+        "strict",
+        "trace",
+    )
 
     def __init__(self, priority: Ts, keys: tuple[bytes, ...], trace: int) -> None:
         self.priority: Final = priority
@@ -89,6 +101,7 @@ class _Reservation:
         self.request: _Request | None = None
         """None after the reply."""
         self.hold_ms = 0
+        self.strict = False
         self.expires_ms = 0
         """Before the reply: the end of the wait. After the reply: the end of the reservation."""
         self.lock: tuple[bytes, int] | None = None
@@ -112,6 +125,7 @@ class _RegionQueues:
         # (connection, trace id) -> (first key, number of keys) of the writes that were refused since the call queued
         self._refused: Final[dict[tuple[bytes, int], set[tuple[bytes, int]]]] = {}
         self._exempt_until_ms: Final[dict[bytes, int]] = {}
+        self._queuing: Final[set[bytes]] = set()  # connections that have sent a reservation
 
         self.reserved_keys = 0
         self._applied = replica.applied
@@ -132,6 +146,9 @@ class _RegionQueues:
         """Add, replace or release the reservation of a call."""
         self._has_requests = True
         self._exempt_until_ms.pop(request.address, None)
+        if len(self._queuing) >= WAITING_MAX:
+            self._queuing.clear()
+        self._queuing.add(request.address)
         self._refused.pop((request.address, trace), None)
         keys, reservation = tuple(dict.fromkeys(body.keys)), self._reservations.get(body.priority)
         if reservation is not None:
@@ -145,7 +162,7 @@ class _RegionQueues:
             return
         reservation = reservation or self._add(body.priority, keys, trace)
         reservation.request, reservation.expires_ms = request, request.due_ms
-        reservation.hold_ms, reservation.lock = body.hold_ms, None
+        reservation.hold_ms, reservation.strict, reservation.lock = body.hold_ms, body.strict, None
 
     def _add(self, priority: Ts, keys: tuple[bytes, ...], trace: int) -> _Reservation:
         reservation = self._reservations[priority] = _Reservation(priority, keys, trace)
@@ -168,6 +185,8 @@ class _RegionQueues:
     def blocked_key(self, address: bytes, frame: Frame, keys: tuple[bytes, ...], start_ts: Ts, now_ms: int) -> bytes:
         """The key for which a write must be refused. b"": the write is admitted."""
         own: _Reservation | None = None
+        is_repeated = (keys[0], len(keys)) in self._refused.get((address, frame.trace), ())
+        is_exempt = is_repeated or now_ms < self._exempt_until_ms.get(address, 0)
         for key in keys:
             queue = self._queues.get(key)
             if queue is None:
@@ -175,10 +194,13 @@ class _RegionQueues:
             oldest = self._reservations[queue[0]]
             if oldest.trace == frame.trace:
                 own = oldest
-            elif oldest.priority < start_ts and not self._is_exempt(address, frame.trace, keys, now_ms):
+            elif oldest.priority < start_ts and (oldest.strict or not is_exempt):
+                self._note_refusal(address, frame.trace, keys)
                 return key
         if own is not None and own.request is None:
             self._writes[address, frame.request_id] = own
+        if is_repeated and address not in self._queuing:
+            self._exempt_until_ms[address] = now_ms + EXEMPT_MS
         return b""
 
     def note_unlock(self, address: bytes, frame: Frame, start_ts: Ts) -> None:
@@ -186,19 +208,10 @@ class _RegionQueues:
         self._has_requests = True
         self._unlocks[address, frame.request_id] = start_ts
 
-    def _is_exempt(self, address: bytes, trace: int, keys: tuple[bytes, ...], now_ms: int) -> bool:
-        """Whether the connection does not queue. If not, the write is remembered as refused."""
-        if now_ms < self._exempt_until_ms.get(address, 0):
-            return True
-        refused, write = self._refused.setdefault((address, trace), set()), (keys[0], len(keys))
-        if write in refused:
-            del self._refused[address, trace]
-            self._exempt_until_ms[address] = now_ms + EXEMPT_MS
-            return True
-        refused.add(write)
+    def _note_refusal(self, address: bytes, trace: int, keys: tuple[bytes, ...]) -> None:
+        self._refused.setdefault((address, trace), set()).add((keys[0], len(keys)))
         if len(self._refused) > REFUSED_MAX:
             del self._refused[next(iter(self._refused))]
-        return False
 
     # ---- each pass ---------------------------------------------------------------------------------------------------
 

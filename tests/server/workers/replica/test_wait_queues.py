@@ -32,8 +32,10 @@ def send(cluster: Cluster, kind: Kind, body: msgspec.Struct, trace: int, client:
     return token
 
 
-def reserve(cluster: Cluster, priority: Ts, *keys: bytes, trace: int = 0, hold_ms: int = 3000) -> Token:
-    return send(cluster, Kind.KV_RESERVE, ReserveRequest(FIRST_EPOCH, keys, priority, 500, hold_ms), trace)
+def reserve(
+    cluster: Cluster, priority: Ts, *keys: bytes, trace: int = 0, hold_ms: int = 3000, strict: bool = False
+) -> Token:
+    return send(cluster, Kind.KV_RESERVE, ReserveRequest(FIRST_EPOCH, keys, priority, 500, hold_ms, strict), trace)
 
 
 def reply(cluster: Cluster, token: Token) -> ReserveReply:
@@ -107,6 +109,23 @@ def test_a_connection_that_repeats_a_refused_write_is_admitted_for_a_second() ->
     assert put(cluster, b"k", trace=4, client=b"Cz").refused
     cluster.run(1100)
     assert put(cluster, b"k", trace=5).refused
+
+
+def test_a_connection_that_queues_is_admitted_only_with_the_repeated_write() -> None:
+    cluster = Cluster()
+    reply(cluster, reserve(cluster, cluster.timestamp(), b"k", trace=1))
+    assert put(cluster, b"k", trace=2, client=b"Cx").refused
+
+    assert not put(cluster, b"k", trace=2, client=b"Cx").refused
+    assert put(cluster, b"k", trace=3, client=b"Cx").refused
+
+
+def test_a_strict_reservation_refuses_repeated_writes() -> None:
+    cluster = Cluster()
+    reply(cluster, reserve(cluster, cluster.timestamp(), b"k", trace=1, strict=True))
+
+    assert all(put(cluster, b"k", trace=2).refused for _ in range(3))
+    assert not put(cluster, b"k", trace=1).refused
 
 
 def test_a_call_that_has_queued_after_a_refusal_is_refused_again() -> None:

@@ -123,7 +123,7 @@ class _RegionQueues:
         self._unlocks: Final[dict[tuple[bytes, int], Ts]] = {}  # unanswered requests that end a transaction's locks
         self._lock_waits: list[tuple[_Request, AwaitUnlockRequest]] = []
         # (connection, trace id) -> (first key, number of keys) of the writes that were refused since the call queued
-        self._refused: Final[dict[tuple[bytes, int], set[tuple[bytes, int]]]] = {}
+        self._refused: Final[dict[tuple[bytes, int], set[tuple[tuple[bytes, ...], int]]]] = {}
         self._exempt_until_ms: Final[dict[bytes, int]] = {}
         self._queuing: Final[set[bytes]] = set()  # connections that have sent a reservation
 
@@ -185,7 +185,7 @@ class _RegionQueues:
     def blocked_key(self, address: bytes, frame: Frame, keys: tuple[bytes, ...], start_ts: Ts, now_ms: int) -> bytes:
         """The key for which a write must be refused. b"": the write is admitted."""
         own: _Reservation | None = None
-        is_repeated = (keys[0], len(keys)) in self._refused.get((address, frame.trace), ())
+        is_repeated = (keys[:1], len(keys)) in self._refused.get((address, frame.trace), ())
         is_exempt = is_repeated or now_ms < self._exempt_until_ms.get(address, 0)
         for key in keys:
             queue = self._queues.get(key)
@@ -209,7 +209,7 @@ class _RegionQueues:
         self._unlocks[address, frame.request_id] = start_ts
 
     def _note_refusal(self, address: bytes, trace: int, keys: tuple[bytes, ...]) -> None:
-        self._refused.setdefault((address, trace), set()).add((keys[0], len(keys)))
+        self._refused.setdefault((address, trace), set()).add((keys[:1], len(keys)))
         if len(self._refused) > REFUSED_MAX:
             del self._refused[next(iter(self._refused))]
 

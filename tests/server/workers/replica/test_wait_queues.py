@@ -128,6 +128,14 @@ def test_a_strict_reservation_refuses_repeated_writes() -> None:
     assert not put(cluster, b"k", trace=1).refused
 
 
+def test_a_write_without_keys_is_answered_while_keys_are_reserved() -> None:
+    cluster = Cluster()
+    reply(cluster, reserve(cluster, cluster.timestamp(), b"k", trace=1))
+    empty = kv.PrewriteRequest(FIRST_EPOCH, (), b"k", cluster.timestamp(), 3000)
+
+    assert not cluster.answer(send(cluster, Kind.KV_PREWRITE, empty, 2)).refused
+
+
 def test_a_call_that_has_queued_after_a_refusal_is_refused_again() -> None:
     cluster = Cluster()
     reply(cluster, reserve(cluster, cluster.timestamp(), b"k", trace=1))

@@ -53,7 +53,7 @@ class Fences:
         self.ts = Ts(0)
         """The highest timestamp that the program has got. 0: none."""
         self.fenced: set[tuple[RegionId, RegionEpoch]] = set()
-        """A reader takes this set before it requests its timestamp, and adds the region after the reply."""
+        """A reader takes this set before it reads `ts`, and adds the region after the reply."""
 
     def give_out(self, ts: Ts) -> Ts:
         """Record that the program gets this timestamp, and return it."""

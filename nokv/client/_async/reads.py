@@ -8,6 +8,7 @@
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -20,14 +21,14 @@ from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.link import Session
 from nokv.client.connections.net import Request
-from nokv.client.errors import LimitError
+from nokv.client.errors import LimitError, SnapshotTooOldError
 from nokv.client.fences import Fences
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
 from nokv.client.timestamps import refuse_before_origin
 from nokv.proto.control import RegionRoute
-from nokv.proto.errors import KeyIsLocked
+from nokv.proto.errors import ErrorDetail, InvalidArgument, KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import LATEST, StoreId, Ts, physical_ms
 from nokv.proto.kv import (
@@ -286,9 +287,10 @@ class Reads:
         return {key: GetReply(value, Ts(0), at, passed_ts) for key, value, at, passed_ts in found}
 
     async def _fence(self, ctx: CallContext, key: bytes) -> None:
-        """Read nothing at a new timestamp, so that the region of the key commits only above it from now on."""
+        """Read nothing at the program's last timestamp, so that the region of the key commits only above it from now
+        on. This needs no oracle, so gets continue while the control plane is down."""
         fenced = self.fences.fenced
-        ts = await self._oracle.get_timestamp(ctx)
+        ts = self.fences.ts
         asked: list[Region] = []
 
         def build(region: Region) -> bytes:
@@ -296,8 +298,15 @@ class Reads:
             return encode_body(ScanRequest(region.epoch, region.start, region.end, 0, ts))
 
         own = ctx.child(ctx.name, self._net.now())
-        await self._sender.call(own, Kind.KV_SCAN, self._cache.lookup, key, build, _decode_scan)
+        with suppress(SnapshotTooOldError):  # a region begins no write below its safe point
+            await self._sender.call(own, Kind.KV_SCAN, self._cache.lookup, key, build, _decode_scan, _end_if_not_issued)
         fenced.add((asked[-1].id, asked[-1].epoch))
+
+
+def _end_if_not_issued(detail: ErrorDetail) -> None:
+    """A timestamp far ahead of the oracle is from a cluster that was replaced, and no watch can begin at it."""
+    if isinstance(detail, InvalidArgument):
+        raise SnapshotTooOldError(detail.reason)
 
 
 def _chunks(keys: list[bytes], size: int) -> Iterator[list[bytes]]:

@@ -338,6 +338,7 @@ def test_disk_thresholds_and_schedulers_of_a_running_node_can_be_changed() -> No
         return nokv_node("config", "set", path, str(value), "--url", cluster.url)
 
     with LocalCluster(nodes=1, workers=1) as cluster, nokv.Client(cluster.url) as db:
+        assert change("storage.free_bytes_resume", MUCH // 2).returncode == 0
         refused = change("storage.free_bytes_min", MUCH)
         assert refused.returncode == 5 and "below free_bytes_min" in refused.stderr
         for name in ("resume", "min"):

@@ -104,17 +104,19 @@ def test_a_store_whose_replicas_cannot_be_moved_leaves_only_by_force(cluster: Lo
     with nokv.Client(cluster.url, timeout=30.0) as db:
         heard = "every store to be heard of"  # the majority must remain after the removal
         wait_until(lambda: all(view.heard_ms >= 0 for view in db.cluster.stores()), heard)
+        # A leader of group 0 that leaves transfers its leadership, and the next leader switches repair on again.
+        store = 3 if db.cluster.status().nodes[0].status.control_leader == 2 else 2
         with pytest.raises(nokv.StoreRefusedError) as caught:
-            db.cluster.decommission(2)
+            db.cluster.decommission(store)
         assert caught.value.code == "too_few_stores"
-        assert command(cluster, "decommission", "2").returncode == EXIT_DEGRADED
+        assert command(cluster, "decommission", str(store)).returncode == EXIT_DEGRADED
         db.cluster.switch_scheduler("repair", on=False)
-        assert db.cluster.decommission(2, force=True) is StoreState.LEAVING
+        assert db.cluster.decommission(store, force=True) is StoreState.LEAVING
         shown = command(cluster, "stores", "--json")
-        row = next(row for row in json.loads(shown.stdout)["stores"] if row["store_id"] == 2)
+        row = next(row for row in json.loads(shown.stdout)["stores"] if row["store_id"] == store)
         assert row["state"] == "LEAVING" and row["replicas"] > 0 and "replicas must be moved" in row["waits"]
         assert "LEAVING" in command(cluster, "stores").stdout
-        assert command(cluster, "decommission", "2", "--cancel").stdout == "store 2 is UP\n"
+        assert command(cluster, "decommission", str(store), "--cancel").stdout == f"store {store} is UP\n"
         db.cluster.switch_scheduler("repair", on=True)
         with pytest.raises(nokv.StoreRefusedError) as unknown:
             db.cluster.decommission(99_999)

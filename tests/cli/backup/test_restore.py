@@ -111,7 +111,7 @@ async def test_a_backup_without_a_valid_time_is_damaged(tmp_path: Path) -> None:
 @pytest.mark.parametrize("seed", range(3))
 async def test_keys_that_the_backup_lacks_are_counted_or_deleted(tmp_path: Path, seed: int, replace: bool) -> None:
     rng, keys = Random(seed), [b"%04d" % number for number in range(900)]
-    saved = dict.fromkeys(rng.sample(keys, (0, 30, 600)[seed]), b"saved")
+    saved = dict.fromkeys(rng.sample(keys, (0, 30, 600)[seed % 3]), b"saved")
     present = dict.fromkeys(rng.sample(keys, 700), b"present")
     async with AsyncMemoryClient(splits=[b"0400"]) as db:
         await db.put_many(saved)

@@ -288,17 +288,20 @@ async def test_the_job_of_a_cancelled_worker_goes_to_an_idle_worker_as_the_same_
 
 @virtual
 async def test_only_an_unfinished_job_that_is_dropped_causes_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    def warnings() -> list[str]:  # threads of earlier tests may still warn about their locks
+        return [text for text in caplog.messages if "dropped" in text and "queue:" in text]
+
     async with ClusterLikeClient(Store()) as db:
         queue = AsyncQueue(db, b"queue:", nokv.Int())
         await queue.put(1)
         await db.run((await queue.get()).finish)
         await asyncio.sleep(16)
         assert await keys_of(db, b"") == []
-        assert "dropped" not in caplog.text
+        assert not warnings()
         await queue.put(2)
         await queue.get()
         await asyncio.sleep(16)
-        assert "dropped" in caplog.text
+        assert warnings()
 
 
 @pytest.mark.parametrize("overlap_s", [0, 3, 6, 42])

@@ -449,8 +449,9 @@ class AsyncTxn:
             with parts.begin("commit", self._deadline) as ctx:
                 self._check_age()
                 machine.yields = self._prepare_commit(ctx)
-                now = ctx.started
-                if may_be_behind(self._last_given, age_s=now - self._begun_s, pause_s=now - self._answered_s):
+                age_s, pause_s = ctx.started - self._begun_s, ctx.started - self._answered_s
+                # `_expiry_ts` is new, and a later timestamp would delay the expiry of the values.
+                if not self._expiry_ts and may_be_behind(self._last_given, age_s=age_s, pause_s=pause_s):
                     machine.set_timestamp(await parts.oracle.get_timestamp(ctx), parts.now())
                 await parts.commits.commit(ctx, machine)
         finally:

@@ -265,6 +265,7 @@ def test_threads_share_the_background_threads_of_a_client(
     """One thread cleans up commits, another one sends heartbeats. close() waits for both."""
     monkeypatch.setattr(blocking_background, "IDLE_S", 60)  # longer than this test may take
     count, rounds = 6, 10
+    of_earlier_tests = set(threading.enumerate())
 
     def work(db: nokv.Client, number: int) -> None:
         for _ in range(rounds):
@@ -276,7 +277,7 @@ def test_threads_share_the_background_threads_of_a_client(
             thread.start()
         for thread in threads:
             thread.join(60)
-        helpers = [thread for thread in threading.enumerate() if thread.name == "nokv-helper"]
+        helpers = [thread for thread in set(threading.enumerate()) - of_earlier_tests if thread.name == "nokv-helper"]
         assert 1 <= len(helpers) <= 2, "the second one only if a commit took two phases"
     for helper in helpers:
         helper.join(5)

@@ -10,7 +10,7 @@ that began earlier can still commit below the timestamp. Such a read is a *fence
 - A commit takes a new timestamp if the process has got a timestamp since the transaction began (`last_given`). So a
   snapshot does not contain a transaction whose commit was called after the snapshot was taken. For timestamps of
   other processes, a commit takes a new timestamp if the transaction has paused or is old (`may_be_behind`).
-- A program that asks for no timestamps has no additional cost.
+- The gets of a program that asks for no timestamps have no additional cost.
 """
 
 from typing import Final

@@ -2,7 +2,8 @@
 
 The first attempt of a call reserves nothing, because most calls meet no conflict. On a hot key, however, each first
 attempt fails, and its requests slow down the transaction that has the key. So a call reserves before its first attempt
-if the last two calls of the same function had to wait for the same keys.
+if the last two calls of the same function had to wait for the same keys. `put_many` knows its keys in advance, so one
+such call is enough.
 """
 
 from collections.abc import Callable, Collection, Hashable, Iterable

@@ -263,7 +263,8 @@ spec:
   podManagementPolicy: Parallel # no pod is ready before a majority runs
   # With Parallel, a rolling update can delete a healthy pod while another pod is down, whatever the disruption budget
   # says. So pods get a changed template when ops/kubernetes/restart_pods restarts them.
-  updateStrategy: {type: OnDelete}
+  # null removes the default rollingUpdate of an existing StatefulSet, which Kubernetes refuses with OnDelete.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   minReadySeconds: 10 # during an update, a node catches up before the next one stops
   selector:
     matchLabels: {app: nokv}

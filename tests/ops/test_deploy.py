@@ -201,7 +201,7 @@ def test_the_yaml_files_have_the_expected_structure() -> None:
     kinds = {document["kind"]: document for document in documents}
     assert set(kinds) == {"ConfigMap", "Service", "PodDisruptionBudget", "StatefulSet"}
     spec = kinds["StatefulSet"]["spec"]
-    assert spec["updateStrategy"] == {"type": "OnDelete"}
+    assert spec["updateStrategy"] == {"type": "OnDelete", "rollingUpdate": None}, "an existing set has this field"
     (container,) = spec["template"]["spec"]["containers"]
     assert container["resources"]["requests"] == container["resources"]["limits"]
     assert {"startupProbe", "readinessProbe", "livenessProbe"} <= set(container)

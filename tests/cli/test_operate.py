@@ -297,6 +297,18 @@ class Traces:
 
 @pytest.mark.processes
 @pytest.mark.soak
+def test_a_change_that_contradicts_an_earlier_change_is_refused_and_later_changes_work() -> None:
+    with LocalCluster(nodes=1, workers=1) as cluster:
+        wait_until(lambda: cluster.status(cluster.nodes[0]).node.router_pid, "the router to have said who it is")
+        default = nokv_node("config", "set", "schedule.merge_bytes", "16MiB", "--url", cluster.url)
+        refused = nokv_node("config", "set", "schedule.split_bytes", "8MiB", "--url", cluster.url)
+        later = nokv_node("config", "set", "log.level", "debug", "--url", cluster.url)
+    assert (default.returncode, refused.returncode, later.returncode) == (0, 5, 0)
+    assert "schedule.merge_bytes" in refused.stderr
+
+
+@pytest.mark.processes
+@pytest.mark.soak
 def test_the_log_level_of_a_running_node_can_be_changed_until_it_ends() -> None:
     """The log of slow requests has the same trace id as the hooks of the client."""
     with LocalCluster(nodes=1, workers=1) as cluster:

@@ -168,7 +168,8 @@ def change(node: LocalNodeProcess, path: str, value: str, *, timeout_s: float) -
     run_dir = run_dir_of(node.router) if node.router is not None else None
     if run_dir is None:
         raise ConfigError("", f"the run directory of node {node.store_id} cannot be found")
-    merged = with_changes(from_json((run_dir / EFFECTIVE_NAME).read_bytes()), {path: value})
+    changes = {**runtime_settings.read(run_dir), path: value}  # the node keeps earlier changes as chosen values
+    merged = with_changes(from_json((run_dir / EFFECTIVE_NAME).read_bytes()), changes)
     check(merged)
     wanted = flatten(merged)[path]
     runtime_settings.write(run_dir, {path: value})

@@ -28,7 +28,9 @@ def _pair_bytes(values: Values) -> int:
 
 def _entry_bytes(values: Values, default: int) -> int:
     txn_bytes: int = values["limits.txn_bytes_max"] + ENTRY_BYTES_PER_KEY * values["limits.txn_keys_max"]
-    cas_bytes = min(2 * _pair_bytes(values), FRAME_BYTES_MAX - 2 * ENVELOPE_BYTES)
+    message_bytes: int = min(FRAME_BYTES_MAX, values["router.message_bytes_max"])
+    allowed_bytes: int = min(message_bytes - ENVELOPE_BYTES, values["raft.uncommitted_bytes"])
+    cas_bytes = min(2 * _pair_bytes(values), allowed_bytes - ENVELOPE_BYTES)
     batch_bytes: int = values["limits.entry_batch_bytes"]
     return max(default, txn_bytes + ENVELOPE_BYTES, cas_bytes + ENVELOPE_BYTES, batch_bytes)
 
@@ -84,4 +86,4 @@ RULES: Final[Mapping[str, Rule]] = {
     "schedule.merge_bytes": lambda values, default: min(default, max(1, values["schedule.split_bytes"] // 2)),
     "schedule.merge_requests_per_s": lambda values, default: min(default, values["schedule.split_requests_per_s"] / 2),
 }
-"""The rule of each dependent setting. A rule comes after those of the settings that it reads."""
+"""The rule of each dependent setting. A rule comes after those of the settings whose result it needs."""

@@ -364,6 +364,12 @@ def test_defaults_follow_a_setting_that_they_must_fit(tmp_path: Path, text: str)
     assert DEPENDENT_ORIGIN in loaded(tmp_path, sets=(text,)).origins.values()
 
 
+@pytest.mark.parametrize("path", ["router.message_bytes_max", "raft.uncommitted_bytes"])
+def test_a_default_does_not_follow_beyond_a_chosen_limit(tmp_path: Path, path: str) -> None:
+    config = loaded(tmp_path, sets=("limits.value_bytes_max=16MiB", f"{path}=32MiB")).config
+    assert NodeConfig().limits.entry_bytes_max < config.limits.entry_bytes_max <= 32 << 20
+
+
 def test_defaults_that_a_file_lists_unchanged_follow_too() -> None:
     config, _origins = merge([file_layer("[limits]\nvalue_bytes_max = '4MiB'\nscan_page_bytes = '2MiB'", "f")])
     assert config.limits.scan_page_bytes == (4 << 20) + 400

@@ -151,7 +151,9 @@ class Feed:
         try:
             await waiter
         finally:
-            self._waiting.pop(watch, None)
+            # After a cancellation, another task may wait for the same watch already.
+            if watch in self._waiting and self._waiting[watch][0] is waiter:
+                del self._waiting[watch]
 
     def read_now(self) -> None:
         """Read now, without waiting for a change."""

@@ -315,6 +315,19 @@ async def test_a_cancelled_iteration_loses_nothing() -> None:
         assert found == [b"%d" % number for number in range(40)]
 
 
+async def test_an_iteration_can_continue_before_the_cancelled_one_has_ended() -> None:
+    store = CountingStore()
+    async with AsyncMemoryClient(store) as db, db.watch() as changes:
+        cancelled = asyncio.ensure_future(anext(changes))
+        while not store.requests[Kind.KV_AWAIT_CHANGE]:
+            await asyncio.sleep(0)
+        cancelled.cancel()
+        put = asyncio.ensure_future(db.put(b"a", b"1"))
+        async with asyncio.timeout(5):
+            assert (await anext(changes)).key == b"a"
+        await put
+
+
 async def test_watches_of_the_same_range_share_their_requests() -> None:
     store = CountingStore()
     async with AsyncMemoryClient(store) as db:

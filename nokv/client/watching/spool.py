@@ -119,4 +119,7 @@ class Spool:
     def _read(self, chunk: _Chunk) -> bytes:
         assert self._file is not None
         self._file.seek(chunk.offset)
-        return self._file.read(chunk.length)
+        data = self._file.read(chunk.length)
+        # Drop what was read ahead. Otherwise a forked child that closes the file moves the offset that both share.
+        self._file.flush()
+        return data

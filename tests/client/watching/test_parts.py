@@ -1,5 +1,6 @@
 """The parts of a watch that need no store: windows of changes, expiring values, and the delivery of results."""
 
+import os
 from random import Random
 
 import pytest
@@ -45,6 +46,23 @@ def test_consecutive_windows_return_each_change_once_in_order_however_small_they
         assert window.is_shortened == (window.until < 60)
         after = window.until
     assert found == sorted(history, key=lambda one: (one.commit_ts, one.key))
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_the_child_of_a_fork_can_close_a_window_that_its_parent_reads() -> None:
+    history = [change(b"k", ts, b"%04d" % ts * 250) for ts in range(1, 401)]
+    window, found = Window(Ts(0), Ts(400), bytes_max=100_000), list[KeyChange]()
+    window.add(history)
+    window.finish()
+    while not window.is_done:
+        found += window.take()
+        if not (pid := os.fork()):
+            try:
+                window.close()
+            finally:
+                os._exit(0)
+        os.waitpid(pid, 0)
+    assert found == history
 
 
 def test_a_commit_is_never_divided_between_windows() -> None:

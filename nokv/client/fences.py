@@ -47,17 +47,20 @@ def note_given() -> None:
 class Fences:
     """The regions that were read since the program has got its last timestamp. Any thread may use it."""
 
-    __slots__ = ("fenced", "ts")
+    __slots__ = ("_origin", "fenced", "ts")
 
     def __init__(self) -> None:
         self.ts = Ts(0)
         """The highest timestamp that the program has got. 0: none."""
+        self._origin = Ts(0)
         self.fenced: set[tuple[RegionId, RegionEpoch]] = set()
         """A reader takes this set before it reads `ts`, and adds the region after the reply."""
 
-    def give_out(self, ts: Ts) -> Ts:
-        """Record that the program gets this timestamp, and return it."""
-        self.ts, self.fenced = max(self.ts, ts), set()
+    def give_out(self, ts: Ts, origin: Ts) -> Ts:
+        """Record that the program gets this timestamp of the history that began at `origin`, and return it."""
+        # A timestamp of another history may be in the future, where a fence would hide later commits.
+        highest = max(self.ts, ts) if origin in (0, self._origin) else ts
+        self.ts, self._origin, self.fenced = highest, origin or self._origin, set()
         note_given()
         return ts
 

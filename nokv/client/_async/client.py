@@ -424,7 +424,7 @@ class AsyncClient:
             NokvError: the request has failed.
         """
         with self._begin("now") as ctx:
-            return self._reads.fences.give_out(await self._oracle.get_timestamp(ctx))
+            return self._reads.fences.give_out(await self._oracle.get_timestamp(ctx), self._oracle.origin)
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 

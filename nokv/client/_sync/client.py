@@ -427,7 +427,7 @@ class Client:
             NokvError: the request has failed.
         """
         with self._begin("now") as ctx:
-            return self._reads.fences.give_out(self._oracle.get_timestamp(ctx))
+            return self._reads.fences.give_out(self._oracle.get_timestamp(ctx), self._oracle.origin)
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 

@@ -48,6 +48,7 @@ class Snapshot:
         self._protected = holds
         self._at = None if at is None else checked_moment(at)
         self._ts: Ts | None = None
+        self._origin = oracle.origin
         self._address = address
 
     def __repr__(self) -> str:
@@ -62,7 +63,7 @@ class Snapshot:
         Raises:
             UsageError: the block has not been entered yet.
         """
-        return self._reads.fences.give_out(self._entered_ts())
+        return self._reads.fences.give_out(self._entered_ts(), self._origin)
 
     def __enter__(self) -> "Snapshot":
         """Take the snapshot.
@@ -75,6 +76,7 @@ class Snapshot:
         with self._begin("snapshot") as ctx:
             given, now = self._ts or self._at, self._oracle.get_timestamp(ctx)
             self._ts = now if given is None else snapshot_ts(given, origin=self._oracle.origin, now=now)
+            self._origin = self._oracle.origin
             self._protected.protect(self, self._ts, old=given is not None)
         note_given()
         return self

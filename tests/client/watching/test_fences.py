@@ -10,8 +10,8 @@ import nokv
 from nokv.proto import kv
 from nokv.proto.frame import Kind, encode, encode_body, split
 from nokv.proto.ids import Ts
-from nokv.testing import AsyncMemoryClient, MemoryClient, MemoryStore
-from tests.client.fakes.memory_stores import CountingStore
+from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient, MemoryStore
+from tests.client.fakes.memory_stores import CountingStore, RebuiltStore
 
 KEY = b"z"
 PUT = (kv.Mutation(kv.MutationOp.PUT, KEY, b"new"),)
@@ -95,6 +95,23 @@ async def test_concurrent_gets_in_asyncio_leave_no_gap_before_a_watch(
         assert arrive()
         with nokv.deadline(5):
             assert (await anext(changes)).value == b"new"
+
+
+@pytest.mark.parametrize("take_timestamp", [nokv.Client.now, ts_of_a_snapshot])
+def test_a_timestamp_of_a_new_cluster_replaces_the_higher_one_of_its_predecessor(
+    take_timestamp: Callable[[nokv.Client], int],
+) -> None:
+    clock = ManualClock()
+    store, successor = RebuiltStore(clock=clock), MemoryStore(clock=ManualClock(clock() - 30))
+    with MemoryClient(store) as db:
+        take_timestamp(db)
+        store.successor = successor
+        arrive = put_in_flight(successor)
+        since = take_timestamp(db)
+        assert db.get(KEY) is None
+        assert arrive()
+        with db.watch(KEY, since=since) as changes, nokv.deadline(5):
+            assert next(changes).value == b"new"
 
 
 def test_only_the_first_get_after_a_timestamp_sends_a_fence() -> None:

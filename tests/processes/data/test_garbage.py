@@ -115,7 +115,8 @@ def test_old_versions_are_removed_except_those_of_open_snapshots(cluster: LocalC
     with nokv.Client(cluster.url) as db:
         for version in range(20):
             db.put(b"kept", b"%d" % version)
-        time.sleep((IDLE_LAG_MS + 100) / 1000)  # so that these versions are removed in any case
+        # Two lags add up: idle regions delay the cluster's collect_ts, and an idle region stays behind collect_ts.
+        time.sleep((2 * IDLE_LAG_MS + 100) / 1000)
         held = leader.timestamp()
 
         def is_held() -> bool:

@@ -79,6 +79,14 @@ def test_receiving_a_snapshot_survives_a_crash_at_each_fault_site(site: str, clu
     with nokv.Client(cluster.url, timeout=20) as db:
         for number in range(KEYS):
             retry(lambda number=number: db.put(b"%s%d" % (site.encode(), number), VALUE))  # type: ignore[misc]
+        missed = cluster.status(cluster.nodes[0]).regions[0].last_index
+
+        def is_truncated() -> bool:
+            """Logs are truncated only at checkpoints, and a checkpoint needs a write."""
+            retry(lambda: db.put(b"other", VALUE))
+            return all(cluster.status(other).regions[0].first_index > missed for other in cluster.nodes[:2])
+
+        wait_until(is_truncated, "the logs to lose the entries that the killed node lacks")
     told = start_doomed(node, site)
     wait_until(lambda: deaths_at(node, site) > told, f"a crash at {site}")
     cluster.wait_ready()

@@ -121,7 +121,7 @@ class Commits:
                     ctx.retrying(conflict, delay_s)
                 else:
                     is_committed = True
-                    reservations.hot_keys.record(MANY_KEYS, reservation, keys)
+                    reservations.hot_keys.record(MANY_KEYS, reservation, keys, self._net.now() - begun_s)
                     return machine
         finally:
             if reservation is not None:
@@ -132,6 +132,7 @@ class Commits:
         try:
             return await self._reservations.acquire(ctx, reservation)
         except ConflictError as conflict:
+            self._reservations.hot_keys.record_timeout(MANY_KEYS)
             ctx.last, ctx.met_leader = conflict, True
             raise ctx.expired() from conflict
 

@@ -587,6 +587,7 @@ class Attempts(Iterator["Attempt"]):
             if self._parts.reservations.acquire(ctx, reservation) and self._is_conflict:
                 return
         except ConflictError as conflict:
+            self._parts.reservations.hot_keys.record_timeout(self._function)
             conflict.gave_up(self._count, self._parts.now() - self.begun_s)
             raise
         if (left_s := began_s + self._delay_s - self._parts.now()) > 0:
@@ -597,9 +598,9 @@ class Attempts(Iterator["Attempt"]):
         self._reservation = self._reservation or Reservation()
         self._reservation.add_conflict(key, written, start_ts, attempt_s)
 
-    def committed(self, written: Collection[bytes]) -> None:
-        """Record that the current attempt has committed these keys."""
-        self._parts.reservations.hot_keys.record(self._function, self._reservation, written)
+    def committed(self, written: Collection[bytes], attempt_s: float) -> None:
+        """Record that the current attempt has committed these keys in `attempt_s` seconds."""
+        self._parts.reservations.hot_keys.record(self._function, self._reservation, written, attempt_s)
 
     def may_go_on(self, error: BaseException) -> bool:
         """Whether another attempt follows after this error. If so, the error is suppressed."""
@@ -678,7 +679,7 @@ class Attempt(Txn):
             if error is not None:
                 is_followed = self._is_followed(error, at_commit=False)
             elif (attempts := self._attempts()) is not None:
-                attempts.committed(written)
+                attempts.committed(written, self._parts.now() - self._begun_s)
         finally:
             if reservation is not None and not is_followed:
                 self._parts.reservations.release(reservation, written if self._outcome == "committed" else ())

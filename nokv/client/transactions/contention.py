@@ -135,8 +135,10 @@ class HotKeys:
         hot = [] if history is None else [key for key in history.keys if key in keys]
         return history.reservation(hot) if history is not None and hot else None
 
-    def record(self, function: Hashable, reservation: Reservation | None, written: Collection[bytes]) -> None:
-        """Record a call that has committed the keys `written`."""
+    def record(
+        self, function: Hashable, reservation: Reservation | None, written: Collection[bytes], attempt_s: float = 0.0
+    ) -> None:
+        """Record a call whose last attempt has committed the keys `written` in `attempt_s` seconds."""
         previous = self._by_function.pop(function, None)
         if reservation is None:
             return
@@ -146,8 +148,15 @@ class HotKeys:
         repeated = tuple(key for key in keys if key in previous.keys) if previous is not None else ()
         if len(self._by_function) >= FUNCTIONS_MAX:
             self._by_function.clear()
-        history = _History(repeated or keys, reservation.attempt_s, reservation.waited_s, bool(repeated))
+        history = _History(repeated or keys, attempt_s, reservation.waited_s, bool(repeated))
         self._by_function[function] = history
+
+    def record_timeout(self, function: Hashable) -> None:
+        """Record a call that has left the queue to keep time for its attempt. The next call keeps less time. Otherwise
+        one slow attempt could make all later calls leave before their turn."""
+        history = self._by_function.get(function)
+        if history is not None:
+            self._by_function[function] = history._replace(attempt_s=history.attempt_s / 2)
 
 
 def identity_of(function: Callable[..., object]) -> Hashable:

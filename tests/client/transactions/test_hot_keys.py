@@ -43,6 +43,18 @@ def test_a_write_of_given_keys_reserves_only_those_that_are_hot() -> None:
     assert hot.predict_for({b"c"}) is None
 
 
+def test_one_slow_attempt_does_not_shorten_the_waits_of_all_later_calls() -> None:
+    hot = HotKeys()
+    hot.record(MANY_KEYS, waited(b"k"), {b"k"}, attempt_s=2.0)
+
+    hot.record_timeout(MANY_KEYS)
+    after_timeout = hot.predict_for({b"k"})
+    after_timeout.contended.add(b"k")
+    hot.record(MANY_KEYS, after_timeout, {b"k"}, attempt_s=0.01)
+
+    assert (after_timeout.attempt_s, hot.predict_for({b"k"}).attempt_s) == (1.0, 0.01)
+
+
 def test_a_reservation_keeps_its_age_and_has_the_conflict_and_the_lowest_keys() -> None:
     reservation, written = Reservation(), [b"%05d" % at for at in reversed(range(20_000))]
 

@@ -16,7 +16,7 @@ Modules
 
     _async/          the client itself: client (the public methods), reads, writes, loader, scan, snapshot, txn,
                      commits, locks, cluster; request_sender sends all requests
-    _sync/           the same for threads, generated from _async by `python -m nokv.client._unasync`
+    _sync/           the same for threads, generated from _async by `ops/unasync.py`
     connections/     requests over ZeroMQ: handshake, answers, timeouts, limits in flight
     routing/         region cache, decisions after a failed attempt, key ranges
     batching/        concurrent single-key calls and timestamps in shared requests
@@ -90,7 +90,7 @@ Store 1 leads region 7. A program calls `put(b"k", b"v")` with a timeout of 5 s.
 Two clients from one source
 ---------------------------
 The blocking client gives each thread its own connections, so a call needs no other thread. The region cache is shared.
-Modules that cannot be generated have twins with equal interfaces (see `_unasync`). The types are exact in both clients:
+Modules that cannot be generated have twins with equal interfaces (`ops/unasync.py`). Both clients have exact types:
 no method returns "an awaitable or a value".
 
 Both clients work in the child of a fork (`connections/forks.py`), and in signal handlers, which Python runs in the

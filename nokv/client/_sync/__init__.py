@@ -1,1 +1,1 @@
-"""The blocking client, generated from `_async` by `nokv.client._unasync`."""
+"""The blocking client, generated from `_async` by `ops/unasync.py`."""

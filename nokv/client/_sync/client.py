@@ -1,4 +1,4 @@
-# Generated from _async/client.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/client.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """The client: the methods that a program calls.

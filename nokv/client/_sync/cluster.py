@@ -1,4 +1,4 @@
-# Generated from _async/cluster.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/cluster.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """`client.cluster`: nodes, regions and health of the cluster, and administrative changes.

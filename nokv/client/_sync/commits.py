@@ -1,4 +1,4 @@
-# Generated from _async/commits.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/commits.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Drives commits: sends the requests of a `CommitMachine`, resolves locks in the way, and cleans up in the background.

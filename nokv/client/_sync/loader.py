@@ -1,4 +1,4 @@
-# Generated from _async/loader.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/loader.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Bulk loads: any number of pairs from an iterable, with many requests in flight and bounded memory.

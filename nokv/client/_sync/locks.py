@@ -1,4 +1,4 @@
-# Generated from _async/locks.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/locks.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Resolves locks that other transactions have left behind (Percolator, section 2.2), and is `client.locks`.

@@ -1,4 +1,4 @@
-# Generated from _async/protected_timestamps.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/protected_timestamps.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Protects the timestamps of long reads from garbage collection.

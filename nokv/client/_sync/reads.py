@@ -1,4 +1,4 @@
-# Generated from _async/reads.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/reads.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Reads at a timestamp: one key, many keys, or a page of a scan.

@@ -1,4 +1,4 @@
-# Generated from _async/region_changes.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/region_changes.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Administrative changes of regions: split, merge, replicas, leaders and workers. The API is `Cluster`.

@@ -1,4 +1,4 @@
-# Generated from _async/request_sender.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/request_sender.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Sends requests to region leaders and retries them until they are answered or the deadline passes.

@@ -1,4 +1,4 @@
-# Generated from _async/reservations.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/reservations.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Reserves contended keys at the leaders of their regions, so that the oldest call proceeds and the others wait without

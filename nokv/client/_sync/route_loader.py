@@ -1,4 +1,4 @@
-# Generated from _async/route_loader.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/route_loader.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Loads the addresses of all stores and the routes of all regions from any node into the region cache.

@@ -1,4 +1,4 @@
-# Generated from _async/scan.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/scan.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Scans: pairs in key order over any number of regions, fetched page by page.

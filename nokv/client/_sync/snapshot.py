@@ -1,4 +1,4 @@
-# Generated from _async/snapshot.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/snapshot.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Read-only snapshots: several reads that all see the store as it was at one timestamp.

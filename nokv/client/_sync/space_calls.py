@@ -1,4 +1,4 @@
-# Generated from _async/space_calls.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/space_calls.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Spaces: typed views of the keys with one prefix. This is the part that both clients have in common.

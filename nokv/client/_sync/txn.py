@@ -1,4 +1,4 @@
-# Generated from _async/txn.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/txn.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Transactions: reads from one snapshot, buffered writes, and a commit that applies all of them or none.

@@ -1,4 +1,4 @@
-# Generated from _async/writes.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/writes.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Writes: puts, deletes, and operations that the store evaluates.

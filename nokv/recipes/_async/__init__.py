@@ -1,1 +1,1 @@
-"""The recipes, written once: `_sync` is generated from this package by `python -m nokv.client._unasync`."""
+"""The recipes, written once: `_sync` is generated from this package by `ops/unasync.py`."""

@@ -1,1 +1,1 @@
-"""The recipes for threads, generated from `_async` by `nokv.client._unasync`."""
+"""The recipes for threads, generated from `_async` by `ops/unasync.py`."""

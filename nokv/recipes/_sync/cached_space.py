@@ -1,4 +1,4 @@
-# Generated from _async/cached_space.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/cached_space.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """A local copy of a space that a watch keeps up to date.

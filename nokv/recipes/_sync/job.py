@@ -1,4 +1,4 @@
-# Generated from _async/job.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/job.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """A job that a worker has claimed, and the writes that move a job. `queue_layout` describes the keys."""

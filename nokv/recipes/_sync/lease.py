@@ -1,4 +1,4 @@
-# Generated from _async/lease.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/lease.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """A stored value that expires unless its owner renews it. Locks, registrations and claims of jobs are leases.

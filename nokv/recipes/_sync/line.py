@@ -1,4 +1,4 @@
-# Generated from _async/line.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/line.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """A line of waiters for a lock or for jobs. It serves them in order and wakes one at a time, so that the cost of a turn

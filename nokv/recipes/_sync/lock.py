@@ -1,4 +1,4 @@
-# Generated from _async/lock.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/lock.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Locks with leases and fencing tokens, and the election of a leader.

@@ -1,4 +1,4 @@
-# Generated from _async/queue.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/queue.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """A queue of jobs for any number of workers, which may die at any time. `queue_layout` describes its keys.

@@ -1,4 +1,4 @@
-# Generated from _async/registration.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/registration.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """An entry of a registry that exists as long as its program."""

@@ -1,4 +1,4 @@
-# Generated from _async/renewer.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/renewer.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Decides which of several registrations with the same key and value renews and removes the entry. The value belongs to

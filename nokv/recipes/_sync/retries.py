@@ -1,4 +1,4 @@
-# Generated from _async/retries.py by `python -m nokv.client._unasync`. Do not edit.
+# Generated from _async/retries.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Lets recipes continue after an outage or a long pause, and clean up after a call that was cancelled or has failed."""

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.client import _unasync
 from nokv.runtime.variant import COMPILED_LIBRARY
 from nokv.testing import MemoryClient
+from ops import unasync
 
 ALLOWED = {"zmq", "msgspec", "sortedcontainers", "cython_runtime", "typing_extensions"}
 """The last two come with pyzmq."""
@@ -81,9 +81,7 @@ def test_numbers_of_a_wrong_type_are_refused_with_a_clear_error() -> None:
 
 
 def test_the_blocking_client_is_up_to_date_with_its_source() -> None:
-    done = subprocess.run(
-        [sys.executable, "-m", "nokv.client._unasync", "--check"], capture_output=True, text=True, timeout=30
-    )
+    done = subprocess.run([sys.executable, unasync.__file__, "--check"], capture_output=True, text=True, timeout=30)
     assert done.returncode == 0, done.stderr
 
 
@@ -91,20 +89,20 @@ def test_the_blocking_client_is_up_to_date_with_its_source() -> None:
 def test_the_generator_detects_and_repairs_differences(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(_unasync, "TARGET", tmp_path / "_sync")
-    assert _unasync.main([]) == 0
-    assert _unasync.main(["--check"]) == 0
+    monkeypatch.setattr(unasync, "TARGET", tmp_path / "_sync")
+    assert unasync.main([]) == 0
+    assert unasync.main(["--check"]) == 0
     (tmp_path / "_sync" / "reads.py").write_text("edited by hand")
     (tmp_path / "_sync" / "stranger.py").write_text("")
-    assert _unasync.main(["--check"]) == 1
+    assert unasync.main(["--check"]) == 1
     assert capsys.readouterr().err.count("differs") == 2
-    assert _unasync.main([]) == 0
-    assert _unasync.main(["--check"]) == 0
+    assert unasync.main([]) == 0
+    assert unasync.main(["--check"]) == 0
 
 
 def test_the_generator_replaces_only_whole_words() -> None:
     source = "async with a: await b()\nx = AsyncClient\ny = MyAsyncClient\nz = awaited\n"
-    assert _unasync.blocking(source) == "with a: b()\nx = Client\ny = MyAsyncClient\nz = awaited\n"
+    assert unasync.blocking(source) == "with a: b()\nx = Client\ny = MyAsyncClient\nz = awaited\n"
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,8 @@
 """Generates the blocking client (`_sync`) from the asynchronous one (`_async`) by removing the awaits.
 
-`nokv.recipes` has two such folders, too.
+`nokv.recipes` has two such directories, too.
 
-Usage: `python -m nokv.client._unasync` writes the files. With `--check` it only compares them and exits with 1 if they
+Usage: `python ops/unasync.py` writes the files. With `--check` it only compares them and exits with 1 if they
 differ.
 
 Two clients written by hand would drift apart, and a blocking wrapper around an event loop in a thread costs 20 to 30
@@ -17,14 +17,12 @@ import sys
 from pathlib import Path
 from typing import Final
 
-HERE: Final = Path(__file__).parent
-SOURCE: Final = HERE / "_async"
-TARGET: Final = HERE / "_sync"
-RECIPES: Final = HERE.parent / "recipes"
+PACKAGE: Final = Path(__file__).parents[1] / "nokv"
+SOURCE: Final = PACKAGE / "client" / "_async"
+TARGET: Final = PACKAGE / "client" / "_sync"
+RECIPES: Final = PACKAGE / "recipes"
 
-HEADER: Final = (
-    "# Generated from _async/{name} by `python -m nokv.client._unasync`. Do not edit.\n# fmt: off\n# ruff: noqa\n"
-)
+HEADER: Final = "# Generated from _async/{name} by `python ops/unasync.py`. Do not edit.\n# fmt: off\n# ruff: noqa\n"
 
 WORDS: Final = (
     (r"async def", "def"),
@@ -120,7 +118,7 @@ def generated() -> dict[Path, str]:
         for path in sorted(source.glob("*.py")):
             if path.name != "__init__.py":
                 found[target / path.name] = HEADER.format(name=path.name) + blocking(path.read_text())
-        found[target / "__init__.py"] = f'"""{subject}, generated from `_async` by `nokv.client._unasync`."""\n'
+        found[target / "__init__.py"] = f'"""{subject}, generated from `_async` by `ops/unasync.py`."""\n'
     return found
 
 
@@ -132,7 +130,7 @@ def main(arguments: list[str]) -> int:
     stale += [path for folder in folders for path in folder.glob("*.py") if path not in wanted]
     if "--check" in arguments:
         for path in stale:
-            print(f"{path} differs from the code in _async: run python -m nokv.client._unasync", file=sys.stderr)
+            print(f"{path} differs from the code in _async: run python ops/unasync.py", file=sys.stderr)
         return 1 if stale else 0
     for folder in folders:
         folder.mkdir(exist_ok=True)

@@ -144,7 +144,7 @@ def run(config: NodeConfig) -> bool:
     link = open_link(config, MANIFEST_IDENTITY)
     open_pipe = partial(open_peer_sender, context, config, node_keys(config.curve.dir))
     transport = Transport(config, core.hello_to, open_pipe, ConnectionMonitor())
-    publish = publisher(config, "manifest", core)
+    publish = publisher(config, "manifest", core.host.meter, core.report)
     loop = Loop(core, config, link, transport, opened.free_bytes, publish=publish)
     loop.install_signals()
     process.on_reload(core.apply_settings)

@@ -47,8 +47,7 @@ from nokv.status.process_status import ManifestFigures
 from nokv.storage.engine import Engine
 from nokv.storage.wal.log import Wal
 from nokv.workers.effects import Effects
-from nokv.workers.metrics.meter import LoopStatistics
-from nokv.workers.metrics.status_report import raft_figures, totals_of
+from nokv.workers.metrics.status_report import raft_metrics, totals_of
 from nokv.workers.region_changes.conf_changes import propose_change
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import PendingRead
@@ -134,7 +133,7 @@ class ManifestCore:
         self._oracle: Final = machine.oracle
         self._replica: Final = replica
         self.host: Final = ReplicaHost(self, engine, clock_ms, config.raft)
-        self.host.snapshots = Snapshots(config, engine, self.host.replicas, incarnation)
+        self.host.snapshots = Snapshots(config, engine, self.host.replicas, incarnation, self.host.meter)
         self.host.add(replica)
 
         # The state of this node
@@ -171,7 +170,6 @@ class ManifestCore:
         self.stores = control.Stores(started.stores)
         self.stores_changed = True
         self.stopped = False
-        self.loop_statistics = LoopStatistics()
 
         self._exchange: Final = StatusExchange() if exchange is None else exchange
         self._has_status_thread: Final = exchange is not None
@@ -259,7 +257,7 @@ class ManifestCore:
             if origin == FROM_CLIENT:
                 self.host.effects.refuse(address, encode(Kind.ERROR, 0, 0, errors.encode_error(frame_refusal(error))))
         except DECODE_ERRORS:
-            self.host.statistics.peer_frames_refused += 1
+            self.host.meter.peer_frames_refused += 1
 
     def after_tick(self, now_ms: int, wall_ms: int) -> None:
         """Do periodic work. Called every `raft.tick_ms`."""
@@ -504,7 +502,7 @@ class ManifestCore:
         elif frame.kind == Kind.STORE_HEARTBEAT:
             self._store_heartbeat(self._decode_heartbeat(frame, key), now_ms)
         elif frame.kind in (Kind.OPERATION_STEP, Kind.OPERATION_OUTCOME):
-            self.host.statistics.peer_frames_refused += not self._scheduler.frame(frame, self.host.effects, now_ms)
+            self.host.meter.peer_frames_refused += not self._scheduler.frame(frame, self.host.effects, now_ms)
         elif frame.kind == Kind.STORE_REMOVED:
             self._store_membership.store_gone(stores.decode_store_removed(frame.body))
         else:
@@ -664,9 +662,9 @@ class ManifestCore:
         """The status of this node, which other stores get in heartbeats."""
         return self._status.node(now_ms, self._group_zero_status())
 
-    def process_figures(self) -> ManifestFigures:
+    def report(self) -> ManifestFigures:
         """The counters of this process, for its status file."""
-        shard = raft_figures(self.host, totals_of((self._replica,)), in_flight=len(self.host.pending))
+        shard = raft_metrics(self.host, totals_of(self._replica))
         return ManifestFigures(shard, self._oracle.statistics().timestamps, self._group_zero_status().role)
 
     def _cluster_state(self, now_ms: int) -> ClusterState:

@@ -77,7 +77,9 @@ def run(config: NodeConfig, worker_id: WorkerId) -> None:
     link = open_link(config, worker_identity(worker_id))
     open_pipe = partial(open_peer_sender, context, config, node_keys(config.curve.dir))
     transport = Transport(config, core.hello_to, open_pipe, ConnectionMonitor())
-    publish = publisher(config, worker_name(worker_id), core, serves=lambda: core.assigned)
+    publish = publisher(
+        config, worker_name(worker_id), core.host.meter, core.metrics.report, serves=lambda: core.assigned
+    )
     loop = Loop(core, config, link, transport, opened.free_bytes, publish=publish)
     loop.install_signals()
     process.on_reload(core.apply_settings)

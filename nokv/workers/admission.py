@@ -13,7 +13,6 @@ that its request cannot be served.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -82,20 +81,6 @@ BEGINNINGS: Final = frozenset({OnePhaseRequest, PrewriteRequest, AtomicRequest})
 _transfer_decoder: Final = msgspec.msgpack.Decoder(TransferLeaderRequest)
 
 
-@dataclass
-class AdmissionStatistics:
-    """Counts since the start of the process. A request that combines several calls is counted once for each call."""
-
-    requests: int = 0
-    reads: int = 0
-    writes: int = 0
-    refusals: int = 0
-    expired: int = 0
-    bad_input: int = 0
-    throttled: int = 0
-    """Number of writes that were refused because their keys are written too often."""
-
-
 class Admission:
     """Checks client requests and gives them to the replicas that answer them."""
 
@@ -131,29 +116,28 @@ class Admission:
         self.draining = False
         self.wall_ms = 0
 
-        self.statistics = AdmissionStatistics()
         self.watchers: Final = Watchers()
 
     def admit(self, address: bytes, frame: Frame, effects: Effects, now_ms: int) -> Replica | None:
         """Give a read or write to its region's replica. Returns the replica, or None if the request was refused."""
-        statistics, kind = self.statistics, frame.kind
-        statistics.requests += 1
+        meter, kind = self.meter, frame.kind
+        meter.requests += 1
         waiting = (address, frame.request_id)
         if waiting in effects.pending:
             return self._refuse(address, frame, errors.DuplicateRequest(frame.request_id), effects)
         if len(effects.pending) >= self._config.limits.requests_waiting_max:
             return self._refuse(address, frame, errors.ServerIsBusy("requests_waiting_max"), effects)
         if not frame.deadline_ms:
-            statistics.expired += 1
+            meter.expired += 1
             return self._refuse(address, frame, errors.DeadlineExceeded("arrival"), effects)
         try:
             request = REQUEST_DECODERS[kind].decode(frame.body)
         except DECODE_ERRORS as error:
-            statistics.bad_input += 1
+            meter.bad_input += 1
             return self._refuse(address, frame, errors.MalformedFrame(str(error)), effects)
         invalid = validate(request, self._limits)
         if invalid is not None:
-            statistics.bad_input += 1
+            meter.bad_input += 1
             return self._refuse(address, frame, invalid, effects)
         region_id = RegionId(frame.region_id)
         replica = self._replicas.get(region_id)
@@ -173,13 +157,13 @@ class Admission:
         if detail is not None:
             return self._refuse(address, frame, detail, effects)
         calls = calls_of(request)
-        effects.pending[waiting] = (kind, self.meter.now_us, frame.trace, calls)
-        statistics.requests += calls - 1
+        effects.pending[waiting] = (kind, meter.now_us, frame.trace, calls)
+        meter.requests += calls - 1
         if kind in READ_KINDS:
-            statistics.reads += calls
+            meter.reads += calls
             replica.traffic.reads += calls
         else:
-            statistics.writes += calls
+            meter.writes += calls
             replica.traffic.writes += calls
         return replica
 
@@ -219,7 +203,7 @@ class Admission:
             return errors.ShuttingDown(self._store_id)
         throttle = self._throttle
         if throttle and type(request) in BEGINNINGS and (busy := throttle.refusal(keys_of(request), now_ms)):
-            self.statistics.throttled += 1
+            self.meter.throttled += 1
             return busy
         start_ts, commit_ts = observed_ts(request), requested_commit_ts(request)
         if start_ts and (detail := self._unissued("start_ts", start_ts, replica, effects, now_ms)):
@@ -255,9 +239,9 @@ class Admission:
 
     def transfer_leader(self, address: bytes, frame: Frame, effects: Effects) -> Replica | None:
         """Begin to transfer a region's leadership. Returns the replica, or None if the request was refused."""
-        self.statistics.requests += 1
+        self.meter.requests += 1
         if not frame.deadline_ms:
-            self.statistics.expired += 1
+            self.meter.expired += 1
             return self._refuse(address, frame, errors.DeadlineExceeded("arrival"), effects)
         replica = self._replicas.get(RegionId(frame.region_id))
         if replica is None:
@@ -283,12 +267,11 @@ class Admission:
 
     def refuse_unknown(self, address: bytes, frame: Frame, effects: Effects) -> None:
         """Answer a request of a kind that workers do not serve."""
-        self.statistics.requests += 1
+        self.meter.requests += 1
         self._refuse(address, frame, errors.UnknownKind(frame.kind), effects)
 
     def _refuse(self, address: bytes, frame: Frame, detail: errors.ErrorDetail, effects: Effects) -> Replica | None:
         """Send a refusal. Returns None, so that the caller can return the result of this function."""
-        self.statistics.refusals += 1
         self.meter.refused(frame.kind, errors.tag_of(detail))
         effects.refuse(address, encode(Kind.ERROR, frame.request_id, frame.region_id, errors.encode_error(detail)))
         return None

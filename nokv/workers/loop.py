@@ -29,7 +29,7 @@ from nokv.storage.wal.collector import Collector
 from nokv.storage.wal.log import Wal
 from nokv.workers.effects import NO_EFFECTS, Effects
 from nokv.workers.environment import Environment, Link, RealEnvironment
-from nokv.workers.metrics.meter import LoopStatistics, SlowRequest
+from nokv.workers.metrics.meter import SlowRequest
 from nokv.workers.metrics.status_report import LagTracker
 from nokv.workers.replica_host import DIRTY_BYTES_MAX, ReplicaHost
 from nokv.workers.transport.connections import Transport
@@ -101,8 +101,6 @@ class Core(Protocol):
     def wal(self) -> Wal: ...
     @property
     def host(self) -> ReplicaHost: ...
-    @property
-    def loop_statistics(self) -> LoopStatistics: ...
     @property
     def wants_checkpoint(self) -> bool: ...
     @property
@@ -265,8 +263,7 @@ class Loop:
         if self._syncer.fd in ready:
             finished = self._syncer.finished()
             if finished is not None:
-                core.loop_statistics.note_sync(finished[1])
-                meter.sync.add(finished[1])
+                meter.note_sync(finished[1])
                 core.host.synced(finished[0])
         if self._checkpoint_written.fd in ready:
             self._checkpoint_written.clear()
@@ -291,7 +288,7 @@ class Loop:
             self._send(effects)
         if not self._checkpoint_runs:
             self._maybe_checkpoint(now_ms)
-        core.loop_statistics.busy_us_total += (self._stopwatch_ns() - began_ns) // 1000
+        meter.loop_busy_us_total += (self._stopwatch_ns() - began_ns) // 1000
 
     def _receive(self, now_ms: int) -> None:
         """Pass messages of the router to the core, up to the limit of one pass."""
@@ -301,13 +298,11 @@ class Loop:
                 receive(parts[at], parts[at + 1], now_ms)
 
     def _tick(self, now_ms: int) -> None:
-        core, timer = self._core, self._tick_timer
+        core, timer, meter = self._core, self._tick_timer, self._core.host.meter
         if timer.due_ms:
             lag_ms = now_ms - timer.due_ms
-            statistics = core.loop_statistics
-            statistics.lag_us_max = max(statistics.lag_us_max, lag_ms * 1000)
+            meter.loop_lag_us_max = max(meter.loop_lag_us_max, lag_ms * 1000)
             if lag_ms > self._config.raft.tick_ms * self._config.raft.heartbeat_ticks // 2:
-                statistics.stalls += 1
                 log.warning("a tick was %d ms late, which delays heartbeats", lag_ms)
         was_lossy = core.host.leader_eviction.lossy_network
         core.host.tick(now_ms, self._environment.wall_ms(), timer.ticks)
@@ -321,8 +316,8 @@ class Loop:
         if self._unreachable:
             core.host.report_unreachable(self._unreachable)
             self._unreachable.clear()
-        core.loop_statistics.peer_messages_sent = self._transport.sent
-        core.loop_statistics.peer_messages_dropped = self._transport.dropped
+        meter.peer_messages_sent = self._transport.sent
+        meter.peer_messages_dropped = self._transport.dropped
         if now_ms >= self._next_disk_check_ms:
             self._check_disk(now_ms)
             self._publish_usage()
@@ -368,10 +363,10 @@ class Loop:
                 parts += (address, message)
         for address, frame in effects.local:
             parts += (address, frame)
-        if parts and not self._link.send(parts):
-            # The router has been down for so long that the queue is full. Dropping messages is harmless: their clients
-            # timed out long ago, and Raft messages and heartbeats are sent again.
-            self._core.loop_statistics.link_dropped += 1
+        if parts:
+            # The link drops the messages if the router has been down for so long that the queue is full. That is
+            # harmless: their clients timed out long ago, and Raft messages and heartbeats are sent again.
+            self._link.send(parts)
 
     # ---- checkpoints and disk ----------------------------------------------------------------------------------------
 
@@ -405,8 +400,7 @@ class Loop:
             core.host.end_checkpoint(committed=False)
             return
         took_us = (self._stopwatch_ns() - self._checkpoint_began_ns) // 1000
-        core.loop_statistics.note_checkpoint(took_us)
-        core.host.meter.checkpoint.add(took_us)
+        core.host.meter.note_checkpoint(took_us)
         self._next_checkpoint_ms = now_ms + self._config.storage.checkpoint_ms
         site("checkpoint.end")
         core.host.end_checkpoint(committed=True)
@@ -418,19 +412,19 @@ class Loop:
         self._flush()
 
     def _note_freed(self, freed_bytes: int) -> None:
-        statistics = self._core.loop_statistics
-        statistics.segments_collected += freed_bytes > 0
-        statistics.collected_bytes += freed_bytes
+        meter = self._core.host.meter
+        meter.segments_collected += freed_bytes > 0
+        meter.collected_bytes += freed_bytes
 
     def _publish_usage(self) -> None:
         """Update the resource usage of this process, write its status file and log slow requests."""
-        statistics = self._core.loop_statistics
-        statistics.cpu_us_total, statistics.rss_bytes = self._environment.used()
+        meter = self._core.host.meter
+        meter.cpu_us_total, meter.rss_bytes = self._environment.used()
         lags = self._lag_tracker.update(self._core.host.awake.values(), self._boot_ms())
-        statistics.dials = structs.replace(self._transport.update(), lags=lags)
+        meter.dials = structs.replace(self._transport.update(), lags=lags)
         if self._publish is not None:
             self._publish()
-        for slow in self._core.host.meter.take_slow():
+        for slow in meter.take_slow():
             log_slow_request(slow)
 
     def _check_disk(self, now_ms: int) -> None:

@@ -7,7 +7,7 @@ import logging
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 from msgspec import Struct
 
@@ -23,7 +23,7 @@ from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.segments import segment_name
 from nokv.workers.environment import boot_ms, wall_ms
-from nokv.workers.metrics.meter import LoopStatistics
+from nokv.workers.metrics.meter import Meter
 
 storage_log: Final = logging.getLogger("nokv.storage")
 status_log: Final = logging.getLogger("nokv.status")
@@ -103,16 +103,13 @@ def mvcc_limits(config: NodeConfig) -> Limits:
     )
 
 
-class HasStatistics(Protocol):
-    """The interface through which the status file gets the figures of a worker or manifest core."""
-
-    loop_statistics: LoopStatistics
-
-    def process_figures(self) -> Figures: ...
-
-
 def publisher(
-    config: NodeConfig, name: str, core: HasStatistics, *, serves: Callable[[], bool] = lambda: True
+    config: NodeConfig,
+    name: str,
+    meter: Meter,
+    report: Callable[[], Figures],
+    *,
+    serves: Callable[[], bool] = lambda: True,
 ) -> Callable[[], None] | None:
     """Return the function that writes the status file, which the loop calls once a second.
 
@@ -123,15 +120,14 @@ def publisher(
     try:
         writer = StatusFileWriter(config.node.run_dir, name)
     except StatusFileError as error:
-        status_log.warning("no status file, so status commands lack the figures of this process: %s", error)
+        status_log.warning("no status file, so status commands lack the metrics of this process: %s", error)
         return None
     pid = os.getpid()
 
     def publish() -> None:
         if not serves():
             return
-        used = core.loop_statistics
-        own = used.cpu_us_total, used.rss_bytes, used.busy_us_total
-        writer.write(ProcessStatus(pid, boot_ms(), wall_ms(), *own, core.process_figures(), used.dials))
+        own = meter.cpu_us_total, meter.rss_bytes, meter.loop_busy_us_total
+        writer.write(ProcessStatus(pid, boot_ms(), wall_ms(), *own, report(), meter.dials))
 
     return publish

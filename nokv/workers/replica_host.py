@@ -12,7 +12,6 @@ A pass handles many regions together: the records of all regions are written to 
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final, Protocol
 
 import msgspec
@@ -43,15 +42,6 @@ DIRTY_BYTES_MAX: Final = 40 << 20
 for much more, because a single entry may change 10,000 pages."""
 READS_PASS_MS: Final = 20
 """Time for reads in one pass. The remaining reads wait for the next pass, so that heartbeats are sent in time."""
-
-
-@dataclass
-class HostStatistics:
-    """Counts since start."""
-
-    peer_frames: int = 0
-    peer_frames_refused: int = 0
-    passes: int = 0
 
 
 class ReplicaMoves(Protocol):
@@ -130,7 +120,6 @@ class ReplicaHost:
         self.effects = Effects(self.pending)
         """The effects of this pass so far."""
 
-        self.statistics = HostStatistics()
         self.meter: Final = Meter()
 
     # ---- replicas ----------------------------------------------------------------------------------------------------
@@ -194,13 +183,13 @@ class ReplicaHost:
 
     def receive(self, frame: Frame, now_ms: int) -> bool:
         """Handle a frame of another store for one replica. Returns False if the frame was refused or ignored."""
-        self.statistics.peer_frames += 1
+        self.meter.peer_frames += 1
         replica = self.replicas.get(RegionId(frame.region_id))
         accepted = replica is not None and self._handle(replica, frame, now_ms)
         if replica is not None and accepted:
             self._touched[replica.region_id] = replica
         else:
-            self.statistics.peer_frames_refused += 1
+            self.meter.peer_frames_refused += 1
         return accepted
 
     def _handle(self, replica: Replica, frame: Frame, now_ms: int) -> bool:
@@ -240,21 +229,21 @@ class ReplicaHost:
     def receive_group_heartbeats(self, frame: Frame, now_ms: int) -> None:
         """Handle the group heartbeats of a worker of another store."""
         if self.hibernation is None:
-            self.statistics.peer_frames_refused += 1
+            self.meter.peer_frames_refused += 1
             return
 
         def step(replica: Replica, message: Message) -> None:
             if self._step(replica, message, now_ms):
                 self._touched[replica.region_id] = replica
             else:
-                self.statistics.peer_frames_refused += 1
+                self.meter.peer_frames_refused += 1
 
         try:
-            self.statistics.peer_frames += self.hibernation.receive(
+            self.meter.peer_frames += self.hibernation.receive(
                 decode_group_heartbeats(frame.body), step, self.touch, now_ms
             )
         except DECODE_ERRORS:
-            self.statistics.peer_frames_refused += 1
+            self.meter.peer_frames_refused += 1
 
     def tick(self, now_ms: int, wall_ms: int, ticks: int = 1) -> None:
         """Advance the logical clocks by one tick for replicas that are awake, and by `ticks` for hibernating ones."""
@@ -315,7 +304,7 @@ class ReplicaHost:
         """
         effects, logged = self.effects, False
         self._owner.before_propose(now_ms)
-        self.statistics.passes += 1
+        self.meter.passes += 1
         if self.splits is not None:
             self.splits.propose(effects)
         for replica in self._touched.values():

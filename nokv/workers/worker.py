@@ -33,22 +33,18 @@ from nokv.proto.ids import ClusterId, Incarnation, LogIndex, StoreId, Term, Work
 from nokv.proto.kv import READ_KINDS, REQUEST_DECODERS
 from nokv.proto.link import FROM_CLIENT, FROM_MANIFEST, FROM_STORE, FROM_WORKER, TO_MANIFEST
 from nokv.proto.region import Region
-from nokv.proto.stats import WorkerStats
 from nokv.proto.stores import StoreStart
 from nokv.runtime.fault_sites import site
-from nokv.status.process_status import WorkerFigures
 from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.admission import Admission
 from nokv.workers.effects import Effects
 from nokv.workers.gc.collector import GarbageCollector
-from nokv.workers.gc.lock_age import LockWatch
 from nokv.workers.hibernation.hibernation import Hibernation
 from nokv.workers.metrics.load_watch import LoadWatch
-from nokv.workers.metrics.meter import LoopStatistics
 from nokv.workers.metrics.region_reports import RegionReports, status_of
-from nokv.workers.metrics.status_report import ReplicaTotals, log_figures, raft_figures
+from nokv.workers.metrics.status_report import ReplicaTotals, WorkerReporter
 from nokv.workers.region_changes.membership import MembershipChanges
 from nokv.workers.region_changes.merges import Merges
 from nokv.workers.region_changes.moves.move_record import recover_moves
@@ -107,7 +103,7 @@ class Worker:
         self._claim: Final = claim
         self.store_id: Final = StoreId(config.node.store_id)
         self.host: Final = ReplicaHost(self, engine, clock_ms, config.raft)
-        self.snapshots: Final = Snapshots(config, engine, self.host.replicas, incarnation)
+        self.snapshots: Final = Snapshots(config, engine, self.host.replicas, incarnation, self.host.meter)
         self.host.snapshots = self.snapshots
         self.splits: Final = Splits(config, self.host.replicas)
         self.host.splits = self.splits
@@ -159,11 +155,12 @@ class Worker:
         self.host.effects = Effects(self.host.pending, group_heartbeats=True)
         self._next_register_ms = self._next_heartbeat_ms = self._drain_until_ms = 0
 
-        self.loop_statistics = LoopStatistics()
         self.host.meter.set_slow_ms(config.log.slow_ms)
-        self._locks: Final = LockWatch(engine)
-        self._totals: Final = ReplicaTotals(worker_id, self.hibernation)
-        self._loads: Final = LoadWatch(worker_id, self.host, engine, self.loop_statistics, Random(incarnation))
+        self._loads: Final = LoadWatch(worker_id, self.host, engine, Random(incarnation))
+        totals = ReplicaTotals(worker_id, self.hibernation)
+        self.metrics: Final = WorkerReporter(
+            config, worker_id, engine, wal, self.host, self.admission, self.change_waits, totals, self._loads
+        )
 
     def apply_settings(self, now: NodeConfig) -> None:
         """Use changed settings of the running node (nokv.node.runtime_settings)."""
@@ -235,7 +232,7 @@ class Worker:
                 for frame in split(message):
                     self.moves.receive(address, frame, now_ms)
         except FrameError as error:
-            self.admission.statistics.bad_input += 1
+            self.host.meter.bad_input += 1
             if origin == FROM_CLIENT:
                 self.host.effects.refuse(address, encode(Kind.ERROR, 0, 0, encode_error(frame_refusal(error))))
 
@@ -358,7 +355,7 @@ class Worker:
             taken = True
         else:
             return False
-        self.host.statistics.peer_frames_refused += not taken
+        self.host.meter.peer_frames_refused += not taken
         return True
 
     # ---- manifest ----------------------------------------------------------------------------------------------------
@@ -526,7 +523,7 @@ class Worker:
             self._incarnation,
             self._pid,
             tuple(map(self._status, replicas)),
-            self.stats(),
+            self.metrics.stats(),
             tombstones,
             self._loads.changed_loads(now_ms, full=full),
             full=full,
@@ -542,83 +539,6 @@ class Worker:
             cleared_ts=cleared_ts,
             collected_ts=collected_ts,
             snapshot_range=self.snapshots.receiver.snapshot_range(replica.region_id),
-        )
-
-    def stats(self, *, keep_maxima: bool = False) -> WorkerStats:
-        """Counters and gauges of this worker. Unless `keep_maxima` is set, the maxima begin a new interval."""
-        admission, figures, totals = self.admission.statistics, self.loop_statistics, self._totals.totals()
-        meter = self.host.meter
-        engine = self.engine.statistics() if not self.host.checkpointing else figures.engine
-        figures.engine = engine
-        return WorkerStats(
-            regions=len(self.host.replicas),
-            leaders=totals.leaders,
-            requests=admission.requests,
-            reads=admission.reads,
-            writes=admission.writes,
-            refusals=admission.refusals,
-            proposals=meter.proposed,
-            applied_entries=meter.applied_entries,
-            applied_commands=meter.applied_commands,
-            expired=admission.expired,
-            bad_input=admission.bad_input + self.host.statistics.peer_frames_refused,
-            lease_reads=meter.lease_reads,
-            index_reads=meter.index_reads,
-            wal_syncs=figures.syncs,
-            wal_sync_us_total=figures.sync_us_total,
-            wal_sync_us_max=figures.take_max("sync_us_max", keep=keep_maxima),
-            checkpoints=figures.checkpoints,
-            checkpoint_us_max=figures.take_max("checkpoint_us_max", keep=keep_maxima),
-            turns=self.host.statistics.passes,
-            loop_busy_us_total=figures.busy_us_total,
-            loop_lag_us_max=figures.take_max("lag_us_max", keep=keep_maxima),
-            inbox_frames=self.host.statistics.peer_frames + admission.requests,
-            waiting_proposals=len(self.host.pending),
-            peer_messages_sent=figures.peer_messages_sent,
-            peer_messages_dropped=figures.peer_messages_dropped,
-            map_bytes=engine.map_bytes,
-            map_used_bytes=engine.used_bytes,
-            wal_bytes=self.wal.statistics().log_bytes,
-            free_bytes=self.admission.free_bytes,
-            state="disk_full" if self.admission.disk_full else "up",
-            cpu_us_total=figures.cpu_us_total,
-            rss_bytes=figures.rss_bytes,
-            apply_backlog=totals.apply_backlog,
-            snapshots_sent=self.snapshots.sender.statistics.delivered,
-            snapshots_taken=self.snapshots.receiver.statistics.installed,
-            asleep=len(self.hibernation),
-            throttled=admission.throttled,
-            wal_position=self.wal.durable_position,
-            slow_disk=self.host.leader_eviction.declines,
-            lossy_network=self.host.leader_eviction.lossy_network,
-            watches=len(self.change_waits),
-            watchers=len(self.admission.watchers),
-            watch_lag_ms=self.admission.watchers.lag_ms,
-        )
-
-    def process_figures(self) -> WorkerFigures:
-        """All figures of this worker, for its status file."""
-        stats = self.stats(keep_maxima=True)
-        if not self.host.checkpointing:
-            self._locks.update()
-        return WorkerFigures(
-            self._worker_id,
-            stats,
-            raft_figures(self.host, self._totals.totals(), in_flight=len(self.host.pending)),
-            self._totals.traffic(),
-            txns=dict(self.host.meter.txns.outcomes),
-            txn=self.host.meter.txns.duration.histogram(),
-            locks=self.loop_statistics.engine.locks,
-            oldest_lock_ms=self._locks.oldest_ms,
-            readers=self.loop_statistics.engine.readers,
-            log=log_figures(
-                self.wal,
-                self.loop_statistics,
-                self.hibernation.awake.values(),
-                retain_entries=self._config.raft.log_retain_entries,
-            ),
-            hot=self._loads.hot(),
-            dials=self.loop_statistics.dials,
         )
 
     def _leads_shared_region(self) -> bool:

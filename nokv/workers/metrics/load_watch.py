@@ -27,7 +27,6 @@ from nokv.proto.region import Region, RegionEpoch, printable
 from nokv.proto.stats import HotKey
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import TS_BYTES, decode_key, encode_bounds
-from nokv.workers.metrics.meter import LoopStatistics
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
 
@@ -177,13 +176,12 @@ class LoadWatch:
         worker_id: WorkerId,
         host: ReplicaHost,
         engine: Engine,
-        figures: LoopStatistics,
         rng: Random,
     ) -> None:
         self._worker_id: Final = worker_id
         self._replicas: Final = host.replicas
         self._engine: Final = engine
-        self._figures: Final = figures
+        self._meter: Final = host.meter
         self._rng: Final = rng
         assert host.hibernation is not None, "a worker's replicas may hibernate"
         self._used: Final = host.hibernation.track_changes()
@@ -359,7 +357,7 @@ class LoadWatch:
         }
         if len(work) < len(active):
             self._load_changed = {region_id: active[region_id] for region_id in work}
-        cpu_us = self._figures.cpu_us_total
+        cpu_us = self._meter.cpu_us_total
         spent_us_per_s = (cpu_us - self._cpu_us) * 1000 / passed_ms
         self._cpu_us = cpu_us
         total = sum(work.values())

@@ -10,8 +10,7 @@ status file compute rates and percentiles.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from typing import Final, Literal, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -31,7 +30,7 @@ from nokv.proto.kv import (
 from nokv.proto.stats import Histogram
 from nokv.status.buckets import Latency, bucket_of
 from nokv.status.process_status import OK_OUTCOME, DialFigures, OpFigures
-from nokv.storage.engine import ColumnFamily, Engine, EngineStatistics
+from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import encode_key
 
 KIND_AT: Final = 3
@@ -83,33 +82,6 @@ class Traffic:
 class Meter:
     """Counters of one ReplicaHost. Times are microseconds of a monotonic clock."""
 
-    __slots__ = (
-        "_slow_ones",
-        "abandoned",
-        "applied",
-        "applied_commands",
-        "applied_entries",
-        "apply",
-        "checkpoint",
-        "commit",
-        "committed",
-        "dropped",
-        "index_reads",
-        "latencies",
-        "leader_changes",
-        "lease_reads",
-        "merges",
-        "now_us",
-        "outcomes",
-        "proposed",
-        "queue",
-        "slow",
-        "slow_us",
-        "splits",
-        "sync",
-        "txns",
-    )
-
     def __init__(self) -> None:
         self.now_us = 0
         self.applied = False
@@ -123,6 +95,15 @@ class Meter:
         self.sync: Final = Latency()
         self.checkpoint: Final = Latency()
         self.txns: Final = TxnStatistics()
+        self.requests = self.reads = self.writes = self.refusals = self.expired = self.bad_input = self.throttled = 0
+        self.peer_frames = self.peer_frames_refused = self.peer_messages_sent = self.peer_messages_dropped = 0
+        self.passes = self.loop_busy_us_total = self.cpu_us_total = self.rss_bytes = 0
+        self.wal_sync_us_max = self.checkpoint_us_max = self.loop_lag_us_max = 0
+        self.segments_collected = self.collected_bytes = 0
+        self.snapshots_begun = self.snapshots_sent = self.snapshots_send_failed = 0
+        self.snapshots_taken = self.snapshots_dropped = self.snapshots_refused = 0
+        self.snapshot_chunks_sent = self.snapshot_bytes_sent = self.snapshot_bytes_received = 0
+        self.dials = DialFigures()
         self.proposed = 0
         self.committed = 0
         self.dropped = 0
@@ -146,6 +127,16 @@ class Meter:
     def set_slow_ms(self, slow_ms: int) -> None:
         """Set the minimum duration of a slow request."""
         self.slow_us = slow_ms * 1000
+
+    def note_sync(self, us: int) -> None:
+        """Count a log sync."""
+        self.sync.add(us)
+        self.wal_sync_us_max = max(self.wal_sync_us_max, us)
+
+    def note_checkpoint(self, us: int) -> None:
+        """Count a checkpoint."""
+        self.checkpoint.add(us)
+        self.checkpoint_us_max = max(self.checkpoint_us_max, us)
 
     def half_done(self, ended: Sequence[Ended], now_us: int) -> None:
         """Count the requests that are answered at the end of half a pass."""
@@ -180,6 +171,7 @@ class Meter:
 
     def refused(self, kind: int, outcome: int) -> None:
         """Count a request that was refused before its admission."""
+        self.refusals += 1
         key = (kind, outcome)
         self.outcomes[key] = self.outcomes.get(key, 0) + 1
 
@@ -254,51 +246,3 @@ def _holds_primary(engine: Engine, keys: Sequence[bytes], start_ts: Ts) -> bool:
         return True
     raw = engine.get(ColumnFamily.LOCK, encode_key(lock.primary))
     return raw is not None and decode_lock(raw).start_ts == start_ts
-
-
-NO_ENGINE_STATISTICS: Final = EngineStatistics(0, 0, 0, 0, 0, 0, 0)
-
-
-@dataclass
-class LoopStatistics:
-    """Counters of the loop. Times are microseconds."""
-
-    syncs: int = 0
-    sync_us_total: int = 0
-    sync_us_max: int = 0
-    checkpoints: int = 0
-    checkpoint_us_max: int = 0
-    busy_us_total: int = 0
-    lag_us_max: int = 0
-    """Longest delay of a tick, and thus of a heartbeat."""
-    stalls: int = 0
-    """Number of ticks that were late by more than half a heartbeat interval."""
-    cpu_us_total: int = 0
-    rss_bytes: int = 0
-    peer_messages_sent: int = 0
-    peer_messages_dropped: int = 0
-    dials: DialFigures = field(default_factory=DialFigures)
-    link_dropped: int = 0
-    segments_collected: int = 0
-    collected_bytes: int = 0
-    """Disk space that log collection has freed."""
-    engine: EngineStatistics = NO_ENGINE_STATISTICS
-    """The last known statistics of the engine, which cannot be read during a checkpoint."""
-
-    def note_sync(self, us: int) -> None:
-        """Count a log sync."""
-        self.syncs += 1
-        self.sync_us_total += us
-        self.sync_us_max = max(self.sync_us_max, us)
-
-    def note_checkpoint(self, us: int) -> None:
-        """Count a checkpoint."""
-        self.checkpoints += 1
-        self.checkpoint_us_max = max(self.checkpoint_us_max, us)
-
-    def take_max(self, name: Literal["sync_us_max", "checkpoint_us_max", "lag_us_max"], *, keep: bool = False) -> int:
-        """Return a maximum and begin a new interval, unless `keep`."""
-        value: int = getattr(self, name)
-        if not keep:
-            setattr(self, name, 0)
-        return value

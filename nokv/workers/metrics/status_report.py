@@ -4,13 +4,26 @@ from collections.abc import Iterable
 from heapq import nlargest
 from typing import Final, NamedTuple
 
+from nokv.config import NodeConfig
 from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.region import PeerRole
-from nokv.proto.stats import RegionTraffic
-from nokv.status.process_status import TRAFFIC_REGIONS_MAX, LagFigures, LogFigures, RaftFigures, SnapshotFigures
+from nokv.proto.stats import RegionTraffic, WorkerStats
+from nokv.status.process_status import (
+    TRAFFIC_REGIONS_MAX,
+    LagFigures,
+    LogFigures,
+    RaftFigures,
+    SnapshotFigures,
+    WorkerFigures,
+)
+from nokv.storage.engine import Engine, EngineStatistics
 from nokv.storage.wal.log import Wal
+from nokv.workers.admission import Admission
+from nokv.workers.gc.lock_age import LockWatch
 from nokv.workers.hibernation.hibernation import Hibernation
-from nokv.workers.metrics.meter import LoopStatistics
+from nokv.workers.metrics.load_watch import LoadWatch
+from nokv.workers.metrics.meter import Meter
+from nokv.workers.replica.change_waits import ChangeWaits
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
 
@@ -23,12 +36,12 @@ class Totals(NamedTuple):
     apply_backlog: int = 0
 
 
-def raft_figures(host: ReplicaHost, totals: Totals, *, in_flight: int) -> RaftFigures:
+def raft_metrics(host: ReplicaHost, totals: Totals) -> RaftFigures:
     """Counters and durations since the process started. `totals` are over all replicas of the host."""
     meter = host.meter
     return RaftFigures(
         ops=meter.ops(),
-        in_flight=in_flight,
+        in_flight=len(host.pending),
         gathered=totals.gathered,
         queue=meter.queue.histogram(),
         commit=meter.commit.histogram(),
@@ -49,21 +62,19 @@ def raft_figures(host: ReplicaHost, totals: Totals, *, in_flight: int) -> RaftFi
 
 def snapshot_figures(host: ReplicaHost) -> SnapshotFigures:
     """Snapshots sent and received."""
-    if host.snapshots is None:
-        return SnapshotFigures()
-    sent, received = host.snapshots.sender.statistics, host.snapshots.receiver.statistics
+    meter = host.meter
     return SnapshotFigures(
-        sent.delivered,
-        sent.failed,
-        received.installed,
-        received.dropped + received.refused,
-        sent.bytes,
-        received.bytes,
-        sending=len(host.snapshots.sender),
+        meter.snapshots_sent,
+        meter.snapshots_send_failed,
+        meter.snapshots_taken,
+        meter.snapshots_dropped + meter.snapshots_refused,
+        meter.snapshot_bytes_sent,
+        meter.snapshot_bytes_received,
+        sending=0 if host.snapshots is None else len(host.snapshots.sender),
     )
 
 
-def log_figures(wal: Wal, figures: LoopStatistics, awake: Iterable[Replica], *, retain_entries: int) -> LogFigures:
+def log_figures(wal: Wal, meter: Meter, awake: Iterable[Replica], *, retain_entries: int) -> LogFigures:
     """The state of the log, and how far followers lag. `awake` contains the replicas that do not hibernate. No
     follower of a hibernating leader lags."""
     sizes = wal.statistics()
@@ -76,23 +87,17 @@ def log_figures(wal: Wal, figures: LoopStatistics, awake: Iterable[Replica], *, 
     return LogFigures(
         segments=sizes.segments,
         live_bytes=sizes.live_bytes,
-        collected=figures.segments_collected,
-        collected_bytes=figures.collected_bytes,
+        collected=meter.segments_collected,
+        collected_bytes=meter.collected_bytes,
         groups=sizes.groups,
         lagging=sum(lag > retain_entries for lag in lags),
         lag_entries_max=max(lags, default=0),
     )
 
 
-def totals_of_one(replica: Replica) -> Totals:
+def totals_of(replica: Replica) -> Totals:
     """The values of one replica."""
     return Totals(int(replica.leads), len(replica.proposals), replica.commit - replica.applied)
-
-
-def totals_of(replicas: Iterable[Replica]) -> Totals:
-    """The sums over all given replicas."""
-    rows = [totals_of_one(replica) for replica in replicas]
-    return Totals(*map(sum, zip(*rows, strict=True)))
 
 
 def traffic_of(worker_id: WorkerId, replicas: Iterable[Replica]) -> list[RegionTraffic]:
@@ -136,7 +141,7 @@ class ReplicaTotals:
         """Process the replicas that have changed or were removed."""
         changed, replicas = self._changed.take(), self._changed.replicas
         for region_id, replica in changed.items():
-            self._replace(region_id, totals_of_one(replica))
+            self._replace(region_id, totals_of(replica))
         for traffic in traffic_of(self._worker_id, changed.values()):
             self._traffic[traffic.region_id] = traffic
         if len(self._counts) > len(replicas):
@@ -152,6 +157,117 @@ class ReplicaTotals:
             self._totals = Totals(
                 *(total + new - old for total, new, old in zip(self._totals, counts, before, strict=True))
             )
+
+
+class WorkerReporter:
+    """Collects the metrics of a worker for its heartbeats and its status file."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        worker_id: WorkerId,
+        engine: Engine,
+        wal: Wal,
+        host: ReplicaHost,
+        admission: Admission,
+        change_waits: ChangeWaits,
+        totals: ReplicaTotals,
+        loads: LoadWatch,
+    ) -> None:
+        self._config: Final = config
+        self._worker_id: Final = worker_id
+        self._engine: Final = engine
+        self._wal: Final = wal
+        self._host: Final = host
+        self._admission: Final = admission
+        self._change_waits: Final = change_waits
+        self._totals: Final = totals
+        self._loads: Final = loads
+        self._locks: Final = LockWatch(engine)
+        self._engine_statistics = EngineStatistics(0, 0, 0, 0, 0, 0, 0)
+        """The last known statistics of the engine, which cannot be read during a checkpoint."""
+
+    def stats(self) -> WorkerStats:
+        """The metrics for a heartbeat. The maxima begin a new interval."""
+        stats, meter = self._stats(), self._host.meter
+        meter.wal_sync_us_max = meter.checkpoint_us_max = meter.loop_lag_us_max = 0
+        return stats
+
+    def _stats(self) -> WorkerStats:
+        host, meter, totals = self._host, self._host.meter, self._totals.totals()
+        if not host.checkpointing:
+            self._engine_statistics = self._engine.statistics()
+        engine = self._engine_statistics
+        return WorkerStats(
+            regions=len(self._host.replicas),
+            leaders=totals.leaders,
+            requests=meter.requests,
+            reads=meter.reads,
+            writes=meter.writes,
+            refusals=meter.refusals,
+            proposals=meter.proposed,
+            applied_entries=meter.applied_entries,
+            applied_commands=meter.applied_commands,
+            expired=meter.expired,
+            bad_input=meter.bad_input + meter.peer_frames_refused,
+            lease_reads=meter.lease_reads,
+            index_reads=meter.index_reads,
+            wal_syncs=sum(meter.sync.counts),
+            wal_sync_us_total=meter.sync.sum_us,
+            wal_sync_us_max=meter.wal_sync_us_max,
+            checkpoints=sum(meter.checkpoint.counts),
+            checkpoint_us_max=meter.checkpoint_us_max,
+            turns=meter.passes,
+            loop_busy_us_total=meter.loop_busy_us_total,
+            loop_lag_us_max=meter.loop_lag_us_max,
+            inbox_frames=meter.peer_frames + meter.requests,
+            waiting_proposals=len(self._host.pending),
+            peer_messages_sent=meter.peer_messages_sent,
+            peer_messages_dropped=meter.peer_messages_dropped,
+            map_bytes=engine.map_bytes,
+            map_used_bytes=engine.used_bytes,
+            wal_bytes=self._wal.statistics().log_bytes,
+            free_bytes=self._admission.free_bytes,
+            state="disk_full" if self._admission.disk_full else "up",
+            cpu_us_total=meter.cpu_us_total,
+            rss_bytes=meter.rss_bytes,
+            apply_backlog=totals.apply_backlog,
+            snapshots_sent=meter.snapshots_sent,
+            snapshots_taken=meter.snapshots_taken,
+            asleep=len(host.replicas) - len(host.awake),
+            throttled=meter.throttled,
+            wal_position=self._wal.durable_position,
+            slow_disk=self._host.leader_eviction.declines,
+            lossy_network=self._host.leader_eviction.lossy_network,
+            watches=len(self._change_waits),
+            watchers=len(self._admission.watchers),
+            watch_lag_ms=self._admission.watchers.lag_ms,
+        )
+
+    def report(self) -> WorkerFigures:
+        """All metrics of this worker, for its status file."""
+        stats = self._stats()
+        if not self._host.checkpointing:
+            self._locks.update()
+        return WorkerFigures(
+            self._worker_id,
+            stats,
+            raft_metrics(self._host, self._totals.totals()),
+            self._totals.traffic(),
+            txns=dict(self._host.meter.txns.outcomes),
+            txn=self._host.meter.txns.duration.histogram(),
+            locks=self._engine_statistics.locks,
+            oldest_lock_ms=self._locks.oldest_ms,
+            readers=self._engine_statistics.readers,
+            log=log_figures(
+                self._wal,
+                self._host.meter,
+                self._host.awake.values(),
+                retain_entries=self._config.raft.log_retain_entries,
+            ),
+            hot=self._loads.hot(),
+            dials=self._host.meter.dials,
+        )
 
 
 LAG_MS: Final = 10_000

@@ -19,7 +19,6 @@ nokv.storage.snapshot describes how a crash at any step leaves the old state or 
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -53,6 +52,7 @@ from nokv.storage.snapshot import (
     write_staged,
 )
 from nokv.workers.effects import Effects
+from nokv.workers.metrics.meter import Meter
 from nokv.workers.region_changes.merge_entries import absorbed_of, end_absorbed
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.stored_state import write_applied, write_region
@@ -68,17 +68,6 @@ two, like writing the records of a chunk."""
 INCOMING_MAX: Final = 2
 """Maximum number of snapshots that one worker receives at a time. Further snapshots are refused, and Raft requests
 them again."""
-
-
-@dataclass
-class ReceiverStatistics:
-    """Counts since the start."""
-
-    begun: int = 0
-    installed: int = 0
-    dropped: int = 0
-    refused: int = 0
-    bytes: int = 0
 
 
 class IncomingSnapshot:
@@ -109,10 +98,11 @@ class IncomingSnapshot:
 class SnapshotReceiver:
     """All incoming snapshots of one worker."""
 
-    def __init__(self, config: NodeConfig, engine: Engine, replicas: Mapping[RegionId, Replica]) -> None:
+    def __init__(self, config: NodeConfig, engine: Engine, replicas: Mapping[RegionId, Replica], meter: Meter) -> None:
         self._piece_bytes_max: Final = config.raft.peer_message_bytes_max
         self._engine: Final = engine
         self._replicas: Final = replicas
+        self._meter: Final = meter
 
         self.end_replica: Callable[[RegionId, ErrorDetail, Effects], None] = lambda _region_id, _detail, _effects: None
         """Stops serving a replica that the snapshot of another region ends. Set by the owner, see
@@ -128,8 +118,6 @@ class SnapshotReceiver:
         self.disk_full = False
         """Whether the disk is full. On a full disk, no chunk is staged or installed, because the open transaction
         could not be made durable and would only grow."""
-
-        self.statistics = ReceiverStatistics()
 
     @property
     def due_ms(self) -> int:
@@ -201,14 +189,13 @@ class SnapshotReceiver:
                 return True
             refusal = self._refusal(replica, chunk.head)
             if refusal:
-                self.statistics.refused += 1
+                self._meter.snapshots_refused += 1
                 self._ack(replica, chunk.sender, chunk.id, 0, refused=refusal)
                 return False
             if snapshot is not None:
                 self._obsolete.append((replica.region_id, snapshot.staged))
             snapshot = IncomingSnapshot(replica, Staged(chunk.id, chunk.sender, chunk.head), now_ms)
             self._incoming[replica.region_id] = snapshot
-            self.statistics.begun += 1
         snapshot.received_ms = now_ms
         if snapshot.durable:
             self._ack_staged(snapshot)  # the acknowledgement of the last chunk was lost
@@ -279,14 +266,14 @@ class SnapshotReceiver:
             if chunk.last and self._can_catch_up(snapshot):
                 continue  # the sender repeats the chunk every second
             if checksum_of(chunk.data, staged.checksum) != chunk.checksum or chunk_fault(chunk.data, snapshot.extent):
-                self.statistics.refused += 1
+                self._meter.snapshots_refused += 1
                 continue
             stage_chunk(self._engine, snapshot.replica.region_id, staged, chunk.data)
             site("snapshot.staged")
             snapshot.staged = msgspec.structs.replace(
                 staged, chunks=staged.chunks + 1, checksum=chunk.checksum, complete=chunk.last
             )
-            self.statistics.bytes += len(chunk.data)
+            self._meter.snapshot_bytes_received += len(chunk.data)
         write_staged(self._engine, snapshot.replica.region_id, snapshot.staged)
         self._ack_staged(snapshot)
 
@@ -312,7 +299,7 @@ class SnapshotReceiver:
         if finished:
             finish_installation(snapshot.replica, self._engine, snapshot.staged.head.region)
             del self._incoming[snapshot.replica.region_id]
-            self.statistics.installed += 1
+            self._meter.snapshots_taken += 1
 
     # ---- checkpoints and timeouts ----------------------------------------------------------------------------------
 
@@ -349,7 +336,7 @@ class SnapshotReceiver:
     def _drop(self, snapshot: IncomingSnapshot) -> None:
         self._obsolete.append((snapshot.replica.region_id, snapshot.staged))
         del self._incoming[snapshot.replica.region_id]
-        self.statistics.dropped += 1
+        self._meter.snapshots_dropped += 1
 
     # ---- acknowledgements ------------------------------------------------------------------------------------------
 

@@ -11,7 +11,6 @@ served.
   acknowledgement to Raft.
 """
 
-from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -32,6 +31,7 @@ from nokv.storage.engine import Engine, SnapshotExpiredError
 from nokv.storage.engine import Snapshot as View
 from nokv.storage.snapshot import BEGIN, END, Position, checksum_of, extent_of, read_chunk, read_records
 from nokv.workers.effects import Effects
+from nokv.workers.metrics.meter import Meter
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.stored_state import stored_applied, stored_region
 from nokv.workers.snapshots.rate_limit import NOTHING_DUE_MS, RateLimit
@@ -46,17 +46,6 @@ disk."""
 TRANSFERS_MAX: Final = 4
 """Maximum number of transfers of one worker at a time. Each transfer keeps a reader of the engine open, and all
 transfers share the allowed rate."""
-
-
-@dataclass
-class SenderStatistics:
-    """Counts since the start."""
-
-    begun: int = 0
-    delivered: int = 0
-    failed: int = 0
-    pieces: int = 0
-    bytes: int = 0
 
 
 class Transfer:
@@ -102,19 +91,18 @@ class Transfer:
 class SnapshotSender:
     """All outgoing transfers of one worker."""
 
-    def __init__(self, config: NodeConfig, engine: Engine, incarnation: Incarnation) -> None:
+    def __init__(self, config: NodeConfig, engine: Engine, incarnation: Incarnation, meter: Meter) -> None:
         self._piece_bytes: Final = config.raft.snapshot_piece_bytes
         self.rate_limit: Final = RateLimit(config.raft.snapshot_bytes_per_s, pause_ms_max=config.raft.tick_ms)
         self._engine: Final = engine
         self._incarnation: Final = incarnation
+        self._meter: Final = meter
 
         self._transfers: dict[tuple[RegionId, PeerId], Transfer] = {}
         self._last_number = 0
         self.wants_checkpoint = False
         """Whether a transfer waits for a new checkpoint, because the last one lacks the receiving member or does not
         match Raft's snapshot."""
-
-        self.statistics = SenderStatistics()
 
     def __len__(self) -> int:
         """The number of transfers."""
@@ -172,7 +160,7 @@ class SnapshotSender:
         transfer = Transfer(replica, message.to, peer.store_id, id, head, view)
         transfer.index, transfer.acked_ms = metadata.index, now_ms
         self._transfers[key] = transfer
-        self.statistics.begun += 1
+        self._meter.snapshots_begun += 1
         return True
 
     def tick(self, now_ms: int) -> None:
@@ -182,7 +170,7 @@ class SnapshotSender:
             if not replica.leads or replica.term != transfer.term:
                 self._end(transfer)
             elif replica.node.match_indexes().get(transfer.to, LogIndex(0)) >= transfer.index:
-                self.statistics.delivered += 1
+                self._meter.snapshots_sent += 1
                 self._end(transfer)
                 # If the log was truncated during the transfer, Raft does not continue by itself. The report of a
                 # delivered snapshot makes Raft probe the replica.
@@ -203,7 +191,7 @@ class SnapshotSender:
             self._end(transfer)
 
     def _fail(self, transfer: Transfer) -> None:
-        self.statistics.failed += 1
+        self._meter.snapshots_send_failed += 1
         self._end(transfer)
         transfer.replica.node.report_snapshot(transfer.to, ok=False)
 
@@ -226,8 +214,8 @@ class SnapshotSender:
             self._fail(transfer)  # the data file had to grow, which ends all readers; Raft requests another snapshot
             return
         self.rate_limit.spend(len(chunk.data), now_ms)
-        self.statistics.pieces += 1
-        self.statistics.bytes += len(chunk.data)
+        self._meter.snapshot_chunks_sent += 1
+        self._meter.snapshot_bytes_sent += len(chunk.data)
         frame = encode(Kind.SNAPSHOT_CHUNK, 0, transfer.replica.region_id, encode_body(chunk))
         effects.to_store(transfer.store_id, LargeFrame(frame))
 

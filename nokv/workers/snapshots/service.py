@@ -13,6 +13,7 @@ from nokv.proto.ids import Incarnation, RegionId
 from nokv.proto.raft import Message, decode_ack, decode_chunk
 from nokv.storage.engine import Engine
 from nokv.workers.effects import Effects
+from nokv.workers.metrics.meter import Meter
 from nokv.workers.replica.replica import Replica
 from nokv.workers.snapshots.receiver import SnapshotReceiver
 from nokv.workers.snapshots.sender import SnapshotSender
@@ -22,10 +23,15 @@ class Snapshots:
     """Sends and receives snapshots for all replicas of a worker. Times are monotonic milliseconds."""
 
     def __init__(
-        self, config: NodeConfig, engine: Engine, replicas: Mapping[RegionId, Replica], incarnation: Incarnation
+        self,
+        config: NodeConfig,
+        engine: Engine,
+        replicas: Mapping[RegionId, Replica],
+        incarnation: Incarnation,
+        meter: Meter,
     ) -> None:
-        self.sender: Final = SnapshotSender(config, engine, incarnation)
-        self.receiver: Final = SnapshotReceiver(config, engine, replicas)
+        self.sender: Final = SnapshotSender(config, engine, incarnation, meter)
+        self.receiver: Final = SnapshotReceiver(config, engine, replicas, meter)
 
     def apply_settings(self, raft: RaftSection) -> None:
         """Use another rate limit from now on."""

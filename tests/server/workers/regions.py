@@ -273,4 +273,4 @@ def has_caught_up(cluster: Cluster, leader: int, away: int) -> Callable[[], bool
 
 def snapshots_installed(cluster: Cluster, store_id: int) -> int:
     """How many snapshots a store has installed since its start."""
-    return cluster.core(store_id).snapshots.receiver.statistics.installed
+    return cluster.core(store_id).host.meter.snapshots_taken

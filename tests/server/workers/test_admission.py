@@ -42,4 +42,4 @@ def test_a_throttled_key_refuses_new_writes_but_not_the_end_of_transactions() ->
     refused = [answer.detail for answer in answers if answer.refused]
     assert 2 <= len(refused) <= 3, "one of four writes may pass the limit, because a new second may have begun"
     assert all(isinstance(detail, errors.ServerIsBusy) and detail.retry_after_ms > 0 for detail in refused)
-    assert cluster.core(leader).stats().throttled == len(refused)
+    assert cluster.core(leader).metrics.stats().throttled == len(refused)

@@ -39,8 +39,8 @@ def test_a_replica_gets_a_snapshot_if_its_next_entries_are_no_longer_in_the_log(
     cluster.until(has_caught_up(cluster, leader, away), within_ms=30_000)
     cluster.until(lambda: snapshot_figures(cluster.core(leader).host).sending == 0, within_ms=500)
     assert snapshots_installed(cluster, away) == 1
-    sent = cluster.core(leader).snapshots.sender.statistics
-    assert sent.begun == 1 and sent.pieces > 10
+    sent = cluster.core(leader).host.meter
+    assert sent.snapshots_begun == 1 and sent.snapshot_chunks_sent > 10
     assert data_on(cluster, away) == data_on(cluster, leader)
     assert all(data_on(cluster, away)), "the test data must contain values, locks and rollback records"
     assert not cluster.answer(cluster.put(leader, b"after", b"v")).refused
@@ -55,10 +55,10 @@ def test_the_rate_limit_can_change_during_a_transfer() -> None:
     slow = msgspec.structs.replace(SHORT_LOGS.raft, snapshot_bytes_per_s=1)
     cluster.core(leader).apply_settings(msgspec.structs.replace(SHORT_LOGS, raft=slow))
     cluster.restart(away)
-    sent = cluster.core(leader).snapshots.sender.statistics
-    cluster.until(lambda: sent.pieces > 0, within_ms=30_000)
+    sent = cluster.core(leader).host.meter
+    cluster.until(lambda: sent.snapshot_chunks_sent > 0, within_ms=30_000)
     cluster.run(500)
-    assert 3 <= sent.pieces <= 8, "the sender must send one chunk per tick"
+    assert 3 <= sent.snapshot_chunks_sent <= 8, "the sender must send one chunk per tick"
     cluster.core(leader).apply_settings(SHORT_LOGS)
     cluster.until(has_caught_up(cluster, leader, away), within_ms=1_500)
 
@@ -217,7 +217,7 @@ def test_a_corrupt_chunk_is_refused_and_sent_again() -> None:
     cluster.loses = corrupt
     cluster.restart(away)
     cluster.until(has_caught_up(cluster, leader, away), within_ms=60_000)
-    assert corrupted == 3 and cluster.core(away).snapshots.receiver.statistics.refused
+    assert corrupted == 3 and cluster.core(away).host.meter.snapshots_refused
     assert data_on(cluster, away) == data_on(cluster, leader)
 
 
@@ -372,11 +372,11 @@ def test_a_full_disk_pauses_the_transfer() -> None:
     leader, away = leave_behind(cluster)
     cluster.restart(away)
     receiver = cluster.core(away).snapshots.receiver
-    cluster.until(lambda: receiver.statistics.bytes > 0, within_ms=30_000)
+    cluster.until(lambda: cluster.core(away).host.meter.snapshot_bytes_received > 0, within_ms=30_000)
     cluster.core(away).set_disk(free_bytes=0, full=True)
-    before = receiver.statistics.bytes
+    before = cluster.core(away).host.meter.snapshot_bytes_received
     cluster.run(3000)
-    assert receiver.statistics.bytes == before
+    assert cluster.core(away).host.meter.snapshot_bytes_received == before
     assert receiver.due_ms > cluster.now_ms
     cluster.core(away).set_disk(free_bytes=1 << 40, full=False)
     cluster.until(has_caught_up(cluster, leader, away), within_ms=60_000)

@@ -64,16 +64,6 @@ NOT_LOGGED: Final = 1 << 62
 
 
 @dataclass
-class MoveStatistics:
-    """Counts since the start."""
-
-    left: int = 0
-    arrived: int = 0
-    failed: int = 0
-    bytes: int = 0
-
-
-@dataclass
 class _Deletion:
     """The deletion of the data that a move record describes."""
 
@@ -137,7 +127,6 @@ class WorkerMoves:
         self.disk_full = False
         """Whether the disk is full. While the disk is full, no copy begins or grows, because the open transaction
         could not be made durable and would only grow."""
-        self.statistics = MoveStatistics()
 
     # ---- state for the owner ---------------------------------------------------------------------------------------
 
@@ -290,7 +279,6 @@ class WorkerMoves:
         """End the move, and continue to serve the replica."""
         assert not outgoing.stopped, "a stopped replica waits for the decision"
         self._end_outgoing(outgoing)
-        self.statistics.failed += 1
         self._report_failure(outgoing.id, outgoing.region_id, failure, effects)
 
     def _end_outgoing(self, outgoing: OutgoingCopy) -> None:
@@ -432,14 +420,11 @@ class WorkerMoves:
             return True  # the replica may start again after the next sync; the next report gets the same decision
         self._end_outgoing(outgoing)
         if not decision.moved:
-            self.statistics.failed += 1
             self._start_replica(outgoing.region, now_ms)
             return True
         retire_replica(self._engine, self._wal, outgoing.region)
         site("move.left")
         self._begin_deletion(outgoing.region, self._wal.position)
-        self.statistics.left += 1
-        self.statistics.bytes += outgoing.copied_bytes
         return True
 
     def _decided_as_target(self, copy: IncomingCopy, decision: MoveDecision, now_ms: int) -> None:
@@ -451,7 +436,6 @@ class WorkerMoves:
             region = activate_copy(self._engine, copy.region_id, copy.record)
             site("move.arrived")
             self._start_replica(region, now_ms)
-            self.statistics.arrived += 1
 
     def _drop(self, copy: IncomingCopy) -> None:
         """Delete a copy that is not needed."""

@@ -77,7 +77,7 @@ def test_a_joining_store_gets_a_snapshot_and_then_a_vote() -> None:
     newcomer = cores.core(new)
     cores.until(lambda: newcomer.machine.state.snapshot() == leader.machine.state.snapshot())
     assert newcomer.host.snapshots is not None
-    assert newcomer.host.snapshots.receiver.statistics.installed >= 1
+    assert newcomer.host.host.meter.snapshots_taken >= 1
     assert newcomer.host.replicas[GROUP].log.first_index() > 5
 
 
@@ -421,9 +421,9 @@ def test_no_malformed_heartbeat_stops_a_manifest(origin: bytes) -> None:
     node = core.node_status(cores.now_ms)
     fields = list(msgspec.msgpack.decode(encode_body(StoreHeartbeat(store(3), Incarnation(9), (), node))))
     body = msgspec.msgpack.encode([*fields, 0])[:-1] + b"\x91" * 1_000_000 + b"\xc0"
-    refused = core.host.statistics.peer_frames_refused
+    refused = core.host.meter.peer_frames_refused
     core.receive(origin, encode(Kind.STORE_HEARTBEAT, 0, 0, body), cores.now_ms)
-    assert core.host.statistics.peer_frames_refused == refused + 1
+    assert core.host.meter.peer_frames_refused == refused + 1
 
 
 # ---- data that are lost ---------------------------------------------------------------------------------------------

@@ -54,7 +54,7 @@ def test_all_replicas_skip_deleted_keys_in_scans(away: str) -> None:
         cluster.restart(other)
     applied = cluster.core(leader).host.replicas[RegionId(1)].applied
     cluster.until(lambda: _has_applied(cluster, other, applied), within_ms=30_000)
-    assert cluster.core(other).snapshots.receiver.statistics.installed == away.startswith("cut off")
+    assert cluster.core(other).host.meter.snapshots_taken == away.startswith("cut off")
     assert all(is_at_once_at_the_first_row(cluster, store_id) for store_id in (leader, other))
 
 

@@ -422,7 +422,7 @@ def test_a_region_without_locks_requests_no_timestamps() -> None:
 def test_malformed_inquiries_are_refused_and_counted() -> None:
     cluster = make_cluster()
     leader = cluster.core(cluster.leader(1))
-    before = leader.host.statistics.peer_frames_refused
+    before = leader.host.meter.peer_frames_refused
     outside = PeerTxnStatusRequest(StoreId(1), RegionId(2), b"zzz", Ts(5), Ts(9))
     nobody = PeerTxnStatusRequest(StoreId(1), RegionId(2), b"", Ts(5), Ts(9))
     for kind, region_id, body in (
@@ -437,7 +437,7 @@ def test_malformed_inquiries_are_refused_and_counted() -> None:
         b"P", encode(Kind.PEER_TXN_STATUS_REPLY, 0, 1, msgspec.msgpack.encode(PeerTxnStatusReply(Ts(5), Ts(6)))), 1
     )
     cluster.run(500)
-    assert leader.host.statistics.peer_frames_refused == before + 5
+    assert leader.host.meter.peer_frames_refused == before + 5
     put(cluster, b"a", b"1")
 
 

@@ -616,10 +616,10 @@ def test_a_leader_ignores_requests_to_hibernate() -> None:
 def test_invalid_group_heartbeats_are_refused_and_counted() -> None:
     cluster, leader = hibernating()
     store = cluster.stores[StoreId(leader)]
-    refused = cluster.core(leader).host.statistics.peer_frames_refused
+    refused = cluster.core(leader).host.meter.peer_frames_refused
     store.inbox.append((b"P", encode(Kind.GROUP_HEARTBEATS, 0, EVERY_WORKER, b"\xc1garbage")))
     cluster.run(1)
-    assert cluster.core(leader).host.statistics.peer_frames_refused == refused + 1
+    assert cluster.core(leader).host.meter.peer_frames_refused == refused + 1
     assert all_hibernate(cluster)
 
 

@@ -1,4 +1,4 @@
-"""The figures that a worker measures for the schedulers: rates, costs, sizes, and keys that halve a region by size or
+"""The load that a worker measures for the schedulers: rates, costs, sizes, and keys that halve a region by size or
 load."""
 
 from collections.abc import Iterator
@@ -15,7 +15,6 @@ from nokv.proto.region import FIRST_EPOCH
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import versioned_key
 from nokv.workers.metrics.load_watch import COUNT_INTERVAL_MS, PART_MIN, SAMPLES_MIN, LoadWatch, halving_key
-from nokv.workers.metrics.meter import LoopStatistics
 from tests.server.storage.read_engine import ReadEngine
 from tests.server.workers.cluster import Cluster, region
 from tests.server.workers.region_changes.members import ADD, MemberCluster
@@ -23,9 +22,9 @@ from tests.server.workers.region_changes.members import ADD, MemberCluster
 ONE = RegionId(1)
 
 
-def watch_of(cluster: Cluster, store_id: int, figures: LoopStatistics | None = None) -> LoadWatch:
+def watch_of(cluster: Cluster, store_id: int) -> LoadWatch:
     core = cluster.core(store_id)
-    return LoadWatch(WorkerId(0), core.host, core.engine, figures or LoopStatistics(), Random(1))
+    return LoadWatch(WorkerId(0), core.host, core.engine, Random(1))
 
 
 def written(values: dict[bytes, bytes]) -> tuple[Cluster, int]:
@@ -66,14 +65,14 @@ def test_long_values_count_at_their_keys() -> None:
 def test_followers_count_no_sizes_and_cost_what_they_apply() -> None:
     cluster, leader = written({b"a": b"1"})
     follower = next(store for store in cluster.stores if store != leader)
-    figures = LoopStatistics()
-    watch = watch_of(cluster, follower, figures)
+    meter = cluster.core(follower).host.meter
+    watch = watch_of(cluster, follower)
     watch.loads(1000)
     counted(watch, 1000)
     for number in range(10):
         cluster.answer(cluster.put(leader, b"k%d" % number, b"v"))
     cluster.run(500)
-    figures.cpu_us_total = 500_000
+    meter.cpu_us_total = 500_000
     (load,) = watch.loads(3000)
     assert (load.leads, load.size_bytes, load.writes_per_s) == (False, UNKNOWN_BYTES, 0.0)
     assert load.cost_us_per_s > 0
@@ -108,7 +107,7 @@ def test_unchanged_regions_are_not_counted_again() -> None:
     core = cluster.core(leader)
     cluster.run(500)
     engine = Scanned(core.engine)
-    watch = LoadWatch(WorkerId(0), core.host, engine, LoopStatistics(), Random(1))  # type: ignore[arg-type]
+    watch = LoadWatch(WorkerId(0), core.host, engine, Random(1))  # type: ignore[arg-type]
     watch.loads(1000)
     counted(watch, 1000)
     before, scans = watch.loads(3000)[0].size_bytes, engine.scans
@@ -130,7 +129,7 @@ def test_one_tick_reads_few_long_values() -> None:
     engine, value = ReadEngine(), bytes(300 << 10)
     for number in range(20):
         engine.put(ColumnFamily.DEFAULT, versioned_key(b"%02d" % number, Ts(1)), value)
-    watch = LoadWatch(WorkerId(0), cluster.core(leader).host, engine, LoopStatistics(), Random(1))
+    watch = LoadWatch(WorkerId(0), cluster.core(leader).host, engine, Random(1))
     watch.loads(1000)
     most = 0
     while not engine.read_bytes or watch.counting:
@@ -163,13 +162,13 @@ def test_several_small_regions_are_counted_in_one_tick() -> None:
 
 def test_rates_and_costs_follow_the_load() -> None:
     cluster, leader = written({b"a": b"1"})
-    figures = LoopStatistics()
-    watch = watch_of(cluster, leader, figures)
+    meter = cluster.core(leader).host.meter
+    watch = watch_of(cluster, leader)
     watch.loads(0)
     for second in range(1, 11):
         for _ in range(20):
             cluster.answer(cluster.get(leader, b"a"))
-        figures.cpu_us_total += 300_000
+        meter.cpu_us_total += 300_000
         (load,) = watch.loads(second * 1000)
     assert load.reads_per_s == pytest.approx(20, rel=0.1)
     assert load.cost_us_per_s == pytest.approx(300_000, rel=0.1)
@@ -261,8 +260,8 @@ def test_hibernating_replicas_are_measured_once() -> None:
     """Writes after the hibernation are counted as before."""
     cluster = Cluster(region(), config=NodeConfig(raft=RaftSection(hibernate_ticks=5)))
     leader = cluster.leader()
-    core, figures = cluster.core(leader), LoopStatistics()
-    watch = LoadWatch(WorkerId(0), core.host, core.engine, figures, Random(1))
+    core = cluster.core(leader)
+    watch = LoadWatch(WorkerId(0), core.host, core.engine, Random(1))
     cluster.until(lambda: not core.hibernation.awake)
     for second in range(1, 4):
         counted(watch, second * 1000)

@@ -22,9 +22,9 @@ def looked_at(cluster: Cluster) -> list[Totals]:
     for store_id in cluster.stores:
         core = cluster.core(int(store_id))
         replicas = [replica for _region_id, replica in sorted(core.host.replicas.items())]
-        assert core._totals.totals() == totals_of(replicas)
-        assert core._totals.traffic() == tuple(traffic_of(WorkerId(0), replicas))
-        found.append(core._totals.totals())
+        assert core.metrics._totals.totals() == Totals(*map(sum, zip(*map(totals_of, replicas), strict=True)))
+        assert core.metrics._totals.traffic() == tuple(traffic_of(WorkerId(0), replicas))
+        found.append(core.metrics._totals.totals())
     return found
 
 
@@ -56,12 +56,12 @@ def test_counters_do_not_decrease_when_a_replica_is_removed() -> None:
     for _ in range(3):
         put(cluster, b"k", RegionId(1))
         assert cluster.value(cluster.answer(cluster.get(leader, b"k"))) == b"v"
-    before = core.stats()
+    before = core.metrics.stats()
     assert before.applied_commands == 3
     assert before.applied_entries >= 3
     assert before.lease_reads + before.index_reads == 3
     core.host.remove(RegionId(1))
-    after = core.stats()
+    after = core.metrics.stats()
     assert after.regions == after.leaders == 0
     for name in ("applied_entries", "applied_commands", "lease_reads", "index_reads"):
         assert getattr(after, name) == getattr(before, name), name
@@ -134,13 +134,13 @@ def test_a_lagging_follower_is_reported_until_it_has_caught_up() -> None:
     away = next(int(store) for store in cluster.stores if store != leader)
     assert not cluster.answer(cluster.put(leader, b"k", b"v")).refused
     cluster.run(300)
-    log = cluster.core(leader).process_figures().log
+    log = cluster.core(leader).metrics.report().log
     assert (log.lagging, log.lag_entries_max, log.groups) == (0, 0, 1) and log.segments >= 1
     cluster.cut(away)
     for number in range(RETAIN + 1):
         assert not cluster.answer(cluster.put(leader, b"k%d" % number, b"v")).refused
-    log = cluster.core(leader).process_figures().log
+    log = cluster.core(leader).metrics.report().log
     assert log.lagging == 1 and log.lag_entries_max > RETAIN
     cluster.heal()
-    cluster.until(lambda: not cluster.core(leader).process_figures().log.lag_entries_max)
-    assert cluster.core(leader).process_figures().log.lagging == 0
+    cluster.until(lambda: not cluster.core(leader).metrics.report().log.lag_entries_max)
+    assert cluster.core(leader).metrics.report().log.lagging == 0

@@ -18,12 +18,12 @@ def test_only_the_leader_reports_the_clients_and_their_highest_lag() -> None:
     for store_id in (1, 2):
         for client, lag_ms in ((b"Ca", 20), (b"Cb", 7000), (b"Ca", 30)):
             cluster.answer(cluster.send(store_id, Kind.KV_CHANGES, request(cluster.timestamp(), lag_ms), client=client))
-    leader, follower = cluster.core(1).stats(), cluster.core(2).stats()
+    leader, follower = cluster.core(1).metrics.stats(), cluster.core(2).metrics.stats()
     assert (leader.watchers, leader.watch_lag_ms) == (2, 7000)
     assert (follower.watchers, follower.watch_lag_ms) == (0, 0)
     cluster.now_ms += CLIENT_KEPT_MS
     cluster.run(1)
-    assert cluster.core(1).stats().watchers == 0
+    assert cluster.core(1).metrics.stats().watchers == 0
 
 
 def test_a_lag_is_reported_for_at_least_one_period_and_at_most_two() -> None:

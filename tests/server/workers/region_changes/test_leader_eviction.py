@@ -113,10 +113,10 @@ def test_a_store_with_a_blocked_disk_reports_that_it_declines_leaderships() -> N
     cluster = Cluster()
     leader = cluster.leader()
     follower = others(cluster, leader)[0]
-    assert not cluster.core(follower).stats().slow_disk
+    assert not cluster.core(follower).metrics.stats().slow_disk
     cluster.stores[StoreId(follower)].slow_ms = NEVER_MS
     write(cluster, leader, 2500)
-    assert cluster.core(follower).stats().slow_disk
+    assert cluster.core(follower).metrics.stats().slow_disk
 
 
 def test_a_store_that_leads_nothing_reports_its_slow_disk() -> None:
@@ -126,7 +126,7 @@ def test_a_store_that_leads_nothing_reports_its_slow_disk() -> None:
     follower = others(cluster, leader)[0]
     cluster.stores[StoreId(follower)].slow_ms = 400
     write(cluster, leader, 8000)
-    assert cluster.core(follower).stats().slow_disk
+    assert cluster.core(follower).metrics.stats().slow_disk
 
 
 class TrueSyncs(Cluster):

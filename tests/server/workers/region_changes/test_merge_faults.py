@@ -225,7 +225,7 @@ def test_a_snapshot_of_the_target_ends_a_replica_of_the_source_that_missed_the_m
     assert replica_on(cluster, away, 1) is not None
     cluster.heal()
     cluster.until(lambda: replicas_agree(cluster), within_ms=30_000)
-    assert cluster.core(away).snapshots.receiver.statistics.installed == 1
+    assert cluster.core(away).host.meter.snapshots_taken == 1
     assert data_on(cluster, 1) == data_on(cluster, 2) == data_on(cluster, 3)
     cluster.crash(away)
     cluster.restart(away)
@@ -330,7 +330,7 @@ def test_a_replica_that_an_incoming_snapshot_will_end_is_not_removed_before() ->
     cluster.loses = lambda _from, _to, frame: frame.kind == Kind.SNAPSHOT_CHUNK and decode_chunk(frame.body).last
     cluster.heal()
     core = cluster.core(away)
-    cluster.until(lambda: core.snapshots.receiver.statistics.bytes > 0, within_ms=30_000)
+    cluster.until(lambda: core.host.meter.snapshot_bytes_received > 0, within_ms=30_000)
     _left, part = split_regions(cluster.answer(request_split(cluster, leader, b"m", region=whole)))
     source = replica_on(cluster, away, 2)
     assert source is not None
@@ -386,7 +386,7 @@ def test_the_snapshot_of_a_merged_region_waits_for_a_replica_that_must_repeat_a_
     assert source is not None and replica_on(cluster, away, part.id) is None
     source.apply = lambda _turn: False  # type: ignore[method-assign]  # as if there were much to apply
     cluster.run(1500)
-    assert replica_on(cluster, away, 2) is source and cluster.core(away).snapshots.receiver.statistics.bytes
+    assert replica_on(cluster, away, 2) is source and cluster.core(away).host.meter.snapshot_bytes_received
     del source.apply  # type: ignore[method-assign]
     cluster.core(away).host.touch(source)
     cluster.until(lambda: replicas_agree(cluster))

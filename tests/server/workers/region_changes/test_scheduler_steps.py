@@ -74,10 +74,10 @@ def test_a_refusal_is_returned_to_the_scheduler() -> None:
 def test_steps_cannot_read_or_write_data() -> None:
     cluster = Cluster(region())
     leader = cluster.leader()
-    before = cluster.core(leader).host.statistics.peer_frames_refused
+    before = cluster.core(leader).host.meter.peer_frames_refused
     read = encode_body(kv.GetRequest(FIRST_EPOCH, b"k", LATEST))
     assert carry_out(cluster, leader, Kind.KV_GET, read) == []
-    assert cluster.core(leader).host.statistics.peer_frames_refused == before + 1
+    assert cluster.core(leader).host.meter.peer_frames_refused == before + 1
     assert not any(16 <= kind < 48 for kind in ALLOWED_KINDS)
 
 

@@ -286,7 +286,7 @@ def test_a_snapshot_waits_until_a_repeated_split_is_durable() -> None:
     (replica,) = replicas_on(cluster, away)
     replica.apply = lambda _turn: False  # type: ignore[method-assign]  # as if there were much to apply
     cluster.run(1500)
-    assert replica.restoring is None and cluster.core(away).snapshots.receiver.statistics.bytes
+    assert replica.restoring is None and cluster.core(away).host.meter.snapshot_bytes_received
     del replica.apply  # type: ignore[method-assign]
     cluster.core(away).host.touch(replica)
     cluster.until(lambda: replica.pending_sync.restore_durable)

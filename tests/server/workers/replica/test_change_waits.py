@@ -58,7 +58,7 @@ def test_a_change_in_the_range_answers_a_waiting_request_and_other_changes_do_no
     near, far = wait(cluster, b"k", b"l", after=now), wait(cluster, b"x", after=now, ms=900)
     cluster.run(100)
     assert near not in cluster.answers
-    assert cluster.core(cluster.leader()).stats().watches == 2
+    assert cluster.core(cluster.leader()).metrics.stats().watches == 2
     cluster.answer(cluster.put(cluster.leader(), b"k1", b"v"))
     assert reply(cluster, near).changed
     assert far not in cluster.answers

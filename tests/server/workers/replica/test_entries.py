@@ -197,7 +197,7 @@ def test_invalid_messages_for_one_region_do_not_disturb_others() -> None:
     rival = from_another(1, MessageType.APP)
     frames = [encode(Kind.RAFT, 0, 1, body) for body in (b"\xc1", rival, b"")]
     frames.append(encode(Kind.RAFT, 0, 2, from_another(2, MessageType.HEARTBEAT_RESP)))
-    counts, refused = core.host.statistics, core.host.statistics.peer_frames_refused
+    counts, refused = core.host.meter, core.host.meter.peer_frames_refused
     taken = counts.peer_frames
     core.receive(b"P", b"".join(frames), cluster.now_ms)
     assert (counts.peer_frames - taken, counts.peer_frames_refused - refused) == (4, 3)
@@ -228,10 +228,10 @@ def test_no_message_of_another_store_stops_a_worker() -> None:
     cluster = Cluster()
     core = cluster.core(cluster.leader())
     for kind, good in OF_PEERS.items():
-        body, refused = msgspec.msgpack.encode(good), core.host.statistics.peer_frames_refused
+        body, refused = msgspec.msgpack.encode(good), core.host.meter.peer_frames_refused
         hostile = bytes([body[0] + 1]) + body[1:] + b"\x91" * 1_000_000 + b"\xc0"
         core.receive(b"P", encode(kind, 0, ONE, hostile), cluster.now_ms)
-        assert core.host.statistics.peer_frames_refused == refused + 1, Kind(kind)
+        assert core.host.meter.peer_frames_refused == refused + 1, Kind(kind)
 
 
 @pytest.mark.parametrize("slot", [1, TS_STEP - 2, TS_STEP - 1])

@@ -494,7 +494,7 @@ def test_invalid_raft_messages_change_nothing() -> None:
     stray = encode_message(Message(type=MessageType.APP, to=9999, sender=1, term=term))
     for body, region_id in ((b"garbage", 1), (stray, 1), (stray, 77)):
         core.receive(b"P", encode(Kind.RAFT, 0, region_id, body), cluster.now_ms)
-    assert core.host.statistics.peer_frames_refused == 3
+    assert core.host.meter.peer_frames_refused == 3
     assert not cluster.answer(cluster.put(leader, b"k", b"v")).refused
 
 

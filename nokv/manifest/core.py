@@ -43,7 +43,7 @@ from nokv.proto.placement import moves, scheduling
 from nokv.proto.stats import NodeStatus
 from nokv.proto.stores import StoreLocation
 from nokv.status.cluster_state import CLUSTER_STATE_MS, REGIONS_MAX, ClusterState, PeerNode, StatusExchange
-from nokv.status.process_status import ManifestFigures
+from nokv.status.process_status import ManifestMetrics
 from nokv.storage.engine import Engine
 from nokv.storage.wal.log import Wal
 from nokv.workers.effects import Effects
@@ -662,10 +662,10 @@ class ManifestCore:
         """The status of this node, which other stores get in heartbeats."""
         return self._status.node(now_ms, self._group_zero_status())
 
-    def report(self) -> ManifestFigures:
+    def report(self) -> ManifestMetrics:
         """The counters of this process, for its status file."""
         shard = raft_metrics(self.host, totals_of(self._replica))
-        return ManifestFigures(shard, self._oracle.statistics().timestamps, self._group_zero_status().role)
+        return ManifestMetrics(shard, self._oracle.statistics().timestamps, self._group_zero_status().role)
 
     def _cluster_state(self, now_ms: int) -> ClusterState:
         """The part of the status page that the status thread cannot find out itself."""

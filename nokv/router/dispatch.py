@@ -64,7 +64,7 @@ from nokv.router.frames import (
     worker_index,
 )
 from nokv.router.queues import Batch, LinkQueue, SlowClients
-from nokv.status.process_status import LinkFigures, RouterFigures
+from nokv.status.process_status import LinkMetrics, RouterMetrics
 
 IDENTITY_BYTES_MAX: Final = 255
 """Longest routing id of ZMTP. If a connection uses an id that is taken, libzmq uses the connection's first message, of
@@ -276,12 +276,12 @@ class Dispatcher:
         self.counters.queued_frames = sum(queue.waiting_frames for queue in self._queues.values())
         return self.counters.statistics()
 
-    def process_figures(self) -> RouterFigures:
+    def report_metrics(self) -> RouterMetrics:
         """All counters, and the state of each link, for the router's status file."""
         links = sorted(self._queues.values(), key=lambda queue: queue.identity)
-        return RouterFigures(
+        return RouterMetrics(
             self.statistics(),
-            tuple(LinkFigures(process_name(link.identity), link.forwarded, link.waiting_frames) for link in links),
+            tuple(LinkMetrics(process_name(link.identity), link.forwarded, link.waiting_frames) for link in links),
         )
 
     def report(self, pid: int) -> None:

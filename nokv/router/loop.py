@@ -285,7 +285,7 @@ class Loop:
                 int((used.ru_utime + used.ru_stime) * 1e6),
                 rss_bytes,
                 self._busy_ns // 1000,
-                self._dispatcher.process_figures(),
+                self._dispatcher.report_metrics(),
             )
         )
 

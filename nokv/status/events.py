@@ -19,7 +19,7 @@ from nokv.proto.region import Region
 from nokv.proto.stats import Event, RouterStats, wall_fault
 from nokv.status.cluster_state import ClusterState
 from nokv.status.node_monitor import DOWN, UP, NodeMonitor
-from nokv.status.process_status import RouterFigures
+from nokv.status.process_status import RouterMetrics
 
 EVENTS_MAX: Final = 512
 """Events that are kept: about 100 KiB."""
@@ -126,9 +126,9 @@ class EventDetector:
 
     def _compare_refusals(self, monitor: NodeMonitor) -> None:
         status = monitor.status("router")
-        if status is None or not isinstance(status.figures, RouterFigures):
+        if status is None or not isinstance(status.metrics, RouterMetrics):
             return
-        stats, before = status.figures.stats, self._router
+        stats, before = status.metrics.stats, self._router
         self._router = stats
         if before is None:
             return

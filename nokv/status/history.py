@@ -113,7 +113,7 @@ POINTS_MAX: Final = 360
 
 
 class Point(Struct, frozen=True):
-    """The figures of the whole cluster in one second. Latencies are in microseconds; `queue_us` to `apply_us` are the
+    """The metrics of the whole cluster in one second. Latencies are in microseconds; `queue_us` to `apply_us` are the
     means of the stages of a write."""
 
     wall_ms: int

@@ -29,13 +29,13 @@ from nokv.status.node_monitor import RUNNING, UP, NodeMonitor, txns_of
 from nokv.status.process_status import (
     OK_OUTCOME,
     OUTCOMES,
-    ManifestFigures,
-    OpFigures,
+    ManifestMetrics,
+    OpMetrics,
     ProcessStatus,
-    RaftFigures,
-    RouterFigures,
-    SnapshotFigures,
-    WorkerFigures,
+    RaftMetrics,
+    RouterMetrics,
+    SnapshotMetrics,
+    WorkerMetrics,
     worker_name,
 )
 
@@ -73,12 +73,12 @@ class NodeCollector(Collector):
         self._monitor: Final = monitor
         self._cluster: Final = cluster
         self._statuses: Final = monitor.statuses()
-        self._workers: Final[dict[str, WorkerFigures]] = {
-            str(status.figures.worker_id): status.figures
+        self._workers: Final[dict[str, WorkerMetrics]] = {
+            str(status.metrics.worker_id): status.metrics
             for status in self._statuses.values()
-            if isinstance(status.figures, WorkerFigures)
+            if isinstance(status.metrics, WorkerMetrics)
         }
-        self._raft_by_process: Final = _raft_figures(self._statuses)
+        self._raft_by_process: Final = _raft_metrics(self._statuses)
 
     def describe(self) -> list[Metric]:
         """The Prometheus registry calls this method when the collector is registered. The metrics are not known yet at
@@ -123,8 +123,8 @@ class NodeCollector(Collector):
         throttled = CounterMetricFamily(
             "nokv_writes_throttled", "Writes refused by limits.key_writes_per_s_max.", labels=["worker"]
         )
-        for worker, figures in self._workers.items():
-            throttled.add_metric([worker], figures.stats.throttled)
+        for worker, metrics in self._workers.items():
+            throttled.add_metric([worker], metrics.stats.throttled)
         for worker, raft in self._raft_by_process.items():
             for op in _with_usual(raft.ops) if worker != "manifest" else raft.ops:
                 name = _op_name(op)
@@ -146,12 +146,12 @@ class NodeCollector(Collector):
         )
         clients = GaugeMetricFamily("nokv_router_clients", "Open connections of clients.")
         status = self._statuses.get("router")
-        if status is not None and isinstance(status.figures, RouterFigures):
-            for link in status.figures.links:
+        if status is not None and isinstance(status.metrics, RouterMetrics):
+            for link in status.metrics.links:
                 forwarded.add_metric([link.name.removeprefix("worker ").removeprefix("the ")], link.forwarded)
             for field, reason in _DROPS.items():
-                dropped.add_metric([reason], getattr(status.figures.stats, field))
-            clients.add_metric([], status.figures.stats.clients)
+                dropped.add_metric([reason], getattr(status.metrics.stats, field))
+            clients.add_metric([], status.metrics.stats.clients)
         yield from (forwarded, dropped, clients)
 
     def _peers(self) -> Iterator[Metric]:
@@ -173,14 +173,14 @@ class NodeCollector(Collector):
             "Time of the last failed attempt to connect to another node, in seconds since 1970.",
             labels=["worker"],
         )
-        for worker, figures in self._workers.items():
-            messages.add_metric([worker, "sent"], figures.stats.peer_messages_sent)
-            messages.add_metric([worker, "dropped"], figures.stats.peer_messages_dropped)
-            dials.add_metric([worker, "begun"], figures.dials.begun)
-            dials.add_metric([worker, "failed"], figures.dials.failed)
-            if figures.dials.failed_ms:
-                last_failed.add_metric([worker], figures.dials.failed_ms / 1000)
-            for store_id in figures.dials.unreachable:
+        for worker, metrics in self._workers.items():
+            messages.add_metric([worker, "sent"], metrics.stats.peer_messages_sent)
+            messages.add_metric([worker, "dropped"], metrics.stats.peer_messages_dropped)
+            dials.add_metric([worker, "begun"], metrics.dials.begun)
+            dials.add_metric([worker, "failed"], metrics.dials.failed)
+            if metrics.dials.failed_ms:
+                last_failed.add_metric([worker], metrics.dials.failed_ms / 1000)
+            for store_id in metrics.dials.unreachable:
                 unreachable.add_metric([worker, str(store_id)], 1)
         silence = GaugeMetricFamily(
             "nokv_store_silence_seconds", "Time since the last message of another node.", labels=["store"]
@@ -269,12 +269,12 @@ class NodeCollector(Collector):
         lagging = GaugeMetricFamily(
             "nokv_raft_lagging_followers", "Followers for which this node keeps log entries.", labels=["worker"]
         )
-        for worker, figures in self._workers.items():
-            behind.add_metric([worker], figures.log.lag_entries_max)
-            lagging.add_metric([worker], figures.log.lagging)
-            lag.add_metric([worker], figures.stats.apply_backlog)
-            sending.add_metric([worker], figures.raft.snapshots.sending)
-            for (direction, outcome), count in _snapshots_of(figures.raft.snapshots).items():
+        for worker, metrics in self._workers.items():
+            behind.add_metric([worker], metrics.log.lag_entries_max)
+            lagging.add_metric([worker], metrics.log.lagging)
+            lag.add_metric([worker], metrics.stats.apply_backlog)
+            sending.add_metric([worker], metrics.raft.snapshots.sending)
+            for (direction, outcome), count in _snapshots_of(metrics.raft.snapshots).items():
                 snapshots.add_metric([worker, direction, outcome], count)
         yield from (proposals, commit, apply, sync, lag, behind, lagging, changes, snapshots, sending)
 
@@ -284,9 +284,9 @@ class NodeCollector(Collector):
         merges = CounterMetricFamily("nokv_region_merges", "Merges of regions that this node led.", labels=["worker"])
         leaderless = GaugeMetricFamily("nokv_regions_without_leader", "Replicas of this node that know no leader.")
         states = GaugeMetricFamily("nokv_regions_total_by_state", "Replicas of this node by state.", labels=["state"])
-        for worker, figures in self._workers.items():
-            splits.add_metric([worker], figures.raft.splits)
-            merges.add_metric([worker], figures.raft.merges)
+        for worker, metrics in self._workers.items():
+            splits.add_metric([worker], metrics.raft.splits)
+            merges.add_metric([worker], metrics.raft.merges)
         if self._cluster is not None:
             counts: dict[tuple[str, str], int] = {}
             by_state: dict[str, int] = {}
@@ -315,15 +315,15 @@ class NodeCollector(Collector):
             "nokv_wal_segments_collected", "Removed files of a worker's log.", labels=["worker"]
         )
         free = GaugeMetricFamily("nokv_disk_free_bytes", "Free space of the file system.", labels=["worker"])
-        for worker, figures in self._workers.items():
-            stats = figures.stats
-            _add(commit, [worker], figures.raft.checkpoint)
+        for worker, metrics in self._workers.items():
+            stats = metrics.stats
+            _add(commit, [worker], metrics.raft.checkpoint)
             used.add_metric([worker], stats.map_used_bytes)
             size.add_metric([worker], stats.map_bytes)
-            readers.add_metric([worker], figures.readers)
+            readers.add_metric([worker], metrics.readers)
             log_bytes.add_metric([worker], stats.wal_bytes)
-            segments.add_metric([worker], figures.log.segments)
-            collected.add_metric([worker], figures.log.collected)
+            segments.add_metric([worker], metrics.log.segments)
+            collected.add_metric([worker], metrics.log.collected)
             free.add_metric([worker], stats.free_bytes)
         yield from (commit, used, size, readers, log_bytes, segments, collected, free)
 
@@ -336,13 +336,13 @@ class NodeCollector(Collector):
         age = GaugeMetricFamily(
             "nokv_oldest_lock_age_seconds", "Age of the oldest lock; 0: there is none.", labels=["worker"]
         )
-        for worker, figures in self._workers.items():
-            for outcome, count in txns_of(figures).items():
+        for worker, metrics in self._workers.items():
+            for outcome, count in txns_of(metrics).items():
                 total.add_metric([worker, outcome], count)
-            one_phase = [op.latency for op in figures.raft.ops if op.kind in _TXN_KINDS]
-            _add(took, [worker], merge([figures.txn, *one_phase]))
-            locks.add_metric([worker], figures.locks)
-            oldest_ms = figures.oldest_lock_ms
+            one_phase = [op.latency for op in metrics.raft.ops if op.kind in _TXN_KINDS]
+            _add(took, [worker], merge([metrics.txn, *one_phase]))
+            locks.add_metric([worker], metrics.locks)
+            oldest_ms = metrics.oldest_lock_ms
             age.add_metric([worker], max(0, self._monitor.wall_ms - oldest_ms) / 1000 if oldest_ms else 0)
         safepoint = GaugeMetricFamily(
             "nokv_gc_safepoint_timestamp_seconds", "Old versions below this time may be removed; 0: none yet."
@@ -350,8 +350,8 @@ class NodeCollector(Collector):
         safepoint.add_metric([], (self._cluster.safepoint_ms if self._cluster is not None else 0) / 1000)
         tso = CounterMetricFamily("nokv_tso_allocated", "Timestamps that this node has issued.")
         status = self._statuses.get("manifest")
-        if status is not None and isinstance(status.figures, ManifestFigures):
-            tso.add_metric([], status.figures.tso_allocated)
+        if status is not None and isinstance(status.metrics, ManifestMetrics):
+            tso.add_metric([], status.metrics.tso_allocated)
         yield from (total, took, locks, age, safepoint, tso)
 
     def _processes(self) -> Iterator[Metric]:
@@ -379,7 +379,7 @@ class NodeCollector(Collector):
 # ---- conversions ----------------------------------------------------------------------------------------------------
 
 
-def _snapshots_of(found: SnapshotFigures) -> dict[tuple[str, str], int]:
+def _snapshots_of(found: SnapshotMetrics) -> dict[tuple[str, str], int]:
     return {
         ("sent", "ok"): found.sent,
         ("sent", "failed"): found.send_failed,
@@ -388,24 +388,24 @@ def _snapshots_of(found: SnapshotFigures) -> dict[tuple[str, str], int]:
     }
 
 
-def _raft_figures(statuses: Mapping[str, ProcessStatus]) -> dict[str, RaftFigures]:
+def _raft_metrics(statuses: Mapping[str, ProcessStatus]) -> dict[str, RaftMetrics]:
     found = {}
     for status in statuses.values():
-        if isinstance(status.figures, WorkerFigures):
-            found[str(status.figures.worker_id)] = status.figures.raft
-        elif isinstance(status.figures, ManifestFigures):
-            found["manifest"] = status.figures.raft
+        if isinstance(status.metrics, WorkerMetrics):
+            found[str(status.metrics.worker_id)] = status.metrics.raft
+        elif isinstance(status.metrics, ManifestMetrics):
+            found["manifest"] = status.metrics.raft
     return found
 
 
-def _with_usual(ops: tuple[OpFigures, ...]) -> list[OpFigures]:
+def _with_usual(ops: tuple[OpMetrics, ...]) -> list[OpMetrics]:
     """Add the common kinds of requests, so that their time series exist from the start of each worker and Prometheus
     can compute rates."""
     seen = {op.kind for op in ops}
-    return [*ops, *(OpFigures(kind, {OK_OUTCOME: 0}, Histogram()) for kind in _USUAL if kind not in seen)]
+    return [*ops, *(OpMetrics(kind, {OK_OUTCOME: 0}, Histogram()) for kind in _USUAL if kind not in seen)]
 
 
-def _op_name(op: OpFigures) -> str:
+def _op_name(op: OpMetrics) -> str:
     try:
         return Kind(op.kind).name.lower().removeprefix("kv_")
     except ValueError:

@@ -23,13 +23,13 @@ from nokv.proto.stats import ChildStatus, Event, Histogram, NodeSummary, RegionT
 from nokv.status.buckets import difference, mean_us, merge, percentile_us
 from nokv.status.process_status import (
     OK_OUTCOME,
-    ManifestFigures,
-    OpFigures,
+    ManifestMetrics,
+    OpMetrics,
     ProcessStatus,
-    RaftFigures,
-    RouterFigures,
-    SupervisorFigures,
-    WorkerFigures,
+    RaftMetrics,
+    RouterMetrics,
+    SupervisorMetrics,
+    WorkerMetrics,
     worker_name,
 )
 
@@ -61,8 +61,8 @@ _CONFLICTS: Final = (tag_of(WriteConflict), tag_of(AlreadyExists))
 _UNKNOWN: Final = tag_of(OutcomeUnknown)
 
 
-RaftPair = tuple[RaftFigures, RaftFigures]
-"""The older and the newer figures of a process."""
+RaftPair = tuple[RaftMetrics, RaftMetrics]
+"""The older and the newer metrics of a process."""
 
 
 class StatusInterval(Struct, frozen=True):
@@ -127,20 +127,20 @@ class NodeMonitor:
     def children(self) -> tuple[ChildStatus, ...]:
         """The state of all children according to the supervisor; empty before its first status."""
         status = self.status("supervisor")
-        return status.figures.children if status is not None and isinstance(status.figures, SupervisorFigures) else ()
+        return status.metrics.children if status is not None and isinstance(status.metrics, SupervisorMetrics) else ()
 
     def supervisor_events(self) -> tuple[Event, ...]:
         """The recent events of the supervisor."""
         status = self.status("supervisor")
-        return status.figures.events if status is not None and isinstance(status.figures, SupervisorFigures) else ()
+        return status.metrics.events if status is not None and isinstance(status.metrics, SupervisorMetrics) else ()
 
     def worker(self, index: int) -> WorkerSummary:
-        """The figures of a worker in the last second."""
+        """The metrics of a worker in the last second."""
         name = worker_name(index)
         state, note = self.state_of(name)
         child = self._child(name)
         interval = self._intervals.get(name)
-        if interval is None or not isinstance(interval.new.figures, WorkerFigures):
+        if interval is None or not isinstance(interval.new.metrics, WorkerMetrics):
             return WorkerSummary(WorkerId(index), state, child.pid, child.restarts, note=note)
         return self._worker_row(index, interval, child, state, note)
 
@@ -154,8 +154,8 @@ class NodeMonitor:
         if self._is_silent(name):
             why = _KERNEL_STATES.get(self._kernel.get(child.pid, ""), "no status")
             return STALLED, f"{why} for {(self.now_ms - status.boot_ms) / 1000:.1f} s"
-        if isinstance(status.figures, WorkerFigures) and status.figures.stats.state != UP:
-            return status.figures.stats.state, ""
+        if isinstance(status.metrics, WorkerMetrics) and status.metrics.stats.state != UP:
+            return status.metrics.stats.state, ""
         return UP, ""
 
     def busy(self, name: str) -> float:
@@ -167,26 +167,26 @@ class NodeMonitor:
         """The requests that wait for a worker, in the router's queue and in the worker."""
         status, router = self.status(worker_name(index)), self.status("router")
         waiting = (
-            status.figures.raft.gathered if status is not None and isinstance(status.figures, WorkerFigures) else 0
+            status.metrics.raft.gathered if status is not None and isinstance(status.metrics, WorkerMetrics) else 0
         )
-        if router is not None and isinstance(router.figures, RouterFigures):
-            waiting += sum(link.waiting for link in router.figures.links if link.name == f"worker {index}")
+        if router is not None and isinstance(router.metrics, RouterMetrics):
+            waiting += sum(link.waiting for link in router.metrics.links if link.name == f"worker {index}")
         return waiting
 
     def summary(self, events: Iterable[Event], disk_total_bytes: int = 0) -> NodeSummary:
-        """The node's figures in the last second, for this node's page and for the other nodes. `events`: in order of
+        """The node's metrics in the last second, for this node's page and for the other nodes. `events`: in order of
         number."""
         workers = tuple(self.worker(index) for index in range(self._workers))
         live = [interval for name in self.names[3:] if (interval := self._live(name)) is not None]
-        raft_pairs = [pair for interval in live if (pair := _raft_figures(interval)) is not None]
+        raft_pairs = [pair for interval in live if (pair := _raft_metrics(interval)) is not None]
         statuses = [status for name in self.names[3:] if (status := self.status(name)) is not None]
-        figures = [status.figures for status in statuses if isinstance(status.figures, WorkerFigures)]
+        metrics = [status.metrics for status in statuses if isinstance(status.metrics, WorkerMetrics)]
         commit = mean_us(merge(difference(new.commit, old.commit) for old, new in raft_pairs))
         sync = mean_us(merge(difference(new.sync, old.sync) for old, new in raft_pairs))
-        oldest = [figure.oldest_lock_ms for figure in figures if figure.oldest_lock_ms]
+        oldest = [worker.oldest_lock_ms for worker in metrics if worker.oldest_lock_ms]
         router = self._live("router")
         hot = nlargest(
-            SUMMARY_HOT_MAX, (one for figure in figures for one in figure.hot), key=attrgetter("requests_per_s")
+            SUMMARY_HOT_MAX, (one for worker in metrics for one in worker.hot), key=attrgetter("requests_per_s")
         )
         all_live = [interval for name in self.names if (interval := self._live(name)) is not None]
         return NodeSummary(
@@ -200,14 +200,14 @@ class NodeMonitor:
             sync_us=sync,
             apply_us=mean_us(merge(difference(new.apply, old.apply) for old, new in raft_pairs)),
             traffic=_busiest(traffic for interval in live for traffic in _traffic_rates(interval)),
-            txns=total_txns(figures),
-            locks=sum(figure.locks for figure in figures),
+            txns=total_txns(metrics),
+            locks=sum(worker.locks for worker in metrics),
             oldest_lock_ms=min(oldest, default=0),
             router_forwarded_per_s=router.rate(_forwarded(router.new) - _forwarded(router.old)) if router else 0.0,
             router_dropped=_dropped(self.status("router")),
             cpu=sum(interval.rate(interval.new.cpu_us - interval.old.cpu_us) for interval in all_live) / 1e6,
             rss_bytes=sum(status.rss_bytes for name in self.names if (status := self.status(name)) is not None),
-            disk_free_bytes=min((figure.stats.free_bytes for figure in figures if figure.stats.free_bytes), default=0),
+            disk_free_bytes=min((worker.stats.free_bytes for worker in metrics if worker.stats.free_bytes), default=0),
             events=tuple(events)[-SUMMARY_EVENTS_MAX:],
             http_addr=self._http_addr,
             hot=tuple(hot),
@@ -239,9 +239,9 @@ class NodeMonitor:
     def _worker_row(
         self, index: int, interval: StatusInterval, child: ChildStatus, state: str, note: str
     ) -> WorkerSummary:
-        new, old = interval.new.figures, interval.old.figures
-        assert isinstance(new, WorkerFigures)
-        assert isinstance(old, WorkerFigures)
+        new, old = interval.new.metrics, interval.old.metrics
+        assert isinstance(new, WorkerMetrics)
+        assert isinstance(old, WorkerMetrics)
         stats, was = new.stats, old.stats
         live = self._live(worker_name(index)) is not None
         if not live:
@@ -280,20 +280,20 @@ class NodeMonitor:
 # ---- sums and rates -------------------------------------------------------------------------------------------------
 
 
-def total_txns(figures: Iterable[WorkerFigures]) -> dict[str, int]:
+def total_txns(metrics: Iterable[WorkerMetrics]) -> dict[str, int]:
     """Transactions by outcome since the workers started. Two-phase transactions are counted by their primary keys,
     one-phase ones by their replies."""
     totals = dict.fromkeys(("committed", "conflict", "rolled_back", "unknown"), 0)
-    for figure in figures:
-        for outcome, count in txns_of(figure).items():
+    for worker in metrics:
+        for outcome, count in txns_of(worker).items():
             totals[outcome] += count
     return totals
 
 
-def txns_of(figures: WorkerFigures) -> dict[str, int]:
+def txns_of(metrics: WorkerMetrics) -> dict[str, int]:
     """The transactions of one worker by outcome."""
-    totals = {"committed": 0, "conflict": 0, "rolled_back": 0, "unknown": 0, **figures.txns}
-    for op in figures.raft.ops:
+    totals = {"committed": 0, "conflict": 0, "rolled_back": 0, "unknown": 0, **metrics.txns}
+    for op in metrics.raft.ops:
         if op.kind in _ONE_PHASE:
             totals["committed"] += op.outcomes.get(OK_OUTCOME, 0)
             totals["conflict"] += sum(op.outcomes.get(tag, 0) for tag in _CONFLICTS)
@@ -305,10 +305,10 @@ def txns_of(figures: WorkerFigures) -> dict[str, int]:
 def tso_allocated(statuses: Mapping[str, ProcessStatus]) -> int:
     """Number of timestamps that this node has issued."""
     status = statuses.get("manifest")
-    return status.figures.tso_allocated if status is not None and isinstance(status.figures, ManifestFigures) else 0
+    return status.metrics.tso_allocated if status is not None and isinstance(status.metrics, ManifestMetrics) else 0
 
 
-def _pairs(new: tuple[OpFigures, ...], old: tuple[OpFigures, ...]) -> list[tuple[Histogram, Histogram]]:
+def _pairs(new: tuple[OpMetrics, ...], old: tuple[OpMetrics, ...]) -> list[tuple[Histogram, Histogram]]:
     before = {op.kind: op.latency for op in old}
     return [(op.latency, before.get(op.kind, Histogram())) for op in new]
 
@@ -322,16 +322,16 @@ def _last_second(raft_pairs: Iterable[RaftPair], kinds: Container[int]) -> Histo
     return merge(picked)
 
 
-def _raft_figures(interval: StatusInterval) -> RaftPair | None:
-    old, new = interval.old.figures, interval.new.figures
-    if isinstance(old, WorkerFigures) and isinstance(new, WorkerFigures):
+def _raft_metrics(interval: StatusInterval) -> RaftPair | None:
+    old, new = interval.old.metrics, interval.new.metrics
+    if isinstance(old, WorkerMetrics) and isinstance(new, WorkerMetrics):
         return old.raft, new.raft
     return None
 
 
 def _traffic_rates(interval: StatusInterval) -> list[RegionTraffic]:
-    new, old = interval.new.figures, interval.old.figures
-    if not isinstance(new, WorkerFigures) or not isinstance(old, WorkerFigures):
+    new, old = interval.new.metrics, interval.old.metrics
+    if not isinstance(new, WorkerMetrics) or not isinstance(old, WorkerMetrics):
         return []
     before = {traffic.region_id: traffic for traffic in old.traffic}
     found = []
@@ -359,14 +359,14 @@ def _busiest(traffic: Iterable[RegionTraffic]) -> tuple[RegionTraffic, ...]:
 
 
 def _forwarded(status: ProcessStatus) -> int:
-    figures = status.figures
-    return sum(link.forwarded for link in figures.links) if isinstance(figures, RouterFigures) else 0
+    metrics = status.metrics
+    return sum(link.forwarded for link in metrics.links) if isinstance(metrics, RouterMetrics) else 0
 
 
 def _dropped(status: ProcessStatus | None) -> int:
-    if status is None or not isinstance(status.figures, RouterFigures):
+    if status is None or not isinstance(status.metrics, RouterMetrics):
         return 0
-    stats = status.figures.stats
+    stats = status.metrics.stats
     return stats.dropped_peer + stats.dropped_reply
 
 

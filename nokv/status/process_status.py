@@ -30,7 +30,7 @@ OUTCOMES: Final = {OK_OUTCOME: "ok"} | {
 """Names of outcomes in metrics and logs: ok, not_leader, write_conflict."""
 
 
-class OpFigures(Struct, array_like=True, frozen=True):
+class OpMetrics(Struct, array_like=True, frozen=True):
     """One kind of request: replies by outcome (`OK_OUTCOME` or the tag of an error), and the latency of accepted
     requests."""
 
@@ -39,7 +39,7 @@ class OpFigures(Struct, array_like=True, frozen=True):
     latency: Histogram
 
 
-class SnapshotFigures(Struct, array_like=True, frozen=True, gc=False):
+class SnapshotMetrics(Struct, array_like=True, frozen=True, gc=False):
     """Snapshots of regions by direction and outcome. A received snapshot has failed if the replica refused or dropped
     it."""
 
@@ -53,10 +53,10 @@ class SnapshotFigures(Struct, array_like=True, frozen=True, gc=False):
     """Snapshots that are being sent."""
 
 
-class RaftFigures(Struct, array_like=True, frozen=True):
+class RaftMetrics(Struct, array_like=True, frozen=True):
     """Requests, proposals and log of a worker or manifest process."""
 
-    ops: tuple[OpFigures, ...] = ()
+    ops: tuple[OpMetrics, ...] = ()
     in_flight: int = 0
     gathered: int = 0
     """Writes that wait to be proposed."""
@@ -77,7 +77,7 @@ class RaftFigures(Struct, array_like=True, frozen=True):
     leader_changes: int = 0
     slow: int = 0
     """Requests that took `log.slow_ms` or longer."""
-    snapshots: SnapshotFigures = SnapshotFigures()
+    snapshots: SnapshotMetrics = SnapshotMetrics()
     splits: int = 0
     """Splits that this process has applied as the region's leader. Followers do not count them, so the cluster counts
     each split once."""
@@ -85,7 +85,7 @@ class RaftFigures(Struct, array_like=True, frozen=True):
     """Merges into regions that this process leads, counted in the same way."""
 
 
-class LogFigures(Struct, array_like=True, frozen=True, gc=False):
+class LogMetrics(Struct, array_like=True, frozen=True, gc=False):
     """The log of a worker: its files, the part of them that is still needed, and followers that are behind."""
 
     segments: int = 0
@@ -111,7 +111,7 @@ class DialFault(Enum):
     NO_HANDSHAKE = "another program answers there, or its CURVE key has changed"
 
 
-class LagFigures(Struct, array_like=True, frozen=True, gc=False):
+class LagMetrics(Struct, array_like=True, frozen=True, gc=False):
     """Replicas on one store that do not keep up with their leaders here. `entries_max`: missing entries of the slowest
     one."""
 
@@ -120,7 +120,7 @@ class LagFigures(Struct, array_like=True, frozen=True, gc=False):
     entries_max: int = 0
 
 
-class DialFigures(Struct, array_like=True, frozen=True):
+class DialMetrics(Struct, array_like=True, frozen=True):
     """Connections of one process to the other stores, and lagging replicas on those stores."""
 
     begun: int = 0
@@ -131,15 +131,15 @@ class DialFigures(Struct, array_like=True, frozen=True):
     reasons: dict[StoreId, DialFault] = {}
     """Why each unreachable store cannot be reached."""
     connected: tuple[StoreId, ...] = ()
-    lags: tuple[LagFigures, ...] = ()
+    lags: tuple[LagMetrics, ...] = ()
 
 
-class WorkerFigures(Struct, array_like=True, frozen=True, tag=1):
+class WorkerMetrics(Struct, array_like=True, frozen=True, tag=1):
     """A worker. `traffic`: the regions that it leads or has led, at most `TRAFFIC_REGIONS_MAX`."""
 
     worker_id: WorkerId
     stats: WorkerStats
-    raft: RaftFigures = field(name="shard")
+    raft: RaftMetrics = field(name="shard")
     """`nokv-node stats` calls it "shard", and scripts use that name."""
     traffic: tuple[RegionTraffic, ...] = ()
     txns: dict[str, int] = {}
@@ -149,12 +149,12 @@ class WorkerFigures(Struct, array_like=True, frozen=True, tag=1):
     oldest_lock_ms: int = 0
     """Physical time of the oldest lock's start_ts, in milliseconds since the epoch; 0: there are no locks."""
     readers: int = 0
-    log: LogFigures = LogFigures()
+    log: LogMetrics = LogMetrics()
     hot: tuple[HotKey, ...] = ()
-    dials: DialFigures = DialFigures()
+    dials: DialMetrics = DialMetrics()
 
 
-class LinkFigures(Struct, array_like=True, frozen=True, gc=False):
+class LinkMetrics(Struct, array_like=True, frozen=True, gc=False):
     """The router's queue for one process: "worker 3" or "manifest"."""
 
     name: str
@@ -162,20 +162,20 @@ class LinkFigures(Struct, array_like=True, frozen=True, gc=False):
     waiting: int
 
 
-class RouterFigures(Struct, array_like=True, frozen=True, tag=2):
+class RouterMetrics(Struct, array_like=True, frozen=True, tag=2):
     stats: RouterStats
-    links: tuple[LinkFigures, ...]
+    links: tuple[LinkMetrics, ...]
 
 
-class ManifestFigures(Struct, array_like=True, frozen=True, tag=3):
+class ManifestMetrics(Struct, array_like=True, frozen=True, tag=3):
     """The manifest process."""
 
-    raft: RaftFigures = field(name="shard")
+    raft: RaftMetrics = field(name="shard")
     tso_allocated: int
     control_role: str
 
 
-class SupervisorFigures(Struct, array_like=True, frozen=True, tag=4):
+class SupervisorMetrics(Struct, array_like=True, frozen=True, tag=4):
     """The supervisor: all children, whether they run or not, and recent events."""
 
     phase: str
@@ -183,7 +183,7 @@ class SupervisorFigures(Struct, array_like=True, frozen=True, tag=4):
     events: tuple[Event, ...]
 
 
-Figures = WorkerFigures | RouterFigures | ManifestFigures | SupervisorFigures
+ProcessMetrics = WorkerMetrics | RouterMetrics | ManifestMetrics | SupervisorMetrics
 
 
 class ProcessStatus(Struct, array_like=True, frozen=True):
@@ -196,9 +196,10 @@ class ProcessStatus(Struct, array_like=True, frozen=True):
     rss_bytes: int
     busy_us: int
     """Time that its loop was busy since the start of the process; 0 if it has no such loop."""
-    figures: Figures
-    dials: DialFigures = DialFigures()
-    """Only workers and the manifest report these figures."""
+    metrics: ProcessMetrics = field(name="figures")
+    """`nokv-node stats` calls it "figures", and scripts use that name."""
+    dials: DialMetrics = DialMetrics()
+    """Only workers and the manifest report these metrics."""
 
 
 def worker_name(index: int) -> str:

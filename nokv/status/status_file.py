@@ -7,7 +7,7 @@ Format (integers are little-endian)::
     slot  := sequence u64  body_bytes u32  crc32c u32  body       SLOT_BYTES in all
     body  := msgpack of process_status.ProcessStatus
 
-The figures must be readable when the process is overloaded, stopped or dead, so there are no requests and no queues.
+The metrics must be readable when the process is overloaded, stopped or dead, so there are no requests and no queues.
 The two slots are written alternately: the newest complete status stays readable while the next one is written, and also
 if the writer dies in the middle.
 

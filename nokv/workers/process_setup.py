@@ -14,7 +14,7 @@ from msgspec import Struct
 from nokv.config import NodeConfig
 from nokv.mvcc.limits import LIMITS, Limits
 from nokv.proto.region import KEY_BYTES_MAX
-from nokv.status.process_status import Figures, ProcessStatus
+from nokv.status.process_status import ProcessMetrics, ProcessStatus
 from nokv.status.status_file import StatusFileError, StatusFileWriter
 from nokv.storage.datadir import ENDING_S, DataDir, DirectoryKind, MissingDataError, missing_files
 from nokv.storage.disk import RealDisk
@@ -107,7 +107,7 @@ def publisher(
     config: NodeConfig,
     name: str,
     meter: Meter,
-    report: Callable[[], Figures],
+    report: Callable[[], ProcessMetrics],
     *,
     serves: Callable[[], bool] = lambda: True,
 ) -> Callable[[], None] | None:

@@ -15,7 +15,7 @@ from typing import Final
 from nokv.node.supervision.children import ChildSlot
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import ChildStatus, Event
-from nokv.status.process_status import ProcessStatus, SupervisorFigures
+from nokv.status.process_status import ProcessStatus, SupervisorMetrics
 from nokv.status.status_file import StatusFileError, StatusFileWriter, clear
 
 STATUS_MS: Final = 1000
@@ -92,7 +92,7 @@ class SupervisorStatus:
                 time.process_time_ns() // 1000,
                 rss_bytes,
                 0,
-                SupervisorFigures(self._phase, tuple(self._children.values()), tuple(self._events)),
+                SupervisorMetrics(self._phase, tuple(self._children.values()), tuple(self._events)),
             )
         )
 

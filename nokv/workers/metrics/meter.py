@@ -29,7 +29,7 @@ from nokv.proto.kv import (
 )
 from nokv.proto.stats import Histogram
 from nokv.status.buckets import Latency, bucket_of
-from nokv.status.process_status import OK_OUTCOME, DialFigures, OpFigures
+from nokv.status.process_status import OK_OUTCOME, DialMetrics, OpMetrics
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import encode_key
 
@@ -103,7 +103,7 @@ class Meter:
         self.snapshots_begun = self.snapshots_sent = self.snapshots_send_failed = 0
         self.snapshots_taken = self.snapshots_dropped = self.snapshots_refused = 0
         self.snapshot_chunks_sent = self.snapshot_bytes_sent = self.snapshot_bytes_received = 0
-        self.dials = DialFigures()
+        self.dials = DialMetrics()
         self.proposed = 0
         self.committed = 0
         self.dropped = 0
@@ -175,14 +175,14 @@ class Meter:
         key = (kind, outcome)
         self.outcomes[key] = self.outcomes.get(key, 0) + 1
 
-    def ops(self) -> tuple[OpFigures, ...]:
+    def ops(self) -> tuple[OpMetrics, ...]:
         """Outcomes and latencies, ordered by kind of request."""
         by_kind: dict[int, dict[int, int]] = {}
         for (kind, outcome), count in self.outcomes.items():
             by_kind.setdefault(kind, {})[outcome] = count
         nothing = Histogram()
         return tuple(
-            OpFigures(kind, by_kind[kind], self.latencies[kind].histogram() if kind in self.latencies else nothing)
+            OpMetrics(kind, by_kind[kind], self.latencies[kind].histogram() if kind in self.latencies else nothing)
             for kind in sorted(by_kind)
         )
 

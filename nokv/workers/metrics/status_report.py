@@ -1,4 +1,4 @@
-"""The figures of a process for its status file, in the same form for workers and manifests."""
+"""The metrics of a process for its status file, in the same form for workers and manifests."""
 
 from collections.abc import Iterable
 from heapq import nlargest
@@ -10,11 +10,11 @@ from nokv.proto.region import PeerRole
 from nokv.proto.stats import RegionTraffic, WorkerStats
 from nokv.status.process_status import (
     TRAFFIC_REGIONS_MAX,
-    LagFigures,
-    LogFigures,
-    RaftFigures,
-    SnapshotFigures,
-    WorkerFigures,
+    LagMetrics,
+    LogMetrics,
+    RaftMetrics,
+    SnapshotMetrics,
+    WorkerMetrics,
 )
 from nokv.storage.engine import Engine, EngineStatistics
 from nokv.storage.wal.log import Wal
@@ -29,17 +29,17 @@ from nokv.workers.replica_host import ReplicaHost
 
 
 class Totals(NamedTuple):
-    """Sums over replicas; the fields are those of WorkerStats and RaftFigures."""
+    """Sums over replicas; the fields are those of WorkerStats and RaftMetrics."""
 
     leaders: int = 0
     gathered: int = 0
     apply_backlog: int = 0
 
 
-def raft_metrics(host: ReplicaHost, totals: Totals) -> RaftFigures:
+def raft_metrics(host: ReplicaHost, totals: Totals) -> RaftMetrics:
     """Counters and durations since the process started. `totals` are over all replicas of the host."""
     meter = host.meter
-    return RaftFigures(
+    return RaftMetrics(
         ops=meter.ops(),
         in_flight=len(host.pending),
         gathered=totals.gathered,
@@ -55,15 +55,15 @@ def raft_metrics(host: ReplicaHost, totals: Totals) -> RaftFigures:
         slow=meter.slow,
         splits=meter.splits,
         merges=meter.merges,
-        snapshots=snapshot_figures(host),
+        snapshots=snapshot_metrics(host),
         leader_changes=meter.leader_changes,
     )
 
 
-def snapshot_figures(host: ReplicaHost) -> SnapshotFigures:
+def snapshot_metrics(host: ReplicaHost) -> SnapshotMetrics:
     """Snapshots sent and received."""
     meter = host.meter
-    return SnapshotFigures(
+    return SnapshotMetrics(
         meter.snapshots_sent,
         meter.snapshots_send_failed,
         meter.snapshots_taken,
@@ -74,7 +74,7 @@ def snapshot_figures(host: ReplicaHost) -> SnapshotFigures:
     )
 
 
-def log_figures(wal: Wal, meter: Meter, awake: Iterable[Replica], *, retain_entries: int) -> LogFigures:
+def log_metrics(wal: Wal, meter: Meter, awake: Iterable[Replica], *, retain_entries: int) -> LogMetrics:
     """The state of the log, and how far followers lag. `awake` contains the replicas that do not hibernate. No
     follower of a hibernating leader lags."""
     sizes = wal.statistics()
@@ -84,7 +84,7 @@ def log_figures(wal: Wal, meter: Meter, awake: Iterable[Replica], *, retain_entr
         if replica.leads
         for match in replica.node.match_indexes().values()
     ]
-    return LogFigures(
+    return LogMetrics(
         segments=sizes.segments,
         live_bytes=sizes.live_bytes,
         collected=meter.segments_collected,
@@ -244,12 +244,12 @@ class WorkerReporter:
             watch_lag_ms=self._admission.watchers.lag_ms,
         )
 
-    def report(self) -> WorkerFigures:
+    def report(self) -> WorkerMetrics:
         """All metrics of this worker, for its status file."""
         stats = self._stats()
         if not self._host.checkpointing:
             self._locks.update()
-        return WorkerFigures(
+        return WorkerMetrics(
             self._worker_id,
             stats,
             raft_metrics(self._host, self._totals.totals()),
@@ -259,7 +259,7 @@ class WorkerReporter:
             locks=self._engine_statistics.locks,
             oldest_lock_ms=self._locks.oldest_ms,
             readers=self._engine_statistics.readers,
-            log=log_figures(
+            log=log_metrics(
                 self._wal,
                 self._host.meter,
                 self._host.awake.values(),
@@ -297,10 +297,10 @@ class LagTracker:
     def __init__(self) -> None:
         self._goals: dict[tuple[RegionId, PeerId], _Goal] = {}
 
-    def update(self, replicas: Iterable[Replica], now_ms: int) -> tuple[LagFigures, ...]:
+    def update(self, replicas: Iterable[Replica], now_ms: int) -> tuple[LagMetrics, ...]:
         """The number of lagging replicas on each store. `replicas` must contain all leaders that do not hibernate."""
         goals: dict[tuple[RegionId, PeerId], _Goal] = {}
-        found: dict[StoreId, LagFigures] = {}
+        found: dict[StoreId, LagMetrics] = {}
         for replica in replicas:
             if not replica.leads:
                 continue
@@ -312,9 +312,9 @@ class LagTracker:
                 key = replica.region_id, peer.id
                 goal = goals[key] = _next(self._goals.get(key), match, commit, now_ms)
                 if goal.lagging:
-                    known = found.get(peer.store_id, LagFigures(peer.store_id))
+                    known = found.get(peer.store_id, LagMetrics(peer.store_id))
                     entries = max(known.entries_max, commit - match)
-                    found[peer.store_id] = LagFigures(peer.store_id, known.replicas + 1, entries)
+                    found[peer.store_id] = LagMetrics(peer.store_id, known.replicas + 1, entries)
         self._goals = goals
         return tuple(found[store_id] for store_id in sorted(found))
 

@@ -19,7 +19,7 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from nokv.proto.ids import StoreId
-from nokv.status.process_status import DialFault, DialFigures
+from nokv.status.process_status import DialFault, DialMetrics
 
 FAILURES_MAX: Final = 3
 
@@ -102,8 +102,8 @@ class ConnectionMonitor:
         """Record that a store has no socket, because no connection can succeed."""
         self._failures[store_id] = FAILURES_MAX, fault
 
-    def update(self) -> DialFigures:
-        """Process the events since the last call, and return the figures."""
+    def update(self) -> DialMetrics:
+        """Process the events since the last call, and return the metrics."""
         for store_id, watched in self._sockets.items():
             watched.given_up = watched.ended
             while watched.events.poll(0):
@@ -112,7 +112,7 @@ class ConnectionMonitor:
                 watched.given_up = False
         reasons = {store_id: why for store_id, (count, why) in self._failures.items() if count >= FAILURES_MAX}
         connected = sorted(store_id for store_id, watched in self._sockets.items() if watched.connected)
-        return DialFigures(
+        return DialMetrics(
             self._begun, self._failed, tuple(sorted(reasons)), self._failed_ms, reasons, tuple(connected)
         )
 

@@ -21,7 +21,7 @@ import zmq
 from nokv.config import NodeConfig
 from nokv.proto.control import StoreInfo, Stores
 from nokv.proto.ids import StoreId
-from nokv.status.process_status import DialFault, DialFigures
+from nokv.status.process_status import DialFault, DialMetrics
 from nokv.workers.transport.connection_monitor import CannotConnectError, ConnectionMonitor
 from nokv.workers.transport.large_frame import LargeFrame
 
@@ -67,20 +67,20 @@ class Connections:
             return False
         return True
 
-    def update(self) -> DialFigures:
-        """Return the figures of the connections, and reopen the sockets that libzmq has given up.
+    def update(self) -> DialMetrics:
+        """Return the metrics of the connections, and reopen the sockets that libzmq has given up.
 
         `update` is called once a second, which is also the pause between two attempts to open a socket.
         """
         if self._monitor is None:
-            return DialFigures()
-        figures = self._monitor.update()
+            return DialMetrics()
+        metrics = self._monitor.update()
         for store_id in self._monitor.given_up():
             self._given_up[store_id] = self._close(store_id, again=True)
         waiting, self._given_up = self._given_up, {}
         for info in waiting.values():
             self._open(info)
-        return figures
+        return metrics
 
     def close(self) -> None:
         """Close all sockets. Unsent messages are dropped."""
@@ -173,8 +173,8 @@ class Transport:
         complete = not normal or self._send(self._normal, store_id, normal)
         return self._send(self._large, store_id, large) and complete
 
-    def update(self) -> DialFigures:
-        """Return the figures of the connections (see Connections.update). Called once a second."""
+    def update(self) -> DialMetrics:
+        """Return the metrics of the connections (see Connections.update). Called once a second."""
         self._large.update()
         return self._normal.update()
 

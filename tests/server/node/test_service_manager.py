@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from nokv.node.supervision.service_manager import EXTEND_EVERY_MS, LATE_MS, ServiceManager, watchdog_ms
-from nokv.status.process_status import ProcessStatus, SupervisorFigures
+from nokv.status.process_status import ProcessStatus, SupervisorMetrics
 from nokv.status.status_file import StatusFileReader, StatusFileWriter
 from nokv.testing.cluster import LocalCluster
 from tests.processes.waiting import wait_until
@@ -46,7 +46,7 @@ def manager(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Manager]
 def write_status(run_dir: Path, name: str, pid: int, *, age_ms: int = 0) -> None:
     writer = StatusFileWriter(run_dir, name)
     boot_ms = time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000 - age_ms
-    writer.write(ProcessStatus(pid, boot_ms, 0, 0, 0, 0, SupervisorFigures("serving", (), ())))
+    writer.write(ProcessStatus(pid, boot_ms, 0, 0, 0, 0, SupervisorMetrics("serving", (), ())))
     writer.close()
 
 

@@ -21,14 +21,14 @@ from nokv.status.buckets import Latency
 from nokv.status.cluster_state import ClusterState, PeerNode
 from nokv.status.node_monitor import NodeMonitor
 from nokv.status.process_status import (
-    LinkFigures,
-    ManifestFigures,
-    OpFigures,
+    LinkMetrics,
+    ManifestMetrics,
+    OpMetrics,
     ProcessStatus,
-    RaftFigures,
-    RouterFigures,
-    SupervisorFigures,
-    WorkerFigures,
+    RaftMetrics,
+    RouterMetrics,
+    SupervisorMetrics,
+    WorkerMetrics,
 )
 from nokv.status.server.api import Api, Sample
 from nokv.status.view import view_of
@@ -44,15 +44,15 @@ stats.writes shard.queue.mean_us shard.ops.0.outcomes.0 txns.committed locks old
 hot.0.key hot.0.reads_per_s stats.peer_messages_sent stats.peer_messages_dropped stats.clients stats.blocked
 stats.map_used_bytes stats.map_bytes stats.checkpoints readers stats.loop_busy_us_total stats.rss_bytes
 """
-"""Figures of each subject: log, Raft, regions, writes and transactions, busy keys, transport, LMDB, and the worker
+"""Metrics of each subject: log, Raft, regions, writes and transactions, busy keys, transport, LMDB, and the worker
 itself."""
 
 
-def op(kind: Kind, ok: int, *, us: int = 1000, refused: dict[int, int] | None = None) -> OpFigures:
+def op(kind: Kind, ok: int, *, us: int = 1000, refused: dict[int, int] | None = None) -> OpMetrics:
     latency = Latency()
     for _ in range(ok):
         latency.add(us)
-    return OpFigures(kind, {0: ok, **(refused or {})}, latency.histogram())
+    return OpMetrics(kind, {0: ok, **(refused or {})}, latency.histogram())
 
 
 def worker_status(
@@ -60,27 +60,27 @@ def worker_status(
     at_ms: int,
     *,
     pid: int = 0,
-    ops: tuple[OpFigures, ...] = (),
+    ops: tuple[OpMetrics, ...] = (),
     stats: WorkerStats | None = None,
     busy_us: int = 0,
     traffic: tuple[RegionTraffic, ...] = (),
     gathered: int = 0,
     **more: object,
 ) -> ProcessStatus:
-    raft = RaftFigures(ops, in_flight=3, gathered=gathered)
-    figures = WorkerFigures(WorkerId(index), stats or WorkerStats(state="up"), raft, traffic, **more)
-    return ProcessStatus(pid or 100 + index, at_ms, WALL_MS + at_ms, busy_us, 1 << 20, busy_us, figures)
+    raft = RaftMetrics(ops, in_flight=3, gathered=gathered)
+    metrics = WorkerMetrics(WorkerId(index), stats or WorkerStats(state="up"), raft, traffic, **more)
+    return ProcessStatus(pid or 100 + index, at_ms, WALL_MS + at_ms, busy_us, 1 << 20, busy_us, metrics)
 
 
 def router_status(
     at_ms: int, *, waiting: int = 0, stats: RouterStats | None = None, forwarded: int = 0
 ) -> ProcessStatus:
-    links = (LinkFigures("the manifest", 1, 0), LinkFigures("worker 0", forwarded, waiting))
-    return ProcessStatus(11, at_ms, WALL_MS + at_ms, 0, 1, 0, RouterFigures(stats or RouterStats(), links))
+    links = (LinkMetrics("the manifest", 1, 0), LinkMetrics("worker 0", forwarded, waiting))
+    return ProcessStatus(11, at_ms, WALL_MS + at_ms, 0, 1, 0, RouterMetrics(stats or RouterStats(), links))
 
 
 def manifest_status(at_ms: int) -> ProcessStatus:
-    return ProcessStatus(10, at_ms, WALL_MS + at_ms, 0, 1, 0, ManifestFigures(RaftFigures(), 64, "leader"))
+    return ProcessStatus(10, at_ms, WALL_MS + at_ms, 0, 1, 0, ManifestMetrics(RaftMetrics(), 64, "leader"))
 
 
 def supervisor_status(
@@ -93,21 +93,21 @@ def supervisor_status(
         else ChildStatus(name, "running", pid, restarts, WALL_MS)
         for name, pid in known.items()
     )
-    return ProcessStatus(9, at_ms, WALL_MS + at_ms, 0, 1, 0, SupervisorFigures("serving", children, events))
+    return ProcessStatus(9, at_ms, WALL_MS + at_ms, 0, 1, 0, SupervisorMetrics("serving", children, events))
 
 
 def update(monitor: NodeMonitor, at_ms: int, *found: ProcessStatus, kernel: dict[int, str] | None = None) -> None:
     """Pass these statuses to the monitor at this time."""
     names: dict[str, ProcessStatus | None] = {}
     for status in found:
-        match status.figures:
-            case WorkerFigures():
-                names[f"worker-{status.figures.worker_id}"] = status
-            case RouterFigures():
+        match status.metrics:
+            case WorkerMetrics():
+                names[f"worker-{status.metrics.worker_id}"] = status
+            case RouterMetrics():
                 names["router"] = status
-            case ManifestFigures():
+            case ManifestMetrics():
                 names["manifest"] = status
-            case SupervisorFigures():
+            case SupervisorMetrics():
                 names["supervisor"] = status
     monitor.update(names, at_ms, WALL_MS + at_ms, kernel or {})
 

@@ -7,7 +7,7 @@ from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.stats import HotKey, RegionTraffic, WorkerStats
 from nokv.status.metrics import render
 from nokv.status.node_monitor import SILENT_MS, NodeMonitor, total_txns
-from nokv.status.process_status import DialFigures, LogFigures, RaftFigures, SnapshotFigures, WorkerFigures
+from nokv.status.process_status import DialMetrics, LogMetrics, RaftMetrics, SnapshotMetrics, WorkerMetrics
 from tests.server.status.node_maker import (
     cluster_state,
     healthy,
@@ -133,8 +133,8 @@ def test_transactions_are_counted_by_one_phase_replies_and_primaries() -> None:
         ops=(op(Kind.KV_ONE_PHASE, 10, refused={33: 2, 8: 1, 1: 5}), op(Kind.KV_COMMIT, 9, refused={8: 3})),
         txns={"committed": 4, "conflict": 1, "rolled_back": 6},
     )
-    assert isinstance(status.figures, WorkerFigures)
-    assert total_txns([status.figures]) == {"committed": 14, "conflict": 3, "rolled_back": 6, "unknown": 4}
+    assert isinstance(status.metrics, WorkerMetrics)
+    assert total_txns([status.metrics]) == {"committed": 14, "conflict": 3, "rolled_back": 6, "unknown": 4}
 
 
 def test_with_too_many_regions_the_busiest_are_kept() -> None:
@@ -150,8 +150,8 @@ def test_with_too_many_regions_the_busiest_are_kept() -> None:
 def test_log_lagging_followers_and_connections_appear_in_the_metrics() -> None:
     monitor = NodeMonitor(1)
     stats = WorkerStats(state="up", peer_messages_sent=70, peer_messages_dropped=3)
-    log = LogFigures(segments=5, collected=9, lagging=1, lag_entries_max=12_000)
-    dials = DialFigures(9, 4, (StoreId(3),), 4_500)
+    log = LogMetrics(segments=5, collected=9, lagging=1, lag_entries_max=12_000)
+    dials = DialMetrics(9, 4, (StoreId(3),), 4_500)
     update(monitor, 5000, supervisor_status(5000), worker_status(0, 5000, stats=stats, log=log, dials=dials))
     families = text_string_to_metric_families(render(monitor, cluster_state(5000, heard={2: 4500, 3: 1000})).decode())
     samples = {(s.name, s.labels.get("outcome") or s.labels.get("store")): s.value for f in families for s in f.samples}
@@ -181,10 +181,10 @@ def test_a_node_reports_the_busiest_keys_of_its_workers() -> None:
 
 def test_snapshots_and_splits_appear_in_the_metrics() -> None:
     monitor = NodeMonitor(1)
-    raft = RaftFigures(snapshots=SnapshotFigures(2, 1, 4, 3, sending=5), splits=7, merges=2)
+    raft = RaftMetrics(snapshots=SnapshotMetrics(2, 1, 4, 3, sending=5), splits=7, merges=2)
     status = worker_status(0, 1000)
-    figures = WorkerFigures(WorkerId(0), WorkerStats(state="up"), raft)
-    update(monitor, 1000, supervisor_status(1000), type(status)(status.pid, 1000, 0, 0, 0, 0, figures))
+    metrics = WorkerMetrics(WorkerId(0), WorkerStats(state="up"), raft)
+    update(monitor, 1000, supervisor_status(1000), type(status)(status.pid, 1000, 0, 0, 0, 0, metrics))
     families = text_string_to_metric_families(render(monitor, None).decode())
     samples = {
         (s.name, s.labels.get("direction"), s.labels.get("outcome")): s.value for f in families for s in f.samples

@@ -20,7 +20,7 @@ from nokv.status.problems import (
     UNREACHABLE,
     ProblemDetector,
 )
-from nokv.status.process_status import DialFault, DialFigures, LagFigures, ProcessStatus
+from nokv.status.process_status import DialFault, DialMetrics, LagMetrics, ProcessStatus
 from tests.server.status.node_maker import (
     S2,
     S3,
@@ -33,11 +33,11 @@ from tests.server.status.node_maker import (
 )
 
 SECOND_MS = 1_000
-NO_CONNECTIONS = DialFigures()
-BOTH = DialFigures(connected=(S2, S3))
+NO_CONNECTIONS = DialMetrics()
+BOTH = DialMetrics(connected=(S2, S3))
 
 
-def manifest(at_ms: int, dials: DialFigures) -> ProcessStatus:
+def manifest(at_ms: int, dials: DialMetrics) -> ProcessStatus:
     return msgspec.structs.replace(manifest_status(at_ms), dials=dials)
 
 
@@ -52,8 +52,8 @@ class Node:
     def second(
         self,
         *,
-        worker: DialFigures = BOTH,
-        own: DialFigures = BOTH,
+        worker: DialMetrics = BOTH,
+        own: DialMetrics = BOTH,
         heard: tuple[int, ...] = (2, 3),
         missing: tuple[MissingReplicas, ...] = (),
     ) -> tuple[Problem, ...]:
@@ -86,7 +86,7 @@ def test_a_healthy_node_reports_no_problem() -> None:
 @pytest.mark.parametrize("fault", DialFault)
 def test_an_unreachable_store_is_reported_with_address_cause_and_remedy(fault: DialFault) -> None:
     node, settle_s = Node(), SETTLE_MS[UNREACHABLE] // SECOND_MS
-    failing = DialFigures(reasons={S2: fault}, connected=(S3,))
+    failing = DialMetrics(reasons={S2: fault}, connected=(S3,))
     assert node.until(settle_s, worker=failing) == [()] * settle_s, "a restart can take as long"
     (problem,) = node.second(worker=failing)
     assert (problem.kind in (UNREACHABLE, REFUSES), problem.store_id) == (True, 2)
@@ -96,7 +96,7 @@ def test_an_unreachable_store_is_reported_with_address_cause_and_remedy(fault: D
 
 
 def test_a_problem_that_comes_and_goes_is_not_reported() -> None:
-    node, failing = Node(), DialFigures(reasons={S2: DialFault.NO_ANSWER})
+    node, failing = Node(), DialMetrics(reasons={S2: DialFault.NO_ANSWER})
     assert {node.second(worker=failing if at % 3 else BOTH) for at in range(60)} == {()}
 
 
@@ -114,8 +114,8 @@ def test_silence_of_a_store_without_a_connection_is_not_reported() -> None:
 
 
 def test_lagging_replicas_are_counted_over_all_processes() -> None:
-    worker = DialFigures(lags=(LagFigures(S3, 4, 932),), connected=(S2, S3))
-    own = DialFigures(lags=(LagFigures(S3, 1, 20),), connected=(S2, S3))
+    worker = DialMetrics(lags=(LagMetrics(S3, 4, 932),), connected=(S2, S3))
+    own = DialMetrics(lags=(LagMetrics(S3, 1, 20),), connected=(S2, S3))
     (problem,) = Node().second(worker=worker, own=own)
     assert (problem.kind, problem.store_id) == (LAGGING, 3)
     wanted = "store 3 has not kept up with the writes of 5 regions: up to 932 log entries are missing"
@@ -134,7 +134,7 @@ def test_missing_replicas_are_reported_with_their_reason(remedy: str, settle_ms:
 
 def test_the_last_status_of_a_dead_worker_does_not_count() -> None:
     node = Node()
-    failing = DialFigures(reasons={S2: DialFault.NO_ANSWER})
+    failing = DialMetrics(reasons={S2: DialFault.NO_ANSWER})
     node.until(10, worker=failing)
     assert node.second(worker=failing)
     node.now_ms += SECOND_MS

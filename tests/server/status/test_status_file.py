@@ -10,7 +10,7 @@ import pytest
 from nokv.proto.ids import RegionId, WorkerId
 from nokv.proto.stats import RegionTraffic, WorkerStats
 from nokv.status import status_file
-from nokv.status.process_status import TRAFFIC_REGIONS_MAX, ProcessStatus, RaftFigures, WorkerFigures
+from nokv.status.process_status import TRAFFIC_REGIONS_MAX, ProcessStatus, RaftMetrics, WorkerMetrics
 from nokv.status.status_file import StatusFileError, StatusFileReader, StatusFileWriter
 
 
@@ -20,7 +20,7 @@ def status(number: int, *, regions: int = 0) -> ProcessStatus:
         for at in range(regions)
     )
     return ProcessStatus(
-        7, number, number, number, number, number, WorkerFigures(WorkerId(0), WorkerStats(), RaftFigures(), traffic)
+        7, number, number, number, number, number, WorkerMetrics(WorkerId(0), WorkerStats(), RaftMetrics(), traffic)
     )
 
 

@@ -12,7 +12,7 @@ from nokv.config import NodeConfig, StorageSection
 from nokv.proto.control import Stores
 from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term
 from nokv.proto.raft import HardState
-from nokv.status.process_status import DialFigures
+from nokv.status.process_status import DialMetrics
 from nokv.storage.disk import MemoryDisk
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.raft_log import RaftLog
@@ -62,8 +62,8 @@ class Still:
     def close(self) -> None: ...
     def set_stores(self, stores: Stores) -> None: ...
 
-    def update(self) -> DialFigures:
-        return DialFigures()
+    def update(self) -> DialMetrics:
+        return DialMetrics()
 
     def receive(self, most: int) -> list[list[bytes]]:
         return []

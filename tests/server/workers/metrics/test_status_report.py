@@ -9,7 +9,7 @@ from nokv.proto import kv
 from nokv.proto.frame import Kind
 from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.region import FIRST_EPOCH, Peer, PeerRole, Region
-from nokv.status.process_status import LagFigures
+from nokv.status.process_status import LagMetrics
 from nokv.workers.metrics.status_report import LAG_MS, LagTracker, Totals, totals_of, traffic_of
 from tests.server.workers.cluster import Cluster, region
 
@@ -77,7 +77,7 @@ REGION = Region(
 SECOND_MS = 1_000
 
 
-def lags_at(lags: LagTracker, now_ms: int, commit: int, match: int, *, leads: bool = True) -> tuple[LagFigures, ...]:
+def lags_at(lags: LagTracker, now_ms: int, commit: int, match: int, *, leads: bool = True) -> tuple[LagMetrics, ...]:
     """The lag that a leader reports. The follower on store 2 has the log up to `match`, and the learner has no
     entries."""
     node = SimpleNamespace(match_indexes=lambda: {PeerId(1): commit, PeerId(2): match, PeerId(3): 0})
@@ -97,7 +97,7 @@ def test_a_replica_lags_if_a_single_entry_never_arrives() -> None:
     lags = LagTracker()
     seen = [lags_at(lags, at_ms, 8, 7) for at_ms in range(0, LAG_MS + 1, SECOND_MS)]
     assert seen[:-1] == [()] * (len(seen) - 1)
-    assert seen[-1] == (LagFigures(StoreId(2), replicas=1, entries_max=1),)
+    assert seen[-1] == (LagMetrics(StoreId(2), replicas=1, entries_max=1),)
     assert lags_at(lags, LAG_MS + SECOND_MS, 8, 8) == ()
 
 

@@ -18,7 +18,7 @@ from nokv.config import NodeConfig
 from nokv.proto.control import StoreInfo, Stores
 from nokv.proto.ids import StoreId
 from nokv.runtime.io_threads import IO_THREADS, affinity_of
-from nokv.status.process_status import DialFault, DialFigures
+from nokv.status.process_status import DialFault, DialMetrics
 from nokv.workers.transport.connection_monitor import FAILURES_MAX, ConnectionMonitor
 from nokv.workers.transport.connections import Transport
 from nokv.workers.transport.large_frame import LargeFrame
@@ -184,7 +184,7 @@ def test_an_unknown_host_name_is_reported_as_the_reason(context: "zmq.Context[So
 
 
 def test_a_new_monitor_reports_no_connections() -> None:
-    assert ConnectionMonitor().update() == DialFigures()
+    assert ConnectionMonitor().update() == DialMetrics()
 
 
 def test_monitors_have_unique_names(context: "zmq.Context[Socket]") -> None:

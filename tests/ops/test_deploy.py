@@ -111,7 +111,8 @@ def test_all_files_and_scripts_use_the_ports_of_the_topology(tmp_path: Path, nod
     shown = script("bootstrap_from_config", str(path), str(tmp_path / "all"), NODE_COMMAND=node_command)
     assert "store 3 at nokv-3:7658" in shown.stdout
     with nokv.Client(topology=str(path)) as db:
-        assert [node.address for node in db._cache.endpoints()] == [store.client_addr for store in topology.stores]
+        addresses = [node.address for node in db._sender.cache.endpoints()]
+        assert addresses == [store.client_addr for store in topology.stores]
         assert all(store.client_addr.endswith(":7658") for store in topology.stores)
 
 

@@ -17,12 +17,10 @@ from nokv.client._async.locks import LockResolver
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
-from nokv.client.connections.async_net import AsyncNet, current_owner
+from nokv.client.connections.async_net import current_owner
 from nokv.client.connections.connection import Endpoint
-from nokv.client.connections.link import Session
 from nokv.client.errors import ConflictError, NokvError, UsageError, WrongThreadError
 from nokv.client.limits import BytesLike, checked_key, checked_value
-from nokv.client.routing.region_cache import RegionCache
 from nokv.client.transactions.commit_machine import BATCH_BYTES_MAX, BATCH_KEYS_MAX
 from nokv.proto.control import RegionRoute
 from nokv.proto.frame import Kind, encode_body
@@ -38,12 +36,9 @@ class LoaderParts(NamedTuple):
     """What a loader needs from its client."""
 
     begin: Callable[[str], CallContext]
-    net: AsyncNet
     sender: RequestSender
     oracle: AsyncOracle
-    cache: RegionCache
     resolver: LockResolver
-    session: Session
 
 
 class _Group:
@@ -97,7 +92,7 @@ class AsyncLoader:
             raise WrongThreadError("another task or thread runs this loader")
         self._owner = current_owner()
         try:
-            if not self._parts.session.knows_limits:
+            if not self._parts.sender.session.knows_limits:
                 with self._parts.begin("load") as ctx:
                     await self._parts.oracle.get_timestamp(ctx)  # connects, so that the cluster's limits apply
             while self._groups or self._take_round():
@@ -119,7 +114,7 @@ class AsyncLoader:
         """Take the next pairs. Returns False if there are none."""
         if self._source_failed:
             raise UsageError("the pairs have ended with an error: continue behind `written` with a new loader")
-        limits = self._parts.session.limits
+        limits = self._parts.sender.session.limits
         puts: dict[bytes, Mutation] = {}
         taken = size_bytes = 0
         self._source_failed = True  # unless this loop ends; a generator cannot continue after an error
@@ -148,7 +143,7 @@ class AsyncLoader:
         parts = self._parts
         while self._groups:
             addressed = await self._address(ctx)
-            due = ctx.attempt_due(parts.net.now())
+            due = ctx.attempt_due(parts.sender.net.now())
             requests = []
             before = [group.maybe_applied for group, _, _, _ in addressed]
             for group, route, _, endpoint in addressed:
@@ -156,7 +151,7 @@ class AsyncLoader:
                 group.maybe_applied = True
                 body = encode_body(OnePhaseRequest(route.region.epoch, tuple(group.puts), group.start_ts, True))
                 requests.append((endpoint, Kind.KV_ONE_PHASE, route.region.id, body, due, ctx.trace))
-            answers = await parts.net.request_many(requests)
+            answers = await parts.sender.net.request_many(requests)
             delay_s = 0.0
             failure: NokvError | None = None
             for (group, route, store_id, _), answer, maybe_applied in zip(addressed, answers, before, strict=True):
@@ -164,7 +159,7 @@ class AsyncLoader:
                     self._groups.remove(group)
                     self._has_written = True
                     if route.leader_store != store_id:
-                        parts.cache.leader_answered(route, store_id)
+                        parts.sender.cache.leader_answered(route, store_id)
                     continue
                 ctx.maybe_applied = maybe_applied
                 try:
@@ -196,7 +191,7 @@ class AsyncLoader:
             by_key = {put.key: put for put in group.puts}
             for route, keys in await parts.sender.group_by_region(ctx, by_key):
                 store_id, endpoint = await parts.sender.leader_for(ctx, route)
-                for puts in _chunks([by_key[key] for key in keys], parts.session.limits.txn_keys_max):
+                for puts in _chunks([by_key[key] for key in keys], parts.sender.session.limits.txn_keys_max):
                     part = _Group(puts, group.start_ts, maybe_applied=group.maybe_applied)
                     addressed.append((part, route, store_id, endpoint))
         self._groups = [group for group, _, _, _ in addressed]

@@ -19,12 +19,10 @@ import msgspec
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import ATTEMPT_S, CallContext
-from nokv.client.connections.async_net import AsyncNet
 from nokv.client.errors import LockedError, NokvError, TimeoutError, UnavailableError, error_of
 from nokv.client.limits import BytesLike, checked_key
 from nokv.client.results import TxnStatus
 from nokv.client.routing.backoff import BACKOFF_S_MAX, pause_for_lock
-from nokv.client.routing.region_cache import RegionCache
 from nokv.client.timestamps import checked_ts, refuse_unix_time
 from nokv.client.transactions.contention import WAIT_MS_MIN
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, TxnNotFound
@@ -77,10 +75,10 @@ class _TxnNotFound(NokvError):
 class LockResolver:
     """Resolves the locks that calls of one client meet."""
 
-    def __init__(self, net: AsyncNet, sender: RequestSender, cache: RegionCache, oracle: AsyncOracle) -> None:
-        self._net = net
+    def __init__(self, sender: RequestSender, oracle: AsyncOracle) -> None:
+        self._net = sender.net
         self._sender = sender
-        self._cache = cache
+        self._cache = sender.cache
         self._oracle = oracle
         self._outcomes: OrderedDict[Ts, Ts] = OrderedDict()
         """Commit timestamps (0: rolled back) by start timestamps."""
@@ -277,16 +275,14 @@ class AsyncLocks:
         sender: RequestSender,
         oracle: AsyncOracle,
         resolver: LockResolver,
-        address: str = "",
     ) -> None:
-        self._address = address
         self._begin = begin
         self._sender = sender
         self._oracle = oracle
         self._resolver = resolver
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} of {self._address}>"
+        return f"<{type(self).__name__} of {self._sender.config.address}>"
 
     async def status(self, primary: BytesLike, start_ts: int) -> TxnStatus:
         """The status of a transaction in the primary's region. If the region has no record of the transaction, it rolls

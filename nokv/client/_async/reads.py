@@ -18,13 +18,10 @@ from nokv.client._async.request_sender import RequestSender
 from nokv.client.batching.async_coalescer import AsyncCoalescer
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
-from nokv.client.connections.async_net import AsyncNet
-from nokv.client.connections.link import Session
 from nokv.client.connections.net import Request
 from nokv.client.errors import LimitError, SnapshotTooOldError
 from nokv.client.fences import Fences
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
-from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
 from nokv.client.timestamps import refuse_before_origin
 from nokv.proto.control import RegionRoute
@@ -56,22 +53,14 @@ _decode_scan: Final = msgspec.msgpack.Decoder(ScanReply).decode
 class Reads:
     """Reads of one client."""
 
-    def __init__(
-        self,
-        net: AsyncNet,
-        sender: RequestSender,
-        cache: RegionCache,
-        session: Session,
-        oracle: AsyncOracle,
-        resolver: LockResolver,
-    ) -> None:
-        self._net = net
+    def __init__(self, sender: RequestSender, oracle: AsyncOracle, resolver: LockResolver) -> None:
+        self._net = sender.net
         self._sender = sender
-        self._cache = cache
-        self._session = session
+        self._cache = sender.cache
+        self._session = sender.session
         self._oracle = oracle
         self._resolver = resolver
-        self._coalescer = AsyncCoalescer(net, cache, self._read_batch, self._read_one, writes=False)
+        self._coalescer = AsyncCoalescer(sender.net, sender.cache, self._read_batch, self._read_one, writes=False)
         self._checked_handshakes = 0
         self.fences = Fences()
 

@@ -14,14 +14,11 @@ from typing import Final
 import msgspec
 
 from nokv.client._async.request_sender import RequestSender
-from nokv.client._async.route_loader import RouteLoader
 from nokv.client.call_context import CallContext
-from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER
 from nokv.client.connections.net import Request
 from nokv.client.errors import MembershipError, TransientError, UsageError, error_of
-from nokv.client.routing.region_cache import RegionCache
 from nokv.proto.control import (
     RegionRoute,
     StatusReply,
@@ -91,11 +88,11 @@ class _AlreadyMergedError(Exception):
 class RegionChanges:
     """Changes regions for `AsyncCluster`, where the methods are documented."""
 
-    def __init__(self, net: AsyncNet, sender: RequestSender, routes: RouteLoader, cache: RegionCache) -> None:
-        self._net = net
+    def __init__(self, sender: RequestSender) -> None:
+        self._net = sender.net
         self._sender = sender
-        self._routes = routes
-        self._cache = cache
+        self._routes = sender.routes
+        self._cache = sender.cache
 
     async def _current_region(self, ctx: CallContext, region_id: int) -> Region:
         # Load the routes, then use the cache, not the reply: the cache may have newer routes from other answers.

@@ -1,6 +1,7 @@
 """Sends requests to region leaders and retries them until they are answered or the deadline passes.
 
-Reads, writes, timestamps and lock resolution all use it, so routing and retries exist only here.
+The sender is the only way from the other parts of a client to the nodes, so routing and retries exist only here. It
+owns the connections and the routes, and knows none of the parts that use it.
 
 - Each attempt carries the region epoch of the route that it was made for.
 - A retry repeats the first request, or a part of that request.
@@ -8,16 +9,18 @@ Reads, writes, timestamps and lock resolution all use it, so routing and retries
 """
 
 from collections.abc import Awaitable, Callable, Iterable
+from random import Random
 from typing import Final, TypeVar
 
 from nokv.client._async.route_loader import RouteLoader
 from nokv.client.call_context import CallContext, Decode
+from nokv.client.config import ClientConfig
 from nokv.client.connections.async_net import AsyncNet, RenewTimestamp
-from nokv.client.connections.connection import Endpoint
-from nokv.client.connections.link import Answer
-from nokv.client.connections.net import BUSY, BuildBody
+from nokv.client.connections.connection import Dial, Endpoint
+from nokv.client.connections.link import Answer, Session
+from nokv.client.connections.net import BUSY, BuildBody, NetSettings
 from nokv.client.errors import BusyError, UnavailableError, error_of
-from nokv.client.routing.region_cache import RegionCache
+from nokv.client.routing.region_cache import RegionCache, learn_topology
 from nokv.client.routing.retry import NextStep, OnRefusal, classify
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import KeyIsLocked, decode_error
@@ -39,12 +42,23 @@ _TSO: Final = int(Kind.TSO)
 
 
 class RequestSender:
-    """Sends the requests of one client."""
+    """Sends the requests of one client. `call` sends one request. A part that sends to several regions at once finds
+    the leaders here, sends with `net`, and passes refusals to `handle_failure`.
 
-    def __init__(self, net: AsyncNet, cache: RegionCache, routes: RouteLoader) -> None:
-        self._net = net
-        self._cache = cache
-        self._routes = routes
+    Raises:
+        UsageError: the topology file or the key file cannot be used.
+    """
+
+    def __init__(self, config: ClientConfig, dial: Dial | None, random: Random) -> None:
+        self.config: Final = config
+        self.dial: Final = dial
+        self.random: Final = random
+        self.session: Final = Session(client_name=config.client_name, cluster_id=config.cluster_id)
+        self.cache: Final = RegionCache([Endpoint(seed, config.server_key) for seed in config.seeds])
+        if config.topology:
+            learn_topology(config.topology, self.cache, self.session)
+        self.net: Final = AsyncNet(NetSettings.of(config, random), self.session, dial)
+        self.routes: Final = RouteLoader(self.net, self.cache, connect_timeout_s=config.connect_timeout)
 
     async def call(
         self,
@@ -74,7 +88,7 @@ class RequestSender:
         Raises:
             NokvError: a retry cannot help, or the deadline has passed.
         """
-        net, cache, is_retry = self._net, self._cache, False
+        net, cache, is_retry = self.net, self.cache, False
         while True:
             route, store_id, endpoint = await self.find_leader(ctx, locate, at)
             if is_retry and renew_timestamp is not None:
@@ -112,7 +126,7 @@ class RequestSender:
         Raises:
             NokvError: as `call`.
         """
-        return await self.call(ctx, kind, self._cache.control, b"", lambda _region: body, decode)
+        return await self.call(ctx, kind, self.cache.control, b"", lambda _region: body, decode)
 
     # ---- leaders ----------------------------------------------------------------------------------------------------
 
@@ -122,7 +136,7 @@ class RequestSender:
         Raises:
             NokvError: none was found before the deadline.
         """
-        cache = self._cache
+        cache = self.cache
         while True:
             route = locate(at)
             if route is None:
@@ -137,7 +151,7 @@ class RequestSender:
             # All stores have failed, or the address of this one is not known.
             ctx.region = route.region.id
             ctx.attempts_in(route.region.id).skipped.clear()
-            await self._routes.refresh(ctx)
+            await self.routes.refresh(ctx)
             if cache.endpoint(store_id) is None:
                 await self.pause(ctx, ctx.backoff())
 
@@ -148,12 +162,12 @@ class RequestSender:
             NokvError: as `find_leader`.
         """
         if ctx.region_attempts is None:
-            endpoint = self._cache.endpoint(route.leader_store)
+            endpoint = self.cache.endpoint(route.leader_store)
             if endpoint is not None:
                 return route.leader_store, endpoint
 
         def locate(_key: bytes) -> RegionRoute:
-            latest = self._cache.current(route)
+            latest = self.cache.current(route)
             return latest if latest is not None and latest.region.epoch == route.region.epoch else route
 
         _, store_id, endpoint = await self.find_leader(ctx, locate, b"")
@@ -165,7 +179,7 @@ class RequestSender:
         Raises:
             NokvError: as `find_leader`.
         """
-        lookup = self._cache.lookup
+        lookup = self.cache.lookup
         grouped: dict[RegionId, tuple[RegionRoute, list[bytes]]] = {}
         for key in keys:
             route = lookup(key)
@@ -175,10 +189,10 @@ class RequestSender:
         return list(grouped.values())
 
     async def _load_missing_route(self, ctx: CallContext, locate: Locate, at: bytes) -> None:
-        if not self._cache.knows_stores:
-            await self._routes.connect(ctx)
+        if not self.cache.knows_stores:
+            await self.routes.connect(ctx)
             return
-        await self._routes.refresh(ctx)
+        await self.routes.refresh(ctx)
         if locate(at) is None:
             delay_s = ctx.backoff()
             ctx.retrying(UnavailableError("no node knows a region for the key"), delay_s)
@@ -203,10 +217,10 @@ class RequestSender:
         """
         if answer[0] == BUSY:
             raise ctx.failed(BusyError(answer[1].decode(), code="max_inflight"))
-        decision = classify(ctx, self._cache, kind=kind, route=route, store_id=store_id, answer=answer)
+        decision = classify(ctx, self.cache, kind=kind, route=route, store_id=store_id, answer=answer)
         if decision.next_step is NextStep.REFRESH:
-            await self._routes.refresh(ctx)
-            latest = self._cache.current(route)
+            await self.routes.refresh(ctx)
+            latest = self.cache.current(route)
             if latest is not None and ctx.attempts_in(route.region.id).is_new(latest.region):
                 return 0.0
         elif decision.lock is not None:
@@ -223,4 +237,4 @@ class RequestSender:
         Raises:
             NokvError: the deadline has passed.
         """
-        await self._net.sleep(ctx.pause(delay_s, self._net.now()))
+        await self.net.sleep(ctx.pause(delay_s, self.net.now()))

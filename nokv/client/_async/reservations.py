@@ -20,11 +20,9 @@ from nokv.client._async.request_sender import RequestSender
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.async_background import AsyncBackgroundTask
-from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.net import Request
 from nokv.client.errors import ConflictError, NokvError, UnreachableError
-from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import learn
 from nokv.client.transactions.contention import HOLD_MS_MIN, WAIT_MS_MIN, HotKeys, Reservation, is_nested
 from nokv.proto.control import RegionRoute
@@ -55,15 +53,13 @@ class _Outcome(Enum):
 class Reservations(Forkable):
     """The reservations of one client."""
 
-    def __init__(
-        self, net: AsyncNet, sender: RequestSender, cache: RegionCache, oracle: AsyncOracle, resolver: LockResolver
-    ) -> None:
-        self._net = net
+    def __init__(self, sender: RequestSender, oracle: AsyncOracle, resolver: LockResolver) -> None:
+        self._net = sender.net
         self._sender = sender
-        self._cache = cache
+        self._cache = sender.cache
         self._oracle = oracle
         self._resolver = resolver
-        self._release_task = AsyncBackgroundTask(net, self._send_releases)
+        self._release_task = AsyncBackgroundTask(sender.net, self._send_releases)
         self._old_node_until = -math.inf
         self.hot_keys = HotKeys()
         self.begin_anew()

@@ -25,13 +25,11 @@ from nokv.client._async.reservations import Reservations
 from nokv.client.batching.async_coalescer import AsyncCoalescer
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext, Decode
-from nokv.client.connections.async_net import AsyncNet, RenewTimestamp
-from nokv.client.connections.link import Session
+from nokv.client.connections.async_net import RenewTimestamp
 from nokv.client.connections.net import BuildBody
 from nokv.client.errors import ConflictError, LimitError, NokvError
 from nokv.client.limits import Limits
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
-from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
 from nokv.client.transactions.commit_machine import BATCH_KEYS_MAX
 from nokv.proto.frame import Kind, encode_body
@@ -113,26 +111,23 @@ class Writes:
 
     def __init__(
         self,
-        net: AsyncNet,
         sender: RequestSender,
-        cache: RegionCache,
         oracle: AsyncOracle,
         resolver: LockResolver,
         reservations: Reservations,
         commits: Commits,
         protected: ProtectedTimestamps,
-        session: Session,
     ) -> None:
-        self._net = net
-        self._session = session
+        self._net = sender.net
+        self._session = sender.session
         self._sender = sender
-        self._cache = cache
+        self._cache = sender.cache
         self._oracle = oracle
         self._resolver = resolver
         self._reservations = reservations
         self._commits = commits
         self._protected = protected
-        self._coalescer = AsyncCoalescer(net, cache, self._write_batch, self._write_one, writes=True)
+        self._coalescer = AsyncCoalescer(sender.net, sender.cache, self._write_batch, self._write_one, writes=True)
 
     async def write(self, ctx: CallContext, mutation: Mutation) -> None:
         """Commit a put or delete of one key, whatever the key held before.

@@ -23,7 +23,6 @@ from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.reads import Reads
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.reservations import Reservations
-from nokv.client._sync.route_loader import RouteLoader
 from nokv.client._sync.scan import Scan
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.txn import Attempts, Txn, OnRetry, TxnParts
@@ -31,10 +30,7 @@ from nokv.client._sync.writes import Writes, check_size
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext, new_trace_ids
 from nokv.client.config import ClientConfig, config_of
-from nokv.client.connections.blocking_net import BlockingNet
-from nokv.client.connections.connection import BlockingDial, Endpoint
-from nokv.client.connections.link import Session
-from nokv.client.connections.net import NetSettings
+from nokv.client.connections.connection import BlockingDial
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import CommitUnknownError, NokvError, ProtocolError, UsageError
 from nokv.client.expiry_clock import ExpiryClock, elapsed_s
@@ -54,7 +50,6 @@ from nokv.client.limits import (
     checked_value,
 )
 from nokv.client.results import CasResult, Change
-from nokv.client.routing.region_cache import SharedRegionCache, learn_topology
 from nokv.client.routing.scan_range import scan_range, watch_range
 from nokv.client.spaces.blocking_space import Space
 from nokv.client.spaces.codecs import Codec
@@ -128,82 +123,29 @@ class Client:
             "key_file": key_file,
             "curve": curve,
         }
-        # Constant
         self.config = config_of(url, given)
         self._timeout_s = self.config.timeout
-        self._hooks = with_call_log(hooks)
+        self._hooks = hooks = with_call_log(hooks)
         self._random = random if random is not None else Random()
         self._trace_ids = new_trace_ids(self._random)
+        self._sender = sender = RequestSender(self.config, dial, self._random)
+        self._net, self._session = sender.net, sender.session
 
-        # Connections and routes
-        self._session = Session(client_name=self.config.client_name, cluster_id=self.config.cluster_id)
-        self._cache = SharedRegionCache(Endpoint(seed, self.config.server_key) for seed in self.config.seeds)
-        if self.config.topology:
-            learn_topology(self.config.topology, self._cache, self._session)
-        self._net = BlockingNet(NetSettings.of(self.config, self._random), self._session, dial)
-        self._routes = RouteLoader(self._net, self._cache, connect_timeout_s=self.config.connect_timeout)
-        sender = RequestSender(self._net, self._cache, self._routes)
+        # Each part gets the sender, and the earlier parts that it calls.
+        self._oracle = oracle = BlockingOracle(sender)
+        resolver = LockResolver(sender, oracle)
+        self._protected = protected = ProtectedTimestamps(sender)
+        reservations = Reservations(sender, oracle, resolver)
+        commits = Commits(sender, oracle, resolver, reservations, self._commit_unknown)
+        self._reads = reads = Reads(sender, oracle, resolver)
+        self._writes = Writes(sender, oracle, resolver, reservations, commits, protected)
 
-        # Reads, writes and transactions
-        self._oracle = BlockingOracle(self._net, sender)
-        resolver = LockResolver(self._net, sender, self._cache, self._oracle)
-        self._protected = ProtectedTimestamps(self._net, sender, self._session, self._random)
-        reservations = Reservations(self._net, sender, self._cache, self._oracle, resolver)
-        commits = Commits(
-            self._net,
-            sender,
-            self._routes,
-            self._cache,
-            self._session,
-            self._oracle,
-            resolver,
-            reservations,
-            self._random,
-            self._commit_unknown,
-        )
-        self._reads = Reads(self._net, sender, self._cache, self._session, self._oracle, resolver)
-        self._writes = Writes(
-            self._net,
-            sender,
-            self._cache,
-            self._oracle,
-            resolver,
-            reservations,
-            commits,
-            self._protected,
-            self._session,
-        )
-        self._txn_parts = TxnParts(
-            self._begin_until,
-            self._net.now,
-            self._reads,
-            self._oracle,
-            self._session,
-            commits,
-            reservations,
-            self._protected,
-            self._hooks,
-            self._timeout_s,
-            self.config.address,
-        )
-        self._loader_parts = LoaderParts(
-            self._begin, self._net, sender, self._oracle, self._cache, resolver, self._session
-        )
-        self.cluster = Cluster(self._begin, self._net, sender, self._routes, self._cache)
-        self.locks = Locks(self._begin, sender, self._oracle, resolver, self.config.address)
-        self._watches = BlockingWatches(
-            self._net,
-            self.config,
-            dial,
-            sender,
-            self._cache,
-            self._oracle,
-            self._reads,
-            resolver,
-            self._begin,
-            self._random,
-            self._session,
-        )
+        # These parts also begin calls.
+        self._txn_parts = TxnParts(self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks)
+        self._loader_parts = LoaderParts(self._begin, sender, oracle, resolver)
+        self.cluster = Cluster(self._begin, sender)
+        self.locks = Locks(self._begin, sender, oracle, resolver)
+        self._watches = BlockingWatches(self._begin, sender, oracle, reads, resolver)
         self._closed = False
 
     # ---- connection -------------------------------------------------------------------------------------------------
@@ -217,10 +159,10 @@ class Client:
             ProtocolError: the node has another protocol version or belongs to another cluster.
         """
         with self._begin("connect") as ctx:
-            if self._cache.knows_stores:
-                self._routes.load(ctx)
+            if self._sender.cache.knows_stores:
+                self._sender.routes.load(ctx)
             else:
-                self._routes.connect(ctx)
+                self._sender.routes.connect(ctx)
 
     @property
     def limits(self) -> Limits:

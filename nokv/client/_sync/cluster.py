@@ -13,14 +13,11 @@ import msgspec
 
 from nokv.client._sync.region_changes import RegionChanges, Tell
 from nokv.client._sync.request_sender import RequestSender
-from nokv.client._sync.route_loader import RouteLoader
 from nokv.client.call_context import CallContext
-from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.net import Request
 from nokv.client.errors import UsageError, error_of
 from nokv.client.results import ClusterStatus, NodeView
-from nokv.client.routing.region_cache import SharedRegionCache
 from nokv.proto.control import RegionRoute, StatusReply, StatusRequest, StoreInfo, TsoReply, TsoRequest
 from nokv.proto.errors import decode_error
 from nokv.proto.frame import Kind, encode_body
@@ -57,19 +54,12 @@ _decode_status: Final = msgspec.msgpack.Decoder(StatusReply).decode
 class Cluster:
     """`client.cluster`."""
 
-    def __init__(
-        self,
-        begin: Callable[[str], CallContext],
-        net: BlockingNet,
-        sender: RequestSender,
-        routes: RouteLoader,
-        cache: SharedRegionCache,
-    ) -> None:
+    def __init__(self, begin: Callable[[str], CallContext], sender: RequestSender) -> None:
         self._begin = begin
-        self._net = net
+        self._net = sender.net
         self._sender = sender
-        self._routes = routes
-        self._changes = RegionChanges(net, sender, routes, cache)
+        self._routes = sender.routes
+        self._changes = RegionChanges(sender)
 
     # ---- state ------------------------------------------------------------------------------------------------------
 

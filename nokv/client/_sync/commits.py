@@ -17,7 +17,6 @@ region. The remaining keys are processed in the background.
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from random import Random
 from typing import Final, NamedTuple
 
 import msgspec
@@ -25,18 +24,15 @@ import msgspec
 from nokv.client._sync.locks import LockResolver
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.reservations import Reservations
-from nokv.client._sync.route_loader import RouteLoader
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
-from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.forks import Forkable, restart_after_fork
-from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, Answer, Session
+from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, Answer
 from nokv.client.connections.net import Request
 from nokv.client.errors import ConflictError, LockedError, NokvError, ProtocolError, error_of
 from nokv.client.routing.backoff import BACKOFF_S_MIN, pause_for_lock
-from nokv.client.routing.region_cache import SharedRegionCache
 from nokv.client.routing.retry import NextStep, classify, learn, txn_log
 from nokv.client.transactions.commit_machine import BATCH_KEYS_MAX, HEARTBEAT_MS, CommitMachine, Phase, RegionRequest
 from nokv.client.transactions.contention import MANY_KEYS, Reservation
@@ -74,25 +70,20 @@ class Commits:
 
     def __init__(
         self,
-        net: BlockingNet,
         sender: RequestSender,
-        routes: RouteLoader,
-        cache: SharedRegionCache,
-        session: Session,
         oracle: BlockingOracle,
         resolver: LockResolver,
         reservations: Reservations,
-        random: Random,
         unknown: Callable[[Ts, bytes], NokvError],
     ) -> None:
         """`unknown` makes the error for a commit with an unknown outcome, from its start_ts and primary."""
-        self._net = net
+        self._net = sender.net
         self._sender = sender
         self._oracle = oracle
         self._resolver = resolver
         self._reservations = reservations
         self._unknown = unknown
-        self._background = BackgroundCommits(self, net, routes, cache, session, random)
+        self._background = BackgroundCommits(sender)
 
     def write(self, ctx: CallContext, mutations: Sequence[Mutation]) -> CommitMachine:
         """Commit mutations of distinct keys of any regions, whatever the keys held before. Returns the commit.
@@ -231,70 +222,71 @@ class Commits:
         except NokvError as error:
             txn_log.debug("%s: cleanup is left to the clients that meet the locks: %s", machine.describe(), error)
 
-    # ---- one round --------------------------------------------------------------------------------------------------
-
     def _run_round(self, ctx: CallContext, machine: CommitMachine) -> float:
         """Send the machine's requests and report all answers. Returns how long to wait before the next round (seconds).
 
         Raises:
             NokvError: a retry cannot help, or the deadline has passed.
         """
-        addressed = self.address(ctx, machine)
+        addressed = _address(self._sender, ctx, machine)
         due = ctx.attempt_due(self._net.now())
-        answers = self._net.request_many([self.start(ctx, machine, one, due) for one in addressed])
+        answers = self._net.request_many([_start(ctx, machine, one, due) for one in addressed])
         delay_s = 0.0
         for one, answer in zip(addressed, answers, strict=True):
-            delay_s = max(delay_s, self.take_answer(ctx, machine, one, answer))
+            delay_s = max(delay_s, _take_answer(self._sender, ctx, machine, one, answer))
         return delay_s
 
-    def address(self, ctx: CallContext, machine: CommitMachine) -> list[AddressedRequest]:
-        """The machine's next requests with the leaders to send them to.
 
-        Raises:
-            NokvError: the deadline passed before a leader was found.
-        """
-        groups = self._sender.group_by_region(ctx, machine.keys())
-        return [
-            AddressedRequest(request, *self._sender.leader_for(ctx, request.route))
-            for request in machine.requests(groups, self._net.now())
-        ]
+def _address(sender: RequestSender, ctx: CallContext, machine: CommitMachine) -> list[AddressedRequest]:
+    """The machine's next requests with the leaders to send them to.
 
-    def start(self, ctx: CallContext, machine: CommitMachine, addressed: AddressedRequest, due: float) -> Request:
-        """Build the request for the net, and record in the machine that it is sent."""
-        request = addressed.request
-        machine.sent(request)
-        ctx.attempts += 1
-        return addressed.endpoint, request.kind, request.route.region.id, request.body, due, ctx.trace
+    Raises:
+        NokvError: the deadline passed before a leader was found.
+    """
+    groups = sender.group_by_region(ctx, machine.keys())
+    return [
+        AddressedRequest(request, *sender.leader_for(ctx, request.route))
+        for request in machine.requests(groups, sender.net.now())
+    ]
 
-    def take_answer(
-        self, ctx: CallContext, machine: CommitMachine, addressed: AddressedRequest, answer: Answer
-    ) -> float:
-        """Report an answer to the machine and to the region cache. Returns how long to wait (seconds).
 
-        Raises:
-            NokvError: a retry cannot help, or the deadline has passed.
-        """
-        code, body = answer
-        request = addressed.request
-        ctx.region = request.route.region.id
-        is_final = False
-        try:
-            if code == _OK:
-                machine.accepted(request, _DECODE[request.kind](body))
-                is_final = True
-            elif code == _ERROR:
-                is_final = machine.refused(request, decode_error(body))
-            elif code in (NO_ANSWER, LOST_ANSWER):
-                machine.unanswered(request)
-            else:
-                machine.not_sent(request)
-        except msgspec.MsgspecError as error:
+def _start(ctx: CallContext, machine: CommitMachine, addressed: AddressedRequest, due: float) -> Request:
+    """Build the request for the net, and record in the machine that it is sent."""
+    request = addressed.request
+    machine.sent(request)
+    ctx.attempts += 1
+    return addressed.endpoint, request.kind, request.route.region.id, request.body, due, ctx.trace
+
+
+def _take_answer(
+    sender: RequestSender, ctx: CallContext, machine: CommitMachine, addressed: AddressedRequest, answer: Answer
+) -> float:
+    """Report an answer to the machine and to the region cache. Returns how long to wait (seconds).
+
+    Raises:
+        NokvError: a retry cannot help, or the deadline has passed.
+    """
+    code, body = answer
+    request = addressed.request
+    ctx.region = request.route.region.id
+    is_final = False
+    try:
+        if code == _OK:
+            machine.accepted(request, _DECODE[request.kind](body))
+            is_final = True
+        elif code == _ERROR:
+            is_final = machine.refused(request, decode_error(body))
+        elif code in (NO_ANSWER, LOST_ANSWER):
             machine.unanswered(request)
-            raise ctx.failed(ProtocolError(f"unreadable reply: {error}")) from error
-        if is_final:
-            ctx.met_leader = True
-            return 0.0
-        return self._sender.handle_failure(ctx, request.kind, request.route, addressed.store_id, answer)
+        else:
+            machine.not_sent(request)
+    except msgspec.MsgspecError as error:
+        machine.unanswered(request)
+        raise ctx.failed(ProtocolError(f"unreadable reply: {error}")) from error
+    if is_final:
+        ctx.met_leader = True
+        return 0.0
+    return sender.handle_failure(ctx, request.kind, request.route, addressed.store_id, answer)
 
 
 class Cleanup:
@@ -329,11 +321,11 @@ class CommitBatch:
         self.contents.append((cleanup, addressed))
         return True
 
-    def start(self, commits: Commits) -> Request:
+    def start(self) -> Request:
         """The request for the net."""
         cleanup, first = self.contents[0]
         if len(self.contents) == 1:
-            return commits.start(cleanup.ctx, cleanup.machine, first, self._due)
+            return _start(cleanup.ctx, cleanup.machine, first, self._due)
         # All of these transactions are committed, so resolving their locks commits the secondaries.
         region = first.request.route.region
         one, *others = [
@@ -357,24 +349,16 @@ class HeartbeatSchedule:
 class BackgroundCommits(Forkable):
     """The background work of one client's commits: cleanup after the decision, and heartbeats before it."""
 
-    def __init__(
-        self,
-        commits: Commits,
-        net: BlockingNet,
-        routes: RouteLoader,
-        cache: SharedRegionCache,
-        session: Session,
-        random: Random,
-    ) -> None:
+    def __init__(self, sender: RequestSender) -> None:
         # Constant
-        self._commits = commits
-        self._net = net
-        self._routes = routes
-        self._cache = cache
-        self._session = session
-        self._random = random
-        self._cleanup_task = BlockingBackgroundTask(net, self._run_cleanup)
-        self._heartbeat_task = BlockingBackgroundTask(net, self._run_heartbeats)
+        self._sender = sender
+        self._net = sender.net
+        self._routes = sender.routes
+        self._cache = sender.cache
+        self._session = sender.session
+        self._random = sender.random
+        self._cleanup_task = BlockingBackgroundTask(sender.net, self._run_cleanup)
+        self._heartbeat_task = BlockingBackgroundTask(sender.net, self._run_heartbeats)
 
         self.begin_anew()
         restart_after_fork(self)
@@ -429,7 +413,7 @@ class BackgroundCommits(Forkable):
         for cleanup in cleanups:
             try:
                 due = cleanup.ctx.attempt_due(self._net.now())
-                for addressed in self._commits.address(cleanup.ctx, cleanup.machine):
+                for addressed in _address(self._sender, cleanup.ctx, cleanup.machine):
                     may_share = addressed.request.kind == Kind.KV_COMMIT and not cleanup.sends_alone
                     to = addressed.request.route.region.id, addressed.store_id
                     if not may_share or to not in shared or not shared[to].add(cleanup, addressed, due, keys_max):
@@ -438,7 +422,7 @@ class BackgroundCommits(Forkable):
                             shared[to] = batches[-1]
             except NokvError as error:
                 _abandon(cleanup, error)
-        answers = self._net.request_many([batch.start(self._commits) for batch in batches])
+        answers = self._net.request_many([batch.start() for batch in batches])
         delay_s = 0.0
         for batch, answer in zip(batches, answers, strict=True):
             cleanup, addressed = batch.contents[0]
@@ -446,7 +430,7 @@ class BackgroundCommits(Forkable):
                 delay_s = max(delay_s, self._take_shared_answer(batch, answer))
             elif cleanup.machine.has_cleanup:
                 try:
-                    wait_s = self._commits.take_answer(cleanup.ctx, cleanup.machine, addressed, answer)
+                    wait_s = _take_answer(self._sender, cleanup.ctx, cleanup.machine, addressed, answer)
                     delay_s = max(delay_s, wait_s)
                 except NokvError as error:
                     _abandon(cleanup, error)

@@ -14,7 +14,6 @@ point. Most snapshots end earlier and need no hold.
 """
 
 import weakref
-from random import Random
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
@@ -22,9 +21,7 @@ import msgspec
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
-from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.forks import Forkable, restart_after_fork
-from nokv.client.connections.link import Session
 from nokv.client.errors import LimitError, NokvError, SnapshotTooOldError
 from nokv.client.routing.retry import txn_log
 from nokv.proto.control import HoldSafePointReply, HoldSafePointRequest
@@ -59,17 +56,17 @@ class Holds(Protocol):
 class ProtectedTimestamps(Forkable):
     """The timestamps that one client reads at."""
 
-    def __init__(self, net: BlockingNet, sender: RequestSender, session: Session, random: Random) -> None:
+    def __init__(self, sender: RequestSender) -> None:
         # Constant
-        self._net = net
+        self._net = sender.net
         self._sender = sender
-        self._session = session
-        self._random = random
+        self._session = sender.session
+        self._random = sender.random
 
         self.begin_anew()
         restart_after_fork(self)
-        net.on_close(self._close)
-        self._task = BlockingBackgroundTask(net, self._run)
+        sender.net.on_close(self._close)
+        self._task = BlockingBackgroundTask(sender.net, self._run)
 
     def begin_anew(self) -> None:
         """See Forkable. The hold and the snapshots belong to the parent."""

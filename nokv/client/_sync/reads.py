@@ -21,13 +21,10 @@ from nokv.client._sync.request_sender import RequestSender
 from nokv.client.batching.blocking_coalescer import BlockingCoalescer
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
-from nokv.client.connections.blocking_net import BlockingNet
-from nokv.client.connections.link import Session
 from nokv.client.connections.net import Request
 from nokv.client.errors import LimitError, SnapshotTooOldError
 from nokv.client.fences import Fences
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
-from nokv.client.routing.region_cache import SharedRegionCache
 from nokv.client.routing.retry import OnRefusal
 from nokv.client.timestamps import refuse_before_origin
 from nokv.proto.control import RegionRoute
@@ -59,22 +56,14 @@ _decode_scan: Final = msgspec.msgpack.Decoder(ScanReply).decode
 class Reads:
     """Reads of one client."""
 
-    def __init__(
-        self,
-        net: BlockingNet,
-        sender: RequestSender,
-        cache: SharedRegionCache,
-        session: Session,
-        oracle: BlockingOracle,
-        resolver: LockResolver,
-    ) -> None:
-        self._net = net
+    def __init__(self, sender: RequestSender, oracle: BlockingOracle, resolver: LockResolver) -> None:
+        self._net = sender.net
         self._sender = sender
-        self._cache = cache
-        self._session = session
+        self._cache = sender.cache
+        self._session = sender.session
         self._oracle = oracle
         self._resolver = resolver
-        self._coalescer = BlockingCoalescer(net, cache, self._read_batch, self._read_one, writes=False)
+        self._coalescer = BlockingCoalescer(sender.net, sender.cache, self._read_batch, self._read_one, writes=False)
         self._checked_handshakes = 0
         self.fences = Fences()
 

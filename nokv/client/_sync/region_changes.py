@@ -17,14 +17,11 @@ from typing import Final
 import msgspec
 
 from nokv.client._sync.request_sender import RequestSender
-from nokv.client._sync.route_loader import RouteLoader
 from nokv.client.call_context import CallContext
-from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER
 from nokv.client.connections.net import Request
 from nokv.client.errors import MembershipError, TransientError, UsageError, error_of
-from nokv.client.routing.region_cache import SharedRegionCache
 from nokv.proto.control import (
     RegionRoute,
     StatusReply,
@@ -94,11 +91,11 @@ class _AlreadyMergedError(Exception):
 class RegionChanges:
     """Changes regions for `Cluster`, where the methods are documented."""
 
-    def __init__(self, net: BlockingNet, sender: RequestSender, routes: RouteLoader, cache: SharedRegionCache) -> None:
-        self._net = net
+    def __init__(self, sender: RequestSender) -> None:
+        self._net = sender.net
         self._sender = sender
-        self._routes = routes
-        self._cache = cache
+        self._routes = sender.routes
+        self._cache = sender.cache
 
     def _current_region(self, ctx: CallContext, region_id: int) -> Region:
         # Load the routes, then use the cache, not the reply: the cache may have newer routes from other answers.

@@ -3,7 +3,8 @@
 # ruff: noqa
 """Sends requests to region leaders and retries them until they are answered or the deadline passes.
 
-Reads, writes, timestamps and lock resolution all use it, so routing and retries exist only here.
+The sender is the only way from the other parts of a client to the nodes, so routing and retries exist only here. It
+owns the connections and the routes, and knows none of the parts that use it.
 
 - Each attempt carries the region epoch of the route that it was made for.
 - A retry repeats the first request, or a part of that request.
@@ -11,16 +12,18 @@ Reads, writes, timestamps and lock resolution all use it, so routing and retries
 """
 
 from collections.abc import Awaitable, Callable, Iterable
+from random import Random
 from typing import Final, TypeVar
 
 from nokv.client._sync.route_loader import RouteLoader
 from nokv.client.call_context import CallContext, Decode
+from nokv.client.config import ClientConfig
 from nokv.client.connections.blocking_net import BlockingNet, RenewTimestamp
-from nokv.client.connections.connection import Endpoint
-from nokv.client.connections.link import Answer
-from nokv.client.connections.net import BUSY, BuildBody
+from nokv.client.connections.connection import BlockingDial, Endpoint
+from nokv.client.connections.link import Answer, Session
+from nokv.client.connections.net import BUSY, BuildBody, NetSettings
 from nokv.client.errors import BusyError, UnavailableError, error_of
-from nokv.client.routing.region_cache import SharedRegionCache
+from nokv.client.routing.region_cache import SharedRegionCache, learn_topology
 from nokv.client.routing.retry import NextStep, OnRefusal, classify
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import KeyIsLocked, decode_error
@@ -42,12 +45,23 @@ _TSO: Final = int(Kind.TSO)
 
 
 class RequestSender:
-    """Sends the requests of one client."""
+    """Sends the requests of one client. `call` sends one request. A part that sends to several regions at once finds
+    the leaders here, sends with `net`, and passes refusals to `handle_failure`.
 
-    def __init__(self, net: BlockingNet, cache: SharedRegionCache, routes: RouteLoader) -> None:
-        self._net = net
-        self._cache = cache
-        self._routes = routes
+    Raises:
+        UsageError: the topology file or the key file cannot be used.
+    """
+
+    def __init__(self, config: ClientConfig, dial: BlockingDial | None, random: Random) -> None:
+        self.config: Final = config
+        self.dial: Final = dial
+        self.random: Final = random
+        self.session: Final = Session(client_name=config.client_name, cluster_id=config.cluster_id)
+        self.cache: Final = SharedRegionCache([Endpoint(seed, config.server_key) for seed in config.seeds])
+        if config.topology:
+            learn_topology(config.topology, self.cache, self.session)
+        self.net: Final = BlockingNet(NetSettings.of(config, random), self.session, dial)
+        self.routes: Final = RouteLoader(self.net, self.cache, connect_timeout_s=config.connect_timeout)
 
     def call(
         self,
@@ -77,7 +91,7 @@ class RequestSender:
         Raises:
             NokvError: a retry cannot help, or the deadline has passed.
         """
-        net, cache, is_retry = self._net, self._cache, False
+        net, cache, is_retry = self.net, self.cache, False
         while True:
             route, store_id, endpoint = self.find_leader(ctx, locate, at)
             if is_retry and renew_timestamp is not None:
@@ -115,7 +129,7 @@ class RequestSender:
         Raises:
             NokvError: as `call`.
         """
-        return self.call(ctx, kind, self._cache.control, b"", lambda _region: body, decode)
+        return self.call(ctx, kind, self.cache.control, b"", lambda _region: body, decode)
 
     # ---- leaders ----------------------------------------------------------------------------------------------------
 
@@ -125,7 +139,7 @@ class RequestSender:
         Raises:
             NokvError: none was found before the deadline.
         """
-        cache = self._cache
+        cache = self.cache
         while True:
             route = locate(at)
             if route is None:
@@ -140,7 +154,7 @@ class RequestSender:
             # All stores have failed, or the address of this one is not known.
             ctx.region = route.region.id
             ctx.attempts_in(route.region.id).skipped.clear()
-            self._routes.refresh(ctx)
+            self.routes.refresh(ctx)
             if cache.endpoint(store_id) is None:
                 self.pause(ctx, ctx.backoff())
 
@@ -151,12 +165,12 @@ class RequestSender:
             NokvError: as `find_leader`.
         """
         if ctx.region_attempts is None:
-            endpoint = self._cache.endpoint(route.leader_store)
+            endpoint = self.cache.endpoint(route.leader_store)
             if endpoint is not None:
                 return route.leader_store, endpoint
 
         def locate(_key: bytes) -> RegionRoute:
-            latest = self._cache.current(route)
+            latest = self.cache.current(route)
             return latest if latest is not None and latest.region.epoch == route.region.epoch else route
 
         _, store_id, endpoint = self.find_leader(ctx, locate, b"")
@@ -168,7 +182,7 @@ class RequestSender:
         Raises:
             NokvError: as `find_leader`.
         """
-        lookup = self._cache.lookup
+        lookup = self.cache.lookup
         grouped: dict[RegionId, tuple[RegionRoute, list[bytes]]] = {}
         for key in keys:
             route = lookup(key)
@@ -178,10 +192,10 @@ class RequestSender:
         return list(grouped.values())
 
     def _load_missing_route(self, ctx: CallContext, locate: Locate, at: bytes) -> None:
-        if not self._cache.knows_stores:
-            self._routes.connect(ctx)
+        if not self.cache.knows_stores:
+            self.routes.connect(ctx)
             return
-        self._routes.refresh(ctx)
+        self.routes.refresh(ctx)
         if locate(at) is None:
             delay_s = ctx.backoff()
             ctx.retrying(UnavailableError("no node knows a region for the key"), delay_s)
@@ -206,10 +220,10 @@ class RequestSender:
         """
         if answer[0] == BUSY:
             raise ctx.failed(BusyError(answer[1].decode(), code="max_inflight"))
-        decision = classify(ctx, self._cache, kind=kind, route=route, store_id=store_id, answer=answer)
+        decision = classify(ctx, self.cache, kind=kind, route=route, store_id=store_id, answer=answer)
         if decision.next_step is NextStep.REFRESH:
-            self._routes.refresh(ctx)
-            latest = self._cache.current(route)
+            self.routes.refresh(ctx)
+            latest = self.cache.current(route)
             if latest is not None and ctx.attempts_in(route.region.id).is_new(latest.region):
                 return 0.0
         elif decision.lock is not None:
@@ -226,4 +240,4 @@ class RequestSender:
         Raises:
             NokvError: the deadline has passed.
         """
-        self._net.sleep(ctx.pause(delay_s, self._net.now()))
+        self.net.sleep(ctx.pause(delay_s, self.net.now()))

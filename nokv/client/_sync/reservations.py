@@ -23,11 +23,9 @@ from nokv.client._sync.request_sender import RequestSender
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
-from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.net import Request
 from nokv.client.errors import ConflictError, NokvError, UnreachableError
-from nokv.client.routing.region_cache import SharedRegionCache
 from nokv.client.routing.retry import learn
 from nokv.client.transactions.contention import HOLD_MS_MIN, WAIT_MS_MIN, HotKeys, Reservation, is_nested
 from nokv.proto.control import RegionRoute
@@ -58,15 +56,13 @@ class _Outcome(Enum):
 class Reservations(Forkable):
     """The reservations of one client."""
 
-    def __init__(
-        self, net: BlockingNet, sender: RequestSender, cache: SharedRegionCache, oracle: BlockingOracle, resolver: LockResolver
-    ) -> None:
-        self._net = net
+    def __init__(self, sender: RequestSender, oracle: BlockingOracle, resolver: LockResolver) -> None:
+        self._net = sender.net
         self._sender = sender
-        self._cache = cache
+        self._cache = sender.cache
         self._oracle = oracle
         self._resolver = resolver
-        self._release_task = BlockingBackgroundTask(net, self._send_releases)
+        self._release_task = BlockingBackgroundTask(sender.net, self._send_releases)
         self._old_node_until = -math.inf
         self.hot_keys = HotKeys()
         self.begin_anew()

@@ -23,12 +23,12 @@ from typing import Concatenate, Literal, NamedTuple, ParamSpec, TypeVar, overloa
 from nokv.client._sync.commits import Commits
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.reads import Reads
+from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.reservations import Reservations
 from nokv.client._sync.scan import TxnScan
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import BlockingNet, current_owner
-from nokv.client.connections.link import Session
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
     ConflictError,
@@ -69,16 +69,13 @@ class TxnParts(NamedTuple):
 
     begin: Callable[[str, float], CallContext]
     """Begins a call that must end by the given time."""
-    now: Callable[[], float]
-    reads: Reads
+    sender: RequestSender
     oracle: BlockingOracle
-    session: Session
+    reads: Reads
     commits: Commits
     reservations: Reservations
     protected: ProtectedTimestamps
     hooks: tuple[Hooks, ...]
-    call_timeout_s: float
-    address: str
 
 
 class Txn:
@@ -97,6 +94,8 @@ class Txn:
         """The whole transaction must end by `deadline`. A `managed` transaction is committed only by its block."""
         # Constant
         self._parts = parts
+        self._net = parts.sender.net
+        self._session = parts.sender.session
         self._deadline = deadline
         self._managed = managed
         self.attempt = attempt
@@ -123,7 +122,7 @@ class Txn:
     def __repr__(self) -> str:
         written = f", {len(self._buffer)} keys written" if len(self._buffer) else ""
         state = f"{self._outcome}, started at {self._start_ts}{written}" if self._start_ts else "not entered"
-        return f"<{type(self).__name__} {self._parts.address} {state}>"
+        return f"<{type(self).__name__} {self._parts.sender.config.address} {state}>"
 
     # ---- properties -------------------------------------------------------------------------------------------------
 
@@ -175,7 +174,7 @@ class Txn:
             self._prepare_begin(ctx)
             self._last_given = last_given()
             self._start_ts = self._parts.oracle.get_timestamp(ctx)
-            self._begun_s = self._answered_s = self._parts.now()
+            self._begun_s = self._answered_s = self._net.now()
         if self._deadline - self._begun_s > self._parts.protected.grace_s:
             self._parts.protected.protect(self, self._start_ts)
         return self
@@ -236,14 +235,14 @@ class Txn:
         self._check_usable()
         key = checked_key(key)
         if for_update:
-            self._buffer.write(Mutation(MutationOp.LOCK, key), self._parts.session.limits)
+            self._buffer.write(Mutation(MutationOp.LOCK, key), self._session.limits)
         own = self._buffer.written(key)
         if own is not None:
             value = value_of(own)
         else:
             with self._begin_call("get") as ctx:
                 value = self._parts.reads.get(ctx, key, self._start_ts)
-            self._answered_s = self._parts.now()
+            self._answered_s = self._net.now()
         return default if value is None else value
 
     def exists(self, key: BytesLike) -> bool:
@@ -278,7 +277,7 @@ class Txn:
         stored = [key for key in distinct if key not in own]
         if stored:
             found = self._parts.reads.get_all(self._begin_call, stored, self._start_ts)
-            self._answered_s = self._parts.now()
+            self._answered_s = self._net.now()
         if not own:
             return found
         merged = {key: value_of(own[key]) if key in own else found.get(key) for key in distinct}
@@ -317,7 +316,7 @@ class Txn:
             limit=limit,
             reverse=reverse,
             keys_only=keys_only,
-            page=checked_page(page, limit, parts.session.limits),
+            page=checked_page(page, limit, self._session.limits),
         )
 
     # ---- writes -----------------------------------------------------------------------------------------------------
@@ -330,7 +329,7 @@ class Txn:
             UsageError: the transaction has ended.
         """
         self._check_usable()
-        limits = self._parts.session.limits
+        limits = self._session.limits
         key, value = checked_key(key, limits.key_bytes_max), checked_value(value, limits)
         self._buffer.write(Mutation(MutationOp.PUT, key, value, checked_ttl(ttl)), limits)
 
@@ -370,7 +369,7 @@ class Txn:
             UsageError: as for `put`.
         """
         self._check_usable()
-        limits = self._parts.session.limits
+        limits = self._session.limits
         self._buffer.write(Mutation(MutationOp.DELETE, checked_key(key)), limits)
 
     def delete_many(self, keys: Iterable[BytesLike]) -> None:
@@ -395,7 +394,7 @@ class Txn:
             UsageError: as for `put`.
         """
         self._check_usable()
-        limits = self._parts.session.limits
+        limits = self._session.limits
         for key in list(map(checked_key, keys)):
             self._buffer.write(Mutation(MutationOp.LOCK, key), limits)
 
@@ -418,8 +417,7 @@ class Txn:
         return False
 
     def _begin_call(self, name: str) -> CallContext:
-        parts = self._parts
-        return parts.begin(name, min(self._deadline, parts.now() + parts.call_timeout_s))
+        return self._parts.begin(name, min(self._deadline, self._net.now() + self._parts.sender.config.timeout))
 
     def _check_usable(self) -> None:
         """Raises an error unless the transaction is open and belongs to the current task or thread."""
@@ -447,7 +445,7 @@ class Txn:
         self._is_committing = True
         machine = CommitMachine(self._buffer.mutations(), self._start_ts, begun_s=self._begun_s)
         if self._expiry_ts:
-            machine.set_timestamp(self._expiry_ts, parts.now())
+            machine.set_timestamp(self._expiry_ts, self._net.now())
         try:
             with parts.begin("commit", self._deadline) as ctx:
                 self._check_age()
@@ -455,7 +453,7 @@ class Txn:
                 age_s, pause_s = ctx.started - self._begun_s, ctx.started - self._answered_s
                 # `_expiry_ts` is new, and a later timestamp would delay the expiry of the values.
                 if not self._expiry_ts and may_be_behind(self._last_given, age_s=age_s, pause_s=pause_s):
-                    machine.set_timestamp(parts.oracle.get_timestamp(ctx), parts.now())
+                    machine.set_timestamp(parts.oracle.get_timestamp(ctx), self._net.now())
                 parts.commits.commit(ctx, machine)
         finally:
             self._is_committing = False
@@ -463,7 +461,7 @@ class Txn:
             unknown = machine.phase is Phase.UNKNOWN
             self._outcome = "committed" if machine.committed else "unknown" if unknown else "rolled_back"
             for hook in parts.hooks:
-                hook.commit(self._start_ts, self._outcome, parts.now() - self._begun_s)
+                hook.commit(self._start_ts, self._outcome, self._net.now() - self._begun_s)
 
     def _convert_expiry_times(self) -> None:
         """Give the values of `put_until` the TTL that is left at a new timestamp, which the commit then carries."""
@@ -472,12 +470,12 @@ class Txn:
         for key, (mutation, expire_ms) in self._expiry_times.items():
             if self._buffer.written(key) is mutation:  # otherwise a later write has replaced it
                 ttl_ms = max(1, expire_ms - physical_ms(self._expiry_ts))
-                self._buffer.write(Mutation(MutationOp.PUT, key, mutation.value, ttl_ms), self._parts.session.limits)
+                self._buffer.write(Mutation(MutationOp.PUT, key, mutation.value, ttl_ms), self._session.limits)
 
     def _check_age(self) -> None:
         """The TTL of locks counts from start_ts, so the locks of a very old transaction would expire at once."""
-        ttl_ms = lock_ttl_ms(self._parts.now() - self._begun_s, self._buffer.size_bytes)
-        limit_ms = self._parts.session.limits.lock_ttl_ms_max
+        ttl_ms = lock_ttl_ms(self._net.now() - self._begun_s, self._buffer.size_bytes)
+        limit_ms = self._session.limits.lock_ttl_ms_max
         if ttl_ms > limit_ms:
             raise LimitError("lock_ttl_ms_max", limit_ms, ttl_ms)
 
@@ -507,7 +505,7 @@ class Attempts(Iterator["Attempt"]):
         self._max_attempts = max_attempts
         self._on_retry = on_retry
         self._backoff = Backoff(random)
-        self.begun_s = parts.now()
+        self.begun_s = net.now()
 
         # Volatile
         self._function: Hashable = LOOPS
@@ -582,15 +580,15 @@ class Attempts(Iterator["Attempt"]):
         Raises:
             NokvError: see Reservations.acquire.
         """
-        began_s = self._parts.now()
+        began_s = self._net.now()
         try:
             if self._parts.reservations.acquire(ctx, reservation) and self._is_conflict:
                 return
         except ConflictError as conflict:
             self._parts.reservations.hot_keys.record_timeout(self._function)
-            conflict.gave_up(self._count, self._parts.now() - self.begun_s)
+            conflict.gave_up(self._count, self._net.now() - self.begun_s)
             raise
-        if (left_s := began_s + self._delay_s - self._parts.now()) > 0:
+        if (left_s := began_s + self._delay_s - self._net.now()) > 0:
             self._net.sleep(left_s)
 
     def add_conflict(self, key: bytes, written: Iterable[bytes], start_ts: Ts, attempt_s: float) -> None:
@@ -604,7 +602,7 @@ class Attempts(Iterator["Attempt"]):
 
     def may_go_on(self, error: BaseException) -> bool:
         """Whether another attempt follows after this error. If so, the error is suppressed."""
-        now = self._parts.now()
+        now = self._net.now()
         if not isinstance(error, TransientError) or error.outcome != "not_applied":
             if self._count > 1 and isinstance(error, TimeoutError | UnavailableError):
                 error.gave_up(self._count, now - self.begun_s)
@@ -679,7 +677,7 @@ class Attempt(Txn):
             if error is not None:
                 is_followed = self._is_followed(error, at_commit=False)
             elif (attempts := self._attempts()) is not None:
-                attempts.committed(written, self._parts.now() - self._begun_s)
+                attempts.committed(written, self._net.now() - self._begun_s)
         finally:
             if reservation is not None and not is_followed:
                 self._parts.reservations.release(reservation, written if self._outcome == "committed" else ())
@@ -700,5 +698,5 @@ class Attempt(Txn):
         if attempts is None:
             return False
         if at_commit and isinstance(error, ConflictError | LockedError):
-            attempts.add_conflict(error.key, self._buffer.keys(), self._start_ts, self._parts.now() - self._begun_s)
+            attempts.add_conflict(error.key, self._buffer.keys(), self._start_ts, self._net.now() - self._begun_s)
         return attempts.may_go_on(error)

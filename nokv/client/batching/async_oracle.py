@@ -13,7 +13,6 @@ import msgspec
 
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.call_context import CallContext
-from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import EXPIRY_SLACK_S
 from nokv.client.errors import ClientClosedError, NokvError, TimeoutError, UnavailableError
@@ -31,14 +30,14 @@ _Waiting = tuple["asyncio.Future[Ts | None]", CallContext]
 class AsyncOracle(Forkable):
     """Timestamps for the calls of one client."""
 
-    def __init__(self, net: AsyncNet, sender: RequestSender) -> None:
-        self._net = net
+    def __init__(self, sender: RequestSender) -> None:
+        self._net = sender.net
         self._sender = sender
         self.origin = Ts(0)
         """The last origin that the oracle has named. See TsoReply."""
         self.begin_anew()
         restart_after_fork(self)
-        net.on_expiry(self._expire)
+        sender.net.on_expiry(self._expire)
 
     def begin_anew(self) -> None:
         """See Forkable."""

@@ -9,7 +9,6 @@ import msgspec
 
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client.call_context import CallContext
-from nokv.client.connections.blocking_net import BlockingNet
 from nokv.proto.control import TsoReply, TsoRequest
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
@@ -21,8 +20,8 @@ _BODY: Final = encode_body(TsoRequest(1))
 class BlockingOracle:
     """Timestamps for the calls of one client."""
 
-    def __init__(self, net: BlockingNet, sender: RequestSender) -> None:
-        self._net = net
+    def __init__(self, sender: RequestSender) -> None:
+        self._net = sender.net
         self._sender = sender
         self.origin = Ts(0)
         """The last origin that the oracle has named. See TsoReply."""

@@ -5,7 +5,6 @@ import builtins
 import math
 from collections.abc import AsyncIterator, Callable
 from datetime import datetime
-from random import Random
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
@@ -14,15 +13,10 @@ from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
-from nokv.client.config import ClientConfig
-from nokv.client.connections.async_net import AsyncNet
-from nokv.client.connections.connection import Dial
-from nokv.client.connections.link import Session
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import NokvError, SnapshotTooOldError, TimeoutError, UsageError, WatchCompactedError
 from nokv.client.results import Change
 from nokv.client.routing.key_range import KeyRange
-from nokv.client.routing.region_cache import RegionCache
 from nokv.client.timestamps import checked_moment, watch_position
 from nokv.client.watching.delivery import Commit, Decode, Delivery
 from nokv.client.watching.feed import Feed, Feeds
@@ -84,7 +78,7 @@ class ChangeSource:
             await RangeReader(self._parts, Subject(self._wanted, False, origin), ctx).fence(ts)
         self.position = self.position or position  # another task may have begun the watch meanwhile
         self._origin = origin
-        self._told_at = self._parts.net.now()
+        self._told_at = self._parts.sender.net.now()
 
     async def take(self, due: float = math.inf) -> list[Commit]:
         """Wait for changes and return them. An empty list means that the watch was closed.
@@ -94,7 +88,7 @@ class ChangeSource:
             WatchCompactedError: garbage collection has removed changes after `position`.
             NokvError: a retry cannot help.
         """
-        net = self._parts.net
+        net = self._parts.sender.net
         await self.begin()
         while not self.closed:
             net.check()
@@ -241,20 +235,14 @@ class AsyncWatches:
 
     def __init__(
         self,
-        net: AsyncNet,
-        config: ClientConfig,
-        _dial: Dial | None,
+        begin: Callable[[str], CallContext],
         sender: RequestSender,
-        cache: RegionCache,
         oracle: AsyncOracle,
         reads: Reads,
         resolver: LockResolver,
-        begin: Callable[[str], CallContext],
-        random: Random,
-        session: Session,
     ) -> None:
         """`begin` begins a call that the program has made."""
-        self._parts = ReaderParts(net, sender, cache, oracle, reads, resolver, begin, random, config.timeout, session)
+        self._parts = ReaderParts(begin, sender, oracle, reads, resolver)
         self._feeds = Feeds(self._parts)
 
     def watch(

@@ -15,9 +15,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from nokv.client.config import ClientConfig
-from nokv.client.connections.blocking_net import BlockingNet
-from nokv.client.connections.connection import BlockingDial
+from nokv.client._sync.request_sender import RequestSender
 from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.connections.guard import Guard
 from nokv.client.deadline import block_deadline
@@ -134,14 +132,12 @@ class Watch(Iterator[T]):
 class BlockingWatches(Forkable):
     """Makes the watches of one client."""
 
-    def __init__(self, net: BlockingNet, config: ClientConfig, dial: BlockingDial | None, *_others: object) -> None:
-        """`_others`: the parts that the twin for event loops needs."""
-        self._net = net
-        self._config = config
-        self._dial = dial
+    def __init__(self, _begin: object, sender: RequestSender, *_readers: object) -> None:
+        """Only the twin for event loops needs `_begin` and `_readers`."""
+        self._sender = sender
         self.begin_anew()
         restart_after_fork(self)
-        net.on_close(self._close)
+        sender.net.on_close(self._close)
 
     def begin_anew(self) -> None:
         """See Forkable. The thread belongs to the parent."""
@@ -154,7 +150,7 @@ class BlockingWatches(Forkable):
         Raises:
             ClientClosedError.
         """
-        self._net.check()
+        self._sender.net.check()
 
     def started(self) -> "BackgroundLoop":
         """The background thread, which the first watch starts."""
@@ -163,7 +159,7 @@ class BlockingWatches(Forkable):
         self.check()
         with self._lock:
             if self.background is None:
-                self.background = BackgroundLoop(self._config, self._dial)
+                self.background = BackgroundLoop(self._sender.config, self._sender.dial)
                 weakref.finalize(self, self.background.stop)  # if the program does not close the client
             return self.background
 

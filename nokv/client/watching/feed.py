@@ -84,8 +84,8 @@ class Feed:
     def __init__(self, parts: ReaderParts, subject: Subject, position: int, siblings: "_Siblings") -> None:
         # Constant
         self._siblings = siblings  # keeps the entry in `Feeds` alive
-        self._net = parts.net
-        self._random = parts.random
+        self._net = parts.sender.net
+        self._random = parts.sender.random
         self._reader = RangeReader(parts, subject)
         self._previous = subject.previous
 
@@ -350,7 +350,7 @@ class Feeds(Forkable):
     def idle_s(self) -> float:
         """How long a feed may wait for a change. It must read well before garbage collection passes its position."""
         wanted_s = min(max(IDLE_S, len(self._ranges) / IDLE_READS_PER_S), IDLE_S_MAX)
-        return min(wanted_s, max(LINGER_S, self._parts.session.limits.gc_lifetime_ms / 4000))
+        return min(wanted_s, max(LINGER_S, self._parts.sender.session.limits.gc_lifetime_ms / 4000))
 
     def find(self, subject: Subject, position: int) -> Feed:
         """The feed of the range that covers `position` and is furthest ahead, or a new feed."""

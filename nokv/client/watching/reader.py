@@ -9,7 +9,6 @@
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from random import Random
 from typing import Final, NamedTuple
 
 import msgspec
@@ -19,12 +18,9 @@ from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
-from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.connection import Endpoint
-from nokv.client.connections.link import Session
 from nokv.client.errors import NokvError
 from nokv.client.routing.key_range import Cursor, KeyRange
-from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import learn
 from nokv.client.timestamps import check_position
 from nokv.client.watching.window import Window
@@ -61,17 +57,12 @@ _WaitKey = tuple[RegionId, RegionEpoch, StoreId]
 class ReaderParts(NamedTuple):
     """The parts of a client that reading needs."""
 
-    net: AsyncNet
+    begin: Callable[[str], CallContext]
+    """Begins a call that the program has made."""
     sender: RequestSender
-    cache: RegionCache
     oracle: AsyncOracle
     reads: Reads
     resolver: LockResolver
-    begin: Callable[[str], CallContext]
-    """Begins a call that the program has made."""
-    random: Random
-    timeout_s: float
-    session: Session
 
 
 class Subject(NamedTuple):
@@ -99,7 +90,9 @@ class RangeReader:
         """`call`: the call of the program that waits for this reader, if there is one."""
         # Constant
         self._call = call
-        self._client = parts
+        self._parts = parts
+        self._sender = parts.sender
+        self._cache = parts.sender.cache
         self._wanted, self._previous, self._origin = subject
 
         # Volatile
@@ -120,20 +113,19 @@ class RangeReader:
 
     def context(self) -> CallContext:
         """The state of one request. No hook is told about it, because the program has not made it."""
-        client = self._client
-        now = client.net.now()
+        now = self._sender.net.now()
         if self._call is not None:
             return self._call.child("watch", now)
-        return CallContext("watch", now=now, deadline=now + client.timeout_s, random=client.random)
+        return CallContext("watch", now=now, deadline=now + self._sender.config.timeout, random=self._sender.random)
 
     async def _divide(self) -> list[_Part]:
         """Divide the range at the borders of its regions, and distribute the parts over lanes."""
-        client, ctx = self._client, self.context()
+        ctx = self.context()
         start, end = self._wanted.start, self._wanted.end
         parts: list[_Part] = []
         by_store: dict[StoreId, list[KeyRange]] = {}
         while True:
-            route, store_id, endpoint = await client.sender.find_leader(ctx, client.cache.lookup, start)
+            route, store_id, endpoint = await self._sender.find_leader(ctx, self._cache.lookup, start)
             region = route.region
             is_last = not region.end or (bool(end) and end <= region.end)
             keys = KeyRange(start, end if is_last else region.end)
@@ -155,7 +147,7 @@ class RangeReader:
         Raises:
             NokvError: the regions of the range are not known.
         """
-        net = self._client.net
+        net = self._sender.net
         until = net.now() + seconds
         self._wait_ended = wait_ended = net.loop.create_future()
         while not self._must_end_wait and (left_s := until - net.now()) > 0:
@@ -180,7 +172,7 @@ class RangeReader:
             key = part.route.region.id, part.route.region.epoch, part.store_id
             keys.add(key)
             if key not in self._waits:
-                self._waits[key] = self._client.net.loop.create_task(self._wait_in(part, after, seconds))
+                self._waits[key] = self._sender.net.loop.create_task(self._wait_in(part, after, seconds))
         self._asked, self.has_new_leader = keys, False
         for key in self._waits.keys() - keys:
             self._waits.pop(key).cancel()
@@ -188,13 +180,13 @@ class RangeReader:
     async def _wait_in(self, part: _Part, after: Ts, seconds: float) -> bool:
         """Wait in one region. Returns whether there may be a change."""
         route, store_id, endpoint, keys = part
-        net, region = self._client.net, route.region
+        net, region = self._sender.net, route.region
         began = net.now()
         request = AwaitChangeRequest(region.epoch, keys.start, keys.end, after, round(seconds * 1000))
         due = began + seconds + ANSWER_SLACK_S
         answers = await net.request_many(((endpoint, Kind.KV_AWAIT_CHANGE, region.id, encode_body(request), due, 0),))
         if answers[0][0] != Kind.OK:
-            learn(self._client.cache, route=route, store_id=store_id, answer=answers[0])
+            learn(self._cache, route=route, store_id=store_id, answer=answers[0])
             await net.sleep(FAILED_PAUSE_S)
             return True
         reply = self.context().decode(decode_await_reply, answers[0][1])
@@ -227,7 +219,7 @@ class RangeReader:
         Raises:
             HistoryChangedError: the store has another history. NokvError: the oracle does not answer.
         """
-        oracle = self._client.oracle
+        oracle = self._parts.oracle
         ts = await oracle.get_timestamp(self.context())
         check_position(position, self._origin, origin=oracle.origin, now=ts)
         return ts
@@ -261,7 +253,6 @@ class RangeReader:
 
     async def _read(self, part: KeyRange, window: Window, recorders: Mapping[RegionId, int]) -> None:
         """Read the changes of a part of the range, in any number of regions."""
-        client = self._client
         start, start_ts, page_end = part.start, Ts(0), b""
 
         def build(region: Region) -> bytes:
@@ -276,11 +267,11 @@ class RangeReader:
 
         while True:
             ctx = self.context()
-            reply = await client.sender.call(
-                ctx, Kind.KV_CHANGES, client.cache.lookup, start, build, _decode_changes, resolve_lock=self._resolve
+            reply = await self._sender.call(
+                ctx, Kind.KV_CHANGES, self._cache.lookup, start, build, _decode_changes, resolve_lock=self._resolve
             )
             window.add(reply.changes)
-            route = client.cache.lookup(start)
+            route = self._cache.lookup(start)
             if route is None or (route.region.id, route.region.epoch, route.leader_store) not in self._asked:
                 self.has_new_leader = True
             if reply.more:
@@ -293,7 +284,7 @@ class RangeReader:
     async def _resolve(self, ctx: CallContext, lock: KeyIsLocked) -> float:
         if ctx.attempts <= 1:
             return LOCK_PAUSE_S
-        return await self._client.resolver.resolve_one(ctx, lock)
+        return await self._parts.resolver.resolve_one(ctx, lock)
 
     # ---- values that expire -----------------------------------------------------------------------------------------
 
@@ -303,7 +294,7 @@ class RangeReader:
         Raises:
             SnapshotTooOldError: the values may have been removed. NokvError: a region does not answer.
         """
-        client, cursor = self._client, Cursor(self._wanted, reverse=False)
+        cursor = Cursor(self._wanted, reverse=False)
         found: list[tuple[bytes, int]] = []
         requested = self._wanted
 
@@ -318,8 +309,8 @@ class RangeReader:
         while not cursor.done:
             ctx = self.context()
             ctx.read_ts = ts
-            reply = await client.sender.call(
-                ctx, Kind.KV_SCAN, client.cache.lookup, cursor.start, build, _decode_scan, resolve_lock=self._resolve
+            reply = await self._sender.call(
+                ctx, Kind.KV_SCAN, self._cache.lookup, cursor.start, build, _decode_scan, resolve_lock=self._resolve
             )
             found += ((reply.pairs[at][0], expire_ms) for at, expire_ms in reply.expiries)
             cursor.advance(requested, reply)
@@ -331,7 +322,7 @@ class RangeReader:
         Raises:
             SnapshotTooOldError: garbage collection may have removed the data. NokvError: a region does not answer.
         """
-        return await self._client.reads.get_many(self.context(), keys, ts)
+        return await self._parts.reads.get_many(self.context(), keys, ts)
 
 
 async def _together(reads: Sequence[Coroutine[object, object, None]]) -> None:

@@ -240,8 +240,8 @@ def test_without_a_known_leader_every_replica_is_asked_in_turn() -> None:
     async def scenario() -> None:
         async with sim.client() as db:
             await db.connect()
-            route = db._cache.routes()[0]
-            db._cache.leader_unreachable(route, route.leader_store)
+            route = db._sender.cache.routes()[0]
+            db._sender.cache.leader_unreachable(route, route.leader_store)
             assert await db.get(b"k") is None
 
     sim.run(scenario())
@@ -313,7 +313,7 @@ def test_an_outdated_refusal_does_not_replace_newer_routes() -> None:
             assert await db.get(b"a") is None
             sim.cluster.fail_next(Kind.KV_GET, EpochNotMatch(RegionId(1), (old,)))
             assert await db.get(b"a") is None
-            assert len(db._cache.routes()) == 2
+            assert len(db._sender.cache.routes()) == 2
 
     sim.run(scenario())
 
@@ -733,7 +733,7 @@ def test_an_old_list_of_stores_removes_no_address() -> None:
         async with sim.client() as db:
             sim.cluster.replace_store(1)
             await db.put(b"k", b"v")
-            db._cache.learn_routes(before)
+            db._sender.cache.learn_routes(before)
             received = sim.cluster.count(Kind.ROUTES)
             await db.put(b"k", b"v")
             assert sim.cluster.count(Kind.ROUTES) == received

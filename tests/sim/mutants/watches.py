@@ -73,7 +73,7 @@ def watch_with_a_gap_after_a_split() -> Patches:
     async def first_region_only(
         self: RangeReader, part: KeyRange, window: Window, recorders: Mapping[RegionId, int]
     ) -> None:
-        lookup, borders = self._client.cache.lookup, list[bytes]()
+        lookup, borders = self._cache.lookup, list[bytes]()
 
         def noting(key: bytes) -> object:
             route = lookup(key)
@@ -86,7 +86,7 @@ def watch_with_a_gap_after_a_split() -> Patches:
         def add(found: Iterable[KeyChange]) -> None:
             before(change for change in found if not borders[0] or change.key < borders[0])
 
-        with patch.object(self._client.cache, "lookup", noting), patch.object(window, "add", add):
+        with patch.object(self._cache, "lookup", noting), patch.object(window, "add", add):
             await read(self, part, window, recorders)
 
     return [patch.object(RangeReader, "_read", first_region_only)]

@@ -7,6 +7,7 @@ tests read syntax trees, so they also find imports inside functions and imports 
 import ast
 from collections.abc import Iterator
 from functools import cache
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -336,6 +337,16 @@ def test_packages_import_only_what_the_table_allows() -> None:
                 if other and not any(within(other, place) for place in may)
             ]
     assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.parametrize("package", ["client", "gateway"])
+def test_a_package_has_no_import_cycles(package: str) -> None:
+    """The module `nokv` counts too, because it exports the classes of the client."""
+    names = [name for name in MODULES if within(name, package) or not name]
+    try:
+        TopologicalSorter({name: [other for other, _ in imported_modules(name)] for name in names}).prepare()
+    except CycleError as error:
+        pytest.fail(" imports ".join(name or "nokv" for name in reversed(error.args[1])))
 
 
 def test_pure_modules_have_no_side_effects() -> None:

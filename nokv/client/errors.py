@@ -10,7 +10,7 @@ write may have been applied, because the caller cannot find that out alone.
 import builtins
 from collections.abc import Coroutine, Mapping
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Self, TypeVar, assert_never
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol, Self, TypeVar, assert_never
 
 from nokv.client.connections.forks import is_forked
 from nokv.proto import errors as wire
@@ -18,11 +18,6 @@ from nokv.proto.region import printable
 from nokv.proto.region_changes import ChangeRefusalReason
 from nokv.proto.reservations import reserved_key
 from nokv.proto.stores import StoreRefusalReason
-
-if TYPE_CHECKING:
-    from nokv.client._async.client import AsyncClient
-    from nokv.client._sync.client import Client
-
 
 Outcome = Literal["not_applied", "unknown"]
 """Whether the call may have changed anything."""
@@ -242,6 +237,20 @@ class UnavailableError(UnreachableError):
 # ---- commits with an unknown outcome --------------------------------------------------------------------------------
 
 
+_Result_co = TypeVar("_Result_co", covariant=True)
+
+
+class _Locks(Protocol[_Result_co]):
+    def outcome(self, primary: bytes, start_ts: int, *, timeout: float | None = None) -> _Result_co: ...
+
+
+class _Client(Protocol[_Result_co]):
+    """A Client or an AsyncClient. Both import this module, so it cannot name them."""
+
+    @property
+    def locks(self) -> _Locks[_Result_co]: ...
+
+
 class CommitUnknownError(NokvError):
     """The transaction may be committed: a deciding request was sent, but not answered before the deadline.
 
@@ -251,19 +260,14 @@ class CommitUnknownError(NokvError):
     default_code: ClassVar[str] = "commit_unknown"
 
     def __init__(
-        self,
-        message: str,
-        *,
-        start_ts: int = 0,
-        primary: bytes = b"",
-        client: "Client | AsyncClient | None" = None,
+        self, message: str, *, start_ts: int = 0, primary: bytes = b"", client: _Client[Any] | None = None
     ) -> None:
         super().__init__(message, outcome="unknown")
         self.start_ts = start_ts
         self.primary = primary
         self._client = client
 
-    def resolve(self, db: "Client | None" = None, *, timeout: float | None = None) -> int | None:
+    def resolve(self, db: _Client[int | None] | None = None, *, timeout: float | None = None) -> int | None:
         """The commit timestamp of the transaction, or None if it is rolled back. Both are final.
 
         While the transaction's locks are alive, this method waits. If they expire, it rolls the transaction back.
@@ -278,7 +282,7 @@ class CommitUnknownError(NokvError):
         client = db if db is not None else self._client
         if client is None:
             raise UsageError("the error has no client, e.g. because it was pickled: pass one to resolve()")
-        return client.locks.outcome(self.primary, self.start_ts, timeout=timeout)  # type: ignore[return-value]
+        return client.locks.outcome(self.primary, self.start_ts, timeout=timeout)
 
     def __reduce__(self) -> tuple[Any, ...]:
         build, (kind, args, fields) = super().__reduce__()
@@ -292,8 +296,8 @@ class AsyncCommitUnknownError(CommitUnknownError):
     if TYPE_CHECKING:
 
         def resolve(  # type: ignore[override]  # an AsyncClient returns a coroutine
-            self, db: "AsyncClient | None" = None, *, timeout: float | None = None
-        ) -> "Coroutine[Any, Any, int | None]": ...
+            self, db: _Client[Coroutine[Any, Any, int | None]] | None = None, *, timeout: float | None = None
+        ) -> Coroutine[Any, Any, int | None]: ...
 
 
 # ---- connections ----------------------------------------------------------------------------------------------------

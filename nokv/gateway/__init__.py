@@ -4,8 +4,9 @@
                                           | <-------------- replies in order ------------- |
 
     server                one connection: bytes, limits, keepalive
-    session               state of a connection: database, name, protocol version, MULTI and WATCH
+    session               the requests of a connection: pipelining, MULTI and WATCH
     commands/             the table of commands, their execution, and the function of each command
+    call                  the arguments of these functions, with the state of the connection
     outcomes              finds out whether a write without an answer was applied
     transaction           the keys that the commands of one transaction see
     request_timer         one deadline for requests that arrive together

@@ -9,14 +9,12 @@ applied.
 import asyncio
 from collections.abc import Callable, Mapping
 from contextvars import Context
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import nokv
+from nokv import AsyncClient
 from nokv.gateway.call import Request
 from nokv.gateway.resp import OK, ErrorReply, Reply
-
-if TYPE_CHECKING:
-    from nokv import AsyncClient
 
 OUTCOME_S: Final = 1.5
 """Timeout of the query for the outcome, in addition to the deadline of the request. Most clients wait 5 s for a
@@ -41,7 +39,7 @@ _REPLIES: Final[Mapping[bytes, Callable[[bytes], Reply]]] = {
 """The replies to applied writes of one key, computed from the value that the write has left."""
 
 
-async def commit_ts_of(db: "AsyncClient", error: "nokv.NokvError") -> int:
+async def commit_ts_of(db: AsyncClient, error: nokv.NokvError) -> int:
     """The commit timestamp of the write that raised `error`.
 
     Raises:
@@ -62,7 +60,7 @@ async def commit_ts_of(db: "AsyncClient", error: "nokv.NokvError") -> int:
     return commit_ts
 
 
-async def reply_to_write(db: "AsyncClient", request: Request, error: "nokv.NokvError") -> Reply:
+async def reply_to_write(db: AsyncClient, request: Request, error: nokv.NokvError) -> Reply:
     """The reply to a single write that raised `error`.
 
     Raises:

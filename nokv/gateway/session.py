@@ -1,4 +1,4 @@
-"""The state of one connection: its database, name, protocol version and transaction.
+"""Executes the requests of one connection, and the commands that change its protocol version or its transaction.
 
 Requests are executed at once, or collected between MULTI and EXEC. Collected requests are checked when they arrive, and
 need at most QUEUE_BYTES_MAX of memory. If one collected request is refused, EXEC executes none of them.
@@ -12,7 +12,7 @@ from typing import Final
 
 import nokv
 from nokv.gateway.arguments import CommandError
-from nokv.gateway.call import Request
+from nokv.gateway.call import Request, SessionState
 from nokv.gateway.commands.connection import checked_name
 from nokv.gateway.commands.table import (
     COMMANDS,
@@ -23,25 +23,19 @@ from nokv.gateway.commands.table import (
     error_reply,
     with_prefix,
 )
-from nokv.gateway.databases import DEFAULT, Database, database_of
+from nokv.gateway.databases import DEFAULT, database_of
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.resp import OBJECT_BYTES, OK, REQUEST_BYTES_MAX, ClusterError, ErrorReply, Reply, Status
 from nokv.gateway.time_slice import TimeSlice
-from nokv.gateway.transaction import KeyState
 
 QUEUE_BYTES_MAX: Final = REQUEST_BYTES_MAX
 QUEUED: Final = Status("QUEUED")
 TOO_LATE: Final = ClusterError("TRYAGAIN earlier requests of this connection took too long: this one was not executed")
 
 
-class Session:
-    """The requests of one connection.
-
-    Args:
-        timer: limits the time of requests.
-        sessions: all connections by their id, for CLIENT LIST.
-    """
+class Session(SessionState):
+    """The requests of one connection. See SessionState for the arguments."""
 
     def __init__(
         self,
@@ -51,59 +45,10 @@ class Session:
         *,
         session_id: int = 1,
         addresses: tuple[str, str] = ("", ""),
-        sessions: "Mapping[int, Session] | None" = None,
+        sessions: Mapping[int, SessionState] | None = None,
     ) -> None:
-        # These attributes never change
+        super().__init__(metrics, timer, session_id, addresses, sessions, commands.now_ms(), commands.started_ms)
         self.commands: Final = commands
-        self.metrics: Final = metrics
-        self.timer: Final = timer
-        self.id: Final = session_id
-        self.sessions: Final = {session_id: self} if sessions is None else sessions
-        self._addresses: Final = addresses
-        self._started_ms: Final = commands.now_ms()
-
-        # The client sets these attributes
-        self.protocol = 2
-        """The version of the protocol for the next reply, 2 or 3."""
-        self.database = DEFAULT
-        self.name = b""
-        self.library = b""
-        self.library_version = b""
-        self.is_closing = False
-        """Whether the client has sent QUIT. Requests after QUIT are ignored."""
-
-        # The state of MULTI and WATCH
-        self._queue: list[tuple[Request, Database]] | None = None
-        """The requests that wait for EXEC. None if the client has not sent MULTI."""
-        self._queue_bytes = 0
-        self._queue_database = DEFAULT
-        self._is_aborted = False
-        self._watched: dict[bytes, KeyState] = {}
-
-    @property
-    def port(self) -> int:
-        """The port of the gateway to which the client is connected."""
-        return int(self._addresses[1].rpartition(":")[2] or 0)
-
-    def description(self, now_ms: int) -> bytes:
-        """The line of this connection in CLIENT LIST."""
-        queued = -1 if self._queue is None else len(self._queue)
-        fields: dict[str, object] = {
-            "id": self.id,
-            "addr": self._addresses[0],
-            "laddr": self._addresses[1],
-            "name": self.name.decode(),
-            "age": max(0, now_ms - self._started_ms) // 1000,
-            "flags": "N" if self._queue is None else "x",
-            "db": self.database.number,
-            "multi": queued,
-            "watch": len(self._watched),
-            "user": "default",
-            "resp": self.protocol,
-            "lib-name": self.library.decode(),
-            "lib-ver": self.library_version.decode(),
-        }
-        return " ".join(f"{name}={value}" for name, value in fields.items()).encode() + b"\n"
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 

@@ -8,18 +8,15 @@ after the last command, and a refused command changes nothing.
 import asyncio
 from collections.abc import AsyncIterator, Collection, Iterable
 from enum import Enum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from nokv import AsyncClient, AsyncSnapshot, AsyncTxn
 from nokv.client.errors import LimitError
 from nokv.client.limits import Limits
 from nokv.client.results import KV, CasResult
 from nokv.gateway.arguments import CommandError
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, integer_of
-
-if TYPE_CHECKING:
-    from nokv import AsyncClient, AsyncTxn
-    from nokv.client._async.snapshot import AsyncSnapshot
 
 EXPIRY_READS_MAX: Final = 256
 """Maximum number of parallel requests for expiry times. The number is small, because all connections share the
@@ -51,7 +48,7 @@ class RedisTransaction:
         expiries: dict[bytes, int],
         now_ms: int,
         limits: Limits,
-        tx: "AsyncTxn | None" = None,
+        tx: AsyncTxn | None = None,
     ) -> None:
         """Begin with the stored values of `keys`.
 
@@ -71,7 +68,7 @@ class RedisTransaction:
         self._changed_bytes = 0
         """Size of the values of the changed keys."""
 
-    async def write(self, tx: "AsyncTxn", delay_ms: int) -> None:
+    async def write(self, tx: AsyncTxn, delay_ms: int) -> None:
         """Pass the changes to the SDK's transaction.
 
         `delay_ms`: the expected `expiry_delay_ms`. It is subtracted from expiry times that are kept, so that the delays
@@ -226,7 +223,7 @@ class RedisTransaction:
 
 
 async def read_keys(
-    db: "AsyncClient", keys: Collection[bytes], with_expiry: Collection[bytes], tx: "AsyncTxn | None" = None
+    db: AsyncClient, keys: Collection[bytes], with_expiry: Collection[bytes], tx: AsyncTxn | None = None
 ) -> RedisTransaction:
     """Read keys at the timestamp of a transaction, or now. For keys in `with_expiry`, read the expiry too.
 
@@ -246,7 +243,7 @@ async def read_keys(
         return _transaction_of(keys, pairs, snapshot.ts, db.limits, tx)
 
 
-async def _read_pair(source: "AsyncSnapshot | AsyncTxn", key: bytes) -> KV | None:
+async def _read_pair(source: AsyncSnapshot | AsyncTxn, key: bytes) -> KV | None:
     """Read one key with a scan, because only scans return the expiry of a value."""
     async for pair in source.scan(key, key + b"\0", limit=1):
         return pair
@@ -254,7 +251,7 @@ async def _read_pair(source: "AsyncSnapshot | AsyncTxn", key: bytes) -> KV | Non
 
 
 def _transaction_of(
-    keys: Collection[bytes], pairs: Collection[KV], ts: int, limits: Limits, tx: "AsyncTxn | None"
+    keys: Collection[bytes], pairs: Collection[KV], ts: int, limits: Limits, tx: AsyncTxn | None
 ) -> RedisTransaction:
     values = {pair.key: pair.value for pair in pairs}
     expiries = {pair.key: pair.expire_ms for pair in pairs if pair.expire_ms}

@@ -3,20 +3,17 @@ them."""
 
 import re
 from collections.abc import Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import nokv
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
-from nokv.gateway.call import Call, Request
+from nokv.gateway.call import Call, Request, SessionState
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.databases import DATABASES, database_of
 from nokv.gateway.patterns import pattern_of
 from nokv.gateway.resp import ARGUMENT_BYTES_MAX, OK, Reply, Status, Text
 from nokv.gateway.time_slice import TimeSlice
 from nokv.proto.kv import integer_of
-
-if TYPE_CHECKING:
-    from nokv.gateway.session import Session
 
 REDIS_VERSION: Final = "7.0.0"
 """The version whose commands and replies the gateway follows. Client libraries choose their commands according to the
@@ -120,7 +117,7 @@ async def client(call: Call, request: Request) -> Reply:
     return OK
 
 
-def _listed(sessions: "Mapping[int, Session]", options: Request) -> "Collection[Session]":
+def _listed(sessions: Mapping[int, SessionState], options: Request) -> Collection[SessionState]:
     """The connections that CLIENT LIST shows: all, those of a type, or those with the given ids."""
     match options:
         case []:
@@ -199,7 +196,7 @@ async def info(call: Call, request: Request) -> Reply:
     """INFO: all sections, or the requested ones."""
     session = call.session
     metrics = session.metrics
-    uptime_s = (call.now_ms - session.commands.started_ms) // 1000
+    uptime_s = (call.now_ms - session.server_started_ms) // 1000
     sections: dict[str, dict[str, object]] = {
         "Server": {
             "redis_version": REDIS_VERSION,

@@ -1,8 +1,9 @@
 """Commands on keys: deletion, renaming, expiry and listing."""
 
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from nokv import AsyncTxn
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, expire_conditions, number_in, scan_options, ttl_ms_of
 from nokv.gateway.call import Call, Request
 from nokv.gateway.databases import copy_options
@@ -11,9 +12,6 @@ from nokv.gateway.resp import OK, Reply, Status
 from nokv.gateway.time_slice import TimeSlice
 from nokv.gateway.transaction import RedisTransaction
 from nokv.proto.region import KEY_BYTES_MAX
-
-if TYPE_CHECKING:
-    from nokv import AsyncTxn
 
 SCAN_KEYS_MIN: Final = 1000
 """Minimum number of keys that one SCAN with MATCH examines, because most of them may not match."""
@@ -41,7 +39,7 @@ async def delete(call: Call, request: Request) -> Reply:
     return await call.store.run(_delete_found, request[1:])
 
 
-async def _delete_found(tx: "AsyncTxn | RedisTransaction", keys: Request) -> int:
+async def _delete_found(tx: AsyncTxn | RedisTransaction, keys: Request) -> int:
     found = await tx.get_many(dict.fromkeys(keys))
     await tx.delete_many(found)
     return len(found)

@@ -9,11 +9,12 @@ from contextlib import suppress
 from enum import Enum
 from itertools import accumulate
 from random import Random
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import nokv
+from nokv import AsyncClient, AsyncTxn
 from nokv.gateway.arguments import CommandError
-from nokv.gateway.call import Call, Request
+from nokv.gateway.call import Call, Request, SessionState
 from nokv.gateway.commands import connection, keys, scripts, strings
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.commands.lcs import lcs
@@ -24,10 +25,6 @@ from nokv.gateway.outcomes import commit_ts_of, reply_to_write
 from nokv.gateway.resp import NO_LIST, OK, ClusterError, ErrorReply, Reply, size_of
 from nokv.gateway.time_slice import TimeSlice
 from nokv.gateway.transaction import KeyState, RedisTransaction, read_keys
-
-if TYPE_CHECKING:
-    from nokv import AsyncClient, AsyncTxn
-    from nokv.gateway.session import Session
 
 SHOWN_BYTES_MAX: Final = 128
 """Number of bytes of an unknown command and its arguments that the error repeats."""
@@ -158,7 +155,7 @@ class Commands:
     """
 
     def __init__(
-        self, db: "AsyncClient", metrics: GatewayMetrics, now_ms: Callable[[], int], random: Random | None = None
+        self, db: AsyncClient, metrics: GatewayMetrics, now_ms: Callable[[], int], random: Random | None = None
     ) -> None:
         self._db: Final = db
         self._metrics: Final = metrics
@@ -169,7 +166,7 @@ class Commands:
         self._expiry_delay_ms = 0
         """The `expiry_delay_ms` of the last transaction that wrote expiry times, as an estimate for the next one."""
 
-    async def execute(self, session: "Session", requests: Sequence[Request]) -> list[Reply] | None:
+    async def execute(self, session: SessionState, requests: Sequence[Request]) -> list[Reply] | None:
         """Execute one request, or several with the same batching. Returns their replies.
 
         None: the requests had no effect, and must be executed one by one, for example so that each gets its own error.
@@ -192,7 +189,7 @@ class Commands:
         return replies
 
     async def transaction(
-        self, session: "Session", requests: Sequence[tuple[Request, Database]], watched: Mapping[bytes, KeyState]
+        self, session: SessionState, requests: Sequence[tuple[Request, Database]], watched: Mapping[bytes, KeyState]
     ) -> Reply:
         """Execute requests as one transaction. Returns their replies, or the error if no request had an effect.
 
@@ -221,7 +218,7 @@ class Commands:
 
     async def _commit(
         self,
-        session: "Session",
+        session: SessionState,
         requests: Sequence[tuple[Request, Database]],
         watched: Mapping[bytes, KeyState],
         *,
@@ -241,7 +238,7 @@ class Commands:
         reply: Reply = None
         metrics = GatewayMetrics()
 
-        async def attempt(tx: "AsyncTxn") -> "AsyncTxn":
+        async def attempt(tx: AsyncTxn) -> AsyncTxn:
             nonlocal reply, metrics
             session.timer.check()
             metrics = GatewayMetrics()
@@ -274,7 +271,7 @@ class Commands:
 
     async def _run_all(
         self,
-        session: "Session",
+        session: SessionState,
         store: RedisTransaction,
         requests: Sequence[tuple[Request, Database]],
         metrics: GatewayMetrics,
@@ -300,7 +297,7 @@ class Commands:
                 raise nokv.LimitError("exec_reply_bytes_max", reply_bytes_max, reply_bytes)
         return replies
 
-    async def _execute_alone(self, session: "Session", request: Request, database: Database) -> Reply:
+    async def _execute_alone(self, session: SessionState, request: Request, database: Database) -> Reply:
         """Execute one request that is not part of a transaction."""
         name = request[0].upper()
         if (
@@ -320,7 +317,7 @@ class Commands:
         reply: Reply = replies[0]
         return reply
 
-    async def _read_together(self, session: "Session", requests: Sequence[Request]) -> list[Reply] | None:
+    async def _read_together(self, session: SessionState, requests: Sequence[Request]) -> list[Reply] | None:
         """Execute consecutive reads at one timestamp: with separate requests, a later read could return older data than
         an earlier one."""
         try:
@@ -353,7 +350,7 @@ class Commands:
             reply = error_reply(error, can_repeat=True)
         return self._counted(requests, [reply] * len(requests))
 
-    async def _add_together(self, session: "Session", requests: Sequence[Request]) -> list[Reply] | None:
+    async def _add_together(self, session: SessionState, requests: Sequence[Request]) -> list[Reply] | None:
         """Execute consecutive increments in one commit.
 
         Increments of one key in one direction are one addition at the store, which never conflicts: if the last sum is
@@ -401,7 +398,7 @@ class Commands:
         return replies
 
 
-async def _put_all(tx: "AsyncTxn", puts: Iterable[tuple[bytes, bytes, float | None]]) -> None:
+async def _put_all(tx: AsyncTxn, puts: Iterable[tuple[bytes, bytes, float | None]]) -> None:
     for key, value, ttl in puts:
         await tx.put(key, value, ttl=ttl)
 
@@ -426,7 +423,7 @@ async def _run(call: Call, request: Request, metrics: GatewayMetrics) -> Reply:
     return reply
 
 
-async def _reply_after(db: "AsyncClient", request: Request, error: "nokv.NokvError") -> Reply:
+async def _reply_after(db: AsyncClient, request: Request, error: nokv.NokvError) -> Reply:
     """The reply to a command that raised an error of the SDK."""
     repeatable = can_repeat(request)
     if error.outcome == "unknown" and not repeatable:
@@ -486,7 +483,7 @@ def with_prefix(request: Request, database: Database) -> Request:
     return words
 
 
-def error_reply(error: "nokv.NokvError", *, can_repeat: bool = False) -> ErrorReply:
+def error_reply(error: nokv.NokvError, *, can_repeat: bool = False) -> ErrorReply:
     """The reply for an error of the SDK, with an error code that client libraries know.
 
     Client libraries may repeat a command after TRYAGAIN and CLUSTERDOWN. So a command that may have been applied gets

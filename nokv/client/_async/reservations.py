@@ -24,7 +24,7 @@ from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.net import Request
 from nokv.client.errors import ConflictError, NokvError, UnreachableError
 from nokv.client.routing.retry import learn
-from nokv.client.transactions.contention import HOLD_MS_MIN, WAIT_MS_MIN, HotKeys, Reservation, is_nested
+from nokv.client.transactions.contention import HOLD_MS_MIN, WAIT_MS_MIN, HotKeys, Reservation, Strictness, is_nested
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import REMEDY, KeyIsLocked, Remedy, UnknownKind, decode_error
 from nokv.proto.frame import Kind, encode_body
@@ -142,7 +142,7 @@ class Reservations(Forkable):
         reservation.trace = reservation.trace or ctx.trace
         own = ctx.child(f"{ctx.name}/reserve", self._net.now())
         own.deadline = until
-        redirects, outcome, strict = 0, _Outcome.NO_QUEUE, reservation.is_strict
+        redirects, outcome, strict = 0, _Outcome.NO_QUEUE, reservation.strictness is Strictness.STRICT
         with suppress(UnreachableError):
             while redirects <= REDIRECTS_MAX and until - self._net.now() > TICK_S:
                 outcome = _Outcome.NO_QUEUE
@@ -156,7 +156,7 @@ class Reservations(Forkable):
                 for reply in replies:
                     reservation.contended.update(reply.contended)
                 if all(reply.granted for reply in replies):
-                    reservation.is_queued = reservation.was_granted = hold_ms > 0
+                    reservation.granted(hold_ms)
                     return _Outcome.GRANTED
                 if any(reply.contended and not reply.granted and reply.lock is None for reply in replies):
                     outcome = _Outcome.STILL_QUEUED

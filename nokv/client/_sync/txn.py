@@ -412,8 +412,11 @@ class Txn:
     def _prepare_begin(self, ctx: CallContext) -> None:
         """Wait until the transaction may take its snapshot. A transaction with a single attempt does not wait."""
 
-    def _prepare_commit(self, ctx: CallContext) -> bool:
-        """Prepare the context of the commit. Returns whether the commit yields to reservations of other calls."""
+    def _prepare_commit(self, ctx: CallContext) -> None:
+        """Prepare the context of the commit."""
+
+    def _yields(self) -> bool:
+        """Whether the commit yields to the locks and reservations of other calls."""
         return False
 
     def _begin_call(self, name: str) -> CallContext:
@@ -443,13 +446,13 @@ class Txn:
             return
         parts = self._parts
         self._is_committing = True
-        machine = CommitMachine(self._buffer.mutations(), self._start_ts, begun_s=self._begun_s)
+        machine = CommitMachine(self._buffer.mutations(), self._start_ts, begun_s=self._begun_s, yields=self._yields())
         if self._expiry_ts:
             machine.set_timestamp(self._expiry_ts, self._net.now())
         try:
             with parts.begin("commit", self._deadline) as ctx:
                 self._check_age()
-                machine.yields = self._prepare_commit(ctx)
+                self._prepare_commit(ctx)
                 age_s, pause_s = ctx.started - self._begun_s, ctx.started - self._answered_s
                 # `_expiry_ts` is new, and a later timestamp would delay the expiry of the values.
                 if not self._expiry_ts and may_be_behind(self._last_given, age_s=age_s, pause_s=pause_s):
@@ -687,10 +690,13 @@ class Attempt(Txn):
         if self._reservation is not None and (attempts := self._attempts()) is not None:
             attempts.reserve(ctx, self._reservation)
 
-    def _prepare_commit(self, ctx: CallContext) -> bool:
+    def _prepare_commit(self, ctx: CallContext) -> None:
         if self._reservation is not None:
             ctx.reservation, ctx.trace = self._reservation, self._reservation.trace or ctx.trace
-        return not self._is_last and self._parts.reservations.can_queue(ctx.deadline - self._first_begun_s)
+
+    def _yields(self) -> bool:
+        allowed_s = min(self._deadline, block_deadline()) - self._first_begun_s
+        return not self._is_last and self._parts.reservations.can_queue(allowed_s)
 
     def _is_followed(self, error: BaseException, *, at_commit: bool) -> bool:
         """Whether another attempt follows. None does after the iterator was dropped."""

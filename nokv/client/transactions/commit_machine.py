@@ -204,7 +204,7 @@ class CommitMachine:
         self._mutations: dict[bytes, Mutation] = {}
         self.start_ts = start_ts
         self._begun_s = begun_s
-        self.yields = yields
+        self.yields: Final = yields
         self._size_bytes = 0
         self._all_keys_lock = True
         self._has_expiring_values = False

@@ -8,6 +8,7 @@ such call is enough.
 
 from collections.abc import Callable, Collection, Hashable, Iterable
 from contextvars import ContextVar
+from enum import Enum
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
@@ -26,20 +27,27 @@ LOOPS: Final = "attempts"
 """Identifies the transactions of all loops over `attempts`."""
 
 
+class Strictness(Enum):
+    """Whether a reservation asks the leaders to refuse callers that do not queue. It only moves down this list."""
+
+    NOT_YET = "no attempt has had the reservation"
+    STRICT = "an attempt has had the reservation, so a further attempt needs more protection"
+    NEVER = "a reservation has refused a nested call, and a transaction must not block its own nested calls"
+
+
 class Reservation:
     """The keys that one call reserves at their leaders before each further attempt."""
 
     __slots__ = (
         "attempt_s",
         "contended",
-        "has_nested_calls",
         "is_in_use",
         "is_queued",
         "keys",
         "priority",
+        "strictness",
         "trace",
         "waited_s",
-        "was_granted",
     )
 
     def __init__(self, keys: Iterable[bytes] = (), attempt_s: float = 0.0, waited_s: float = 0.0) -> None:
@@ -54,24 +62,16 @@ class Reservation:
         """The trace id by which leaders recognise the writes of the call. 0: no leader was asked yet."""
         self.contended: set[bytes] = set()
         """The keys that other calls have reserved too."""
+        self.strictness = Strictness.NOT_YET
         self.is_queued = False
         """Whether a leader may have this reservation."""
-        self.was_granted = False
-        self.has_nested_calls = False
-        """Whether the program's code has made a further call that a reservation has refused."""
         self.is_in_use = False
-        """Whether the program's code runs under this reservation."""
+        """Whether the program's code runs under this reservation. It also runs if no leader has the reservation."""
 
     @property
     def hold_ms(self) -> int:
         """How long the next attempt may take."""
         return min(HOLD_MS_MAX, HOLD_MS_MIN + int(2000 * self.attempt_s))
-
-    @property
-    def is_strict(self) -> bool:
-        """Whether the next attempt needs protection from callers that do not queue. A transaction must not block its
-        own nested calls."""
-        return self.was_granted and not self.has_nested_calls
 
     @property
     def wait_ms(self) -> int:
@@ -84,6 +84,12 @@ class Reservation:
         self.keys = tuple(islice(dict.fromkeys(wanted), RESERVED_KEYS_MAX))
         self.priority = self.priority or start_ts
         self.attempt_s = attempt_s
+
+    def granted(self, hold_ms: int) -> None:
+        """Record that all leaders have granted the reservation. With `hold_ms` 0 they have not kept it."""
+        self.is_queued = hold_ms > 0
+        if self.is_queued and self.strictness is Strictness.NOT_YET:
+            self.strictness = Strictness.STRICT
 
     def use(self) -> None:
         """Record that the current task or thread runs the program's code under this reservation."""
@@ -98,7 +104,7 @@ def note_refusal() -> None:
     """Record that a write was refused because of a reservation, which may be that of an enclosing transaction."""
     outer = _in_use.get()
     if outer is not None and outer.is_in_use:
-        outer.has_nested_calls = True
+        outer.strictness = Strictness.NEVER
 
 
 def is_nested() -> bool:

@@ -19,7 +19,6 @@ from nokv.proto.region import KEY_BYTES_MAX
 
 KIB: Final = 1 << 10
 MIB: Final = 1 << 20
-GIB: Final = 1 << 30
 
 WORKERS_MAX: Final = 256
 """Far above any useful number. It finds typing errors before processes are started."""

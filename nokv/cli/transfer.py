@@ -39,7 +39,6 @@ from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNEXPECTED
 if TYPE_CHECKING:
     from nokv import Client
 
-FORMATS = ("ndjson", "csv")
 HEADER = ["key", "value"]
 BATCH_KEYS = 500
 BATCH_BYTES = 512 << 10

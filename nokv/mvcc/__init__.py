@@ -148,5 +148,4 @@ Files
     two_phase      the steps of two-phase commit: prewrite, commit, rollback, resolve, txn_status
     one_phase, atomic, delete_range                    writes that are committed by one log entry
     gc             garbage collection, and a region's safe point
-    history        all records of one key, for diagnosis
 """

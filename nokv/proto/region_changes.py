@@ -198,18 +198,6 @@ class ChangeRefusalReason(IntEnum):
     """The leader was just elected, or waits for ids or for space in its log."""
 
 
-TEMPORARY_REASONS: Final = frozenset(
-    {
-        ChangeRefusalReason.PENDING,
-        ChangeRefusalReason.NOT_CAUGHT_UP,
-        ChangeRefusalReason.LEADER,
-        ChangeRefusalReason.QUORUM,
-        ChangeRefusalReason.NOT_READY,
-    }
-)
-"""Temporary reasons for a refusal. The caller should repeat the request."""
-
-
 class PeerChange(Struct, array_like=True, frozen=True):
     """One change. `peer_id` is 0 in requests. In the log, `peer_id` is the id of the replica."""
 

@@ -6,15 +6,12 @@ The settings do not contain the peers of the node, which come from the configura
 from dataclasses import dataclass
 from enum import Enum, auto
 from random import Random
-from typing import Final, Protocol
+from typing import Protocol
 
 from nokv.proto.ids import LogIndex, PeerId
 from nokv.proto.raft import NO_INDEX, NUMBER_MAX
 from nokv.raft.errors import ConfigError
 from nokv.raft.storage import Storage
-
-UNLIMITED_BYTES: Final = NUMBER_MAX
-"""A limit that no log reaches. Only tests use UNLIMITED_BYTES, because all limits of real nodes are finite."""
 
 
 class ReadOnly(Enum):

@@ -59,16 +59,6 @@ def split_ranges(regions: int) -> tuple[tuple[bytes, bytes], ...]:
     return tuple(pairwise(borders))
 
 
-def share_below(key: bytes) -> Fraction:
-    """The share of the mixture that is below `key`."""
-    total = Fraction(0)
-    weights: _Weights = (Fraction(1, len(KINDS)),) * len(KINDS)
-    for byte in key:
-        total += _mass_below(weights, byte)
-        weights = _narrow(weights, byte)
-    return total
-
-
 def _quantile(wanted: Fraction, slack: Fraction) -> bytes:
     """The shortest key that has `wanted` of the mixture below it, within `slack`."""
     key = b""

@@ -14,11 +14,11 @@ Files:
 
 - `engine`           the interface of engines, the column families, and all errors of this package
 - `lmdb_engine/`     the engine on LMDB. No other code imports lmdb
-- `memory_engine`    an engine and a Raft log in memory, for the simulator and tests
+- `memory_engine`    the engine in memory, for `nokv.testing` and the simulator
 - `keys`             the format of all keys in an engine
-- `disk`             the interface between the log and a directory, with implementations on files and in memory
+- `disk`             the interface between the log and a directory, and its implementation on files
 - `wal/`             the log that all groups of a worker share
-- `raft_log`         the log of one group; `engine_raft_log` keeps it in an engine instead. `group_log` is the interface
+- `raft_log`         the log of one group
 - `snapshot`         reads a region's state in chunks, and installs received chunks
 - `datadir`          the data directory: lock, format version, owner
 - `damage`           records damage that ends a process, to prevent a restart loop

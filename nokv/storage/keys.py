@@ -27,10 +27,6 @@ Grammar (column family: key):
               "V" u64(region_id)        a replica that is moving between workers (MoveRecord)
               "E"                       the transaction that the range index matches (nokv.mvcc.scan_index.range_index)
               "E" u32(number)           a page of that index
-              "L" u64(region_id) 0      hard state      \\
-              "L" u64(region_id) 1      conf state       | Raft logs that are stored in an engine
-              "L" u64(region_id) 2      base of the log  | (engine_raft_log.py)
-              "L" u64(region_id) 9 u64(index)  entry    /
 
     u64(n)  = 8 bytes, big-endian
     desc(t) = u64(2**64 - 1 - t), so that later timestamps sort first
@@ -49,7 +45,7 @@ those of "a\\x00...". The encoding keeps the byte order, and no encoded key is a
 from struct import Struct as Layout
 from typing import Final
 
-from nokv.proto.ids import U64_MAX, LogIndex, RegionId, StoreId, Ts
+from nokv.proto.ids import U64_MAX, RegionId, StoreId, Ts
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.storage.engine import CorruptionError
 
@@ -175,7 +171,6 @@ APPLY_STATE_PREFIX: Final = b"A"
 REGION_RECORDS_PREFIX: Final = b"S"
 CONTROL_PREFIX: Final = b"C"
 PLACEMENT_PREFIX: Final = b"P"
-RAFT_LOG_PREFIX: Final = b"L"
 STAGING_PREFIX: Final = b"S"
 MOVE_RECORD_PREFIX: Final = b"V"
 EMPTY_RANGES_KEY: Final = b"E"
@@ -271,43 +266,6 @@ def prefix_bounds(prefix: bytes) -> tuple[bytes, bytes]:
     assert prefix.rstrip(b"\xff")
     head = prefix.rstrip(b"\xff")
     return prefix, head[:-1] + bytes([head[-1] + 1])
-
-
-def raft_hard_state_key(region_id: RegionId) -> bytes:
-    """Key of a group's hard state: term, vote and commit."""
-    return RAFT_LOG_PREFIX + _PACK_U64(region_id) + b"\x00"
-
-
-def raft_conf_state_key(region_id: RegionId) -> bytes:
-    """Key of a group's membership."""
-    return RAFT_LOG_PREFIX + _PACK_U64(region_id) + b"\x01"
-
-
-def raft_base_key(region_id: RegionId) -> bytes:
-    """Key of the base of a group's log: the index and term just before its first entry."""
-    return RAFT_LOG_PREFIX + _PACK_U64(region_id) + b"\x02"
-
-
-def raft_entry_key(region_id: RegionId, index: LogIndex) -> bytes:
-    """Key of an entry of a group's log."""
-    return RAFT_LOG_PREFIX + _PACK_U64(region_id) + b"\x09" + _PACK_U64(index)
-
-
-def raft_log_bounds(region_id: RegionId) -> tuple[bytes, bytes]:
-    """Bounds of all records of a group's log."""
-    prefix = RAFT_LOG_PREFIX + _PACK_U64(region_id)
-    return prefix, prefix + b"\xff"
-
-
-def decode_raft_region_id(meta_key: bytes) -> RegionId:
-    """The region id of a key of a Raft log.
-
-    Raises:
-        CorruptionError: no encoder wrote these bytes.
-    """
-    if len(meta_key) < 10 or meta_key[:1] != RAFT_LOG_PREFIX:
-        raise CorruptionError(f"meta key {meta_key.hex()} is not the key of a Raft log")
-    return RegionId(_UNPACK_U64(meta_key[1:9])[0])
 
 
 # ---- META of the manifest process: group 0 (nokv.control) and the catalog (nokv.manifest) --------------------------

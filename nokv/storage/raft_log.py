@@ -1,6 +1,6 @@
 """The log of one Raft group, as the Raft core reads it. The core knows terms and indexes, but no files; the worker
-writes for many groups at once and syncs once. `RaftLog` connects the core and the worker: it implements `GroupLog` on
-the log that all groups share (wal/).
+writes for many groups at once and syncs once. `RaftLog` connects the core and the worker: it implements the core's
+`Storage` and the writes of the group's owner on the log that all groups share (wal/).
 
 - Reads see everything that was appended, flushed or not.
 - Every entry that is read from a file has passed its checksum.
@@ -8,17 +8,15 @@ the log that all groups share (wal/).
 - The owner compacts only up to the applied index of the last checkpoint, because a crash replays the entries after it.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from nokv.proto.ids import LogIndex, RegionId, Term
 from nokv.proto.raft import ConfState, Entry, HardState, Snapshot, SnapshotMetadata
-from nokv.raft.errors import Compacted, SnapshotOutOfDate, Unavailable
+from nokv.raft.errors import Compacted, SnapshotOutOfDate, SnapshotTemporarilyUnavailable, Unavailable
 from nokv.raft.storage import entry_bytes
 from nokv.runtime.fault_sites import site
 from nokv.storage.engine import REJOIN_REMEDY, CorruptionError
-from nokv.storage.group_log import GroupLog as GroupLog
-from nokv.storage.group_log import SnapshotSource, no_snapshot
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.records import (
     ENTRY_OVERHEAD_BYTES,
@@ -35,8 +33,18 @@ READ_SPAN_BYTES: Final = 1 << 20
 """Most bytes that are read at once for old entries that are close to each other in a segment."""
 
 
+SnapshotSource = Callable[[], Snapshot]
+"""A function that makes the snapshot for a lagging follower. The owner supplies it, because only the owner has the
+data. If the function raises SnapshotTemporarilyUnavailable, the core asks again later."""
+
+
+def no_snapshot() -> Snapshot:
+    """The default source, for a group whose owner has not set one."""
+    raise SnapshotTemporarilyUnavailable
+
+
 class RaftLog:
-    """GroupLog on the shared log.
+    """The log of one group in the shared log. Writes are durable after the owner's flush and sync.
 
     Args:
         wal: the worker's log.
@@ -121,7 +129,10 @@ class RaftLog:
     # ---- writes ----
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add contiguous entries; see GroupLog."""
+        """Append contiguous entries. The first one may replace existing entries from its index on.
+
+        Entries at or below the base (the last compacted index) are skipped, because they are committed and compacted.
+        """
         group, add = self._group, self._wal.cache.add
         cached = group.cached
         skipped = group.base_index + 1 - entries[0].index if entries else 0

@@ -12,7 +12,7 @@ from typing import Final
 
 from nokv.proto.frame import FrameError, Kind, split
 from nokv.proto.raft import decode_message
-from nokv.raft.describe import describe_message
+from tests.server.raft.describe import describe_message
 from tests.sim.environment.loop import VirtualLoop
 
 _STAMP: Final = Layout(">QII")

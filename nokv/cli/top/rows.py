@@ -18,9 +18,6 @@ from nokv.proto.stats import NodeStatus, NodeSummary, RegionTraffic, WorkerStats
 from nokv.status.buckets import percentile_us
 from nokv.status.health import ClusterHealth, assess_health, has_quorum, reply_of
 
-Answers = Mapping[str, StatusReply | str]
-"""Client address of a node -> its status, or the reason why it did not answer."""
-
 
 class ClusterSample(Struct, frozen=True):
     """The answers of all nodes at one moment. `at_s`: monotonic seconds; `wall_s`: seconds since 1970, for the event

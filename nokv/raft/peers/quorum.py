@@ -90,28 +90,3 @@ def describe_joint(voters: Joint) -> str:
     """The voters of a joint configuration as text, such as `(1 2 3)&&(1)`. An empty second set is left out."""
     incoming, outgoing = voters
     return describe_majority(incoming) + (f"&&{describe_majority(outgoing)}" if outgoing else "")
-
-
-def describe_progress(voters: Majority, acked: Mapping[PeerId, LogIndex]) -> str:
-    """A bar chart of the acknowledged indexes. The i-th smallest index has a bar of length i, and equal indexes have
-    equal bars."""
-    if not voters:
-        return "<empty majority quorum>"
-    width = len(voters)
-    bars: dict[LogIndex, int] = {}
-    for rank, index in enumerate(sorted(acked.get(voter, LogIndex(0)) for voter in voters)):
-        bars.setdefault(index, rank)
-    lines = [" " * width + "    idx\n"]
-    for voter in sorted(voters):
-        index = acked.get(voter, LogIndex(0))
-        if voter in acked:
-            chart = "x" * bars[index] + ">" + " " * (width - bars[index])
-        else:
-            chart = "?" + " " * width
-        lines.append(f"{chart} {index:5d}    (id={voter})\n")
-    return "".join(lines)
-
-
-def describe_index(index: LogIndex) -> str:
-    """The index as text. The index of an empty majority has a special sign."""
-    return "∞" if index == EVERYTHING else str(index)

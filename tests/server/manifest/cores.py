@@ -29,11 +29,11 @@ from nokv.proto.region import Region
 from nokv.proto.stores import StoreInfo, StoreStart
 from nokv.router.frames import FROM_REMOVED_STORES
 from nokv.storage.datadir import JoinRecord
-from nokv.storage.disk import MemoryDisk
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.wal.log import Wal
 from nokv.workers.effects import Effects
 from tests.server.control.builders import region, store
+from tests.sim.environment.memory_disk import MemoryDisk
 
 R = TypeVar("R")
 

@@ -3,7 +3,6 @@
 import pytest
 
 from nokv.mvcc.evaluate import evaluate, evaluate_read
-from nokv.mvcc.history import history
 from nokv.proto.ids import LATEST
 from nokv.proto.kv import AtomicOp, GetRequest, KvRequest, ReadRequest, ResolveLockReply
 from nokv.proto.region import FIRST_EPOCH
@@ -23,6 +22,7 @@ from tests.server.mvcc.backends.ask import (
     scan,
 )
 from tests.server.mvcc.backends.counting_engine import CountingEngine
+from tests.server.mvcc.backends.history import history
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nokv.proto.ids import LogIndex, PeerId
-from nokv.raft.peers.quorum import EVERYTHING, VoteResult, describe_index, joint_committed, joint_vote
+from nokv.raft.peers.quorum import EVERYTHING, VoteResult, joint_committed, joint_vote
 
 majorities = st.frozensets(st.integers(1, 7).map(PeerId), max_size=6)
 acks = st.dictionaries(st.integers(1, 7).map(PeerId), st.integers(0, 12).map(LogIndex))
@@ -67,4 +67,4 @@ def test_the_empty_majority_is_neutral() -> None:
     """An empty majority agrees to everything."""
     nobody: frozenset[PeerId] = frozenset()
     assert joint_vote((nobody, nobody), {}) is VoteResult.WON
-    assert describe_index(joint_committed((nobody, nobody), {})) == "∞"
+    assert joint_committed((nobody, nobody), {}) == EVERYTHING

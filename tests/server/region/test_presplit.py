@@ -7,9 +7,20 @@ from itertools import pairwise
 
 import pytest
 
-from nokv.region.presplit import KINDS, REGIONS_MAX, SLACK, share_below, split_keys, split_ranges
+from nokv.region.presplit import KINDS, REGIONS_MAX, SLACK, split_keys, split_ranges
 
 COUNTS = (1, 2, 3, 4, 5, 6, 7, 8, 12, 16, 31, 64, 100, 256)
+
+
+def share_below(key: bytes) -> Fraction:
+    """The share of all keys that is below `key`, in an even mixture of the KINDS."""
+    total = Fraction(0)
+    for kind in KINDS:
+        for length, byte in enumerate(key, start=1):
+            total += Fraction(sum(other < byte for other in kind), len(kind) ** length)
+            if byte not in kind:
+                break
+    return total / len(KINDS)
 
 
 @pytest.mark.parametrize("count", COUNTS)

@@ -6,8 +6,9 @@ from nokv.proto.ids import LogIndex, PeerId, RegionId, Term
 from nokv.proto.raft import ConfState, Entry, EntryType, HardState, SnapshotMetadata
 from nokv.raft.errors import SnapshotTemporarilyUnavailable, StorageReadError
 from nokv.raft.storage import Storage
-from nokv.storage.disk import Disk, MemoryDisk
+from nokv.storage.disk import Disk
 from nokv.storage.wal.log import SEGMENT_BYTES_MIN, Wal
+from tests.sim.environment.memory_disk import MemoryDisk
 
 NO_LIMIT = 1 << 60
 

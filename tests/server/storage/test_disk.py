@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from nokv.storage.disk import SECTOR_BYTES, Disk, MemoryDisk, RealDisk, free_bytes
+from nokv.storage.disk import SECTOR_BYTES, Disk, RealDisk, free_bytes
 from nokv.storage.engine import OutOfSpaceError, StorageError
 from tests.server.storage.logs import contents
+from tests.sim.environment.memory_disk import MemoryDisk
 
 
 @pytest.fixture(params=["real", "memory"])

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nokv.proto.ids import LATEST, U64_MAX, LogIndex, RegionId, Ts
+from nokv.proto.ids import LATEST, U64_MAX, RegionId, Ts
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.storage import keys
 from nokv.storage.engine import CorruptionError
@@ -84,7 +84,6 @@ def test_the_format_is_frozen() -> None:
     assert keys.versioned_key(b"abc", Ts(1)) == b"abc" + bytes(5) + b"\xfa" + b"\xff" * 7 + b"\xfe"
     assert keys.region_state_key(RegionId(7)) == b"R" + bytes(7) + b"\x07"
     assert keys.apply_state_key(RegionId(7)) == b"A" + bytes(7) + b"\x07"
-    assert keys.raft_entry_key(RegionId(7), LogIndex(2)) == b"L" + bytes(7) + b"\x07\x09" + bytes(7) + b"\x02"
     assert keys.control_key(b"x") == b"Cx"
     assert keys.placement_key(b"x") == b"Px"
     assert (keys.FORMAT_KEY, keys.STORE_IDENTITY_KEY) == (b"F", b"I")
@@ -146,22 +145,3 @@ def test_prefix_bounds_contain_exactly_the_keys_with_the_prefix() -> None:
     assert keys.prefix_bounds(b"a\xff\xff") == (b"a\xff\xff", b"b")
     with pytest.raises(AssertionError):
         keys.prefix_bounds(b"\xff")
-
-
-def test_the_keys_of_one_raft_log_are_contiguous() -> None:
-    start, end = keys.raft_log_bounds(RegionId(7))
-    own = [
-        keys.raft_hard_state_key(RegionId(7)),
-        keys.raft_conf_state_key(RegionId(7)),
-        keys.raft_base_key(RegionId(7)),
-        keys.raft_entry_key(RegionId(7), LogIndex(0)),
-        keys.raft_entry_key(RegionId(7), LogIndex(U64_MAX)),
-    ]
-    assert own == sorted(own)
-    assert all(start <= key < end for key in own)
-    assert all(keys.decode_raft_region_id(key) == 7 for key in own)
-    for other in (RegionId(6), RegionId(8)):
-        assert not start <= keys.raft_hard_state_key(other) < end
-        assert not start <= keys.raft_entry_key(other, LogIndex(U64_MAX)) < end
-    with pytest.raises(CorruptionError):
-        keys.decode_raft_region_id(b"L123")

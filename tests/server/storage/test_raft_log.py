@@ -12,11 +12,7 @@ from nokv.proto.ids import LogIndex
 from nokv.proto.raft import ConfState, Entry, EntryType, HardState, Snapshot, SnapshotMetadata
 from nokv.raft.errors import Compacted, SnapshotOutOfDate, SnapshotTemporarilyUnavailable, StorageReadError, Unavailable
 from nokv.raft.storage import MemoryStorage, entry_bytes
-from nokv.storage.disk import MemoryDisk, RealDisk
-from nokv.storage.engine_raft_log import EngineRaftLog, stored_groups
-from nokv.storage.group_log import GroupLog
-from nokv.storage.lmdb_engine.engine import LmdbEngine
-from nokv.storage.memory_engine import MemoryEngine, MemoryRaftLog
+from nokv.storage.disk import RealDisk
 from nokv.storage.raft_log import RaftLog
 from tests.server.storage.logs import (
     NO_LIMIT,
@@ -30,6 +26,8 @@ from tests.server.storage.logs import (
     small_wal,
     state_of,
 )
+from tests.server.storage.memory_raft_log import GroupLog, MemoryRaftLog
+from tests.sim.environment.memory_disk import MemoryDisk
 
 REGION = region(7)
 BEHIND_THE_END = (AssertionError, Unavailable)
@@ -88,31 +86,6 @@ def log_without_cache(path: Path) -> Iterator[tuple[GroupLog, Reopen]]:
     yield from log_in_memory_disk(path, cache_bytes=0)
 
 
-def log_in_lmdb(path: Path) -> Iterator[tuple[GroupLog, Reopen]]:
-    engine = LmdbEngine(path / "db")
-
-    def reopen() -> GroupLog:
-        nonlocal engine
-        engine.checkpoint()
-        engine.close()
-        engine = LmdbEngine(path / "db")
-        return EngineRaftLog(engine, REGION)
-
-    yield EngineRaftLog(engine, REGION), reopen
-    engine.close()
-
-
-def log_in_memory_engine(path: Path) -> Iterator[tuple[GroupLog, Reopen]]:
-    engine = MemoryEngine()
-
-    def reopen() -> GroupLog:
-        engine.checkpoint()
-        engine.crash()
-        return EngineRaftLog(engine, REGION)
-
-    yield EngineRaftLog(engine, REGION), reopen
-
-
 def log_in_memory(path: Path) -> Iterator[tuple[GroupLog, Reopen]]:
     log = MemoryRaftLog(REGION)
     yield log, lambda: log
@@ -127,8 +100,6 @@ BACKENDS = {
     "files": log_in_files,
     "memory_disk": log_in_memory_disk,
     "no_cache": log_without_cache,
-    "lmdb": log_in_lmdb,
-    "memory_engine": log_in_memory_engine,
     "memory": log_in_memory,
     "core": log_of_the_core,
 }
@@ -311,7 +282,6 @@ def test_snapshots_come_from_the_owners_source(tmp_path: Path) -> None:
     for log in (
         RaftLog(small_wal(MemoryDisk()), REGION),
         MemoryRaftLog(REGION),
-        EngineRaftLog(MemoryEngine(), REGION),
     ):
         with pytest.raises(SnapshotTemporarilyUnavailable):
             log.snapshot()
@@ -319,33 +289,19 @@ def test_snapshots_come_from_the_owners_source(tmp_path: Path) -> None:
         assert log.snapshot() is snapshot
 
 
-def test_groups_in_an_engine_are_listed_and_apart() -> None:
-    engine = MemoryEngine()
-    numbers = (0, 1, 2, 300, 1 << 40)
-    for number in numbers:
-        log = EngineRaftLog(engine, region(number))
-        log.append(entries(1, number % 7 + 1))
-        log.set_hard_state(hard_state(number + 1))
-    assert stored_groups(engine) == list(numbers)
-    EngineRaftLog(engine, region(1)).destroy()
-    assert stored_groups(engine) == [0, 2, 300, 1 << 40]
-    assert EngineRaftLog(engine, region(2)).last_index() == 3
-    assert EngineRaftLog(engine, region(2)).initial_state()[0] == hard_state(3)
-
-
 class Twins(RuleBasedStateMachine):
     """A test in which all implementations must give the same results for random operations."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.disk, self.engine = MemoryDisk(), MemoryEngine()
+        self.disk = MemoryDisk()
         self.naive: MemoryRaftLog = MemoryRaftLog(REGION)
         self.logs: list[GroupLog] = []
         self.open()
 
     def open(self) -> None:
         self.wal = small_wal(self.disk, cache_bytes=2000)
-        self.logs = [self.naive, RaftLog(self.wal, REGION), EngineRaftLog(self.engine, REGION)]
+        self.logs = [self.naive, RaftLog(self.wal, REGION)]
 
     def each(self, call: Callable[[GroupLog], object]) -> None:
         """Call all implementations in the same way, and compare the results."""
@@ -393,15 +349,13 @@ class Twins(RuleBasedStateMachine):
     @rule()
     def reopen(self) -> None:
         save(self.wal)
-        self.engine.checkpoint()
-        self.engine.crash()
         self.open()
 
     @rule()
     def destroy(self) -> None:
         for log in self.logs:
             log.destroy()
-        self.logs = [self.naive, RaftLog(self.wal, REGION), EngineRaftLog(self.engine, REGION)]
+        self.logs = [self.naive, RaftLog(self.wal, REGION)]
 
     @invariant()
     def alike(self) -> None:

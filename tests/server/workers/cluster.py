@@ -18,13 +18,13 @@ from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.group_heartbeats import EVERY_WORKER, GroupHeartbeats, decode_group_heartbeats, encode_group_heartbeats
 from nokv.proto.ids import GROUP_ZERO, LATEST, ClusterId, Incarnation, PeerId, RegionId, StoreId, Ts, WorkerId, ts_of
 from nokv.proto.region import FIRST_EPOCH, Peer, Region, RegionEpoch
-from nokv.storage.disk import MemoryDisk
 from nokv.storage.engine import OutOfSpaceError
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.wal.log import Wal
 from nokv.workers.effects import Effects
 from nokv.workers.loop import TickTimer
 from nokv.workers.worker import Worker
+from tests.sim.environment.memory_disk import MemoryDisk
 
 WALL_MS = 1_700_000_000_000
 TICK_MS = 100

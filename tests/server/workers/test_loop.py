@@ -13,7 +13,6 @@ from nokv.proto.control import Stores
 from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term
 from nokv.proto.raft import HardState
 from nokv.status.process_status import DialMetrics
-from nokv.storage.disk import MemoryDisk
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.collector import Collector
@@ -22,6 +21,7 @@ from nokv.workers.environment import LogSyncer
 from nokv.workers.loop import DISK_CHECK_MS, SMALL_CHECKPOINT_DIVISOR, Loop, TickTimer, join_frames
 from tests.server.storage.logs import entries, region, small_wal
 from tests.server.workers.cluster import Cluster
+from tests.sim.environment.memory_disk import MemoryDisk
 
 CONFIG = NodeConfig(storage=StorageSection(checkpoint_bytes=80_000, segment_bytes=SEGMENT_BYTES_MIN))
 

@@ -14,11 +14,11 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from nokv.storage.disk import MemoryDisk
 from nokv.storage.engine import StorageError
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.wal.log import Wal
 from tests.sim.environment.loop import VirtualLoop
+from tests.sim.environment.memory_disk import MemoryDisk
 
 SYNC_FD: Final = 1
 WRITING_SHARE: Final = 8

@@ -31,7 +31,6 @@ from nokv.proto.raft import (
 from nokv.proto.region import Peer, Region, RegionEpoch, RegionState
 from nokv.proto.region_changes import Split
 from nokv.storage import keys
-from nokv.storage.disk import MemoryDisk
 from nokv.storage.engine import ColumnFamily, CorruptionError
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.raft_log import RaftLog
@@ -57,6 +56,7 @@ from nokv.workers.replica.stored_state import (
     write_applied,
     write_region,
 )
+from tests.sim.environment.memory_disk import MemoryDisk
 
 STORE = StoreId(1)
 FAMILIES = (ColumnFamily.DEFAULT, ColumnFamily.LOCK, ColumnFamily.WRITE)

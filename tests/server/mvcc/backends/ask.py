@@ -2,7 +2,6 @@
 
 from typing import TypeVar
 
-from nokv.mvcc.history import History, history
 from nokv.mvcc.limits import APPLY_LIMITS, ApplyLimits
 from nokv.mvcc.records import NO_TS
 from nokv.proto.ids import Ts, ts_of
@@ -28,6 +27,7 @@ from nokv.proto.kv import (
 from nokv.proto.region import FIRST_EPOCH
 from nokv.storage.memory_engine import MemoryEngine
 from tests.server.mvcc.backends.backend import Answer, Leader
+from tests.server.mvcc.backends.history import History, history
 
 T = TypeVar("T")
 LONG = b"long " * 60

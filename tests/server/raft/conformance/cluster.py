@@ -24,9 +24,9 @@ from nokv.proto.raft import (
     decode_conf_change,
 )
 from nokv.raft import Config, MemoryStorage, ProposalDropped, RawNode, StepError
-from nokv.raft.describe import describe_message, describe_ready
 from nokv.raft.messages import LOCAL_THREADS
 from tests.server.raft.conformance.output import Output
+from tests.server.raft.describe import describe_message, describe_ready
 
 
 class CommandError(Exception):

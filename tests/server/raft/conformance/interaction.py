@@ -8,6 +8,7 @@ from typing import Final
 
 from nokv.proto.ids import LogIndex, PeerId, Term
 from nokv.proto.raft import (
+    NUMBER_MAX,
     ConfChange,
     ConfChangeV2,
     ConfState,
@@ -18,11 +19,11 @@ from nokv.proto.raft import (
     Transition,
 )
 from nokv.raft import Config, ConfigError, MemoryStorage, ProposalDropped, ReadOnly, StorageReadError
-from nokv.raft.config import UNLIMITED_BYTES
-from nokv.raft.describe import ROLE_NAMES, TYPE_NAMES, describe_entry, describe_message
+from nokv.raft.describe import ROLE_NAMES, TYPE_NAMES
 from tests.server.raft.conformance.cluster import Cluster, CommandError
 from tests.server.raft.conformance.confchanges import parse_changes
 from tests.server.raft.conformance.script import Directive, ScriptError
+from tests.server.raft.describe import describe_entry, describe_message
 
 _MESSAGE_TYPES: Final = {name: kind for kind, name in TYPE_NAMES.items()}
 _TRANSITIONS: Final = {
@@ -71,7 +72,7 @@ class InteractionScript:
             rng=Random(0),
             election_tick=3,
             heartbeat_tick=1,
-            max_size_per_msg=UNLIMITED_BYTES,
+            max_size_per_msg=NUMBER_MAX,
             max_inflight_msgs=(1 << 31) - 1,
         )
         members: dict[str, tuple[PeerId, ...]] = {}
@@ -217,7 +218,7 @@ class InteractionScript:
         if last < first:
             self._out.write(f"log is empty: first index={first}, last index={last}")
             return
-        for entry in storage.entries(first, LogIndex(last + 1), UNLIMITED_BYTES):
+        for entry in storage.entries(first, LogIndex(last + 1), NUMBER_MAX):
             self._out.line(describe_entry(entry))
 
     def _raft_state(self, _directive: Directive) -> None:

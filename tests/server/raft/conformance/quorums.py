@@ -7,8 +7,6 @@ from nokv.proto.ids import LogIndex, PeerId
 from nokv.raft.peers.quorum import (
     EVERYTHING,
     Majority,
-    describe_index,
-    describe_progress,
     joint_committed,
     joint_vote,
     majority_committed,
@@ -95,3 +93,28 @@ def _vote(incoming: Majority, outgoing: Majority, votes: Mapping[PeerId, bool], 
     mirrored = joint_vote((outgoing, incoming), votes)
     remark = "" if mirrored is result else f"{mirrored.value} <-- via symmetry\n"
     return f"{remark}{result.value}\n"
+
+
+def describe_progress(voters: Majority, acked: Mapping[PeerId, LogIndex]) -> str:
+    """A bar chart of the acknowledged indexes. The i-th smallest index has a bar of length i, and equal indexes have
+    equal bars."""
+    if not voters:
+        return "<empty majority quorum>"
+    width = len(voters)
+    bars: dict[LogIndex, int] = {}
+    for rank, index in enumerate(sorted(acked.get(voter, LogIndex(0)) for voter in voters)):
+        bars.setdefault(index, rank)
+    lines = [" " * width + "    idx\n"]
+    for voter in sorted(voters):
+        index = acked.get(voter, LogIndex(0))
+        if voter in acked:
+            chart = "x" * bars[index] + ">" + " " * (width - bars[index])
+        else:
+            chart = "?" + " " * width
+        lines.append(f"{chart} {index:5d}    (id={voter})\n")
+    return "".join(lines)
+
+
+def describe_index(index: LogIndex) -> str:
+    """The index as text. The index of an empty majority has a special sign."""
+    return "∞" if index == EVERYTHING else str(index)

@@ -26,8 +26,8 @@ from nokv.proto.raft import (
     MessageType,
     Transition,
 )
-from nokv.raft.describe import describe_message
 from nokv.raft.roles import Role
+from tests.server.raft.describe import describe_message
 from tests.server.raft.explorer.machine import Machine
 from tests.server.raft.explorer.rules import Ledger, Violation
 

@@ -4,7 +4,6 @@ steps."""
 import pytest
 
 from nokv.proto.ids import LogIndex
-from nokv.storage.disk import MemoryDisk
 from nokv.storage.engine import CorruptionError
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.collector import COPY_BYTES, RECORD_COST_BYTES, Collector
@@ -23,6 +22,7 @@ from tests.server.storage.logs import (
     small_wal,
     state_of,
 )
+from tests.sim.environment.memory_disk import MemoryDisk
 
 
 def settle(wal: Wal, collector: Collector, rounds: int = 50) -> int:

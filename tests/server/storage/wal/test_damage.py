@@ -10,7 +10,7 @@ import pytest
 from google_crc32c import extend
 
 from nokv.proto.ids import LogIndex
-from nokv.storage.disk import SECTOR_BYTES, MemoryDisk, RealDisk
+from nokv.storage.disk import SECTOR_BYTES, RealDisk
 from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, StorageError
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
@@ -39,6 +39,7 @@ from tests.server.storage.logs import (
     small_wal,
     state_of,
 )
+from tests.sim.environment.memory_disk import MemoryDisk
 
 GROUPS = [region(1), region(2)]
 States = tuple[State, ...]

@@ -8,10 +8,8 @@ import pytest
 
 from nokv.proto.ids import LogIndex, RegionId
 from nokv.raft.storage import entries_bytes
-from nokv.storage.disk import Disk, MemoryDisk, RealDisk
+from nokv.storage.disk import Disk, RealDisk
 from nokv.storage.engine import OutOfSpaceError, StorageError
-from nokv.storage.group_log import GroupLog
-from nokv.storage.memory_engine import MemoryRaftLog
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.collector import Collector
 from nokv.storage.wal.log import Wal
@@ -29,6 +27,8 @@ from tests.server.storage.logs import (
     small_wal,
     state_of,
 )
+from tests.server.storage.memory_raft_log import GroupLog, MemoryRaftLog
+from tests.sim.environment.memory_disk import MemoryDisk
 
 
 @pytest.fixture(params=["real", "memory"])

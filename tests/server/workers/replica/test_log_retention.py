@@ -5,10 +5,10 @@ import pytest
 from nokv.config import RaftSection
 from nokv.proto.ids import LogIndex, PeerId, RegionId, Term
 from nokv.proto.raft import Entry
-from nokv.storage.disk import MemoryDisk
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.replica.log_retention import LogRetention
+from tests.sim.environment.memory_disk import MemoryDisk
 
 LIMITS = RaftSection(log_retain_entries=10, log_retain_bytes=5_000, log_lag_entries_max=50, log_lag_bytes_max=20_000)
 A, B, C = PeerId(1), PeerId(2), PeerId(3)

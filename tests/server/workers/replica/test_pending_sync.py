@@ -4,11 +4,11 @@ import pytest
 
 from nokv.proto.ids import LogIndex, PeerId, RegionId, Term
 from nokv.proto.raft import ConfState, EntryType, Message, MessageType, Snapshot, SnapshotMetadata
-from nokv.storage.disk import MemoryDisk
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.replica.pending_sync import PendingSync
 from tests.server.storage.logs import contents, disk_with, entry
+from tests.sim.environment.memory_disk import MemoryDisk
 
 REGION = RegionId(7)
 

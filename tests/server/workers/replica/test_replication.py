@@ -447,9 +447,9 @@ def test_nothing_acknowledged_is_lost_when_all_stores_lose_power(seed: int) -> N
 
 def test_a_worker_does_not_start_without_a_replica_that_it_had() -> None:
     """A voter that has lost its votes could vote twice. The manifest knows that the replica existed."""
-    from nokv.storage.disk import MemoryDisk
     from nokv.storage.engine import CorruptionError
     from nokv.storage.memory_engine import MemoryEngine
+    from tests.sim.environment.memory_disk import MemoryDisk
 
     cluster = Cluster()
     cluster.leader()

@@ -11,7 +11,6 @@ from nokv.proto.raft import Message, MessageType, Snapshot, SnapshotHead, Snapsh
 from nokv.proto.region import Region
 from nokv.region.membership import conf_state_of
 from nokv.storage import keys
-from nokv.storage.disk import MemoryDisk
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.lmdb_engine.engine import PREALLOCATE_BYTES, LmdbEngine
 from nokv.storage.raft_log import RaftLog
@@ -21,6 +20,7 @@ from nokv.workers.region_changes.moves.move_record import MoveRecord, delete_ran
 from nokv.workers.replica.startup import finish_restore
 from nokv.workers.replica.stored_state import stored_applied, write_applied, write_region
 from tests.server.workers.cluster import region
+from tests.sim.environment.memory_disk import MemoryDisk
 
 RECORDS, VALUE = 12_000, b"v" * 1900
 """Two records fit into a page. Deleting all pages of the test data in one transaction would need 50 MiB."""

@@ -1,5 +1,4 @@
-"""All records of one key, in readable form. Operators use the history of a key to find out why a lock remains or a
-value is missing."""
+"""All records of one key, in readable form. Tests use the history of a key to check what a request has stored."""
 
 from itertools import islice
 

@@ -65,10 +65,29 @@ ALLOWED: dict[str, frozenset[str]] = {
     "control": frozenset({"proto", "config", "region", "storage.engine", "storage.keys"}),
     "workers": SERVER,
     "manifest": SERVER | {"workers", "status"},
-    "router": frozenset({"proto", "region.route_table", "config", "runtime.process", "runtime.exit_codes"}) | STATUS,
-    "status": frozenset({"proto", "config", "region.route_table"}),
+    "router": frozenset(
+        {
+            "proto",
+            "region.route_table",
+            "config",
+            "runtime.clocks",
+            "runtime.socket_events",
+            "runtime.process",
+            "runtime.exit_codes",
+            *STATUS,
+        }
+    ),
+    "status": frozenset({"proto", "config", "region.route_table", "runtime.clocks"}),
     "client": frozenset(
-        {"proto", "region.route_table", "runtime.topology", "config", "runtime.io_threads", "router.curve"}
+        {
+            "proto",
+            "region.route_table",
+            "runtime.topology",
+            "config",
+            "runtime.io_threads",
+            "runtime.socket_events",
+            "router.curve",
+        }
     ),
     "recipes": frozenset({"client", "proto"}),
     "node": OUTSIDE | {"storage.datadir", "storage.engine"},

@@ -23,6 +23,7 @@ from nokv.proto.ids import ClusterId, Incarnation, StoreId
 from nokv.proto.stores import StoreStart
 from nokv.router.curve import lists_peer, node_keys
 from nokv.runtime import exit_codes, process
+from nokv.runtime.clocks import boot_ms
 from nokv.runtime.exit_codes import CHILD_OUTDATED
 from nokv.runtime.topology import Topology, TopologyError, parse, presplit
 from nokv.status.cluster_state import StatusExchange
@@ -40,7 +41,6 @@ from nokv.storage.datadir import (
     write_join_record,
 )
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
-from nokv.workers.environment import boot_ms
 from nokv.workers.loop import Loop
 from nokv.workers.process_setup import open_part, publisher
 from nokv.workers.transport.connection_monitor import ConnectionMonitor

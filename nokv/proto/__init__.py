@@ -7,6 +7,7 @@ log. This package imports msgspec, but no other package of the project.
 - `kv`                requests and replies for keys and transactions
 - `command`           how client requests are stored in a Raft log entry
 - `region`            a region's range, epoch, peers and state
+- `key_text`          keys as text, with `hex:` for other bytes
 - `region_changes`    splits, merges and membership changes
 - `raft`              messages and entries of the Raft core, and pieces of snapshots
 - `group_heartbeats`  heartbeats between two workers for all Raft groups they share

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 from nokv.proto.ids import PeerId, RegionId, StoreId
+from nokv.proto.key_text import B64, HEX, hex_text, key_text
 
 KEY_BYTES_MAX: Final = 400
 """Longest key, in bytes. 400 is a round number below 439, the largest length that fits into LMDB's limit of 511 bytes.
@@ -135,6 +136,5 @@ FIRST_EPOCH: Final = RegionEpoch(1, 1)
 
 def printable(key: bytes) -> str:
     """A key in readable form: quoted text if it is printable ASCII, else `hex:...`."""
-    if key and all(0x20 <= b < 0x7F for b in key) and b'"' not in key and not key.startswith((b"hex:", b"b64:")):
-        return f'"{key.decode()}"'
-    return f"hex:{key.hex()}"
+    text = key_text(key)
+    return hex_text(key) if not text or '"' in text or text.startswith((HEX, B64)) else f'"{text}"'

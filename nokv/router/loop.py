@@ -30,7 +30,9 @@ from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW
 from nokv.router.dispatch import Dispatcher
 from nokv.router.link import LinkClosedError
 from nokv.router.refusals import RefusalLog
-from nokv.router.sockets import Socket, Sockets, has_message
+from nokv.router.sockets import Socket, Sockets
+from nokv.runtime import clocks
+from nokv.runtime.socket_events import has_message
 from nokv.status.process_status import ProcessStatus
 from nokv.status.status_file import StatusFileWriter
 
@@ -108,7 +110,7 @@ class Loop:
     def run(self) -> None:
         """Run until `stop` is called."""
         while not self._stopping:
-            now_ms = _now_ms()
+            now_ms = clocks.monotonic_ms()
             if now_ms >= self._next_report_ms:
                 self._each_second(now_ms)
             self.run_pass(self._dispatcher.wait_ms(now_ms, self._next_report_ms - now_ms))
@@ -280,8 +282,8 @@ class Loop:
         self._status_file.write(
             ProcessStatus(
                 os.getpid(),
-                time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000,
-                time.time_ns() // 1_000_000,
+                clocks.boot_ms(),
+                clocks.wall_ms(),
                 int((used.ru_utime + used.ru_stime) * 1e6),
                 rss_bytes,
                 self._busy_ns // 1000,
@@ -322,7 +324,3 @@ def _address_of(part: zmq.Frame) -> str:
         return str(part.get("Peer-Address"))
     except zmq.ZMQError:
         return "unknown"
-
-
-def _now_ms() -> int:
-    return time.monotonic_ns() // 1_000_000

@@ -39,7 +39,6 @@ KEEPALIVE_INTERVAL_S: Final = 10
 ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
 """The address of the ZAP handler, fixed by RFC 27."""
 
-_POLLIN: Final = int(zmq.POLLIN)
 _WATCHED: Final = (
     zmq.EVENT_ACCEPTED
     | zmq.EVENT_DISCONNECTED
@@ -90,13 +89,6 @@ class Sockets:
         self.peer.disable_monitor()
         self.link.close()
         self.context.destroy()
-
-
-def has_message(socket: Socket) -> bool:
-    """Whether a message can be received. If not, the descriptor of the socket signals the next one."""
-    events = socket.get(zmq.EVENTS)
-    assert isinstance(events, int)
-    return bool(events & _POLLIN)
 
 
 def _check_run_dir(config: NodeConfig) -> None:

@@ -24,6 +24,7 @@ from msgspec import Struct
 
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import ClusterId, PeerId, RegionId, StoreId
+from nokv.proto.key_text import HEX, key_text
 from nokv.proto.region import FIRST_EPOCH, KEY_BYTES_MAX, Peer, PeerRole, Region, RegionEpoch
 from nokv.region.presplit import REGIONS_MAX as PRESPLIT_MAX
 from nokv.region.presplit import split_ranges
@@ -185,27 +186,20 @@ def with_listed_addresses(members: Sequence[StoreInfo], listed: Sequence[StoreIn
 
 
 def parse_key(where: str, text: str) -> bytes:
-    """Parse the start or end key of a region.
+    """Parse the start or end key of a region: the inverse of `key_text`.
 
     Raises:
         TopologyError: invalid hexadecimal digits, or a key that is too long.
     """
-    if text.startswith("hex:"):
+    if text.startswith(HEX):
         try:
-            key = bytes.fromhex(text[4:])
+            key = bytes.fromhex(text.removeprefix(HEX))
         except ValueError:
             raise TopologyError(where, f"{text!r} is not hex: and an even number of hexadecimal digits") from None
     else:
         key = text.encode()
     _require(len(key) <= KEY_BYTES_MAX, where, f"{len(key)} bytes, a key has at most {KEY_BYTES_MAX}")
     return key
-
-
-def key_text(key: bytes) -> str:
-    """The inverse of `parse_key`: plain text if it is printable ASCII, else hexadecimal."""
-    if all(0x20 <= byte < 0x7F for byte in key) and not key.startswith(b"hex:"):
-        return key.decode()
-    return f"hex:{key.hex()}"
 
 
 # ---- checks ---------------------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ when the block ends, also after an exception.
 
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from random import Random
 from typing import Final, NamedTuple
@@ -22,7 +22,7 @@ from nokv.proto.ids import StoreId
 from nokv.proto.stats import SERVING
 from nokv.runtime.process import FAULT_SITE
 from nokv.testing.cluster import LocalCluster
-from nokv.testing.local_node import KINDS, POLL_S, LocalNode
+from nokv.testing.local_node import KINDS, POLL_S, LocalNode, is_alive, quietly
 
 GONE_S: Final = 20.0
 """How long a killed process may take to end: the kernel first releases its memory."""
@@ -55,7 +55,7 @@ def deaths_at(node: LocalNode, site: str) -> int:
 def kill_processes(processes: Sequence[psutil.Process]) -> None:
     """Send SIGKILL to all processes, then wait until all have ended."""
     for process in processes:
-        _quietly(process.kill)
+        quietly(process.kill)
     deadline = time.monotonic() + GONE_S
     for process in processes:
         while is_alive(process):
@@ -77,14 +77,6 @@ def kill_children(nodes: Iterable[LocalNode]) -> None:
     kill_processes([child for node in nodes for child in children_of(node)])
 
 
-def is_alive(process: psutil.Process) -> bool:
-    """Whether a process runs. A zombie does not."""
-    try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
-
-
 @contextmanager
 def suspended(*processes: psutil.Process) -> Iterator[None]:
     """Pause processes (SIGSTOP) during the block, like a stalled machine or a debugger."""
@@ -94,7 +86,7 @@ def suspended(*processes: psutil.Process) -> Iterator[None]:
         yield
     finally:
         for process in processes:
-            _quietly(process.resume)
+            quietly(process.resume)
 
 
 def is_whole(cluster: LocalCluster, node: LocalNode) -> bool:
@@ -188,10 +180,3 @@ def isolated(cluster: LocalCluster, *nodes: LocalNode) -> Iterator[None]:
         for node in nodes:
             if node.is_running():
                 block_patiently(cluster.admin, node, ())
-
-
-def _quietly(act: Callable[[], None]) -> None:
-    try:
-        act()
-    except psutil.NoSuchProcess:
-        return  # it has ended already

@@ -127,7 +127,7 @@ class LocalNode:
         self._ended_by_us = True
         family = self.processes()
         for process in family:
-            _quietly(process.kill)
+            quietly(process.kill)
         self._process.kill()
         self._process.wait()
         _kill_all(family)
@@ -161,12 +161,12 @@ class LocalNode:
     def pause(self) -> None:
         """Pause all processes of the node (SIGSTOP), like a stalled machine."""
         for process in self.processes():
-            _quietly(process.suspend)
+            quietly(process.suspend)
 
     def resume(self) -> None:
         """Continue all processes of the node (SIGCONT)."""
         for process in self.processes():
-            _quietly(process.resume)
+            quietly(process.resume)
 
     def log_tail(self, lines: int = LOG_TAIL_LINES) -> str:
         """The last lines of the log."""
@@ -193,14 +193,16 @@ def _kind_and_index(process: psutil.Process) -> tuple[str, int] | None:
     return None
 
 
-def _quietly(act: Callable[[], None]) -> None:
+def quietly(act: Callable[[], None]) -> None:
+    """Send a signal to a process that may have ended."""
     try:
         act()
     except psutil.NoSuchProcess:
         return  # it has ended already
 
 
-def _is_alive(process: psutil.Process) -> bool:
+def is_alive(process: psutil.Process) -> bool:
+    """Whether a process runs. A zombie does not."""
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
@@ -210,9 +212,9 @@ def _is_alive(process: psutil.Process) -> bool:
 def _kill_all(family: Sequence[psutil.Process]) -> None:
     """Kill what is left of a node."""
     for process in family:
-        _quietly(process.kill)
+        quietly(process.kill)
     deadline = time.monotonic() + EXIT_WAIT_S
     for process in family:
-        while _is_alive(process):
+        while is_alive(process):
             assert time.monotonic() < deadline, f"process {process.pid} does not die"
             time.sleep(POLL_S)

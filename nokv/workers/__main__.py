@@ -13,11 +13,11 @@ from nokv.config import NodeConfig
 from nokv.proto.ids import Incarnation, WorkerId
 from nokv.router.curve import node_keys
 from nokv.runtime import exit_codes, process
+from nokv.runtime.clocks import boot_ms
 from nokv.status.process_status import worker_name
 from nokv.storage.damage import record_damage
 from nokv.storage.datadir import DataDirRefusedError, DirectoryKind, worker_directory
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
-from nokv.workers.environment import boot_ms
 from nokv.workers.loop import Loop
 from nokv.workers.process_setup import mvcc_limits, open_part, publisher
 from nokv.workers.transport.connection_monitor import ConnectionMonitor

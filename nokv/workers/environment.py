@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
+from nokv.runtime.clocks import boot_ms, wall_ms
 from nokv.storage.wal.log import Wal
 
 
@@ -100,16 +101,6 @@ class LogSyncer:
 
 
 PAGE_BYTES: Final = os.sysconf("SC_PAGESIZE")
-
-
-def boot_ms() -> int:
-    """Milliseconds since boot, including suspension. Leases and deadlines use the clock since boot."""
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
-
-
-def wall_ms() -> int:
-    """Milliseconds since the epoch. Only timestamps use the clock since the epoch."""
-    return time.time_ns() // 1_000_000
 
 
 class WakeUp(Protocol):

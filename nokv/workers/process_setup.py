@@ -14,6 +14,7 @@ from msgspec import Struct
 from nokv.config import NodeConfig
 from nokv.mvcc.limits import LIMITS, Limits
 from nokv.proto.region import KEY_BYTES_MAX
+from nokv.runtime.clocks import boot_ms, wall_ms
 from nokv.status.process_status import ProcessMetrics, ProcessStatus
 from nokv.status.status_file import StatusFileError, StatusFileWriter
 from nokv.storage.datadir import ENDING_S, DataDir, DirectoryKind, MissingDataError, missing_files
@@ -22,7 +23,6 @@ from nokv.storage.engine import StorageError
 from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.segments import segment_name
-from nokv.workers.environment import boot_ms, wall_ms
 from nokv.workers.metrics.meter import Meter
 
 storage_log: Final = logging.getLogger("nokv.storage")

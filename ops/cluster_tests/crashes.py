@@ -28,7 +28,6 @@ import nokv
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.faults import (
     Victim,
-    is_alive,
     is_whole,
     kill_children,
     kill_everything,
@@ -37,6 +36,7 @@ from nokv.testing.faults import (
     supervisor_of,
     suspended,
 )
+from nokv.testing.local_node import is_alive
 from ops.cluster_tests.load import WAIT_S, CheckedLoad
 from ops.cluster_tests.program import Log, Program
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Set
 from pathlib import Path
 from typing import Final
 
-SERVER: Final = ("raft", "proto", "region", "storage", "mvcc", "workers", "router")
+SERVER: Final = ("raft", "proto", "region", "storage", "mvcc", "workers", "router", "runtime.socket_events")
 CLIENT: Final = (
     "client.call_context",
     "client.batching",

@@ -8,7 +8,6 @@ year. So expiry times cannot be copied: the lead of each oracle over its nodes' 
 - A value never gets more life than it had left at the backup, whatever the clocks show.
 """
 
-import time
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
@@ -17,6 +16,7 @@ from nokv.cli.backup.blocks import BackupDamagedError
 from nokv.cli.backup.index import BackupIndex
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.stats import WALL_OFF_MS_MAX
+from nokv.runtime import clocks
 
 MADE_FORMAT: Final = "%Y-%m-%dT%H:%M:%SZ"
 
@@ -40,7 +40,7 @@ async def cluster_time(db: "nokv.AsyncClient") -> ClusterTime:
         nokv.NokvError: the cluster failed.
     """
     ts = Ts(await db.now())
-    local_ms = time.time_ns() // 1_000_000
+    local_ms = clocks.wall_ms()
     nodes = [view.status for view in (await db.cluster.status()).nodes if view.status is not None]
     ahead_ms = max((node.oracle.ahead_ms for node in nodes if node.oracle.leading), default=None)
     return ClusterTime(ts, min(local_ms, physical_ms(ts)) if ahead_ms is None else physical_ms(ts) - ahead_ms)

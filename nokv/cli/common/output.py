@@ -27,6 +27,8 @@ from typing import Final
 
 import click
 
+from nokv.proto.key_text import B64, HEX, hex_text
+
 
 def from_argument(text: str, *, as_hex: bool) -> bytes:
     """The bytes of a command-line argument.
@@ -81,7 +83,7 @@ def in_json(data: bytes, *, as_hex: bool) -> str:
     if as_hex:
         return data.hex()
     text = text_of(data)
-    return HEX + data.hex() if text is None else text
+    return hex_text(data) if text is None else text
 
 
 def one_line(json_text: str) -> str:
@@ -142,8 +144,6 @@ def duration(ms: int) -> str:
     return f"{seconds // 3600}h{seconds % 3600 // 60:02d}m"
 
 
-HEX: Final = "hex:"
-B64: Final = "b64:"
 SHORT_BYTES: Final = 32
 """Values longer than this are written as base64, which needs a third more bytes. Hexadecimal digits need twice as
 many."""
@@ -173,7 +173,7 @@ def encode(data: bytes) -> str:
 
 def coded(data: bytes) -> str:
     """Encode bytes with a prefix."""
-    return HEX + data.hex() if len(data) <= SHORT_BYTES else B64 + base64.b64encode(data).decode()
+    return hex_text(data) if len(data) <= SHORT_BYTES else B64 + base64.b64encode(data).decode()
 
 
 def decode(text: str) -> bytes:

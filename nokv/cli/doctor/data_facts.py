@@ -7,7 +7,6 @@ written.
 
 import fcntl
 import os
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import pairwise
@@ -24,6 +23,7 @@ from nokv.manifest.identity import UnknownFormatError
 from nokv.mvcc.records import decode_lock
 from nokv.proto.ids import WorkerId, physical_ms
 from nokv.proto.region import Region
+from nokv.runtime import clocks
 from nokv.storage import keys
 from nokv.storage.datadir import (
     LOCK_FILE,
@@ -48,7 +48,7 @@ _READ_ERRORS: Final = (StorageError, DataDirRefusedError, UnknownFormatError)
 
 def data_facts(path: Path, *, deep: bool) -> DataFacts:
     """Collect the facts of one directory. `deep`: read every record of every worker."""
-    now_ms = time.time_ns() // 1_000_000
+    now_ms = clocks.wall_ms()
     stamp = None
     try:
         stamp = inspect(path, DirectoryKind.NODE)

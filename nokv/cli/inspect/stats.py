@@ -7,7 +7,6 @@ data of a stopped node. The names are those of the Structs in nokv.proto.stats a
 
 import http.client
 import re
-import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,7 @@ from nokv.cli.inspect.manifest import stopped
 from nokv.node.local_nodes import LocalNodeProcess, find_local, run_dir_of
 from nokv.proto.control import StatusReply
 from nokv.proto.stats import Histogram
+from nokv.runtime import clocks
 from nokv.runtime.exit_codes import EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.status.buckets import mean_us, percentile_us
 from nokv.status.status_file import StatusFileReader, names
@@ -146,7 +146,7 @@ def file_figures(run_dir: Path) -> dict[str, object]:
         CommandError: there are no such files (exit code 4).
     """
     found: dict[str, object] = {}
-    now_ms = time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
+    now_ms = clocks.boot_ms()
     for name in names(run_dir):
         status = StatusFileReader(run_dir, name).read()
         if status is not None:

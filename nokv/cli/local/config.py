@@ -18,9 +18,10 @@ from nokv.node import runtime_settings
 from nokv.node.local_nodes import LocalNodeProcess, run_dir_of
 from nokv.node.rundir import EFFECTIVE_NAME
 from nokv.node.settings import Settings, file_layer, flatten, load, merge, read_topology, with_changes
+from nokv.proto.key_text import hex_text, key_text
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_FINE, EXIT_UNREACHABLE
 from nokv.runtime.text_files import NotTextError, decode_text
-from nokv.runtime.topology import Topology, key_text
+from nokv.runtime.topology import Topology
 
 SET_POLL_S = 0.05
 
@@ -110,7 +111,7 @@ def regions(file: Path, as_json: bool) -> None:
 
 def _word(key: bytes) -> str:
     """A key as one word that cannot be confused with "-", which means no bound."""
-    return f"hex:{key.hex()}" if b" " in key or key == b"-" else key_text(key) or "-"
+    return hex_text(key) if b" " in key or key == b"-" else key_text(key) or "-"
 
 
 def _topology(file: Path) -> Topology:

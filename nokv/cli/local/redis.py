@@ -6,7 +6,6 @@ Ctrl-C and SIGTERM end it with exit code 0.
 
 import asyncio
 import signal
-import time
 from contextlib import AsyncExitStack
 
 import click
@@ -19,6 +18,7 @@ from nokv.config import is_loopback
 from nokv.gateway.commands.table import Commands
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.server import Server
+from nokv.runtime import clocks
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_FINE, EXIT_PORT, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.runtime.process import raise_descriptor_limit
 from nokv.status.server.http import HttpServer
@@ -73,7 +73,7 @@ async def _run(db: "nokv.AsyncClient", place: tuple[str, int], metrics_addr: str
             await db.connect()
         except nokv.NokvError as error:
             raise CommandError(str(error), EXIT_UNREACHABLE) from error
-        server = Server(*place, Commands(db, figures, lambda: time.time_ns() // 1_000_000), figures)
+        server = Server(*place, Commands(db, figures, clocks.wall_ms), figures)
         try:
             port = await server.start()
             stack.push_async_callback(server.close)

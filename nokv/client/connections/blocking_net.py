@@ -41,7 +41,6 @@ from nokv.client.connections.zmq_socket import (
     CurveKey,
     close_socket,
     close_with,
-    events_of,
     failure_of,
     has_host_name,
     open_socket,
@@ -51,6 +50,7 @@ from nokv.client.errors import AuthError, ClientClosedError, ClientForkedError, 
 from nokv.client.limits import EXPIRY_TS_AGE_S_MAX
 from nokv.client.routing.backoff import BACKOFF_S_MAX, Backoff
 from nokv.proto.region import Region
+from nokv.runtime.socket_events import events_of
 
 RenewTimestamp = Callable[[], None]
 """Takes a new timestamp for a request that has waited long; see `Writes`."""

@@ -19,12 +19,12 @@ from nokv.client.connections.zmq_socket import (
     close_socket,
     close_with,
     descriptor_of,
-    events_of,
     has_host_name,
     open_socket,
     read_progress,
 )
 from nokv.client.errors import UsageError
+from nokv.runtime.socket_events import events_of, has_message
 
 
 class ZmqDialer:
@@ -105,7 +105,7 @@ class ZmqConnection:
         except zmq.Again:
             self._waits_to_write = True
             return False
-        if events_of(self._dealer) & POLLIN:
+        if has_message(self._dealer):
             self._loop.call_soon(self._drain)
         return True
 

@@ -28,6 +28,7 @@ from nokv.client.connections.forks import leave_to_parent
 from nokv.client.connections.link import NO_DESCRIPTORS
 from nokv.proto.frame import FRAME_BYTES_MAX
 from nokv.runtime.io_threads import IO_THREADS, affinity_of
+from nokv.runtime.socket_events import has_message
 
 STALL_MS: Final = 6_000
 """A connection ends when the other machine has acknowledged nothing for this long."""
@@ -186,13 +187,6 @@ def _close_here(pid: int, dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[byte
         leave_to_parent(dealer, monitor)
 
 
-def events_of(socket: "zmq.Socket[bytes]") -> int:
-    """The events that the socket is ready for: POLLIN, POLLOUT."""
-    events = socket.getsockopt(zmq.EVENTS)
-    assert isinstance(events, int)
-    return events
-
-
 def descriptor_of(socket: "zmq.Socket[bytes]") -> int:
     """The edge-triggered file descriptor of the socket."""
     descriptor = socket.getsockopt(zmq.FD)
@@ -203,7 +197,7 @@ def descriptor_of(socket: "zmq.Socket[bytes]") -> int:
 def read_progress(monitor: "zmq.Socket[bytes]") -> Progress:
     """All that the monitor reports now, up to the end of the connection. Does not wait."""
     found = False
-    while events_of(monitor) & POLLIN:
+    while has_message(monitor):
         head, address = monitor.recv_multipart(zmq.NOBLOCK)
         event = zmq.Event(int.from_bytes(head[:2], "little"))
         if event not in _FOUND:

@@ -66,9 +66,9 @@ INDEX_LIMITS: Final = IndexLimits()
 
 BEGIN: Final = b"\0"
 """A bound that is lower than every encoded key."""
-END: Final = b"\xff" * 452
-"""A bound that is higher than every encoded key. Stored ranges contain it, so it must not change."""
-assert after_versions(encode_key(b"\xff" * KEY_BYTES_MAX)) < END
+END: Final = b"\xff" * (encode_key(b"\xff" * KEY_BYTES_MAX).index(0) + 2)
+"""A bound that is higher than every encoded key: it has two more bytes 0xFF than the highest key has before its
+padding. Stored ranges contain END, so its value is part of the format."""
 
 _WRITE: Final = ColumnFamily.WRITE
 _META: Final = ColumnFamily.META

@@ -18,6 +18,7 @@ import psutil
 
 from nokv.config import HTTP_AUTO, HTTP_OFF, NodeConfig, http_addr, is_loopback, parse_address
 from nokv.node.supervision.children import ChildSpec
+from nokv.runtime import clocks
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_PORT, EXIT_UNREACHABLE
 from nokv.runtime.process import ProcessRefused
 from nokv.storage.datadir import (
@@ -98,7 +99,7 @@ def wait_for_ports(config: NodeConfig, *, log: Callable[[str], None], on_wait: C
             if not logged:
                 log(f"{refused}: waiting for it, at most {ADDRESS_TIMEOUT_S:.0f} s")
                 logged = True
-        on_wait(time.monotonic_ns() // 1_000_000)
+        on_wait(clocks.monotonic_ms())
         time.sleep(RETRY_S)
 
 

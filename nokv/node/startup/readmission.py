@@ -22,6 +22,7 @@ from nokv.node.startup.joining import JoinError, ask_leader
 from nokv.node.supervision.signals import SignalInbox
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.stores import ReadmitReply, ReadmitRequest
+from nokv.runtime import clocks
 from nokv.storage.datadir import read_join_record
 
 RETRY_S: Final = 1.0
@@ -56,7 +57,7 @@ def wait(
     logged, logged_s = "", 0.0
     with SignalInbox((signal.SIGTERM, signal.SIGINT)) as inbox:
         while not select.select((inbox,), (), (), RETRY_S)[0]:
-            on_wait(time.monotonic_ns() // 1_000_000)
+            on_wait(clocks.monotonic_ms())
             try:
                 reply = ask_leader(admin, others, Kind.READMIT_STORE, body, ReadmitReply)
                 reason = reply.waiting_for

@@ -19,6 +19,7 @@ from nokv.config import NodeConfig
 from nokv.manifest.catalog import read_offline
 from nokv.manifest.moves.placement import Progress, needs_rehoming
 from nokv.node.supervision.children import before_exec, module_command
+from nokv.runtime import clocks
 from nokv.runtime.exit_codes import EXIT_INTERRUPTED, EXIT_UNEXPECTED
 from nokv.runtime.process import ProcessRefused
 from nokv.storage.datadir import ENDING_S, DataDir, DirectoryKind
@@ -121,7 +122,7 @@ def _lines(pipe: IO[bytes], on_wait: Callable[[int], None]) -> Iterator[bytes]:
     """The complete lines that arrive on the pipe."""
     rest = b""
     while True:
-        on_wait(time.monotonic_ns() // 1_000_000)
+        on_wait(clocks.monotonic_ms())
         if not select.select((pipe,), (), (), POLL_S)[0]:
             continue
         data = os.read(pipe.fileno(), PIPE_BYTES)

@@ -13,10 +13,10 @@ which is still opening its data. Neither is a reason to end the healthy processe
 
 import os
 import socket
-import time
 from collections.abc import Container, Mapping, Sequence
 from typing import Final
 
+from nokv.runtime import clocks
 from nokv.status.status_file import StatusFileReader
 
 EXTEND_EVERY_MS: Final = 5_000
@@ -74,7 +74,7 @@ class ServiceManager:
 
     def hanging(self, running: Container[int]) -> list[str]:
         """The children that run and have written a status since they were started, but not recently."""
-        boot_ms = time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
+        boot_ms = clocks.boot_ms()
         found = []
         for name, reader in self._readers.items():
             status = reader.read()

@@ -16,7 +16,6 @@ are killed.
 
 import selectors
 import signal
-import time
 import traceback
 from collections.abc import Callable, Sequence
 from enum import Enum
@@ -27,6 +26,7 @@ from nokv.node.supervision.children import Children, ChildSlot, ChildSpec
 from nokv.node.supervision.service_manager import ServiceManager
 from nokv.node.supervision.signals import SignalInbox
 from nokv.node.supervision.supervisor_status import SupervisorStatus
+from nokv.runtime import clocks
 from nokv.runtime.exit_codes import CHILD_OUTDATED, EXIT_FINE, EXIT_INTERRUPTED, EXIT_RETIRED, EXIT_UNEXPECTED
 
 READY_POLL_MS: Final = 50
@@ -94,7 +94,7 @@ class Supervisor:
 
         self.phase = Phase.STARTING
         self._exit_code = EXIT_FINE
-        self._began_ms = _now_ms()
+        self._began_ms = clocks.monotonic_ms()
         self._next_check_ms = self._began_ms
         self._next_warning_ms = self._began_ms + READY_WARNING_MS
         self._kill_at_ms = 0
@@ -130,15 +130,15 @@ class Supervisor:
         self._do_due_work()
         if self._status is not None:
             self._status.set_phase(self.phase.name.lower())
-            self._status.write_if_due(_now_ms())
+            self._status.write_if_due(clocks.monotonic_ms())
         if self._manager is not None:
             self._manager.set_phase(self.phase.name.lower())
-            self._manager.tick(_now_ms(), self._children.pids())
+            self._manager.tick(clocks.monotonic_ms(), self._children.pids())
         self._write("")  # retry lines that did not fit before
 
     def _do_due_work(self) -> None:
         """Do what is due in this phase: readiness check, restarts, or killing children that do not end."""
-        now_ms = _now_ms()
+        now_ms = clocks.monotonic_ms()
         if self.phase is Phase.STARTING and now_ms >= self._next_check_ms:
             self._check_ready(now_ms)
         if self.phase in (Phase.STARTING, Phase.SERVING):
@@ -158,7 +158,7 @@ class Supervisor:
             due = self._children.next_start_ms()
             if self.phase is Phase.STARTING:
                 due = self._next_check_ms if due is None else min(due, self._next_check_ms)
-        now_ms = _now_ms()
+        now_ms = clocks.monotonic_ms()
         waits_ms = [] if due is None else [max(0, due - now_ms)]
         if self._status is not None:
             waits_ms.append(self._status.wait_ms(now_ms))
@@ -169,7 +169,7 @@ class Supervisor:
     # ---- starting ----
 
     def _start(self, slot: ChildSlot) -> None:
-        now_ms = _now_ms()
+        now_ms = clocks.monotonic_ms()
         missing_data = self._missing_data(slot.spec)
         if missing_data:
             self._wait_for_data(slot, missing_data, now_ms)
@@ -210,9 +210,9 @@ class Supervisor:
         reason = self._why_not_ready()
         if reason is None:
             self.phase = Phase.SERVING
-            self._on_ready(_now_ms() - self._began_ms)
+            self._on_ready(clocks.monotonic_ms() - self._began_ms)
             return
-        self._next_check_ms = _now_ms() + READY_POLL_MS
+        self._next_check_ms = clocks.monotonic_ms() + READY_POLL_MS
         if now_ms >= self._next_warning_ms:
             self._next_warning_ms = now_ms + READY_WARNING_MS
             self._log("warning", f"not ready after {(now_ms - self._began_ms) // 1000} s: {reason}")
@@ -230,7 +230,7 @@ class Supervisor:
             if code not in (0, -signal.SIGTERM, -signal.SIGKILL):
                 self._log("warning", f"{slot.spec.name} ended with {how} while stopping")
             return
-        now_ms = _now_ms()
+        now_ms = clocks.monotonic_ms()
         if self._missing_data(slot.spec):
             self._log("error", f"{slot.spec.name} ended with {how}")
             slot.start_at_ms = now_ms
@@ -261,8 +261,8 @@ class Supervisor:
 
     def _on_stop(self, number: signal.Signals) -> None:
         if self.phase is Phase.STARTING:
-            self._check_ready(_now_ms())  # the node may be ready by now, and must then drain
-        deadline_ms = _now_ms() + self._drain_timeout_ms
+            self._check_ready(clocks.monotonic_ms())  # the node may be ready by now, and must then drain
+        deadline_ms = clocks.monotonic_ms() + self._drain_timeout_ms
         if self.phase is Phase.SERVING:
             self._log("info", f"{number.name}: draining, at most {self._drain_timeout_ms / 1000:g} s")
             self.phase = Phase.DRAINING
@@ -273,11 +273,11 @@ class Supervisor:
                 slot.child.signal(signal.SIGTERM)
         elif self.phase is Phase.STARTING:
             self._log("info", f"{number.name} before the node was ready: stopping")
-            self._stop_children(EXIT_FINE, min(deadline_ms, _now_ms() + STOP_MS))
+            self._stop_children(EXIT_FINE, min(deadline_ms, clocks.monotonic_ms() + STOP_MS))
         elif number == signal.SIGINT:
             self._log("warning", "SIGINT again: stopping at once")
             self._exit_code = EXIT_INTERRUPTED
-            self._kill_at_ms = _now_ms()
+            self._kill_at_ms = clocks.monotonic_ms()
 
     def _stop_children(self, exit_code: int, kill_at_ms: int) -> None:
         """Tell every child to end."""
@@ -294,7 +294,3 @@ class Supervisor:
             self._log("warning", f"{slot.spec.name} did not end in time: killed")
         self._children.signal_all(signal.SIGKILL)
         self._kill_at_ms = now_ms + STOP_MS
-
-
-def _now_ms() -> int:
-    return time.monotonic_ns() // 1_000_000

@@ -15,6 +15,7 @@ from typing import Final
 from nokv.node.supervision.children import ChildSlot
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import ChildStatus, Event
+from nokv.runtime import clocks
 from nokv.status.process_status import ProcessStatus, SupervisorMetrics
 from nokv.status.status_file import StatusFileError, StatusFileWriter, clear
 
@@ -51,7 +52,7 @@ class SupervisorStatus:
         assert slot.child is not None
         name, again = slot.spec.name, slot.restarts
         before = self._children[name]
-        self._children[name] = ChildStatus(name, "running", slot.child.pid, again, _wall_ms(), before.last_end)
+        self._children[name] = ChildStatus(name, "running", slot.child.pid, again, clocks.wall_ms(), before.last_end)
         if again:
             self._add_event("warning", "restart", f"{name} started again, restart {again}, pid {slot.child.pid}")
         self._changed = True
@@ -61,7 +62,7 @@ class SupervisorStatus:
         name = slot.spec.name
         before = self._children[name]
         state = "ended" if slot.start_at_ms is None else "waiting"
-        self._children[name] = ChildStatus(name, state, 0, slot.restarts, _wall_ms(), how)
+        self._children[name] = ChildStatus(name, state, 0, slot.restarts, clocks.wall_ms(), how)
         if not expected:
             self._add_event("error", "exit", f"{name} (pid {before.pid}) ended with {how}")
         self._changed = True
@@ -87,8 +88,8 @@ class SupervisorStatus:
         self._writer.write(
             ProcessStatus(
                 os.getpid(),
-                time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000,
-                _wall_ms(),
+                clocks.boot_ms(),
+                clocks.wall_ms(),
                 time.process_time_ns() // 1000,
                 rss_bytes,
                 0,
@@ -100,7 +101,3 @@ class SupervisorStatus:
         number = max(self._last_number + 1, time.time_ns() // 1000)
         self._last_number = number
         self._events.append(Event(number, number // 1000, self._store_id, level, kind, text))
-
-
-def _wall_ms() -> int:
-    return time.time_ns() // 1_000_000

@@ -12,7 +12,6 @@ import asyncio
 import logging
 import shutil
 import threading
-import time
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +20,7 @@ import msgspec
 from nokv.config import NodeConfig, http_addr
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import Event
+from nokv.runtime import clocks
 from nokv.status.cluster_state import ClusterState, StatusExchange
 from nokv.status.events import EventDetector
 from nokv.status.health import CachedUnhealthyCount
@@ -57,7 +57,7 @@ class StatusService:
         self._events: Final = EventDetector(store_id)
         self._store_id: Final = store_id
         self._readers: Final = {name: StatusFileReader(config.node.run_dir, name) for name in self._monitor.names}
-        self._api: Final = Api(msgspec.to_builtins(config), _boot_ms)
+        self._api: Final = Api(msgspec.to_builtins(config), clocks.boot_ms)
         self._server: HttpServer | None = None
         if self._address:
             self._server = HttpServer(self._address, config.listen.http_hosts, self._api.get)
@@ -95,7 +95,7 @@ class StatusService:
     async def _main(self) -> None:
         serving = asyncio.ensure_future(self._serve()) if self._server is not None else None
         while not self._stopped.is_set():
-            self.refresh(_boot_ms(), time.time_ns() // 1_000_000)
+            self.refresh(clocks.boot_ms(), clocks.wall_ms())
             watched = self._server is not None and self._server.streams
             await _wait(self._stopped, (REFRESH_MS if watched else IDLE_REFRESH_MS) / 1000)
         if serving is not None and self._server is not None:
@@ -187,7 +187,3 @@ async def _wait(event: asyncio.Event, seconds: float) -> None:
         await asyncio.wait_for(event.wait(), seconds)
     except TimeoutError:
         return
-
-
-def _boot_ms() -> int:
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000

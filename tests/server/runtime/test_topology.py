@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import ClusterId, StoreId
+from nokv.proto.key_text import key_text
 from nokv.proto.region import PeerRole
-from nokv.runtime.topology import Topology, TopologyError, encode, key_text, parse, parse_key, presplit
+from nokv.runtime.topology import Topology, TopologyError, encode, parse, parse_key, presplit
 
 
 def document(**changes: Any) -> dict[str, Any]:

@@ -10,12 +10,13 @@ from nokv.mvcc.reader import get
 from nokv.mvcc.records import CommitRecord, WriteKind, encode_commit, encode_put
 from nokv.mvcc.scan import scan
 from nokv.mvcc.scan_index.empty_ranges import EmptyRange
-from nokv.mvcc.scan_index.range_index import IndexLimits, RangeIndex
+from nokv.mvcc.scan_index.range_index import END, IndexLimits, RangeIndex
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import ScanReply
+from nokv.proto.region import KEY_BYTES_MAX
 from nokv.storage.engine import ColumnFamily
-from nokv.storage.keys import TS_BYTES, decode_key, decode_ts, encode_key, encode_ts
+from nokv.storage.keys import TS_BYTES, after_versions, decode_key, decode_ts, encode_key, encode_ts
 from nokv.storage.memory_engine import MemoryEngine
 from tests.server.mvcc.backends.ask import ms
 from tests.server.mvcc.backends.counting_engine import CountingEngine
@@ -247,3 +248,8 @@ def test_collected_keys_leave_the_index() -> None:
     for stored, _raw in list(engine.scan(WRITE, encode_key(key_of(1)), encode_key(key_of(KEYS + 1)))):
         engine.delete(WRITE, stored)
     assert len(store.index.ranges) == 0
+
+
+def test_the_upper_bound_is_above_every_key_and_equals_the_bound_in_stored_ranges() -> None:
+    assert after_versions(encode_key(b"\xff" * KEY_BYTES_MAX)) < END
+    assert END == b"\xff" * 452

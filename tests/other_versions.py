@@ -18,9 +18,9 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
+from ops.cluster_tests.program import SKIPPED
+
 ROOT = Path(__file__).parents[1]
-SKIPPED = 77
-"""The exit code of a skipped test in Automake and Meson."""
 INSTALL_S_MAX = 300
 TEST_TOOLS = ("pytest", "pytest-xdist", "pytest-timeout", "pytest-asyncio", "hypothesis", "packaging", "redis")
 TESTS = (

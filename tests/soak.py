@@ -3,7 +3,8 @@ the same seeds, so that only the commit itself can cause a failure. New seeds fi
 
 - One lane runs real processes, and the other lanes run simulations and random tests.
 - Each lane alternates between kinds of tests, so that a short run does some of each.
-- The newest Python and the oldest dependencies are tested once. These runs are skipped if they are not available.
+- A rolling upgrade from the last release, the newest Python and the oldest dependencies are tested once. Each of these
+  runs is skipped if its version is not available.
 - No command starts after the time of the run is over.
 - A failure prints the command that repeats it.
 """
@@ -23,7 +24,7 @@ from random import Random
 
 from msgspec import Struct
 
-from tests.other_versions import SKIPPED
+from ops.cluster_tests.program import SKIPPED
 
 ROOT = Path(__file__).parents[1]
 SEED_MAX = 1_000_000_000
@@ -37,6 +38,9 @@ NO_TESTS = 5
 """Exit code of pytest if a file has no test of the chosen kind."""
 SHOWN_LINES = 60
 """Number of lines that are printed of the output of a failed command."""
+CLUSTER_TESTS = (".venv/bin/python", "-m", "ops.cluster_tests")
+SHORT_LOGS = ("raft.log_lag_bytes_max=2097152", "raft.log_retain_bytes=1048576", "raft.log_retain_entries=64")
+"""Settings with which a store needs a snapshot after it has missed a few megabytes."""
 
 Command = tuple[str, ...]
 Kind = Callable[[Random], Iterator[Command]]
@@ -94,7 +98,7 @@ def properties(rng: Random) -> Iterator[Command]:
 
 
 def chaos(rng: Random) -> Iterator[Command]:
-    """Run the programs that damage real clusters under load and check the results."""
+    """Run the programs that damage or load real clusters and check the results."""
     while True:
         seed = ("--seed", str(rng.randrange(SEED_MAX)))
         # On a slow machine the cluster needs this much time to recover. In a shorter run, nothing would be checked.
@@ -107,10 +111,21 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("network", "--seconds", "2"),
             ("watches", "--changes", "3000", "--kills", "1", *seed),
             ("cached-space", "--seconds", "15", "--keys", "2000", *seed),
+            ("recovery-paths",),
+            ("lagging-store", "--megabytes", "16", "--before-s", "1", "--writers", "4", "--set", *SHORT_LOGS),
+            ("split-pauses", "--splits", "5", *seed),
+            ("idle-cost", "--regions", "200", "--settle", "5", "--seconds", "15"),
+            ("hot-region", "--seconds", "200"),
+            ("worker-counts", "--keys", "20000", "--regions", "16", "--counts", "4,2,4"),
         ]
         rng.shuffle(programs)
         for program in programs:
-            yield ".venv/bin/python", "-m", "ops.cluster_tests", *program
+            yield *CLUSTER_TESTS, *program
+
+
+def upgrade(_rng: Random) -> Iterator[Command]:
+    """Upgrade a real cluster under load from the last release."""
+    yield *CLUSTER_TESTS, "upgrade"
 
 
 def long_computations(rng: Random) -> Iterator[Command]:
@@ -160,7 +175,12 @@ COMPUTING: Mapping[str, Kind] = {
     "properties": properties,
     "long computations": long_computations,
 }
-WITH_PROCESSES: Mapping[str, Kind] = {"chaos": chaos, "long tests": long_tests, "other versions": other_versions}
+WITH_PROCESSES: Mapping[str, Kind] = {
+    "upgrade": upgrade,
+    "chaos": chaos,
+    "long tests": long_tests,
+    "other versions": other_versions,
+}
 
 
 # ---- running --------------------------------------------------------------------------------------------------------

@@ -2,11 +2,13 @@
 
 import sys
 from collections.abc import Iterator
-from itertools import repeat
+from itertools import islice, repeat
 from random import Random
 
 import pytest
 
+from ops.cluster_tests.__main__ import PROGRAMS, program_of
+from ops.cluster_tests.program import SKIPPED, parse
 from tests import other_versions, soak
 from tests.soak import Command, Outcome
 
@@ -38,7 +40,7 @@ def test_a_failure_shows_its_output_and_how_to_repeat_it(capsys: pytest.CaptureF
 
 
 def test_a_skipped_command_is_reported_and_is_no_failure(capsys: pytest.CaptureFixture[str]) -> None:
-    commands = [("true",), ("sh", "-c", f"echo no index; exit {other_versions.SKIPPED}")]
+    commands = [("true",), ("sh", "-c", f"echo no index; exit {SKIPPED}")]
     assert soak.soak([{"a": lambda _rng: iter(commands)}], minutes=1, seed=1) == 0
     printed = capsys.readouterr().out
     assert ": no index\n" in printed and "skipped a: sh" in printed and "1 passed, 0 failed" in printed
@@ -70,3 +72,12 @@ def test_the_summary_counts_each_kind() -> None:
 def test_equal_seeds_give_equal_commands_and_other_seeds_do_not() -> None:
     for kind in (soak.simulator, soak.raft, soak.properties, soak.chaos):
         assert next(kind(Random(1))) == next(kind(Random(1))) != next(kind(Random(2)))
+
+
+def test_each_cluster_program_either_runs_in_soak_or_only_measures() -> None:
+    commands = [*soak.upgrade(Random(1)), *islice(soak.chaos(Random(1)), len(PROGRAMS))]
+    options_of = {name: options for _python, _m, _package, name, *options in commands}
+    assert {soak.upgrade, soak.chaos} <= set(soak.WITH_PROCESSES.values())
+    assert options_of.keys() == {name for name in PROGRAMS if not program_of(name).only_measures}
+    for name, options in options_of.items():
+        parse(name, program_of(name), options)

@@ -13,16 +13,22 @@ PROGRAMS: Final = {
     "network": "network faults between nodes",
     "regions": "split, merge, move and replace regions at random under load",
     "lagging-store": "a store returns after far more writes than logs are kept for",
-    "split-pauses": "measure how long writes wait after a split",
-    "idle-cost": "measure processor time and memory of an idle cluster",
+    "split-pauses": "no write fails while regions are split; reports how long writes wait",
+    "idle-cost": "CPU time and memory of an idle cluster stay within their limits",
     "hot-region": "one region gets nearly all requests, and the schedulers distribute them",
-    "worker-counts": "restart a node with other numbers of workers, and measure how long it takes",
+    "worker-counts": "a node keeps its data when it restarts with other numbers of workers",
+    "upgrade": "a rolling upgrade from the last release under load, with old and new clients",
     "watches": "watchers get every change once and in order, while regions change and leaders are killed",
     "cached-space": "a CachedSpace equals the store after each of many faults",
-    "watch-cost": "measure how soon changes reach watchers, and what watchers cost",
+    "watch-cost": "only measures: how soon changes reach watchers, and what watchers cost",
 }
 """The programs and what each does. The module has the same name, unless it is in MODULES."""
-MODULES: Final = {"watches": "watching.changes", "cached-space": "watching.cached_space", "watch-cost": "watching.cost"}
+MODULES: Final = {
+    "watches": "watching.changes",
+    "cached-space": "watching.cached_space",
+    "watch-cost": "watching.cost",
+    "upgrade": "upgrade.rolling",
+}
 
 
 def program_of(name: str) -> Program:

@@ -20,11 +20,17 @@ Log = Callable[[str], None]
 
 EXIT_CODES: Final = """\
 Prints one JSON object to stdout. Exit code: 0 if the run has passed, 3 if not, 1 if the cluster did not start or did
-not recover."""
+not recover, 77 if the run was skipped. A program that only measures passes with any result."""
+SKIPPED: Final = 77
+"""The exit code of a skipped test in Automake and Meson."""
+
+
+class Skipped(Exception):
+    """The program needs something that this machine or checkout does not have."""
 
 
 class Program(Struct, frozen=True):
-    """A program. Its report is a Struct with the attribute `passed`."""
+    """A program. Its report is a Struct, which has the attribute `passed` unless the program only measures."""
 
     schema: str
     """Name of the JSON object."""
@@ -34,6 +40,8 @@ class Program(Struct, frozen=True):
     description: str | None
     arguments: Mapping[str, Mapping[str, Any]] = {}
     """Further arguments of `add_argument` for single options, such as `help`. `flags`: instead of the field's name."""
+    only_measures: bool = False
+    """The program has no limits. Every other program must run in `./run soak`, so that its limits keep holding."""
 
 
 def execute(name: str, program: Program, arguments: Sequence[str]) -> int:
@@ -44,8 +52,12 @@ def execute(name: str, program: Program, arguments: Sequence[str]) -> int:
     except ClusterError as error:
         log_to_stderr(f"error: {error}")
         return EXIT_UNEXPECTED
-    emit_json(program.schema, {**structs.asdict(report), "passed": report.passed})
-    return EXIT_FINE if report.passed else EXIT_DEGRADED
+    except Skipped as reason:
+        log_to_stderr(f"skipped: {reason}")
+        return SKIPPED
+    passed = program.only_measures or report.passed
+    emit_json(program.schema, {**structs.asdict(report), "passed": passed})
+    return EXIT_FINE if passed else EXIT_DEGRADED
 
 
 def parse(name: str, program: Program, arguments: Sequence[str]) -> Any:

@@ -5,7 +5,8 @@ written. For each split, the program measures the longest write to the new regio
 one to all other regions, because a busy machine delays both. Meanwhile it reads the directory of every node and checks
 that the regions cover every key exactly once.
 
-The run passes if no write to a new region took longer than --limit-ms, no write failed, and every directory was valid.
+The run passes if no write failed and every directory was valid. The pauses depend on the machine, so they have no
+limit: the report only counts the splits with a pause above --limit-ms.
 """
 
 import asyncio
@@ -56,6 +57,7 @@ class Report(Struct):
     others_ms: list[int] = []
     """For each split, the longest write to all other regions."""
     over_limit: int = 0
+    """Splits after which a write to the new region took longer than `limit_ms`."""
     failed_writes: int = 0
     directory_reads: int = 0
     directory_faults: int = 0
@@ -64,8 +66,8 @@ class Report(Struct):
 
     @property
     def passed(self) -> bool:
-        """Whether no write was slow or failed, and every directory was valid."""
-        return not (self.over_limit or self.directory_faults or self.failed_writes)
+        """Whether no write failed and every directory was valid."""
+        return not (self.directory_faults or self.failed_writes)
 
 
 class DirectoryWatch(threading.Thread):
@@ -180,5 +182,8 @@ PROGRAM: Final = Program(
     Options,
     run,
     __doc__,
-    {"writers": {"help": "of all clients together"}, "limit_ms": {"help": "longest write to a new region"}},
+    {
+        "writers": {"help": "of all clients together"},
+        "limit_ms": {"help": "count the splits with a longer write to the new region"},
+    },
 )

@@ -1,13 +1,16 @@
 """The command line of ops/cluster_tests. Short runs of the programs are in tests/processes/test_cluster_programs.py."""
 
 import json
+from pathlib import Path
 
 import pytest
-from msgspec import Struct
+from msgspec import Struct, structs
 
+from nokv.testing import MemoryClient
 from nokv.testing.cluster import ClusterError
 from ops.cluster_tests.__main__ import PROGRAMS, main, program_of
-from ops.cluster_tests.program import SETTINGS, Log, Program, execute, parse, settings_of
+from ops.cluster_tests.program import SETTINGS, SKIPPED, Log, Program, execute, parse, settings_of
+from ops.cluster_tests.upgrade import client as upgrade_client
 
 
 class Options(Struct, frozen=True):
@@ -45,6 +48,37 @@ def test_the_report_is_the_only_output_and_decides_about_the_exit_code(
 def test_a_cluster_that_does_not_start_is_exit_code_1(capsys: pytest.CaptureFixture[str]) -> None:
     assert execute("test", program(starts=False), []) == 1
     assert "the cluster did not start" in capsys.readouterr().err
+
+
+def test_a_program_that_only_measures_passes_with_any_result() -> None:
+    assert execute("test", structs.replace(program(passes=False), only_measures=True), []) == 0
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_exactly_the_programs_that_only_measure_say_so(name: str) -> None:
+    found = program_of(name)
+    assert found.only_measures == ("only measures" in PROGRAMS[name]) == ("only measures" in (found.description or ""))
+
+
+def test_an_upgrade_from_a_commit_that_the_history_lacks_is_skipped(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["upgrade", "--release", "0" * 40]) == SKIPPED
+    assert capsys.readouterr().err.startswith("skipped: ")
+
+
+@pytest.mark.parametrize("stored", [{}, {b"a": b"old 1"}, {b"a": b"old 1", b"b": b"other"}])
+def test_an_upgrade_finds_an_acknowledged_write_that_is_not_complete(
+    stored: dict[bytes, bytes], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    journal = tmp_path / "old.jsonl"
+    operations = [
+        {"name": "old 0", "keys": [b"c".hex()], "error": ""},
+        {"name": "old 1", "keys": [b"a".hex(), b"b".hex()], "error": ""},
+    ]
+    journal.write_text("\n".join(map(json.dumps, operations)))
+    with MemoryClient() as db:
+        db.put_many({b"c": b"old 0", **stored})
+        upgrade_client.check(db, journal)
+    assert [line.partition(":")[0] for line in capsys.readouterr().out.splitlines()] == ["old 1"]
 
 
 def test_each_field_of_the_options_is_an_option_of_the_command() -> None:

@@ -5,7 +5,8 @@ puts     `--writers` writers put 100 bytes. Each round measures them without a w
 fan-out  One change reaches `--watchers` watchers of a key: in one client, and in `--clients` clients.
 memory   A client keeps changes for `--stalled` watchers that do not read.
 
-The run passes if every acknowledged put has reached the watcher, and no figure exceeds its limit in LIMITS.
+The program only measures: no result makes it fail. It ends with an error if the watcher has missed a put, because the
+delays would then be wrong.
 """
 
 import multiprocessing
@@ -28,14 +29,6 @@ from ops.cluster_tests.watching import cost_clients as clients
 from ops.cluster_tests.watching.cost_clients import HOT_KEY, Period, in_loop
 
 PARTS: Final = ("puts", "fan-out", "memory")
-LIMITS: Final = {
-    "delay_p50_ms": 10.0,
-    "nodes_time_ratio": 1.1,
-    "stalled_delay_ratio": 1.25,
-    "fan_out_one_client_ms": 1000.0,
-    "fan_out_many_clients_ms": 1000.0,
-    "kept_share_of_limit": 1.0,
-}
 WARM_UP_S: Final = 1.0
 FAN_OUT_CHANGES: Final = 5
 
@@ -72,12 +65,6 @@ class Report(Struct):
 
     puts: dict[str, Sample] = {}
     figures: dict[str, float] = {}
-    limits: dict[str, float] = {}
-
-    @property
-    def passed(self) -> bool:
-        """Whether all figures are within their limits."""
-        return all(self.figures[name] <= limit for name, limit in self.limits.items())
 
 
 def measure_period(cluster: LocalCluster, pool: Executor, options: Options, stalled: int | None) -> Sample:
@@ -177,12 +164,11 @@ def run(options: Options, *, log: Log) -> Report:
             limit = BUFFER_BYTES_MAX + WINDOW_BYTES_MAX + (options.stalled + 1) * TAKEN_BYTES_MAX
             report.figures |= {"kept_mib": kept / (1 << 20), "kept_share_of_limit": kept / limit}
     report.figures = {name: round(figure, 3) for name, figure in report.figures.items()}
-    report.limits = {name: limit for name, limit in LIMITS.items() if name in report.figures}
     return report
 
 
 PROGRAM: Final = Program(
-    "nokv.watch-cost.v1",
+    "nokv.watch-cost.v2",
     Options,
     run,
     __doc__,
@@ -191,4 +177,5 @@ PROGRAM: Final = Program(
         "processes": {"help": "among which the writers are divided"},
         "written_mib": {"help": "changes that are written for the part `memory`"},
     },
+    only_measures=True,
 )

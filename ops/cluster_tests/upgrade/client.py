@@ -1,0 +1,73 @@
+"""The client process of a rolling upgrade. It runs with the package of either version, so it is started by its path
+and uses only the public interface of the last release.
+
+    client.py write URL JOURNAL   write until stdin ends, and append one JSON line for each operation to the journal
+    client.py check URL JOURNAL   read the keys of all operations in a journal, and print a line for each wrong one
+
+Every operation writes new keys, so that a later write cannot hide the loss of an earlier one. The operations are in
+turn a put and a transaction over several regions. The value of a key is the name of its operation.
+"""
+
+import hashlib
+import json
+import select
+import sys
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+import nokv
+
+TIMEOUT_S: Final = 60.0
+"""Longer than the restart of a node on a busy machine, so that no call has a reason to fail."""
+TRANSACTION_KEYS: Final = 3
+
+
+def write(db: "nokv.Client", journal: Path) -> None:
+    """Write and read back new keys until stdin ends, which also happens when the parent process dies."""
+    with journal.open("a", buffering=1) as lines:
+        for number in count():
+            if select.select([sys.stdin], [], [], 0)[0]:
+                return
+            name = f"{journal.stem} {number}"
+            keys = [_key(name, at) for at in range(TRANSACTION_KEYS if number % 2 else 1)]
+            error = _write_and_read(db, keys, name.encode())
+            print(json.dumps({"name": name, "keys": [key.hex() for key in keys], "error": error}), file=lines)
+
+
+def _key(name: str, at: int) -> bytes:
+    """A hash, so that the keys are spread over all regions."""
+    return hashlib.blake2b(f"{name} {at}".encode(), digest_size=12).digest()
+
+
+def _write_and_read(db: "nokv.Client", keys: list[bytes], value: bytes) -> str:
+    """Write the keys atomically, and read one of them. Returns the error; "" if there was none."""
+
+    def put_all(tx: "nokv.Txn") -> None:
+        for key in keys:
+            tx.put(key, value)
+
+    try:
+        if len(keys) == 1:
+            db.put(keys[0], value)
+        else:
+            db.run(put_all)
+        found = db.get(keys[-1])
+    except nokv.NokvError as error:
+        return f"{type(error).__name__}: {error}"
+    return "" if found == value else f"a read after the write returned {found!r}"
+
+
+def check(db: "nokv.Client", journal: Path) -> None:
+    """Print each operation without an error whose keys do not all have its value."""
+    stored = {key.hex(): value for key, value in db.scan()}
+    for operation in map(json.loads, journal.read_text().splitlines()):
+        found = [stored.get(key) for key in operation["keys"]]
+        if not operation["error"] and set(found) != {operation["name"].encode()}:
+            print(f"{operation['name']}: the keys {operation['keys']} have the values {found}")
+
+
+if __name__ == "__main__":
+    task, url, path = sys.argv[1:]
+    with nokv.Client(url, timeout=TIMEOUT_S) as client:
+        {"write": write, "check": check}[task](client, Path(path))

@@ -1,0 +1,216 @@
+"""Upgrades a cluster under load from the last release to this checkout, one node after the other.
+
+The release comes from the git history. Three nodes start with the release, and a client of each version writes all the
+time. The first node is upgraded and goes back to the release, and then all nodes are upgraded. After each restart a
+region is split, and both clients must make progress. At the end both versions of the client read all writes.
+
+The run passes if no call failed, no acknowledged write is lost, all replicas are equal, and no log contains a
+traceback. The run is skipped if the history does not have the release, as in a shallow clone or a source archive.
+"""
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+import nokv
+from nokv.testing.cluster import ClusterError, LocalCluster
+from nokv.testing.local_node import LocalNode
+from ops.cluster_tests.load import POLL_S, SHOWN, WAIT_S, unequal_regions
+from ops.cluster_tests.program import Log, Program, Skipped
+
+LAST_RELEASE: Final = "23f98acde70f967349f86cfa4264c5455f946386"
+"""The commit of version 0.2.0. Each release replaces this commit with its own."""
+ROOT: Final = Path(__file__).parents[3]
+CLIENT: Final = Path(__file__).with_name("client.py")
+
+
+class Options(Struct, frozen=True):
+    """Options of a run."""
+
+    release: str = LAST_RELEASE
+    operations: int = 200
+
+
+class Report(Struct):
+    """The result of a run."""
+
+    acknowledged: dict[str, int] = {}
+    """Number of acknowledged operations of each client."""
+    findings: list[str] = []
+
+    @property
+    def passed(self) -> bool:
+        """Whether nothing was wrong."""
+        return not self.findings
+
+
+class Version(Struct, frozen=True):
+    """A version of NoKV. `directory` contains its package."""
+
+    name: str
+    directory: Path
+
+    def python(self, *arguments: str | Path, stdin: int = subprocess.DEVNULL) -> "subprocess.Popen[str]":
+        """Start Python with the package of this version."""
+        environ = {**os.environ, "PYTHONPATH": str(self.directory)}
+        command = [sys.executable, "-P", *arguments]
+        return subprocess.Popen(command, env=environ, stdin=stdin, stdout=subprocess.PIPE, text=True)
+
+    def output_of(self, *arguments: str | Path) -> list[str]:
+        """Run Python with the package of this version. Returns the lines of its output."""
+        process = self.python(*arguments)
+        output, _ = process.communicate()
+        if process.returncode:
+            raise ClusterError(f"{process.args} of the {self.name} version ended with exit code {process.returncode}")
+        return output.splitlines()
+
+    def number(self) -> str:
+        """The version that the package reports."""
+        file, number = self.output_of("-c", "import nokv; print(nokv.__file__); print(nokv.__version__)")
+        assert Path(file).is_relative_to(self.directory), f"the {self.name} version is imported from {file}"
+        return number
+
+
+class Operation(Struct, frozen=True):
+    """A line in the journal of a client process."""
+
+    name: str
+    error: str
+
+
+class ClientProcess(Struct, frozen=True):
+    """A process that writes with the client of one version."""
+
+    version: Version
+    journal: Path
+    process: "subprocess.Popen[str]"
+
+    def operations(self) -> list[Operation]:
+        """The operations that have ended so far."""
+        *lines, _incomplete = self.journal.read_bytes().split(b"\n")
+        return [msgspec.json.decode(line, type=Operation) for line in lines]
+
+    def acknowledged(self) -> int:
+        """The number of operations without an error so far."""
+        return sum(not operation.error for operation in self.operations())
+
+
+def extract(commit: str, directory: Path) -> None:
+    """Write the package of a commit into a directory.
+
+    Raises:
+        Skipped: git is not installed, or the history does not have the commit.
+    """
+    try:
+        archive = subprocess.run(["git", "archive", commit, "nokv"], cwd=ROOT, capture_output=True, check=False)
+    except FileNotFoundError:
+        raise Skipped("git is not installed, so the last release is not available") from None
+    if archive.returncode:
+        reason = " ".join(archive.stderr.decode(errors="replace").split())
+        raise Skipped(f"the git history lacks commit {commit} ({reason}); use a complete clone")
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+
+
+@contextmanager
+def writing(version: Version, url: str, directory: Path) -> Iterator[ClientProcess]:
+    """Let a client of this version write. The client ends its current operation at the end of the block."""
+    journal = directory / f"{version.name}.jsonl"
+    journal.touch()
+    with version.python(CLIENT, "write", url, journal, stdin=subprocess.PIPE) as process:
+        yield ClientProcess(version, journal, process)
+    if process.returncode:
+        raise ClusterError(f"the {version.name} client ended with exit code {process.returncode}")
+
+
+def wait_for_progress(clients: Sequence[ClientProcess], operations: int) -> None:
+    """Wait until each client has completed this many more operations.
+
+    Raises:
+        ClusterError: a client has ended, or has completed no operation for WAIT_S.
+    """
+    for client, done in [(client, client.acknowledged()) for client in clients]:
+        wanted, deadline = done + operations, time.monotonic() + WAIT_S
+        while (now_done := client.acknowledged()) < wanted:
+            if now_done > done:
+                done, deadline = now_done, time.monotonic() + WAIT_S
+            if client.process.poll() is not None or time.monotonic() >= deadline:
+                raise ClusterError(f"the {client.version.name} client stopped after {client.operations()[-1:]}")
+            time.sleep(10 * POLL_S)
+
+
+def restart(cluster: LocalCluster, node: LocalNode, version: Version) -> None:
+    """Stop a node in order, start it with a version, and wait until the cluster is ready. Raises ClusterError."""
+    if exit_code := node.stop():
+        raise ClusterError(f"node {node.store_id} stopped with exit code {exit_code}")
+    node.environ["PYTHONPATH"] = str(version.directory)
+    node.start()
+    cluster.wait_ready()
+    reported = cluster.admin.status(node.address).node.version
+    if reported != (number := version.number()):
+        raise ClusterError(f"node {node.store_id} reports version {reported} instead of {number}")
+
+
+def upgrade(
+    cluster: LocalCluster, old: Version, new: Version, clients: Sequence[ClientProcess], operations: int, log: Log
+) -> None:
+    """Upgrade one node and take it back, and then upgrade all nodes."""
+    first = cluster.nodes[0]
+    steps = [(first, new), (first, old), *((node, new) for node in cluster.nodes)]
+    wait_for_progress(clients, operations)
+    with nokv.Client(cluster.url, timeout=WAIT_S) as db:
+        for number, (node, version) in enumerate(steps, start=1):
+            restart(cluster, node, version)
+            db.cluster.split(bytes([number * 256 // (len(steps) + 1)]) + b"split")
+            wait_for_progress(clients, operations)
+            counts = ", ".join(f"{client.version.name} client {client.acknowledged()}" for client in clients)
+            log(f"node {node.store_id} runs the {version.name} version; operations: {counts}")
+
+
+def check(cluster: LocalCluster, clients: Sequence[ClientProcess]) -> list[str]:
+    """Check the journals with the clients of both versions, and then the replicas and logs. Returns the findings."""
+    findings = []
+    for client in clients:
+        findings += [f"failed: {one.name}: {one.error}" for one in client.operations() if one.error]
+        for reader in (other.version for other in clients):
+            lost = reader.output_of(CLIENT, "check", cluster.url, client.journal)
+            findings += [f"lost for the {reader.name} client: {line}" for line in lost]
+    return [*findings, *(f"unequal: {text}" for text in unequal_regions(cluster)), *cluster.complaints()]
+
+
+def run(options: Options, *, log: Log) -> Report:
+    """Run on a new cluster. Raises ClusterError and Skipped."""
+    with TemporaryDirectory(prefix="nokv-upgrade-") as temporary:
+        directory = Path(temporary)
+        extract(options.release, directory)
+        old, new = Version("old", directory), Version("new", Path(nokv.__file__).parents[1])
+        log(f"from {options.release}, which reports {old.number()}, to {new.number()}")
+        cluster = LocalCluster(nodes=3, workers=1, regions=4)
+        for node in cluster.nodes:
+            node.environ["PYTHONPATH"] = str(old.directory)
+        with cluster:
+            with ExitStack() as load:
+                clients = [load.enter_context(writing(version, cluster.url, directory)) for version in (old, new)]
+                upgrade(cluster, old, new, clients, options.operations, log)
+            report = Report({client.version.name: client.acknowledged() for client in clients}, check(cluster, clients))
+            if not report.passed:
+                cluster.keep_data()
+                log("\n".join([*report.findings[:SHOWN], f"data and logs are kept in {cluster.data_root}"]))
+    return report
+
+
+PROGRAM: Final = Program(
+    "nokv.upgrade.v1",
+    Options,
+    run,
+    __doc__,
+    {"release": {"help": "commit of the old version"}, "operations": {"help": "of each client after each restart"}},
+)

@@ -9,7 +9,8 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 RELEASED = ROOT.parent / "shared" / "compat"
-"""Folder with programs that compare a checkout with the last release. These programs are not part of the repository."""
+"""Programs that compare a checkout with the last release. These programs are not part of the repository."""
+NEEDS_RELEASED = pytest.mark.skipif(not RELEASED.is_dir(), reason=f"there is no directory {RELEASED}")
 
 
 def check(*command: str | Path) -> None:
@@ -23,15 +24,16 @@ def test_the_sources_pass_lint_and_type_checks(command: str) -> None:
     check(sys.executable, "-m", *command.split())
 
 
-if RELEASED.is_dir():
+@NEEDS_RELEASED
+@pytest.mark.timeout(600)
+@pytest.mark.xdist_group("released")
+@pytest.mark.parametrize("program", ["program.sh", "open_data.sh"])
+def test_programs_and_data_of_the_last_release_work(program: str) -> None:
+    check(RELEASED / program, ROOT)
 
-    @pytest.mark.timeout(600)
-    @pytest.mark.xdist_group("released")
-    @pytest.mark.parametrize("program", ["program.sh", "open_data.sh"])
-    def test_programs_and_data_of_the_last_release_work(program: str) -> None:
-        check(RELEASED / program, ROOT)
 
-    @pytest.mark.timeout(600)
-    @pytest.mark.xdist_group("released")
-    def test_the_released_interface_is_still_complete() -> None:
-        check(sys.executable, RELEASED / "surface.py", ROOT, "--compare", RELEASED / "surface.json")
+@NEEDS_RELEASED
+@pytest.mark.timeout(600)
+@pytest.mark.xdist_group("released")
+def test_the_released_interface_is_still_complete() -> None:
+    check(sys.executable, RELEASED / "surface.py", ROOT, "--compare", RELEASED / "surface.json")

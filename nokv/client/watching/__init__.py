@@ -1,5 +1,45 @@
 """Watches: the changes of a key range as they happen (`client.watch`).
 
+A watch is a series of snapshot reads. Its *position* P is a timestamp up to which it has returned all changes. To
+advance, the client takes a new timestamp T from the oracle and reads the commits in (P, T] from the leaders of all
+regions of the range (reader.py). The position reaches T only after every region has answered. A leader's notification
+of a change only triggers the next read, so a lost notification delays a change, but cannot lose it.
+
+Why no change can arrive below the position
+-------------------------------------------
+After a region has answered a read at T, each change of the keys that were read is either in the answer or commits above
+T. These are the ways in which a change could commit at or below T, and the rule that excludes each of them:
+
+1. One-phase writes (puts, atomic operations, range deletes, the deciding request of a transaction). The leader chooses
+   their commit timestamps when it proposes them, above the highest timestamp at which it has accepted a read. Writes
+   that it proposed earlier may have lower timestamps, so the read waits until they are applied
+   (nokv.workers.replica.proposals).
+2. Open locks. The transaction of a lock may already have a commit timestamp at or below T. So the region refuses the
+   read, unless the lock's start_ts or min_commit_ts is above T (nokv.mvcc.reader). The client repeats the read when the
+   lock is committed or rolled back, or its min_commit_ts was raised above T.
+3. Locks that are written after the read. Their transaction chooses its commit timestamp after its last prewrite. This
+   timestamp comes either from the oracle, which has already issued T, or from the primary's region, which respects the
+   minimum that each prewrite has returned. By rule 1 the minimum of this region is above T.
+4. A new leader does not know the reads of earlier leaders. It proposes no write until the oracle has issued a new
+   timestamp to it, which is above T (nokv.workers.replica.timestamp_floor). It answers no read until it has applied the
+   entries of earlier terms. A deposed leader cannot answer, because a read needs a lease or a ReadIndex round.
+5. A split. The first leader of a new region inherits the highest read timestamp from the parent's leader on the same
+   store; any other leader follows rule 4. A request with the old epoch is refused, and the client asks the new regions.
+6. A merge. The source region is frozen and refuses reads before the target gets its keys. The target's leader then
+   waits for a new timestamp as in rule 4 (nokv.workers.region_changes.merges).
+
+The first position needs a *fence*. A timestamp alone does not bind a region: a write that began earlier can commit
+below the timestamp until the region is read there. So a watch begins with an empty read of all its regions at a new
+timestamp, to which the rules above apply. If `since` is older, the watch also returns the commits above `since`; the
+program must have read the state up to `since` itself (nokv.client.fences). The fence waits only for locks on primaries.
+A lock on another key may still commit below the first position, but this lock blocks every get and scan of its key, so
+each later read sees the change.
+
+A watch raises an error instead of skipping changes if garbage collection has passed its position, or if the cluster was
+founded again (nokv.client.timestamps).
+
+Modules
+-------
 window           the changes up to one timestamp, in commit order, with bounded memory
 spool            the temporary file in which a window sorts a large backlog
 expiries         when the values of a range expire

@@ -1,7 +1,7 @@
 """Reads the changes of a key range from the leaders of all its regions, and waits for the next ones.
 
-- All regions are read at the same timestamp of the oracle. Nothing commits at or below it afterwards. So the result is
-  complete, whichever replicas have led the regions since the last read, and however the regions were split or merged.
+- All regions are read at the same timestamp of the oracle. Nothing commits at or below this timestamp afterwards; the
+  docstring of `nokv.client.watching` has the proof.
 - Several regions are asked at the same time.
 - A request that waits for a change stays pending at the leader, even while other regions are read.
 """

@@ -1,6 +1,7 @@
 """Hooks: objects that are informed about the calls of a client, for metrics and traces.
 
-Hooks get names, times and errors, but never keys or values. A client without hooks has no overhead.
+Hooks get names, times and errors, but no keys or values. An error may name a key. A client without hooks has no
+overhead.
 
 The `trace` of a call also appears in the slow log of every node that it reached, in `NokvError.trace`, and in the
 logger `nokv.net` if its level was DEBUG when the client was created. If several calls share a request for a

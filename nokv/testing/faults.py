@@ -1,8 +1,10 @@
 """Faults of a running cluster: kill, pause and disconnect processes and nodes, and undo it.
 
-A power cut ends all processes at once, a crash ends one, a stall stops a process for some time, and a partition
-separates nodes. When a kill returns, all its target processes have ended. Context managers undo a pause or partition
-when the block ends, also after an exception.
+A kill ends processes with SIGKILL. Unlike a power failure, a kill does not lose writes that were not synced. A stall
+stops a process for some time, and a partition separates nodes.
+
+When a kill returns, all its target processes have ended. Context managers undo a pause or partition when the block
+ends, also after an exception.
 """
 
 import os
@@ -64,7 +66,7 @@ def kill_processes(processes: Sequence[psutil.Process]) -> None:
 
 
 def kill_everything(nodes: Iterable[LocalNode]) -> None:
-    """Kill every process of every node, as a power cut does: supervisors first, so that nothing starts again."""
+    """Kill every process of every node: supervisors first, so that nothing starts again."""
     nodes = [node for node in nodes if node.is_running()]
     children = [child for node in nodes for child in children_of(node)]
     kill_processes([psutil.Process(node.pid) for node in nodes] + children)

@@ -77,7 +77,7 @@ class Harness:
     # ---- faults -----------------------------------------------------------------------------------------------------
 
     def kill_node(self, node: int) -> None:
-        """Kill all processes of a node at once, as a power cut does. It stays down until `start_node` or `heal`."""
+        """Kill all processes of a node at once with SIGKILL. The node stays down until `start_node` or `heal`."""
         self._node(node).kill()
 
     def start_node(self, node: int) -> None:

@@ -1,6 +1,6 @@
 """One real node of a test cluster: start, stop, kill and pause its processes.
 
-`kill` ends all processes of the node at once, as a power cut does. No process of the node survives `kill` or `stop`. If
+`kill` ends all processes of the node at once with SIGKILL. No process of the node survives `kill` or `stop`. If
 the node was started from the main thread, it also ends with the process that started it. One log file contains all
 runs.
 """

@@ -1,4 +1,5 @@
-"""Worker is the core of a worker process. The core makes all decisions and performs no I/O.
+"""Worker is the core of a worker process. The core makes all decisions and opens no file or socket. It
+accesses the disk through the engine and the log, and through `claim`, which stamps the data directory at the start.
 
 The class connects the ReplicaHost, which runs the replicas, with the clients, the manifest of the node, and the
 background jobs: splits, merges, membership changes, moves between workers, garbage collection and reports.

@@ -693,7 +693,7 @@ class AsyncClient:
         """Begin a call that may take `timeout` seconds (None: the client's timeout).
 
         Raises:
-            UsageError: the client is closed, forked, or used by another event loop.
+            UsageError: the client is closed, or used by another event loop.
         """
         self._net.check()
         timeout_s = self._timeout_s if timeout is None else checked_seconds("timeout", timeout)

@@ -696,7 +696,7 @@ class Client:
         """Begin a call that may take `timeout` seconds (None: the client's timeout).
 
         Raises:
-            UsageError: the client is closed, forked, or used by the child of a fork.
+            UsageError: the client is closed, or used by the child of a fork.
         """
         self._net.check()
         timeout_s = self._timeout_s if timeout is None else checked_seconds("timeout", timeout)

@@ -65,7 +65,7 @@ FROM_PEERS: Final = frozenset(
 )
 """Raft messages that are accepted from other replicas.
 
-Proposals and reads are never forwarded, and snapshots arrive in chunks (receiver.py).
+Proposals are never forwarded. A follower forwards a read as READ_INDEX. Snapshots arrive in chunks (receiver.py).
 """
 
 TO_LEADERS: Final = frozenset(

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 ROOT: Final = Path(__file__).parents[2]
-PAGES: Final = tuple(sorted([ROOT / "README.md", ROOT / "CHANGELOG.md", *(ROOT / "docs").rglob("*.md")]))
+PAGES: Final = tuple(sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]))
 NAMES: Final = tuple(str(page.relative_to(ROOT)) for page in PAGES)
 
 REFERENCE: Final = runpy.run_path(str(ROOT / "ops/docs/reference.py"), run_name="reference")

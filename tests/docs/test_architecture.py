@@ -11,7 +11,7 @@ from nokv.proto.frame import Kind
 from tests.docs.pages import NAMES, REFERENCE, ROOT, prose, read
 from tests.test_layers import ALLOWED
 
-PAGES = [name for name in NAMES if name.startswith(("docs/architecture/", "docs/contributing/"))]
+PAGES = [name for name in NAMES if name.startswith(("docs/architecture/", "docs/contributing/", "CONTRIBUTING"))]
 TOOLS = {"node", "cli", "testing"}
 """Packages that may import each other."""
 

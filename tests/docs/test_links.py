@@ -17,7 +17,7 @@ def test_links_and_anchors_exist(name: str) -> None:
 
 
 def test_the_index_lists_every_page() -> None:
-    linked = {f"docs/{target}" for target in re.findall(r"\]\(([^)#]*\.md)\)", read("docs/README.md"))}
+    linked = {f"docs/{target}" for target in re.findall(r"\]\((\w[^)#]*\.md)\)", read("docs/README.md"))}
     assert linked == {name for name in NAMES if name.startswith("docs/")} - {"docs/README.md"}
 
 

@@ -66,7 +66,7 @@ class ConfigError(ValueError):
 
 
 class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
-    """Identity, processes and folders of this node."""
+    """Identity, processes and directories of this node."""
 
     store_id: int = 1
     """Id of this node in the cluster, above 0. The data directory stores it and refuses to start under another one."""
@@ -74,10 +74,10 @@ class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Number of worker processes. 0: one for each usable core; the affinity mask and the quotas of the cgroups are
     taken into account."""
     data_dir: str = "nokv-data"
-    """Folder for all durable data. It is created if it is missing, and locked while the node runs."""
+    """Directory for all durable data. It is created if it is missing, and locked while the node runs."""
     run_dir: str = ""
-    """Folder for sockets, pid file and effective configuration, with mode 0700. Its path must be short: a Unix socket
-    path has at most 107 bytes. "": a folder below $RUNTIME_DIRECTORY or the temporary folder."""
+    """Directory for sockets, pid file and effective configuration, with mode 0700. Its path must be short: a Unix
+    socket path has at most 107 bytes. "": a directory below $RUNTIME_DIRECTORY or the temporary directory."""
     topology: str = ""
     """Path of the cluster's topology file. "": none; the node joins a cluster (`node.join`) or founds one of its
     own."""
@@ -168,7 +168,7 @@ class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Bytes that the log of a region keeps for a follower that is behind or down. This is enough for the restart of a
     node, and bounds the log if a node is gone for good."""
     snapshot_piece_bytes: int = 128 * KIB
-    """Size of the pieces in which a snapshot is sent. Reading one takes 1 to 2 ms, in which the worker's other requests
+    """Size of the chunks in which a snapshot is sent. Reading one takes 1 to 2 ms, in which the worker's other requests
     wait."""
     snapshot_bytes_per_s: int = 16 * MIB
     """Rate at which a worker sends snapshots, all together, and at which it applies received ones. The default is a
@@ -363,7 +363,7 @@ class GcSection(Struct, frozen=True, forbid_unknown_fields=True):
 
     lifetime_ms: int = 600_000
     """Time for which old versions are kept. Snapshots and transactions that are older than this must be held by their
-    client, which the SDK does by itself."""
+    client, which the Python client does by itself."""
     interval_ms: int = 30_000
     """Time between two attempts to move the point below which old versions are removed. 0: old versions are kept."""
     turn_ms: int = 100
@@ -443,7 +443,7 @@ class CurveSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Encryption and authentication of clients and nodes."""
 
     dir: str = ""
-    """Folder with the node's keys and lists of allowed keys, made by `nokv-node keygen node`. "": no encryption."""
+    """Directory with the node's keys and lists of allowed keys, made by `nokv-node keygen node`. "": no encryption."""
 
 
 class ChaosSection(Struct, frozen=True, forbid_unknown_fields=True):

@@ -356,7 +356,7 @@ class NodeCollector(Collector):
 
     def _processes(self) -> Iterator[Metric]:
         labels = ["role", "worker"]
-        cpu = CounterMetricFamily("nokv_process_cpu_seconds", "Processor time used.", labels=labels)
+        cpu = CounterMetricFamily("nokv_process_cpu_seconds", "CPU time used.", labels=labels)
         rss = GaugeMetricFamily("nokv_process_resident_memory_bytes", "Resident memory.", labels=labels)
         up = GaugeMetricFamily("nokv_process_up", "1 while a process runs and reports.", labels=labels)
         restarts = CounterMetricFamily("nokv_process_restarts", "Restarts of a process.", labels=labels)

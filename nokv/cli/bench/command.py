@@ -136,7 +136,7 @@ def bench(
     keep: bool,
     as_json: bool,
 ) -> int:
-    """Measure a running cluster. Exit code 3 if a request failed or the figures are not valid.
+    """Measure a running cluster. Exit code 3 if a request failed or the results are not valid.
 
     The benchmark writes keys of its own among all others. It deletes them at the end, except with --keep or --no-fill,
     or if it is interrupted.

@@ -57,7 +57,7 @@ def backup(
     """Back up all keys at one timestamp into FOLDER while the cluster runs.
 
     An interrupted backup continues if the command is repeated soon. After gc.lifetime_ms (10 minutes) the cluster may
-    have removed what there was at that timestamp; then begin again in another folder.
+    have removed what there was at that timestamp; then begin again in another directory.
     """
     if verify_only:
         indexes = run_or_refuse(asyncio.to_thread(verify, Folder(folder)))

@@ -64,7 +64,7 @@ def stores(url: str, topology: str, gone: bool, timeout: float, as_json: bool) -
 @click.argument("store_id", type=click.IntRange(min=1), metavar="STORE")
 @reach_options
 @click.option("--cancel", is_flag=True, help="Let the node stay; possible until it is empty.")
-@click.option("--force", is_flag=True, help="Proceed even if regions keep fewer copies or a majority is in danger.")
+@click.option("--force", is_flag=True, help="Proceed even if regions keep fewer replicas or a majority is in danger.")
 @click.option("--wait", is_flag=True, help="Wait until the node has left.")
 @timeout_option(600.0)
 @json_option

@@ -38,7 +38,7 @@ OF_REGIONS = re.compile(r"(^|\.)(region|traffic|hot)\.")
 @click.option(
     "--run-dir",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Run directory of a node: read its figures there instead of asking it.",
+    help="Run directory of a node: read its metrics there instead of asking it.",
 )
 @click.option(
     "--data-dir",

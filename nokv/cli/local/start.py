@@ -41,8 +41,8 @@ FLAGS = {
 @click.option("--workers", metavar="N|auto", help="Worker processes; auto: one for each usable core.")
 @click.option("--pin", metavar="auto|none|LIST", help="CPUs of the workers, e.g. 0-3,6.")
 @click.option("--store-id", "--node-id", "store_id", metavar="ID", help="Id of this node in the cluster.")
-@click.option("--data-dir", "--workdir", "data_dir", metavar="DIR", help="Folder for all durable data.")
-@click.option("--run-dir", metavar="DIR", help="Folder for sockets; its path must be short.")
+@click.option("--data-dir", "--workdir", "data_dir", metavar="DIR", help="Directory for all durable data.")
+@click.option("--run-dir", metavar="DIR", help="Directory for sockets; its path must be short.")
 @click.option("--topology", metavar="FILE", help="The cluster's topology file.")
 @click.option(
     "--join",
@@ -54,7 +54,7 @@ FLAGS = {
 @click.option("--advertise", metavar="HOST:PORT", help="Address by which clients reach this node.")
 @click.option("--peer-advertise", metavar="HOST:PORT", help="Address by which other nodes reach this node.")
 @click.option("--insecure-bind", is_flag=True, help="Allow addresses outside loopback without encryption.")
-@click.option("--curve-dir", metavar="DIR", help="Folder with keys made by nokv-node keygen node.")
+@click.option("--curve-dir", metavar="DIR", help="Directory with keys made by nokv-node keygen node.")
 @click.option("--election-tick", metavar="TICKS", help="Ticks without a leader before an election.")
 @click.option("--heartbeat-tick", metavar="TICKS", help="Ticks between two heartbeats.")
 @click.option("--raft-tick-interval", metavar="TIME", help="Length of a tick, e.g. 100ms.")

@@ -4,6 +4,7 @@ import sys
 
 import click
 
+from nokv import __version__
 from nokv.cli.common.entry import EXIT_CODES, LazyGroup, run
 
 COMMANDS = {
@@ -80,7 +81,7 @@ COMMANDS = {
 
 
 @click.group(cls=LazyGroup, lazy=COMMANDS, epilog=EXIT_CODES, context_settings={"help_option_names": ["-h", "--help"]})
-@click.version_option(package_name="nokv", prog_name="nokv-node")
+@click.version_option(__version__, prog_name="nokv-node")
 def node() -> None:
     """Run and operate a NoKV node."""
 

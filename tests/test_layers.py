@@ -20,7 +20,7 @@ SOURCE = ROOT / "nokv"
 LEAVES = frozenset({"nokv"})
 """`from nokv import __version__` imports nothing else."""
 
-STATUS = frozenset({"status.status_file", "status.buckets", "status.process_status"})
+STATUS = frozenset({"status.status_file", "status.buckets", "status.process_status", "status.registry"})
 """Every process of a node reports its state with these modules. They import nothing else."""
 
 SERVER = frozenset(
@@ -199,6 +199,7 @@ PURE = [
     "status.history",
     "status.node_monitor",
     "status.process_status",
+    "status.registry",
     "router.auth",
     "router.dispatch",
     "router.frames",

@@ -3,15 +3,17 @@
 Counters and histograms start at zero with the process. `boot_ms` is CLOCK_BOOTTIME, which all processes of a machine
 share, so readers can compute the age of a status.
 
-- Only processes of the same node and version read these records, so the format may change between versions. The names
-  of the fields stay: `nokv-node stats` prints them, and scripts use them.
+- Commands of other versions read these records, so fields keep their positions. Fields also keep their names:
+  `nokv-node stats` prints them, and scripts use them.
+- A new metric needs no field here: see registry.py, which also describes the fields that have the name of a metric.
 - What is sent to other nodes is defined in proto.stats.
 """
 
 from enum import Enum
-from typing import Final, get_args
+from typing import Any, Final, get_args
 
 from msgspec import Struct, field
+from msgspec.structs import asdict
 
 from nokv.proto.errors import ErrorDetail, tag_of
 from nokv.proto.ids import StoreId, WorkerId
@@ -43,14 +45,13 @@ class SnapshotMetrics(Struct, array_like=True, frozen=True, gc=False):
     """Snapshots of regions by direction and outcome. A received snapshot has failed if the replica refused or dropped
     it."""
 
-    sent: int = 0
-    send_failed: int = 0
-    received: int = 0
-    receive_failed: int = 0
-    sent_bytes: int = 0
-    received_bytes: int = 0
-    sending: int = 0
-    """Snapshots that are being sent."""
+    snapshots_sent: int = field(default=0, name="sent")
+    snapshots_send_failed: int = field(default=0, name="send_failed")
+    snapshots_taken: int = field(default=0, name="received")
+    snapshots_receive_failed: int = field(default=0, name="receive_failed")
+    snapshot_bytes_sent: int = field(default=0, name="sent_bytes")
+    snapshot_bytes_received: int = field(default=0, name="received_bytes")
+    snapshots_sending: int = field(default=0, name="sending")
 
 
 class RaftMetrics(Struct, array_like=True, frozen=True):
@@ -63,20 +64,15 @@ class RaftMetrics(Struct, array_like=True, frozen=True):
     queue: Histogram = Histogram()
     """Time from the arrival of a write to its proposal."""
     commit: Histogram = Histogram()
-    """Time from a proposal until it is applied, on the leader."""
     apply: Histogram = Histogram()
-    """Duration of one uninterrupted pass that applies committed entries."""
     sync: Histogram = Histogram()
-    """Duration of an fdatasync of the log."""
     checkpoint: Histogram = Histogram()
-    """Duration of an LMDB commit with sync."""
     proposed: int = 0
     committed: int = 0
     dropped: int = 0
     abandoned: int = 0
     leader_changes: int = 0
     slow: int = 0
-    """Requests that took `log.slow_ms` or longer."""
     snapshots: SnapshotMetrics = SnapshotMetrics()
     splits: int = 0
     """Splits that this process has applied as the region's leader. Followers do not count them, so the cluster counts
@@ -90,8 +86,7 @@ class LogMetrics(Struct, array_like=True, frozen=True, gc=False):
 
     segments: int = 0
     live_bytes: int = 0
-    collected: int = 0
-    """Log files that were removed since the process started."""
+    segments_collected: int = field(default=0, name="collected")
     collected_bytes: int = 0
     groups: int = 0
     lagging: int = 0
@@ -199,7 +194,26 @@ class ProcessStatus(Struct, array_like=True, frozen=True):
     metrics: ProcessMetrics = field(name="figures")
     """`nokv-node stats` calls it "figures", and scripts use that name."""
     dials: DialMetrics = DialMetrics()
-    """Only workers and the manifest report these metrics."""
+    """Only workers and the manifest report `dials` and `meter`."""
+    meter: dict[str, int | Histogram] = {}
+    """The values of the registry for which the records in `metrics` have no field."""
+
+    def values(self) -> dict[str, Any]:
+        """The values of the registry by name, wherever they are stored."""
+        metrics = self.metrics
+        records: list[Struct] = []
+        if isinstance(metrics, WorkerMetrics):
+            records += (metrics, metrics.stats, metrics.log)
+        if isinstance(metrics, WorkerMetrics | ManifestMetrics):
+            records += (metrics.raft, metrics.raft.snapshots)
+        return {name: value for record in records for name, value in asdict(record).items()} | self.meter
+
+
+RECORD_FIELDS: Final = frozenset(
+    name
+    for kind in (WorkerMetrics, WorkerStats, LogMetrics, RaftMetrics, SnapshotMetrics)
+    for name in kind.__struct_fields__
+)
 
 
 def worker_name(index: int) -> str:

@@ -128,6 +128,6 @@ def publisher(
         if not serves():
             return
         own = meter.cpu_us_total, meter.rss_bytes, meter.loop_busy_us_total
-        writer.write(ProcessStatus(pid, boot_ms(), wall_ms(), *own, report(), meter.dials))
+        writer.write(ProcessStatus(pid, boot_ms(), wall_ms(), *own, report(), meter.dials, meter.other_values()))
 
     return publish

@@ -11,7 +11,17 @@ from collections.abc import Mapping, Set
 from pathlib import Path
 from typing import Final
 
-SERVER: Final = ("raft", "proto", "region", "storage", "mvcc", "workers", "router", "runtime.socket_events")
+SERVER: Final = (
+    "raft",
+    "proto",
+    "region",
+    "storage",
+    "mvcc",
+    "workers",
+    "router",
+    "runtime.socket_events",
+    "status.registry",
+)
 CLIENT: Final = (
     "client.call_context",
     "client.batching",

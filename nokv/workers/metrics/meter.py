@@ -1,4 +1,5 @@
-"""Counters of one process: requests, entries, transactions and the loop itself.
+"""Measures requests, transactions and the loop of one process. nokv/status/registry.py declares the metrics, and
+explains how to add a metric.
 
 Counting must be cheap, because it happens for each request: it only adds to integers and fixed buckets. Readers of the
 status file compute rates and percentiles.
@@ -30,6 +31,7 @@ from nokv.proto.kv import (
 from nokv.proto.stats import Histogram
 from nokv.status.buckets import Latency, bucket_of
 from nokv.status.process_status import OK_OUTCOME, DialMetrics, OpMetrics
+from nokv.status.registry import Registry
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import encode_key
 
@@ -79,49 +81,24 @@ class Traffic:
         self.conflicts = 0
 
 
-class Meter:
-    """Counters of one ReplicaHost. Times are microseconds of a monotonic clock."""
+class Meter(Registry):
+    """The metrics of one ReplicaHost, and the clock for durations. Times are microseconds of a monotonic clock."""
+
+    __slots__ = ("_slow_ones", "applied", "dials", "latencies", "now_us", "outcomes", "slow_us", "txns")
 
     def __init__(self) -> None:
+        super().__init__()
         self.now_us = 0
         self.applied = False
         """Whether this half of the pass has applied entries. Set by the host."""
 
         self.latencies: dict[int, Latency] = {}
         self.outcomes: dict[tuple[int, int], int] = {}
-        self.queue: Final = Latency()
-        self.commit: Final = Latency()
-        self.apply: Final = Latency()
-        self.sync: Final = Latency()
-        self.checkpoint: Final = Latency()
         self.txns: Final = TxnStatistics()
-        self.requests = self.reads = self.writes = self.refusals = self.expired = self.bad_input = self.throttled = 0
-        self.peer_frames = self.peer_frames_refused = self.peer_messages_sent = self.peer_messages_dropped = 0
-        self.passes = self.loop_busy_us_total = self.cpu_us_total = self.rss_bytes = 0
-        self.wal_sync_us_max = self.checkpoint_us_max = self.loop_lag_us_max = 0
-        self.segments_collected = self.collected_bytes = 0
-        self.snapshots_begun = self.snapshots_sent = self.snapshots_send_failed = 0
-        self.snapshots_taken = self.snapshots_dropped = self.snapshots_refused = 0
-        self.snapshot_chunks_sent = self.snapshot_bytes_sent = self.snapshot_bytes_received = 0
         self.dials = DialMetrics()
-        self.proposed = 0
-        self.committed = 0
-        self.dropped = 0
-        self.abandoned = 0
-        self.applied_entries = 0
-        self.applied_commands = 0
-        self.lease_reads = 0
-        self.index_reads = 0
-        self.leader_changes = 0
-        self.splits = 0
-        """Number of new regions that were split off from regions that this worker leads."""
-
-        self.merges = 0
-        """Number of regions that were merged into regions that this worker leads."""
 
         self.slow_us = NEVER_SLOW_US
         """Minimum duration of a slow request."""
-        self.slow = 0
         self._slow_ones: list[SlowRequest] = []
 
     def set_slow_ms(self, slow_ms: int) -> None:
@@ -190,7 +167,6 @@ class Meter:
 COMMITTED: Final = "committed"
 CONFLICT: Final = "conflict"
 ROLLED_BACK: Final = "rolled_back"
-UNKNOWN: Final = "unknown"
 
 _ROLLED_BACK: Final = frozenset({TxnAction.TTL_EXPIRE_ROLLBACK, TxnAction.LOCK_NOT_EXIST_ROLLBACK})
 

@@ -1,4 +1,7 @@
-"""The metrics of a process for its status file, in the same form for workers and manifests."""
+"""Builds the records of a worker or manifest process for its status file and its heartbeats.
+
+A field of a record gets the metric with the same name (nokv/status/registry.py). Only the other fields are listed here.
+"""
 
 from collections.abc import Iterable
 from heapq import nlargest
@@ -16,13 +19,12 @@ from nokv.status.process_status import (
     SnapshotMetrics,
     WorkerMetrics,
 )
-from nokv.storage.engine import Engine, EngineStatistics
+from nokv.storage.engine import Engine
 from nokv.storage.wal.log import Wal
 from nokv.workers.admission import Admission
 from nokv.workers.gc.lock_age import LockWatch
 from nokv.workers.hibernation.hibernation import Hibernation
 from nokv.workers.metrics.load_watch import LoadWatch
-from nokv.workers.metrics.meter import Meter
 from nokv.workers.replica.change_waits import ChangeWaits
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
@@ -39,60 +41,10 @@ class Totals(NamedTuple):
 def raft_metrics(host: ReplicaHost, totals: Totals) -> RaftMetrics:
     """Counters and durations since the process started. `totals` are over all replicas of the host."""
     meter = host.meter
-    return RaftMetrics(
-        ops=meter.ops(),
-        in_flight=len(host.pending),
-        gathered=totals.gathered,
-        queue=meter.queue.histogram(),
-        commit=meter.commit.histogram(),
-        apply=meter.apply.histogram(),
-        sync=meter.sync.histogram(),
-        checkpoint=meter.checkpoint.histogram(),
-        proposed=meter.proposed,
-        committed=meter.committed,
-        dropped=meter.dropped,
-        abandoned=meter.abandoned,
-        slow=meter.slow,
-        splits=meter.splits,
-        merges=meter.merges,
-        snapshots=snapshot_metrics(host),
-        leader_changes=meter.leader_changes,
-    )
-
-
-def snapshot_metrics(host: ReplicaHost) -> SnapshotMetrics:
-    """Snapshots sent and received."""
-    meter = host.meter
-    return SnapshotMetrics(
-        meter.snapshots_sent,
-        meter.snapshots_send_failed,
-        meter.snapshots_taken,
-        meter.snapshots_dropped + meter.snapshots_refused,
-        meter.snapshot_bytes_sent,
-        meter.snapshot_bytes_received,
-        sending=0 if host.snapshots is None else len(host.snapshots.sender),
-    )
-
-
-def log_metrics(wal: Wal, meter: Meter, awake: Iterable[Replica], *, retain_entries: int) -> LogMetrics:
-    """The state of the log, and how far followers lag. `awake` contains the replicas that do not hibernate. No
-    follower of a hibernating leader lags."""
-    sizes = wal.statistics()
-    lags = [
-        replica.log.last_index() - match
-        for replica in awake
-        if replica.leads
-        for match in replica.node.match_indexes().values()
-    ]
-    return LogMetrics(
-        segments=sizes.segments,
-        live_bytes=sizes.live_bytes,
-        collected=meter.segments_collected,
-        collected_bytes=meter.collected_bytes,
-        groups=sizes.groups,
-        lagging=sum(lag > retain_entries for lag in lags),
-        lag_entries_max=max(lags, default=0),
-    )
+    meter.in_flight = len(host.pending)
+    meter.snapshots_sending = 0 if host.snapshots is None else len(host.snapshots.sender)
+    meter.snapshots_receive_failed = meter.snapshots_dropped + meter.snapshots_refused
+    return meter.record(RaftMetrics, ops=meter.ops(), gathered=totals.gathered, snapshots=meter.record(SnapshotMetrics))
 
 
 def totals_of(replica: Replica) -> Totals:
@@ -184,8 +136,6 @@ class WorkerReporter:
         self._totals: Final = totals
         self._loads: Final = loads
         self._locks: Final = LockWatch(engine)
-        self._engine_statistics = EngineStatistics(0, 0, 0, 0, 0, 0, 0)
-        """The last known statistics of the engine, which cannot be read during a checkpoint."""
 
     def stats(self) -> WorkerStats:
         """The metrics for a heartbeat. The maxima begin a new interval."""
@@ -193,81 +143,71 @@ class WorkerReporter:
         meter.wal_sync_us_max = meter.checkpoint_us_max = meter.loop_lag_us_max = 0
         return stats
 
-    def _stats(self) -> WorkerStats:
-        host, meter, totals = self._host, self._host.meter, self._totals.totals()
-        if not host.checkpointing:
-            self._engine_statistics = self._engine.statistics()
-        engine = self._engine_statistics
-        return WorkerStats(
-            regions=len(self._host.replicas),
-            leaders=totals.leaders,
-            requests=meter.requests,
-            reads=meter.reads,
-            writes=meter.writes,
-            refusals=meter.refusals,
-            proposals=meter.proposed,
-            applied_entries=meter.applied_entries,
-            applied_commands=meter.applied_commands,
-            expired=meter.expired,
-            bad_input=meter.bad_input + meter.peer_frames_refused,
-            lease_reads=meter.lease_reads,
-            index_reads=meter.index_reads,
-            wal_syncs=sum(meter.sync.counts),
-            wal_sync_us_total=meter.sync.sum_us,
-            wal_sync_us_max=meter.wal_sync_us_max,
-            checkpoints=sum(meter.checkpoint.counts),
-            checkpoint_us_max=meter.checkpoint_us_max,
-            turns=meter.passes,
-            loop_busy_us_total=meter.loop_busy_us_total,
-            loop_lag_us_max=meter.loop_lag_us_max,
-            inbox_frames=meter.peer_frames + meter.requests,
-            waiting_proposals=len(self._host.pending),
-            peer_messages_sent=meter.peer_messages_sent,
-            peer_messages_dropped=meter.peer_messages_dropped,
-            map_bytes=engine.map_bytes,
-            map_used_bytes=engine.used_bytes,
-            wal_bytes=self._wal.statistics().log_bytes,
-            free_bytes=self._admission.free_bytes,
-            state="disk_full" if self._admission.disk_full else "up",
-            cpu_us_total=meter.cpu_us_total,
-            rss_bytes=meter.rss_bytes,
-            apply_backlog=totals.apply_backlog,
-            snapshots_sent=meter.snapshots_sent,
-            snapshots_taken=meter.snapshots_taken,
-            asleep=len(host.replicas) - len(host.awake),
-            throttled=meter.throttled,
-            wal_position=self._wal.durable_position,
-            slow_disk=self._host.leader_eviction.declines,
-            lossy_network=self._host.leader_eviction.lossy_network,
-            watches=len(self._change_waits),
-            watchers=len(self._admission.watchers),
-            watch_lag_ms=self._admission.watchers.lag_ms,
-        )
-
     def report(self) -> WorkerMetrics:
-        """All metrics of this worker, for its status file."""
-        stats = self._stats()
+        """The metrics for the status file."""
+        meter, stats = self._host.meter, self._stats()
         if not self._host.checkpointing:
             self._locks.update()
-        return WorkerMetrics(
-            self._worker_id,
-            stats,
-            raft_metrics(self._host, self._totals.totals()),
-            self._totals.traffic(),
-            txns=dict(self._host.meter.txns.outcomes),
-            txn=self._host.meter.txns.duration.histogram(),
-            locks=self._engine_statistics.locks,
+        return meter.record(
+            WorkerMetrics,
+            worker_id=self._worker_id,
+            stats=stats,
+            raft=raft_metrics(self._host, self._totals.totals()),
+            traffic=self._totals.traffic(),
+            txns=dict(meter.txns.outcomes),
+            txn=meter.txns.duration.histogram(),
             oldest_lock_ms=self._locks.oldest_ms,
-            readers=self._engine_statistics.readers,
-            log=log_metrics(
-                self._wal,
-                self._host.meter,
-                self._host.awake.values(),
-                retain_entries=self._config.raft.log_retain_entries,
-            ),
+            log=self._log_metrics(),
             hot=self._loads.hot(),
-            dials=self._host.meter.dials,
+            dials=meter.dials,
         )
+
+    def _sample(self) -> None:
+        """Update the gauges. The gauges of the engine keep their values during a checkpoint, when it cannot be read."""
+        meter, watchers = self._host.meter, self._admission.watchers
+        if not self._host.checkpointing:
+            engine = self._engine.statistics()
+            meter.map_bytes, meter.map_used_bytes = engine.map_bytes, engine.used_bytes
+            meter.locks, meter.readers = engine.locks, engine.readers
+        meter.wal_bytes = self._wal.statistics().log_bytes
+        meter.free_bytes = self._admission.free_bytes
+        meter.apply_backlog = self._totals.totals().apply_backlog
+        meter.watches, meter.watchers, meter.watch_lag_ms = len(self._change_waits), len(watchers), watchers.lag_ms
+
+    def _stats(self) -> WorkerStats:
+        self._sample()
+        host, meter = self._host, self._host.meter
+        return meter.record(
+            WorkerStats,
+            regions=len(host.replicas),
+            leaders=self._totals.totals().leaders,
+            asleep=len(host.replicas) - len(host.awake),
+            proposals=meter.proposed,
+            waiting_proposals=len(host.pending),
+            bad_input=meter.bad_input + meter.peer_frames_refused,
+            inbox_frames=meter.peer_frames + meter.requests,
+            turns=meter.passes,
+            wal_syncs=sum(meter.sync.counts),
+            wal_sync_us_total=meter.sync.sum_us,
+            wal_position=self._wal.durable_position,
+            checkpoints=sum(meter.checkpoint.counts),
+            state="disk_full" if self._admission.disk_full else "up",
+            slow_disk=host.leader_eviction.declines,
+            lossy_network=host.leader_eviction.lossy_network,
+        )
+
+    def _log_metrics(self) -> LogMetrics:
+        """The state of the log, and how far followers lag. No follower of a hibernating leader lags."""
+        meter, sizes = self._host.meter, self._wal.statistics()
+        lags = [
+            replica.log.last_index() - match
+            for replica in self._host.awake.values()
+            if replica.leads
+            for match in replica.node.match_indexes().values()
+        ]
+        meter.segments, meter.lag_entries_max = sizes.segments, max(lags, default=0)
+        meter.lagging = sum(lag > self._config.raft.log_retain_entries for lag in lags)
+        return meter.record(LogMetrics, live_bytes=sizes.live_bytes, groups=sizes.groups)
 
 
 LAG_MS: Final = 10_000

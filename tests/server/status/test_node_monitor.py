@@ -150,7 +150,7 @@ def test_with_too_many_regions_the_busiest_are_kept() -> None:
 def test_log_lagging_followers_and_connections_appear_in_the_metrics() -> None:
     monitor = NodeMonitor(1)
     stats = WorkerStats(state="up", peer_messages_sent=70, peer_messages_dropped=3)
-    log = LogMetrics(segments=5, collected=9, lagging=1, lag_entries_max=12_000)
+    log = LogMetrics(segments=5, segments_collected=9, lagging=1, lag_entries_max=12_000)
     dials = DialMetrics(9, 4, (StoreId(3),), 4_500)
     update(monitor, 5000, supervisor_status(5000), worker_status(0, 5000, stats=stats, log=log, dials=dials))
     families = text_string_to_metric_families(render(monitor, cluster_state(5000, heard={2: 4500, 3: 1000})).decode())
@@ -181,7 +181,7 @@ def test_a_node_reports_the_busiest_keys_of_its_workers() -> None:
 
 def test_snapshots_and_splits_appear_in_the_metrics() -> None:
     monitor = NodeMonitor(1)
-    raft = RaftMetrics(snapshots=SnapshotMetrics(2, 1, 4, 3, sending=5), splits=7, merges=2)
+    raft = RaftMetrics(snapshots=SnapshotMetrics(2, 1, 4, 3, snapshots_sending=5), splits=7, merges=2)
     status = worker_status(0, 1000)
     metrics = WorkerMetrics(WorkerId(0), WorkerStats(state="up"), raft)
     update(monitor, 1000, supervisor_status(1000), type(status)(status.pid, 1000, 0, 0, 0, 0, metrics))

@@ -17,7 +17,6 @@ from nokv.proto.raft import (
     decode_message,
 )
 from nokv.storage.snapshot import read_staged
-from nokv.workers.metrics.status_report import snapshot_metrics
 from tests.server.workers.cluster import Cluster, region
 from tests.server.workers.regions import ONE, SHORT_LOGS, data_on, has_caught_up, leave_behind, snapshots_installed
 
@@ -35,9 +34,9 @@ def test_a_replica_gets_a_snapshot_if_its_next_entries_are_no_longer_in_the_log(
         cluster.restart(away)
     else:
         cluster.heal()
-    cluster.until(lambda: snapshot_metrics(cluster.core(leader).host).sending == 1)
+    cluster.until(lambda: cluster.core(leader).metrics.report().raft.snapshots.snapshots_sending == 1)
     cluster.until(has_caught_up(cluster, leader, away), within_ms=30_000)
-    cluster.until(lambda: snapshot_metrics(cluster.core(leader).host).sending == 0, within_ms=500)
+    cluster.until(lambda: cluster.core(leader).metrics.report().raft.snapshots.snapshots_sending == 0, within_ms=500)
     assert snapshots_installed(cluster, away) == 1
     sent = cluster.core(leader).host.meter
     assert sent.snapshots_begun == 1 and sent.snapshot_chunks_sent > 10

@@ -1,0 +1,176 @@
+"""The registry of metrics: every counter, gauge and histogram of a worker or manifest process is declared here, once.
+
+A new metric takes one line in `Registry`::
+
+    late_ticks: int = counter("nokv_worker_late_ticks", "Ticks that were late.")
+
+Count it with `host.meter.late_ticks += 1`. The value then appears in the status file, in `nokv-node stats` and at
+/metrics, and `python ops/docs/reference.py` adds the metric to docs/reference/metrics.md. Nothing else is edited.
+
+- A counter never decreases. A gauge is assigned, where its value changes or in `WorkerReporter._sample`. A histogram
+  gets durations through `add(us)`.
+- A field with a plain default appears in the status file and in `nokv-node stats`, but not at /metrics.
+- Keyword arguments are labels. Several fields can share a Prometheus name; the first field has the description.
+- Prometheus gets base units: a field that ends in `_ms` or `_us` is converted to seconds. Counters get `_total`.
+- Prometheus gets the value of each worker, and with `manifest=True` also the value of the manifest process.
+- Scripts use the names of the fields. If a record of process_status.py, or WorkerStats in heartbeats, has a field of
+  the same name, the value is stored there. All other values are stored in `ProcessStatus.meter`.
+
+A metric that is not a value of one of these processes (router, supervisor, cluster) is one `yield` in metrics.py.
+"""
+
+# ruff: noqa: RUF009 (the calls in defaults return dataclass fields)
+
+from dataclasses import dataclass, field, fields
+from typing import Any, Final, NamedTuple, TypeVar
+
+from msgspec import Struct
+
+from nokv.proto.stats import Histogram
+from nokv.status.buckets import Latency
+from nokv.status.process_status import RECORD_FIELDS
+
+_Record = TypeVar("_Record", bound=Struct)
+
+
+class Export(NamedTuple):
+    """How a field of the registry appears at /metrics."""
+
+    kind: str
+    name: str
+    description: str
+    manifest: bool
+    labels: dict[str, str]
+
+
+def counter(name: str, description: str = "", *, manifest: bool = False, **labels: str) -> Any:
+    """Declare a count since the start of the process."""
+    return field(default=0, metadata={Export: Export("counter", name, description, manifest, labels)})
+
+
+def gauge(name: str, description: str = "", *, manifest: bool = False, **labels: str) -> Any:
+    """Declare a current value."""
+    return field(default=0, metadata={Export: Export("gauge", name, description, manifest, labels)})
+
+
+def histogram(name: str, description: str = "", *, manifest: bool = False, **labels: str) -> Any:
+    """Declare a distribution of durations."""
+    return field(default_factory=Latency, metadata={Export: Export("histogram", name, description, manifest, labels)})
+
+
+@dataclass(slots=True)
+class Registry:
+    """The metrics of one process. mypyc compiles this class, so counting is one addition to a native attribute."""
+
+    # Requests. A request that contains several calls is counted once for each call.
+    requests: int = 0
+    reads: int = 0
+    writes: int = 0
+    refusals: int = 0
+    expired: int = 0
+    bad_input: int = 0
+    lease_reads: int = 0
+    index_reads: int = 0
+    in_flight: int = gauge("nokv_requests_in_flight", "Accepted requests that wait for their answer.", manifest=True)
+    slow: int = counter("nokv_slow_requests", "Requests that took log.slow_ms or longer.", manifest=True)
+    throttled: int = counter("nokv_writes_throttled", "Writes refused by limits.key_writes_per_s_max.")
+    locks: int = gauge("nokv_locks", "Locks of transactions in this node's replicas.")
+    watches: int = gauge("nokv_watches_waiting", "Requests of clients that wait for a change of a key range.")
+    watchers: int = gauge("nokv_watch_clients", "Client connections that have read changes in the last 10 s.")
+    watch_lag_ms: int = gauge(
+        "nokv_watch_lag_seconds", "Highest age of a watch's position when it read changes, in the last 30 to 60 s."
+    )
+
+    # Raft and regions
+    proposed: int = counter(
+        "nokv_raft_proposals", "Proposed log entries by outcome.", manifest=True, outcome="proposed"
+    )
+    committed: int = counter("nokv_raft_proposals", manifest=True, outcome="committed")
+    dropped: int = counter("nokv_raft_proposals", manifest=True, outcome="dropped")
+    abandoned: int = counter("nokv_raft_proposals", manifest=True, outcome="abandoned")
+    applied_entries: int = 0
+    applied_commands: int = 0
+    queue: Latency = field(default_factory=Latency)
+    commit: Latency = histogram(
+        "nokv_raft_commit_duration_seconds",
+        "Time from the proposal of a log entry until it is applied, on the leader.",
+        manifest=True,
+    )
+    apply: Latency = histogram(
+        "nokv_raft_apply_duration_seconds", "Time that a worker applies log entries without a break.", manifest=True
+    )
+    apply_backlog: int = gauge("nokv_raft_apply_lag_entries", "Committed log entries that are not applied yet.")
+    lag_entries_max: int = gauge(
+        "nokv_raft_follower_lag_entries", "Log entries that the slowest follower of this node's leaders lacks."
+    )
+    lagging: int = gauge("nokv_raft_lagging_followers", "Followers for which this node keeps log entries.")
+    leader_changes: int = counter(
+        "nokv_raft_leader_changes", "Changes of leaders that a worker's replicas have seen.", manifest=True
+    )
+    splits: int = counter("nokv_region_splits", "Splits of regions that this node led.")
+    merges: int = counter("nokv_region_merges", "Merges of regions that this node led.")
+
+    # Snapshots
+    snapshots_sent: int = counter(
+        "nokv_raft_snapshots", "Snapshots of regions sent and received.", direction="sent", outcome="ok"
+    )
+    snapshots_send_failed: int = counter("nokv_raft_snapshots", direction="sent", outcome="failed")
+    snapshots_taken: int = counter("nokv_raft_snapshots", direction="received", outcome="ok")
+    snapshots_receive_failed: int = counter("nokv_raft_snapshots", direction="received", outcome="failed")
+    snapshots_sending: int = gauge("nokv_raft_snapshots_sending", "Snapshots that are being sent.")
+    snapshots_begun: int = 0
+    snapshots_dropped: int = 0
+    snapshots_refused: int = 0
+    snapshot_chunks_sent: int = 0
+    snapshot_bytes_sent: int = 0
+    snapshot_bytes_received: int = 0
+
+    # Messages between nodes
+    peer_frames: int = 0
+    peer_frames_refused: int = 0
+    peer_messages_sent: int = counter(
+        "nokv_peer_messages",
+        "Messages to other nodes: sent, or dropped because no connection could take them.",
+        outcome="sent",
+    )
+    peer_messages_dropped: int = counter("nokv_peer_messages", outcome="dropped")
+
+    # Log and database
+    sync: Latency = histogram(
+        "nokv_wal_sync_duration_seconds", "Duration of an fdatasync of a log; every write waits for one.", manifest=True
+    )
+    wal_bytes: int = gauge("nokv_wal_bytes", "Size of a worker's log.")
+    segments: int = gauge("nokv_wal_segments", "Files of a worker's log.")
+    segments_collected: int = counter("nokv_wal_segments_collected", "Removed files of a worker's log.")
+    collected_bytes: int = 0
+    checkpoint: Latency = histogram("nokv_lmdb_commit_duration_seconds", "Duration of a checkpoint of the database.")
+    map_bytes: int = gauge("nokv_lmdb_map_size_bytes", "Size of the LMDB map.")
+    map_used_bytes: int = gauge("nokv_lmdb_map_used_bytes", "Used bytes of the LMDB map.")
+    readers: int = gauge("nokv_lmdb_readers", "Open read transactions of LMDB.")
+    free_bytes: int = gauge("nokv_disk_free_bytes", "Free space of the file system.")
+
+    # The loop. Maxima cover the time since the last heartbeat to the manifest.
+    passes: int = 0
+    loop_busy_us_total: int = 0
+    loop_lag_us_max: int = 0
+    wal_sync_us_max: int = 0
+    checkpoint_us_max: int = 0
+    cpu_us_total: int = 0
+    rss_bytes: int = 0
+
+    def value(self, name: str) -> int | Histogram:
+        """The current value of a field."""
+        value: int | Latency = getattr(self, name)
+        return value.histogram() if isinstance(value, Latency) else value
+
+    def record(self, kind: type[_Record], **others: object) -> _Record:
+        """Build a record from `others`. Each remaining field gets the value of the metric with the same name."""
+        return kind(**others, **{name: self.value(name) for name in kind.__struct_fields__ if name not in others})
+
+    def other_values(self) -> dict[str, int | Histogram]:
+        """The values for which no record has a field."""
+        return {one.name: self.value(one.name) for one in fields(Registry) if one.name not in RECORD_FIELDS}
+
+
+EXPORTS: Final[dict[str, Export]] = {one.name: one.metadata[Export] for one in fields(Registry) if one.metadata}
+"""The metrics for Prometheus, by the name of their field."""

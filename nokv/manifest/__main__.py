@@ -14,7 +14,7 @@ from nokv.config import NodeConfig, client_addr, http_addr, peer_addr
 from nokv.control.state import ControlSeedError
 from nokv.control.tso import Oracle
 from nokv.manifest import bootstrap
-from nokv.manifest.bootstrap import Founding, NotAMemberError, finish_snapshot, open_replica
+from nokv.manifest.bootstrap import Founding, NotAMemberError, finish_snapshot, open_group_zero
 from nokv.manifest.core import ManifestCore
 from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.manifest.identity import IdentityError, LostDataError, OutdatedDataError, RetiredError
@@ -120,14 +120,14 @@ def run(config: NodeConfig) -> bool:
     oracle = Oracle(window_ms=config.manifest.tso_window_ms, count_max=config.manifest.tso_count_max)
     machine = ControlMachine(started.control, started.group_zero, oracle, incarnation)
     rng = Random(entropy.getrandbits(64))
-    replica = open_replica(
-        config, opened.engine, opened.wal, machine, incarnation, now_ms=boot_ms(), rng=rng, joins=started.joins
+    host = open_group_zero(
+        config, opened.engine, opened.wal, machine, incarnation, clock_ms=boot_ms, rng=rng, joins=started.joins
     )
     exchange = StatusExchange()
     core = ManifestCore(
         config=config,
         started=started,
-        replica=replica,
+        host=host,
         machine=machine,
         engine=opened.engine,
         wal=opened.wal,
@@ -139,7 +139,6 @@ def run(config: NodeConfig) -> bool:
         may_join=partial(lists_peer, config.curve.dir) if config.curve.dir else None,
         found=partial(read_found, config.node.run_dir),
     )
-    core.host.meter.set_slow_ms(config.log.slow_ms)
     context = open_context()
     link = open_link(config, MANIFEST_IDENTITY)
     open_pipe = partial(open_peer_sender, context, config, node_keys(config.curve.dir))

@@ -10,7 +10,7 @@ one only fails to connect. So the addresses of the file are tried first.
 - The replica of group 0 is durable before it takes part in anything.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from random import Random
 
 from msgspec import Struct
@@ -40,9 +40,9 @@ from nokv.storage.datadir import JoinRecord
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
-from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.startup import finish_restore, make_empty_replica, make_replica, start_replica
+from nokv.workers.replica.startup import finish_restore, make_empty_replica, make_replica
 from nokv.workers.replica.stored_state import stored_region
+from nokv.workers.replica_host import NoNeighbours, ReplicaHost
 
 
 class Founding(Struct, frozen=True):
@@ -293,18 +293,18 @@ def finish_snapshot(config: NodeConfig, engine: Engine, wal: Wal) -> None:
         finish_restore(engine, RaftLog(wal, GROUP_ZERO), config.storage.checkpoint_bytes)
 
 
-def open_replica(
+def open_group_zero(
     config: NodeConfig,
     engine: Engine,
     wal: Wal,
     machine: ControlMachine,
     incarnation: Incarnation,
     *,
-    now_ms: int,
+    clock_ms: Callable[[], int],
     rng: Random,
     joins: bool = False,
-) -> Replica:
-    """Open this store's replica of group 0. A new one becomes durable first.
+) -> ReplicaHost:
+    """Start this store's replica of group 0, and return its host. A new replica becomes durable first.
 
     `joins`: the store has joined, so a new replica is empty and waits for a snapshot.
     """
@@ -320,13 +320,6 @@ def open_replica(
         engine.checkpoint()
     else:
         machine.region = stored
-    return start_replica(
-        config=config,
-        engine=engine,
-        log=log,
-        machine=machine,
-        incarnation=incarnation,
-        fresh=stored is None,
-        now_ms=now_ms,
-        rng=rng,
-    )
+    host = ReplicaHost(config, engine, incarnation, clock_ms, NoNeighbours())
+    host.start(machine, log, incarnation, rng, clock_ms(), fresh=stored is None)
+    return host

@@ -51,9 +51,7 @@ from nokv.workers.metrics.status_report import raft_metrics, totals_of
 from nokv.workers.region_changes.conf_changes import propose_change
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import PendingRead
-from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
-from nokv.workers.snapshots.service import Snapshots
 from nokv.workers.worker import frame_refusal
 
 _client_decoders: Final[dict[int, "msgspec.msgpack.Decoder[object]"]] = {
@@ -97,7 +95,7 @@ class ManifestCore:
         *,
         config: NodeConfig,
         started: Started,
-        replica: Replica,
+        host: ReplicaHost,
         machine: ControlMachine,
         engine: Engine,
         wal: Wal,
@@ -112,6 +110,7 @@ class ManifestCore:
         """Create the core of an opened store.
 
         Args:
+            host: runs this store's replica of group 0 (`bootstrap.open_group_zero`).
             stopwatch_us: a clock for measuring round trips. The default is `clock_ms`.
             exchange: data that is shared with the status thread, if there is one.
             may_join: returns whether a node with this public key may become a store. None without CURVE.
@@ -131,10 +130,9 @@ class ManifestCore:
         state = machine.state
         self.machine: Final = machine
         self._oracle: Final = machine.oracle
+        replica = host.replicas[GROUP_ZERO]
         self._replica: Final = replica
-        self.host: Final = ReplicaHost(self, engine, clock_ms, config.raft)
-        self.host.snapshots = Snapshots(config, engine, self.host.replicas, incarnation, self.host.meter)
-        self.host.add(replica)
+        self.host: Final = host
 
         # The state of this node
         identity, catalog, workers = started.identity, started.catalog, started.identity.workers
@@ -188,8 +186,7 @@ class ManifestCore:
     @property
     def wants_checkpoint(self) -> bool:
         """Whether a received snapshot or a move between workers waits for a checkpoint."""
-        received = self.host.snapshots is not None and self.host.snapshots.wants_checkpoint
-        return received or self.moves.wants_checkpoint
+        return self.host.snapshots.wants_checkpoint or self.moves.wants_checkpoint
 
     # the manifest's checkpoints are small, and the catalog relies on most of them
     checkpoint_blocks_engine: Final = True
@@ -214,8 +211,7 @@ class ManifestCore:
         self.host.meter.set_slow_ms(config.log.slow_ms)
         self._safe_point.schedule.set_intervals(lifetime_ms=config.gc.lifetime_ms, interval_ms=config.gc.interval_ms)
         self._scheduler.settings = self._store_lifecycle.settings = config.schedule
-        if self.host.snapshots is not None:
-            self.host.snapshots.apply_settings(config.raft)
+        self.host.snapshots.apply_settings(config.raft)
 
     def stop(self, now_ms: int) -> None:
         """Drain the node, then end."""
@@ -259,13 +255,14 @@ class ManifestCore:
         except DECODE_ERRORS:
             self.host.meter.peer_frames_refused += 1
 
-    def after_tick(self, now_ms: int, wall_ms: int) -> None:
+    def tick(self, now_ms: int, wall_ms: int, ticks: int) -> None:
         """Do periodic work. Called every `raft.tick_ms`."""
+        self.host.tick(now_ms, ticks)
         self._oracle_driver.tick(wall_ms, now_ms)
         self._status.set_problems("oracle", self._oracle_driver.problems(self._config.manifest.tso_window_ms))
         self._propose_all(self._safe_point.tick(self.host.effects, now_ms))
         self.processes.tick(self.host.effects, now_ms)
-        self.moves.tick(self.host.effects, now_ms, writable=not self.host.checkpointing)
+        self.moves.tick(self.host.effects, now_ms, writable=not self.host.checkpoint.blocks_engine)
         self._status.set_children(self._exchange.children)
         self._status.set_problems("processes", self._exchange.problems)
         if self._has_status_thread and now_ms >= self._next_state_ms:
@@ -294,13 +291,15 @@ class ManifestCore:
             self._update_stores(changed=changed)
         self._propose_all(self._store_lifecycle.tick())
         step = self._store_lifecycle.member_step(now_ms)
-        if step is not None and propose_change(self._replica, (step,)):
+        if step is not None and propose_change(
+            self._replica.region, (step,), self._replica.node, self._replica.proposals
+        ):
             self.host.touch(self._replica)
         successor = self._store_lifecycle.successor(now_ms)
         if successor is not None:
             self._replica.transfer_leader(successor)
             self.host.touch(self._replica)
-        if membership.must_end(now_ms, writable=not self.host.checkpointing) and not self.processes.draining:
+        if membership.must_end(now_ms, writable=not self.host.checkpoint.blocks_engine) and not self.processes.draining:
             self.stop(now_ms)
 
     def _update_stores(self, *, changed: bool) -> None:
@@ -308,20 +307,23 @@ class ManifestCore:
         if changed:
             self.stores, self.stores_changed = self._store_membership.reachable(), True
 
-    def before_propose(self, now_ms: int) -> None:
-        """Propose deferred commands, and tell clients, workers and other stores about changes."""
+    def propose(self, now_ms: int) -> tuple[Effects, bool]:
+        """See Core. Also propose deferred commands, and tell workers and other stores about changes."""
         if self._ranges_changed and now_ms - self._heartbeat_ms >= HEARTBEAT_MS_MIN:
             self._send_heartbeat(now_ms)  # clients and other stores need to know about a new region at once
-        if self._reconcile_due and not self.host.checkpointing:
+        if self._reconcile_due and not self.host.checkpoint.blocks_engine:
             self._reconcile_due = False
             self.processes.reconcile(self.machine.state.directory, self.host.effects, now_ms)
         if self._oracle_driver.has_deferred_window and not self._replica.pipeline.full:
             self._oracle_driver.update(now_ms)
         elif self._deferred_commands and not self._replica.pipeline.full:
             self._propose_all(())
+        logged = self.host.propose(now_ms)
+        return self._take_effects(), logged
 
-    def after_apply(self, now_ms: int) -> bool:
-        """Tell followers about changes at once, and propose the next window of timestamps if a client waits for it."""
+    def apply(self, now_ms: int) -> tuple[Effects, bool]:
+        """See Core. Also tell followers about changes at once, and prepare a window of timestamps if a client waits."""
+        logged = self.host.apply(now_ms)
         directory, replica = self.machine.state.directory, self._replica
         if not self._changes.unchanged("publish", directory, directory.description_changes) and replica.leads:
             # send appends at once, not only in the next tick
@@ -330,14 +332,17 @@ class ManifestCore:
         if self._oracle.has_waiting_request and self._replica.reads and not self._replica.pipeline.full:
             self._oracle_driver.has_deferred_window = True  # proposed in the next pass, which begins at once
             self.host.touch(self._replica)
-        return False
+        return self._take_effects(), logged
 
-    def before_send(self, effects: Effects) -> None:
-        """Add the replies to region leaders."""
-        self._grants.send(effects)
+    def _take_effects(self) -> Effects:
+        """Return the messages so far, with the replies to region leaders."""
+        if self.host.effects.replies:
+            self._grants.send(self.host.effects)
+        return self.host.take_effects()
 
-    def after_checkpoint(self, *, committed: bool, complete: bool) -> None:
-        """Process the worker heartbeats that waited until the catalog could be written again."""
+    def end_checkpoint(self, *, committed: bool) -> None:
+        """End a checkpoint, and process the worker heartbeats that waited until the catalog could be written again."""
+        self.host.end_checkpoint(committed=committed)
         if committed:
             self.moves.checkpointed(self.host.effects, self._clock_ms())
         deferred, self._deferred_heartbeats = self._deferred_heartbeats, []
@@ -627,7 +632,7 @@ class ManifestCore:
     def _worker_frame(self, frame: Frame, now_ms: int) -> None:
         if frame.kind == Kind.WORKER_HEARTBEAT:
             heartbeat = _worker_heartbeat.decode(frame.body)
-            if self.host.checkpointing:
+            if self.host.checkpoint.blocks_engine:
                 self._deferred_heartbeats.append(heartbeat)
             self._worker_heartbeat(heartbeat, now_ms)
             directory = self.machine.state.directory
@@ -641,7 +646,7 @@ class ManifestCore:
                 self.processes.register(register, self.host.effects)
         elif frame.kind == Kind.MOVE:
             report = moves.decode_progress(frame.body)
-            self.moves.report(report, self.host.effects, now_ms, writable=not self.host.checkpointing)
+            self.moves.report(report, self.host.effects, now_ms, writable=not self.host.checkpoint.blocks_engine)
         elif frame.kind in (Kind.PEER_TSO, Kind.PEER_IDS):
             self._grants.request(frame, self.host.effects, now_ms)
         elif frame.kind == Kind.PEER_TXN_STATUS:
@@ -652,7 +657,7 @@ class ManifestCore:
             self.processes.drained(_drained.decode(frame.body).worker_id)
 
     def _worker_heartbeat(self, heartbeat: control.WorkerHeartbeat, now_ms: int) -> None:
-        writable = not self.host.checkpointing
+        writable = not self.host.checkpoint.blocks_engine
         if self.processes.heartbeat(heartbeat, self.host.effects, now_ms, writable=writable):
             self._ranges_changed = True
 

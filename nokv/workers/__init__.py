@@ -7,12 +7,17 @@ leave the worker directly, without the router.
 The main classes, from the outside to the inside:
 
     Loop (loop.py)                      event loop: sockets, timers, log syncs, checkpoints
-      Worker (worker.py)                everything except running replicas; the manifest has its own core
-        ReplicaHost (replica_host.py)   all replicas of the process, and the order of a pass
-          Replica (replica/replica.py)  one member of a region's Raft group
+      Worker (worker.py)                clients, the manifest, garbage collection, reports; the manifest has its own core
+        RegionHost (region_host.py)     what data regions need: hibernation and region changes; it extends
+        ReplicaHost (replica_host.py)   what every Raft group needs: ticks, syncs, snapshots, checkpoints
+          Replica (replica/replica.py)  one member of a Raft group
 
-Only the loop and the modules that open files and sockets perform I/O. All other classes take the time, messages, an
-engine and a log, and return Effects (effects.py). The simulator runs the same objects.
+The loop owns the sockets, clocks and threads. All other classes take the time, messages, an engine and a log, and
+return Effects (effects.py). The simulator runs the same objects. Three files have the rules that all parts share:
+
+    replica/states.py                   the states of a replica, and what ends each one
+    checkpoint.py                       the phases of a checkpoint, and what may run in each one
+    region_changes/coordinator.py       which changes of a region exclude each other
 
 The loop handles all messages that have arrived in one pass:
 
@@ -51,5 +56,4 @@ All modules of this package follow these rules:
 - Each request gets exactly one answer: a result, a typed refusal, or OutcomeUnknown if the leadership is lost or the
   deadline passes.
 - A replica answers a client from an applied entry only if the replica itself proposed the entry after its last start.
-- During a checkpoint the engine is not used: reads and applying wait, while Raft and the log continue.
 """

@@ -92,19 +92,17 @@ class Admission:
         replicas: Mapping[RegionId, Replica],
         meter: Meter,
         wait_queues: WaitQueues,
-        successor: Callable[[RegionId], tuple[Region, ...]] = lambda _region_id: (),
+        not_here: Callable[[RegionId], errors.ErrorDetail],
     ) -> None:
-        """`successor` returns the regions that now have the keys of a region that was merged here."""
+        """`not_here` returns the refusal for a region without a replica in this worker."""
         self._config: Final = config
         self._limits: Final = limits
         self._store_id: Final = store_id
         self._replicas: Final = replicas
         self.meter: Final = meter
         self._wait_queues: Final = wait_queues
-        self._successor: Final = successor
+        self._not_here: Final = not_here
 
-        self.pausing: Callable[[RegionId], errors.ErrorDetail | None] = lambda _region_id: None
-        """Returns the refusal for a region that moves to another worker, or None if the region does not move."""
         writes_per_s_max = config.limits.key_writes_per_s_max
         self._throttle: Final = KeyThrottle(writes_per_s_max) if writes_per_s_max else None
         self.free_bytes = -1  # the disk was not checked yet
@@ -168,9 +166,6 @@ class Admission:
         return replica
 
     # ---- checks ------------------------------------------------------------------------------------------------------
-
-    def _not_here(self, region_id: RegionId) -> errors.ErrorDetail:
-        return self.pausing(region_id) or errors.EpochNotMatch(region_id, self._successor(region_id))
 
     def _split_off(self, replica: Replica) -> list[Region]:
         """The regions with a replica in this worker that now have keys of this replica's region."""

@@ -9,7 +9,7 @@ from those that must wait for a log sync.
 from typing import Final
 
 from nokv.proto.group_heartbeats import GroupMessage
-from nokv.proto.ids import RegionId, StoreId
+from nokv.proto.ids import StoreId
 from nokv.proto.link import TO_MANIFEST
 from nokv.proto.region import Region
 from nokv.workers.metrics.meter import Ended, outcome_of
@@ -19,21 +19,9 @@ Pending = dict[tuple[bytes, int], tuple[int, int, int, int]]
 
 
 class Effects:
-    """The output of one pass. The loop sends the output of a pass and discards it."""
+    """The outgoing messages of half a pass. The loop sends them and discards the object."""
 
-    __slots__ = (
-        "answered",
-        "awaiting_merge",
-        "changed_regions",
-        "group_messages",
-        "local",
-        "membership_changes",
-        "merged_regions",
-        "new_regions",
-        "peers",
-        "pending",
-        "replies",
-    )
+    __slots__ = ("answered", "group_messages", "local", "peers", "pending", "replies")
 
     def __init__(self, pending: "Pending", *, group_heartbeats: bool = False) -> None:
         """`group_heartbeats`: collect the heartbeats of all groups, to be sent in one frame (store_heartbeats.py)."""
@@ -47,34 +35,13 @@ class Effects:
         """Other store -> contents of the next group heartbeats. None: each heartbeat is sent as a separate frame."""
         self.local: list[tuple[bytes, bytes]] = []
         """(link address, frames) for other processes of this node."""
-        self.new_regions: list[tuple[RegionId, tuple[Region, ...]]] = []
-        """(region that was split, new regions). The engine contains the new replicas, which are not running yet."""
-        self.merged_regions: list[tuple[RegionId, RegionId]] = []
-        """(region, region that was merged into it). The replica of the merged region must be removed."""
-        self.changed_regions: list[RegionId] = []
-        """Regions whose range or state changed."""
-        self.membership_changes: list[Region] = []
-        """Descriptions of regions before their members changed."""
-        self.awaiting_merge: list[RegionId] = []
-        """Regions whose next entry is a merge that must wait until another region here has applied enough."""
         self.answered: list[Ended] = []
-        """Admitted requests that this pass answers, for the meter."""
+        """The admitted requests that `replies` answers."""
 
     @property
     def empty(self) -> bool:
         """Whether these effects contain nothing. If so, `ReplicaHost` reuses this object in the next pass."""
-        return not (
-            self.peers
-            or self.replies
-            or self.local
-            or self.group_messages
-            or self.changed_regions
-            or self.new_regions
-            or self.merged_regions
-            or self.membership_changes
-            or self.awaiting_merge
-            or self.answered
-        )
+        return not (self.peers or self.replies or self.local or self.group_messages or self.answered)
 
     def reply(self, address: bytes, request_id: int, frame: bytes) -> None:
         """Send the only reply to an admitted request. An empty address means that the client already has a reply."""

@@ -27,11 +27,12 @@ from nokv.status.process_status import OUTCOMES
 from nokv.storage.engine import Engine, OutOfSpaceError
 from nokv.storage.wal.collector import Collector
 from nokv.storage.wal.log import Wal
+from nokv.workers.checkpoint import TRANSACTION_BYTES_MAX, Phase
 from nokv.workers.effects import NO_EFFECTS, Effects
 from nokv.workers.environment import Environment, Link, RealEnvironment
 from nokv.workers.metrics.meter import SlowRequest
 from nokv.workers.metrics.status_report import LagTracker
-from nokv.workers.replica_host import DIRTY_BYTES_MAX, ReplicaHost
+from nokv.workers.replica_host import ReplicaHost
 from nokv.workers.transport.connections import Transport
 
 log = logging.getLogger("nokv.loop")
@@ -122,6 +123,20 @@ class Core(Protocol):
     def receive(self, address: bytes, message: bytes, now_ms: int) -> None: ...
     def set_disk(self, *, free_bytes: int, full: bool) -> None: ...
     def stop(self, now_ms: int) -> None: ...
+    def tick(self, now_ms: int, wall_ms: int, ticks: int) -> None: ...
+    def end_checkpoint(self, *, committed: bool) -> None: ...
+
+    def propose(self, now_ms: int) -> tuple[Effects, bool]:
+        """Run the first half of a pass. Returns the messages to send, and whether the log has new records.
+
+        The loop flushes the records and sends the messages before the second half, because applying entries would
+        delay other stores and clients.
+        """
+        ...
+
+    def apply(self, now_ms: int) -> tuple[Effects, bool]:
+        """Run the second half of a pass. Returns the same values as `propose`."""
+        ...
 
 
 def log_slow_request(slow: SlowRequest) -> None:
@@ -190,13 +205,8 @@ class Loop:
         self._tick_timer: Final = TickTimer(config.raft.tick_ms)
         self._next_disk_check_ms = 0
         self._disk_full = False
-        self._checkpoint_runs = False
-        """Whether a checkpoint is not durable yet. During the sync of a checkpoint, the engine may already be in use
-        again."""
         self._checkpoint_began_ns = 0
         self._next_checkpoint_ms = environment.boot_ms() + config.storage.checkpoint_ms
-        self._checkpoint_retry_ms = 0
-        """Earliest time of the next checkpoint, after a checkpoint failed because the disk was full."""
         self._next_collect_ms = 0
         """Time of the next step of log collection, see COLLECT_PAUSE_FACTOR."""
         self._unreachable: set[StoreId] = set()
@@ -280,13 +290,13 @@ class Loop:
             self._tick(now_ms)
         elif self._tick_timer.ticks > 1 and core.idle_ticks == 1:
             self._tick_timer.shorten(now_ms)
-        for half in (core.host.propose, core.host.apply):
+        for half in (core.propose, core.apply):
             effects, logged = half(now_ms)
             meter.half_done(effects.answered, self._stopwatch_ns() // 1000)
             if logged or core.host.log_full:
                 self._flush()
             self._send(effects)
-        if not self._checkpoint_runs:
+        if not core.host.checkpoint.is_running:
             self._maybe_checkpoint(now_ms)
         meter.loop_busy_us_total += (self._stopwatch_ns() - began_ns) // 1000
 
@@ -305,7 +315,7 @@ class Loop:
             if lag_ms > self._config.raft.tick_ms * self._config.raft.heartbeat_ticks // 2:
                 log.warning("a tick was %d ms late, which delays heartbeats", lag_ms)
         was_lossy = core.host.leader_eviction.lossy_network
-        core.host.tick(now_ms, self._environment.wall_ms(), timer.ticks)
+        core.tick(now_ms, self._environment.wall_ms(), timer.ticks)
         if core.host.leader_eviction.lossy_network and not was_lossy:
             log.warning("connections to most other nodes stall, as with packet loss: leaderships go to other nodes")
         # Read the clock again: if the process was suspended since `now_ms`, the missed ticks do not count.
@@ -374,13 +384,15 @@ class Loop:
         core, storage = self._core, self._config.storage
         dirty_bytes = core.engine.dirty_bytes()
         small = core.host.receives_data or self._disk_full
-        limit_bytes = min(storage.checkpoint_bytes, DIRTY_BYTES_MAX) // (SMALL_CHECKPOINT_DIVISOR if small else 1)
-        due = dirty_bytes >= limit_bytes or core.wants_checkpoint
-        if now_ms < self._checkpoint_retry_ms:
+        limit_bytes = min(storage.checkpoint_bytes, TRANSACTION_BYTES_MAX) // (SMALL_CHECKPOINT_DIVISOR if small else 1)
+        is_wanted = dirty_bytes >= limit_bytes or core.wants_checkpoint
+        if now_ms >= self._next_checkpoint_ms:
+            is_due = is_wanted or dirty_bytes > 0
+        else:
+            is_due = is_wanted and core.host.checkpoint.phase is not Phase.POSTPONED
+        if not is_due:
             return
-        if not due and not (dirty_bytes and now_ms >= self._next_checkpoint_ms):
-            return
-        self._checkpoint_runs, self._checkpoint_began_ns = True, self._stopwatch_ns()
+        self._checkpoint_began_ns = self._stopwatch_ns()
         on_written = None if core.checkpoint_blocks_engine else self._checkpoint_written.set
         core.host.begin_checkpoint()
         site("checkpoint.begin")
@@ -389,21 +401,20 @@ class Loop:
     def _end_checkpoint(self, now_ms: int) -> None:
         self._checkpoint_ended.clear()
         self._checkpoint_written.clear()  # both events can arrive in the same pass
-        self._checkpoint_runs = False
         core = self._core
         try:
             core.engine.finish_checkpoint()
         except OutOfSpaceError as error:
             log.error("the checkpoint is postponed: %s", error)
-            self._next_checkpoint_ms = self._checkpoint_retry_ms = now_ms + CHECKPOINT_RETRY_MS
+            self._next_checkpoint_ms = now_ms + CHECKPOINT_RETRY_MS
             self._set_disk(free_bytes=self._free_bytes(), full=True)
-            core.host.end_checkpoint(committed=False)
+            core.end_checkpoint(committed=False)
             return
         took_us = (self._stopwatch_ns() - self._checkpoint_began_ns) // 1000
         core.host.meter.note_checkpoint(took_us)
         self._next_checkpoint_ms = now_ms + self._config.storage.checkpoint_ms
         site("checkpoint.end")
-        core.host.end_checkpoint(committed=True)
+        core.end_checkpoint(committed=True)
         self._collect()
 
     def _collect(self) -> None:
@@ -452,9 +463,9 @@ class Loop:
         core = self._core
         self._syncer.stop()
         try:
-            if self._checkpoint_runs:
+            if core.host.checkpoint.is_running:
                 core.engine.finish_checkpoint()
-                core.host.end_checkpoint(committed=True)
+                core.end_checkpoint(committed=True)
             core.wal.flush()
             core.wal.sync()
             self._collector.drop_collected()

@@ -1,8 +1,8 @@
-"""Worker is the core of a worker process. The core makes all decisions and opens no file or socket. It
-accesses the disk through the engine and the log, and through `claim`, which stamps the data directory at the start.
+"""Worker is the core of a worker process: it connects the RegionHost, which runs the replicas, with the clients, the
+manifest of the node, garbage collection and reports.
 
-The class connects the ReplicaHost, which runs the replicas, with the clients, the manifest of the node, and the
-background jobs: splits, merges, membership changes, moves between workers, garbage collection and reports.
+The core makes all decisions and opens no file or socket. It waits for the disk only at its start, when it stamps the
+data directory and prepares its replicas (`_assign`).
 
 - A worker serves no region before the manifest has assigned its regions.
 - A worker reports a new replica as durable only after a checkpoint contains the replica.
@@ -30,38 +30,30 @@ from nokv.proto.control import (
 )
 from nokv.proto.errors import MalformedFrame, ProtocolMismatch, encode_error
 from nokv.proto.frame import VERSION, Frame, FrameError, Kind, encode, encode_body, split
-from nokv.proto.ids import ClusterId, Incarnation, LogIndex, StoreId, Term, WorkerId
+from nokv.proto.ids import ClusterId, Incarnation, StoreId, WorkerId
 from nokv.proto.kv import READ_KINDS, REQUEST_DECODERS
 from nokv.proto.link import FROM_CLIENT, FROM_MANIFEST, FROM_STORE, FROM_WORKER, TO_MANIFEST
-from nokv.proto.region import Region
 from nokv.proto.stores import StoreStart
 from nokv.runtime.fault_sites import site
-from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, Engine
+from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.admission import Admission
 from nokv.workers.effects import Effects
 from nokv.workers.gc.collector import GarbageCollector
-from nokv.workers.hibernation.hibernation import Hibernation
 from nokv.workers.metrics.load_watch import LoadWatch
 from nokv.workers.metrics.region_reports import RegionReports, status_of
 from nokv.workers.metrics.status_report import ReplicaTotals, WorkerReporter
-from nokv.workers.region_changes.membership import MembershipChanges
-from nokv.workers.region_changes.merges import Merges
-from nokv.workers.region_changes.moves.move_record import recover_moves
-from nokv.workers.region_changes.moves.moves import WorkerMoves
-from nokv.workers.region_changes.replica_removal import ReplicaRemovals
 from nokv.workers.region_changes.scheduler_steps import request_in, send_outcomes
-from nokv.workers.region_changes.splits import Splits
+from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.change_waits import ChangeWaits
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.startup import begin_log, make_replica, restore_all, start_replica
+from nokv.workers.replica.startup import make_empty_replica, prepare_assigned
 from nokv.workers.replica.state_machine import RegionStateMachine
-from nokv.workers.replica.stored_state import stored_region, stored_regions, write_applied, write_region
+from nokv.workers.replica.states import Activity
+from nokv.workers.replica.stored_state import stored_region, stored_regions
 from nokv.workers.replica.wait_queues import WaitQueues
-from nokv.workers.replica_host import ReplicaHost
 from nokv.workers.snapshots.replica_hash import answer_replica_hash
-from nokv.workers.snapshots.service import Snapshots
 
 NOT_SAMPLED: Final = frozenset({Kind.SPLIT_REGION, Kind.MERGE_REGION, Kind.REPLICA_HASH})
 """Requests that do not count as load of a region."""
@@ -93,81 +85,43 @@ class Worker:
         """`claim` binds the data directory to its cluster and store. `claim` raises an error if the directory belongs
         to another cluster or store (DataDir.claim)."""
         self._config: Final = config
-        self._limits: Final = limits
         self._worker_id: Final = worker_id
         self._incarnation: Final = incarnation
         self._pid: Final = pid
+        self._claim: Final = claim
+        self.store_id: Final = StoreId(config.node.store_id)
         self.engine: Final = engine
         self.wal: Final = wal
         self._log_opened: Final = wal.durable_position
-        self._rng: Final = rng
-        self._claim: Final = claim
-        self.store_id: Final = StoreId(config.node.store_id)
-        self.host: Final = ReplicaHost(self, engine, clock_ms, config.raft)
-        self.snapshots: Final = Snapshots(config, engine, self.host.replicas, incarnation, self.host.meter)
-        self.host.snapshots = self.snapshots
-        self.splits: Final = Splits(config, self.host.replicas)
-        self.host.splits = self.splits
-        self.hibernation: Final = Hibernation(config, worker_id, incarnation, self.host.replicas)
-        self.hibernation.on_peer_started = self._peer_started
-        self.host.hibernation = self.hibernation
-        self.merges: Final = Merges(config, worker_id, engine, self.host)
-        self._reports: Final = RegionReports(self.host)
-        self.snapshots.receiver.end_replica = self.merges.end_replica
-        self.wait_queues: Final = WaitQueues(engine, self.host.replicas)
+
+        host = RegionHost(config, limits, worker_id, incarnation, engine, wal, clock_ms, rng)
+        self.host: Final = host
+        self._changes: Final = host.changes
+        self.wait_queues: Final = WaitQueues(engine, host.replicas)
+        self.change_waits: Final = ChangeWaits(engine, host.replicas, incarnation)
         self.admission: Final = Admission(
-            config,
-            limits,
-            self.store_id,
-            self.host.replicas,
-            self.host.meter,
-            self.wait_queues,
-            self.merges.merged_into,
+            config, limits, self.store_id, host.replicas, host.meter, self.wait_queues, host.changes.refusal_for_missing
         )
-        self.moves: Final = WorkerMoves(
-            config,
-            limits,
-            engine,
-            wal,
-            self.host,
-            worker_id,
-            is_busy=lambda replica: (
-                self.splits.is_busy(replica) or self.merges.is_busy(replica) or self.membership.is_busy(replica)
-            ),
-            start_replica=lambda region, now_ms: self._start(region, fresh=False, campaign=False, now_ms=now_ms),
-            on_stopped=self.merges.remove,
+        self.gc: Final = GarbageCollector(config.gc, self.store_id, engine, host)
+        self._reports: Final = RegionReports(host)
+        self._loads: Final = LoadWatch(worker_id, host, engine, Random(incarnation))
+        totals = ReplicaTotals(worker_id, host)
+        self.metrics: Final = WorkerReporter(
+            config, worker_id, engine, wal, host, self.admission, self.change_waits, totals, self._loads
         )
-        self.host.moves = self.moves
-        self.admission.pausing = self.moves.refusal
-        self.snapshots.receiver.moves_occupy = self.moves.occupies
-        self.gc: Final = GarbageCollector(config.gc, self.store_id, engine, self.host.replicas, self.host.touch)
-        self.gc.sending_snapshots = self.snapshots.sender.__len__
-        self.removals: Final = ReplicaRemovals(
-            self.store_id, engine, self.host, self.merges.end_replica, self.moves.delete_removed
-        )
-        self.membership: Final = MembershipChanges(config, self.host.replicas, self._change_obstacle, self.host.touch)
-        self.hibernation.blockers.extend((self.splits.is_busy, self.merges.is_busy, self.membership.is_busy))
-        self.change_waits: Final = ChangeWaits(engine, self.host.replicas, incarnation)
+
         self.cluster_id, self._nonce, self._node_run = ClusterId(0), b"", StoreStart()
         self._hellos: Final[dict[StoreId, bytes]] = {}
         self._gc_due = self._drained = self.assigned = self.stopped = False
         self.stores: Stores = Stores(())
         self.stores_changed = False
-        self.host.effects = Effects(self.host.pending, group_heartbeats=True)
         self._next_register_ms = self._next_heartbeat_ms = self._drain_until_ms = 0
-
-        self.host.meter.set_slow_ms(config.log.slow_ms)
-        self._loads: Final = LoadWatch(worker_id, self.host, engine, Random(incarnation))
-        totals = ReplicaTotals(worker_id, self.hibernation)
-        self.metrics: Final = WorkerReporter(
-            config, worker_id, engine, wal, self.host, self.admission, self.change_waits, totals, self._loads
-        )
 
     def apply_settings(self, now: NodeConfig) -> None:
         """Use changed settings of the running node (nokv.node.runtime_settings)."""
         self.host.meter.set_slow_ms(now.log.slow_ms)
         self.gc.apply_settings(now.gc)
-        self.snapshots.apply_settings(now.raft)
+        self.host.snapshots.apply_settings(now.raft)
         self.admission.free_bytes_resume = now.storage.free_bytes_resume
 
     # ---- for the loop ------------------------------------------------------------------------------------------------
@@ -187,21 +141,26 @@ class Worker:
     @property
     def wants_checkpoint(self) -> bool:
         """Whether a checkpoint must begin now, because a drain, a received snapshot or a move waits for it."""
-        return self._drain_wants_checkpoint or self.snapshots.wants_checkpoint or self.moves.wants_checkpoint
+        return (
+            self._drain_wants_checkpoint or self.host.snapshots.wants_checkpoint or self._changes.moves.wants_checkpoint
+        )
 
     @property
     def checkpoint_blocks_engine(self) -> bool:
         """See Core. A replica that is new, was removed or moves relies on the state of the checkpoint."""
         return (
-            self.wants_checkpoint or self.moves.under_way or self.merges.awaits_checkpoint or not self.host.all_durable
+            self.wants_checkpoint
+            or self._changes.moves.under_way
+            or self._changes.merges.awaits_checkpoint
+            or bool(self.host.new_replicas)
         )
 
     @property
     def idle_ticks(self) -> int:
         """See Core."""
-        if not self.assigned or self._drain_until_ms or self.moves.under_way or self._loads.counting:
+        if not self.assigned or self._drain_until_ms or self._changes.moves.under_way or self._loads.counting:
             return 1
-        return 1 if self.wait_queues.regions else self.hibernation.idle_ticks
+        return 1 if self.wait_queues.regions else self.host.hibernation.idle_ticks
 
     @property
     def _drain_wants_checkpoint(self) -> bool:
@@ -212,7 +171,7 @@ class Worker:
         refused."""
         self.admission.free_bytes, self.admission.disk_full = free_bytes, full
         self.host.leader_eviction.disk_full = full
-        self.snapshots.receiver.disk_full = self.moves.disk_full = full
+        self.host.snapshots.receiver.disk_full = self._changes.moves.disk_full = full
 
     # ---- input -------------------------------------------------------------------------------------------------------
 
@@ -231,19 +190,18 @@ class Worker:
                     self._manifest_frame(address, frame, now_ms)
             elif origin == FROM_WORKER and self.assigned:
                 for frame in split(message):
-                    self.moves.receive(address, frame, now_ms)
+                    self._changes.moves.receive(address, frame, now_ms)
         except FrameError as error:
             self.host.meter.bad_input += 1
             if origin == FROM_CLIENT:
                 self.host.effects.refuse(address, encode(Kind.ERROR, 0, 0, encode_error(frame_refusal(error))))
 
-    def after_tick(self, now_ms: int, wall_ms: int) -> None:
-        """See Owner."""
-        effects = self.host.effects
+    # ---- ticks, passes and checkpoints -------------------------------------------------------------------------------
+
+    def tick(self, now_ms: int, wall_ms: int, ticks: int) -> None:
+        """Do the periodic work after `ticks` tick intervals."""
+        self.host.tick(now_ms, ticks)
         self.admission.wall_ms = wall_ms
-        self.merges.tick(effects, now_ms)
-        self.membership.tick(effects, now_ms)
-        self.moves.tick(effects, now_ms)
         self._gc_due = True
         if not self.assigned:
             self._register(now_ms)
@@ -253,52 +211,48 @@ class Worker:
         if now_ms >= self._next_heartbeat_ms or self._reports.urgent:
             self._heartbeat(now_ms)
 
-    def before_propose(self, now_ms: int) -> None:
-        """See Owner."""
-        self.merges.propose(self.host.effects, now_ms)
-        self.moves.send(self.host.effects, now_ms)
+    def propose(self, now_ms: int) -> tuple[Effects, bool]:
+        """See Core."""
+        self._changes.propose(now_ms)
+        logged = self.host.propose(now_ms)
+        return self._take_effects(), logged
 
-    def after_apply(self, now_ms: int) -> bool:
-        """See Owner. Continue what applied entries have begun: splits, merges, membership changes and moves."""
-        effects, logged = self.host.effects, False
-        if effects.new_regions:
-            self._start_split_off(now_ms)
-            logged = True
-        if effects.changed_regions or effects.awaiting_merge:
-            self.merges.applied(effects)
+    def apply(self, now_ms: int) -> tuple[Effects, bool]:
+        """See Core."""
+        host = self.host
+        logged, effects = host.apply(now_ms), host.effects
+        changed = self._changes.follow_ranges(now_ms) if host.events else []
         self.change_waits.step(effects, now_ms)
-        if effects.membership_changes:
-            self._members_changed(now_ms)
-        if effects.new_regions or effects.merged_regions:
-            self._heartbeat(now_ms)  # send the heartbeat at once, because clients and other stores need the new routes
-        if self.host.checkpointing:
-            return logged
-        if self.wait_queues.regions:
-            self.wait_queues.step(effects, now_ms)
-        logged |= self.removals.step(effects)
-        logged |= self.moves.step(effects, now_ms)
-        if self._gc_due:
-            self._gc_due = False
-            self._loads.tick(now_ms)
-            hibernating = self.hibernation.take_changed()
-            self.gc.tick(tuple(self.hibernation.awake.values()), hibernating, effects, now_ms)
-        return logged
+        if host.events:
+            self._changes.follow_members(now_ms)
+            logged |= any(event.split_off for event in changed)
+            if any(event.split_off or event.absorbed for event in changed):
+                self._heartbeat(now_ms)  # clients and other stores need the new routes at once
+        if not host.checkpoint.blocks_engine:
+            if self.wait_queues.regions:
+                self.wait_queues.step(effects, now_ms)
+            logged |= self._changes.step(now_ms)
+            if self._gc_due:
+                self._gc_due = False
+                self._loads.tick(now_ms)
+                self.gc.tick(effects, now_ms)
+        return self._take_effects(), logged
 
-    def before_send(self, effects: Effects) -> None:
-        """See Owner."""
-        self.gc.lock_cleanup.send_replies(effects)
-        send_outcomes(effects, self.store_id)
-
-    def after_checkpoint(self, *, committed: bool, complete: bool) -> None:
-        """See Owner. A drain may be complete now."""
-        if not complete:
-            return
+    def _take_effects(self) -> Effects:
+        """Return the messages so far. Replies to requests of other stores become messages to these stores."""
         effects = self.host.effects
-        self._reports.removed(self.merges.checkpointed())
-        self.moves.checkpointed(effects)
-        if self._drain_wants_checkpoint:
-            self._drained = True
-            effects.local.append((TO_MANIFEST, encode(Kind.DRAINED, 0, 0, encode_body(Drained(self._worker_id)))))
+        if effects.replies:
+            self.gc.lock_cleanup.send_replies(effects)
+            send_outcomes(effects, self.store_id)
+        return self.host.take_effects()
+
+    def end_checkpoint(self, *, committed: bool) -> None:
+        """End a checkpoint, and continue the work that has waited for a complete one."""
+        if self.host.end_checkpoint(committed=committed):
+            self._reports.removed(self._changes.merges.checkpointed())
+            self._changes.moves.checkpointed(self.host.effects)
+            if self._drain_wants_checkpoint:
+                self._report_drained()
 
     # ---- clients -----------------------------------------------------------------------------------------------------
 
@@ -319,11 +273,11 @@ class Worker:
         elif kind == Kind.TRANSFER_LEADER:
             replica = self.admission.transfer_leader(address, frame, host.effects)
         elif kind == Kind.SPLIT_REGION:
-            return self.splits.request(address, frame, host.effects, now_ms, host.meter.now_us)
+            return self._changes.splits.request(address, frame, host.effects, now_ms, host.meter.now_us)
         elif kind == Kind.MERGE_REGION:
-            return self.merges.requests.request(address, frame, host.effects, now_ms, host.meter.now_us)
+            return self._changes.merges.requests.request(address, frame, host.effects, now_ms, host.meter.now_us)
         elif kind == Kind.CHANGE_PEERS:
-            return self.membership.request(address, frame, host.effects, now_ms, host.meter.now_us)
+            return self._changes.membership.request(address, frame, host.effects, now_ms, host.meter.now_us)
         elif kind == Kind.REPLICA_HASH:
             return answer_replica_hash(host, self.engine, address, frame, host.effects)
         else:
@@ -341,15 +295,15 @@ class Worker:
         if frame.kind in (Kind.PEER_TXN_STATUS, Kind.PEER_TXN_STATUS_REPLY):
             taken = self.gc.lock_cleanup.receive(frame, now_ms)
         elif frame.kind == Kind.PEER_MERGE:
-            taken = self.merges.requests.receive(frame)
+            taken = self._changes.merges.requests.receive(frame)
         elif frame.kind == Kind.OPERATION_STEP:
             request = request_in(frame)
             taken = request is not None
             if request is not None:
                 self._client_frame(*request, now_ms)
         elif frame.kind == Kind.PEER_REMOVED:
-            taken = self.removals.receive(frame)
-        elif frame.kind == Kind.PEER_IDS_GRANT and self.membership.receive_grant(frame):
+            taken = self._changes.removals.receive(frame)
+        elif frame.kind == Kind.PEER_IDS_GRANT and self._changes.membership.receive_grant(frame):
             taken = True
         elif frame.kind == Kind.GROUP_HEARTBEATS:
             self.host.receive_group_heartbeats(frame, now_ms)  # counts refusals itself
@@ -372,12 +326,12 @@ class Worker:
             self.gc.safe_points = _safe_points_decoder.decode(frame.body)
             self._reports.manifest_heard(self.gc.safe_points.incarnation)
         elif frame.kind == Kind.PEER_REMOVED:
-            self.removals.receive(frame)
+            self._changes.removals.receive(frame)
         elif frame.kind == Kind.DRAIN and not self._drain_until_ms:
             self._drain_until_ms = now_ms + _drain_decoder.decode(frame.body).budget_ms
-            self.admission.draining = self.moves.draining = True
+            self.admission.draining = self._changes.moves.draining = True
         else:
-            self.moves.receive(address, frame, now_ms)
+            self._changes.moves.receive(address, frame, now_ms)
 
     def _register(self, now_ms: int) -> None:
         if now_ms < self._next_register_ms:
@@ -400,42 +354,15 @@ class Worker:
         self._hellos.clear()
         self._claim(assign.cluster_id, assign.store_id)
         self.stores, self.stores_changed = Stores(assign.stores), True
-        recover_moves(
-            self.engine,
-            self.wal,
-            here={seed.region.id for seed in assign.regions},
-            elsewhere=frozenset(assign.obsolete_copies),
-            checkpoint_bytes=self._config.storage.checkpoint_bytes,
+        new = prepare_assigned(self.engine, self.wal, assign, self._config.storage.checkpoint_bytes)
+        regions = [region for region in stored_regions(self.engine) if region.state.is_here]  # also split off since
+        self._reports.removed(
+            self._changes.merges.delete_old_logs(self.wal, {seed.region.id for seed in assign.regions})
         )
-        fresh = [seed.region for seed in assign.regions if stored_region(self.engine, seed.region.id) is None]
-        lost = [seed.region.id for seed in assign.regions if seed.region in fresh and not seed.fresh]
-        if lost:
-            raise CorruptionError(
-                f"regions {lost} were served here before, but this worker's data directory does not have them: "
-                f"restore the directory; if you cannot, {REJOIN_REMEDY}"
-            )
-        for region in fresh:
-            make_replica(self.engine, RaftLog(self.wal, region.id), region)
-        if fresh:
-            site("replica.made")
-            self.wal.flush()
-            self.wal.sync()
-            site("replica.logged")
-            self.engine.checkpoint()
-            site("replica.durable")
-        restore_all(self.engine, self.wal, self._config.storage.checkpoint_bytes)
-        regions = self._stored()
-        self._reports.removed(self.merges.delete_old_logs(self.wal, {seed.region.id for seed in assign.regions}))
         campaign = {seed.region.id for seed in assign.regions if seed.campaign}
-        new = {region.id for region in fresh}
         for region in regions:
-            self._start(region, fresh=region.id in new, campaign=region.id in campaign, now_ms=now_ms)
+            self.host.start_region(region.id, now_ms, fresh=region.id in new, first_leader=region.id in campaign)
         self.assigned = True
-
-    def _stored(self) -> list[Region]:
-        """All regions with a replica in this worker: regions that the manifest has assigned, and regions that were
-        created by splits since."""
-        return [region for region in stored_regions(self.engine) if region.state.is_here]
 
     def _add_empty_replicas(self, assign: Assign, now_ms: int) -> None:
         """Start replicas without data for regions that were created on other stores. Replicas without data get
@@ -447,70 +374,21 @@ class Worker:
         """
         for seed in assign.regions:
             region = seed.region
-            here = self.host.occupies(region) or self.moves.occupies(region)
-            if not seed.awaits_snapshot or here or self.host.checkpointing or region.id in self.host.replicas:
+            here = self.host.occupies(region) or self._changes.moves.occupies(region)
+            if (
+                not seed.awaits_snapshot
+                or here
+                or self.host.checkpoint.blocks_engine
+                or region.id in self.host.replicas
+            ):
                 continue
             known = stored_region(self.engine, region.id)
             if known is not None and region.epoch <= known.epoch:
                 continue  # a replica that was merged or removed does not return
             if RaftLog(self.wal, region.id).last_index() == 0:
-                write_region(self.engine, region)
-                write_applied(self.engine, region.id, LogIndex(0), Term(0))
+                make_empty_replica(self.engine, region)
                 site("arrival.made")
-                self._start(region, fresh=True, campaign=False, now_ms=now_ms).durable = False
-
-    def _start(self, seed: Region, *, fresh: bool, campaign: bool, now_ms: int) -> Replica:
-        """Start this store's replica of a region that the engine has."""
-        region = stored_region(self.engine, seed.id)
-        assert region is not None
-        replica = start_replica(
-            config=self._config,
-            engine=self.engine,
-            log=RaftLog(self.wal, region.id),
-            machine=RegionStateMachine(self.engine, region, self._limits),
-            incarnation=Incarnation(
-                self._rng.getrandbits(63)
-            ),  # a new incarnation for each start, because a move can start the same region in this worker again
-            fresh=fresh,
-            now_ms=now_ms,
-            rng=Random(self._rng.getrandbits(64)),
-            first_leader=campaign,
-        )
-        self.host.add(replica)
-        self.merges.add(replica)
-        self.membership.add(replica)
-        return replica
-
-    def _change_obstacle(self, replica: Replica) -> str:
-        """The reason why the members of a region must not change now. Empty if the members may change."""
-        if self.splits.is_busy(replica):
-            return "a split of the region waits for its ids"
-        if self.merges.is_busy(replica):
-            return "a merge of the region requires that its members do not change"
-        return "the replica moves to another worker" if self.moves.is_leaving(replica.region_id) else ""
-
-    def _members_changed(self, now_ms: int) -> None:
-        """Handle membership changes that were applied in this pass."""
-        for before in self.host.effects.membership_changes:
-            replica = self.host.replicas.get(before.id)
-            if replica is not None:
-                self.membership.applied(before, replica, self.host.effects, now_ms)
-
-    def _start_split_off(self, now_ms: int) -> None:
-        """Start the replicas of regions that were split off in this pass."""
-        for parent_id, regions in self.host.effects.new_regions:
-            parent = self.host.replicas[parent_id]
-            for region in regions:
-                is_new = begin_log(RaftLog(self.wal, region.id), region)
-                site("split.born")
-                child = self._start(region, fresh=is_new, campaign=parent.leads, now_ms=now_ms)
-                child.start_after_split(parent, never_led=is_new)
-
-    def _peer_started(self, replica: Replica) -> None:
-        """Handle the start of a replica on another store. If this worker's replica of a new region is still
-        campaigning, it requests votes again, because it may need the vote of the replica that has just started."""
-        if replica.campaign_again():
-            self.host.touch(replica)
+                self.host.start_region(region.id, now_ms, fresh=True, activity=Activity.NEW)
 
     # ---- reports and drain -------------------------------------------------------------------------------------------
 
@@ -537,9 +415,10 @@ class Worker:
         cleared_ts, collected_ts = self.gc.lock_cleanup.cleared_ts(replica.region), machine.gc_state.collected
         return msgspec.structs.replace(
             status_of(replica, self._worker_id),
+            region=self._changes.membership.published_region(replica),
             cleared_ts=cleared_ts,
             collected_ts=collected_ts,
-            snapshot_range=self.snapshots.receiver.snapshot_range(replica.region_id),
+            snapshot_range=self.host.snapshots.receiver.snapshot_range(replica.region_id),
         )
 
     def _leads_shared_region(self) -> bool:
@@ -551,15 +430,16 @@ class Worker:
         if self._drained:
             return
         if now_ms >= self._drain_until_ms:
-            self._drained = True
-            self.host.effects.local.append(
-                (TO_MANIFEST, encode(Kind.DRAINED, 0, 0, encode_body(Drained(self._worker_id))))
-            )
+            self._report_drained()
             return
         for replica in self.host.replicas.values():
             if replica.leads and (target := replica.transfer_target()) is not None:
                 replica.transfer_leader(target)
                 self.host.touch(replica)
+
+    def _report_drained(self) -> None:
+        self._drained = True
+        self.host.effects.local.append((TO_MANIFEST, encode(Kind.DRAINED, 0, 0, encode_body(Drained(self._worker_id)))))
 
 
 def frame_refusal(error: FrameError) -> ProtocolMismatch | MalformedFrame:

@@ -175,7 +175,7 @@ class Watch:
         seen: dict[int, tuple[int, object]] = {}
         applied = [replica.applied for _store_id, _process, replica in replicas]
         for store_id, process, replica in replicas:
-            if not replica.applied or applied.count(replica.applied) < 2 or process.core.host.checkpointing:
+            if not replica.applied or applied.count(replica.applied) < 2 or process.core.host.checkpoint.blocks_engine:
                 continue
             state = state_of(process, replica.region)
             other = seen.setdefault(replica.applied, (store_id, state))
@@ -229,7 +229,7 @@ class Watch:
             _store_id, process, replica = max(replicas, key=lambda one: one[2].applied)
             if region_id == GROUP_ZERO:
                 continue
-            if process.core.host.checkpointing:
+            if process.core.host.checkpoint.blocks_engine:
                 return None
             low, high = keys.encode_bounds(replica.region.start, replica.region.end)
             found += [
@@ -245,7 +245,7 @@ class Watch:
             f"{'leads' if replica.leads else ''} commit {replica.commit} applied {replica.applied} "
             f"last {replica.log.last_index()} lifted {replica.has_timestamp_floor} "
             f"gathered {len(replica.proposals)} under way {len(replica.pipeline)} "
-            f"checkpointing {process.core.host.checkpointing}"
+            f"checkpointing {process.core.host.checkpoint.blocks_engine}"
             for region_id, replicas in self._running().items()
             for store_id, process, replica in replicas
         ]

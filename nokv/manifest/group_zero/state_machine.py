@@ -19,7 +19,6 @@ from nokv.proto.region import Region
 from nokv.proto.region_changes import CommitMerge
 from nokv.proto.stores import DecommissionReply, JoinReply, StoreInfo, StoreRecord
 from nokv.runtime.fault_sites import site
-from nokv.workers.metrics.meter import TxnStatistics
 from nokv.workers.replica.state_machine import Result
 
 
@@ -43,7 +42,6 @@ class ControlMachine:
 
         self.commands = 0
         self.refused = 0
-        self.txns = TxnStatistics()
 
     def apply(self, origin: Origin, data: bytes, *, answer: bool) -> list[Result]:
         """See Machine.apply. Each entry has one command and one result."""

@@ -6,7 +6,6 @@
 - No records are read while a checkpoint is written.
 """
 
-from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
 from typing import Final
 
@@ -17,10 +16,12 @@ from nokv.proto.frame import Kind
 from nokv.proto.ids import RegionId, StoreId, Ts, physical_ms
 from nokv.proto.kv import GcRequest
 from nokv.storage.engine import Reader
+from nokv.workers.change_tracker import Change
 from nokv.workers.effects import Effects
 from nokv.workers.gc.lock_cleanup import RETRY_MS, LockCleanup, propose_command
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.replica_host import ReplicaHost
 
 WAITING_MAX: Final = 8
 """Lagging regions are queued for collection only while fewer than this many regions wait to scan their keys."""
@@ -54,21 +55,12 @@ class _Progress:
 class GarbageCollector:
     """Collection in all regions that one worker leads. Times are monotonic milliseconds."""
 
-    def __init__(
-        self,
-        config: GcSection,
-        store_id: StoreId,
-        reader: Reader,
-        replicas: Mapping[RegionId, Replica],
-        touch: Callable[[Replica], None],
-    ) -> None:
-        """`touch` includes a replica in the next pass of the loop."""
+    def __init__(self, config: GcSection, store_id: StoreId, reader: Reader, host: ReplicaHost) -> None:
         self._config = config
-        self._replicas: Final = replicas
-        self._touch: Final = touch
-        self.lock_cleanup: Final = LockCleanup(config, store_id, reader, replicas, touch)
-        self.sending_snapshots: Callable[[], object] = lambda: False
-        """Whether this worker is sending snapshots. Set by the owner."""
+        self._host: Final = host
+        self._replicas: Final = host.replicas
+        self._used: Final = host.tracker.subscribe(Change.VISITED, Change.READ)
+        self.lock_cleanup: Final = LockCleanup(config, store_id, reader, host.replicas, host.touch)
 
         self.safe_points = SafePoints()
         """The decisions of group 0 that this node's manifest knows."""
@@ -88,18 +80,18 @@ class GarbageCollector:
         """Use other settings from now on."""
         self._config = self.lock_cleanup.config = config
 
-    def tick(self, awake: Iterable[Replica], asleep: Iterable[Replica], effects: Effects, now_ms: int) -> None:
+    def tick(self, effects: Effects, now_ms: int) -> None:
         """Let regions that this worker leads take their next step, if it is due. REQUIRES: no checkpoint is running.
 
-        `asleep` are hibernating replicas that may have changed since the last call. Other hibernating replicas are only
-        visited while they need steps, or when they are far behind.
+        A hibernating replica is visited only after it was used, while it needs steps, or when it is far behind.
         """
         if len(self._progress) > len(self._replicas):
             self._progress = {
                 region_id: one for region_id, one in self._progress.items() if region_id in self._replicas
             }
             self.lock_cleanup.forget_removed()
-        self._due.update((replica.region_id, replica) for replica in chain(awake, asleep) if replica.leads)
+        asleep = [replica for replica in self._used.take().values() if replica.hibernating]
+        self._due.update((one.region_id, one) for one in chain(self._host.awake.values(), asleep) if one.leads)
         self._add_lagging()
         waiting: list[tuple[int, RegionId]] = []
         for region_id, replica in tuple(self._due.items()):
@@ -162,10 +154,10 @@ class GarbageCollector:
         progress.pending_state, progress.pending_until_ms = replica.machine.gc_state, now_ms + RETRY_MS
         if propose_command(replica, Kind.KV_GC, request, now_ms):
             self.steps += 1
-            self._touch(replica)
+            self._host.touch(replica)
 
     def _waits_for_snapshots(self, now_ms: int) -> bool:
-        if not self.sending_snapshots():
+        if not len(self._host.snapshots.sender):
             self._sending_since_ms = None
             return False
         if self._sending_since_ms is None:

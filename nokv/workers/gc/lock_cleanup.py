@@ -179,7 +179,7 @@ class LockCleanup:
             scans.next_old_scan_ms = now_ms + OLD_SCAN_MS
         else:
             scans.cleared_ts = scans.old_ts
-            replica.changed = True
+            replica.note_status_change()
 
     def is_old_scan_due(self, replica: Replica, now_ms: int) -> bool:
         """Whether enough time has passed since the last scan found old locks."""

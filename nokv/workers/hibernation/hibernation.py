@@ -43,15 +43,13 @@ the leader before its restart, the other replicas must no longer rely on it. If 
 must send heartbeats to it. If these WAKE messages are lost, the started replica campaigns, which wakes all other
 replicas.
 
-Older versions of NoKV do not echo heartbeats. A follower with an older version wakes up with each message, and
-hibernates only together with its leader. The leader sends SLEEP_REQUEST after `hibernate_ticks` without work, and SLEEP
-when all followers are ready. This version supports the old protocol for leaders and followers of older versions.
+Nodes of version 0.1.0 use another protocol (legacy.py).
 
 Each replica is either in `awake` or in `_hibernating`, and gets ticks only in `awake`. Hibernation changes no rule of
 Raft: missing ticks are like those of a slow machine. With `hibernate_ticks` 0, no replica hibernates.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from nokv.config import NodeConfig
@@ -62,6 +60,7 @@ from nokv.proto.region import Peer, PeerRole, RegionState
 from nokv.workers.effects import Effects
 from nokv.workers.hibernation.store_heartbeats import RemoteWorker, StoreHeartbeats, message_of
 from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.states import Activity, State
 
 IN_USE_TICKS: Final = 10
 """After a read under a lease from group heartbeats, these heartbeats stay as frequent as Raft heartbeats for this many
@@ -70,11 +69,8 @@ ticks."""
 ACCEPTED_HIBERNATING: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.READ_INDEX_RESP})
 """Messages of the leader that do not wake a hibernating follower."""
 
-Activity = tuple[Term, LogIndex, int]
-"""Changes when a leader is used: (term, applied index, number of requests)."""
 
-
-class _FollowedLeader:
+class FollowedLeader:
     """What a hibernating follower knows about its leader. The follower treats group heartbeats of the leader's worker
     as heartbeats of the leader."""
 
@@ -89,7 +85,7 @@ class _FollowedLeader:
         """Time at which the last message of the leader itself arrived."""
 
 
-class _HibernatingFollower:
+class HibernatingFollower:
     """A hibernating follower, which knows that all entries up to `commit` are committed."""
 
     __slots__ = ("commit", "remote", "votes")
@@ -100,19 +96,16 @@ class _HibernatingFollower:
         self.votes: Final = votes
 
 
-class _LedGroup:
+class LedGroup:
     """What a leader knows about its followers, for one term and one set of members."""
 
     __slots__ = (
-        "activity",
         "conf_ver",
         "hibernating",
-        "idle_since",
         "next_request_at",
         "notified_absent",
         "others",
         "quorum",
-        "ready",
         "requested_commit",
         "term",
         "ticked_at",
@@ -129,7 +122,7 @@ class _LedGroup:
         self.quorum: Final = len(voters) if region.joint else len(voters) // 2 + 1 - own_vote
         """Number of other voters that form a majority together with the leader. In a joint configuration, all voters
         are required."""
-        self.hibernating: Final[dict[PeerId, _HibernatingFollower]] = {}
+        self.hibernating: Final[dict[PeerId, HibernatingFollower]] = {}
         self.next_request_at = 0
         """Tick at which followers that do not hibernate get the next SLEEP_REQUEST."""
         self.requested_commit = NO_INDEX
@@ -139,31 +132,9 @@ class _LedGroup:
         self.wake_at = 0
         """After the leader has stepped down: tick at which it sends the next WAKE to its former followers."""
 
-        # for followers of an older version
-        self.activity: Activity = (Term(0), LogIndex(0), 0)
-        self.idle_since = 0
-        self.ready: Final[dict[PeerId, tuple[RemoteWorker, int]]] = {}
-        """Follower that has sent SLEEP_READY -> (its worker, tick of this worker at that time)."""
-
     def is_of(self, replica: Replica) -> bool:
         """Whether the replica still leads in the same term with the same members."""
         return replica.leads and replica.term == self.term and replica.region.epoch.conf_ver == self.conf_ver
-
-
-class ChangedReplicas:
-    """Collects the replicas that may have changed since the last call of `take`."""
-
-    def __init__(self, replicas: Mapping[RegionId, Replica]) -> None:
-        self.replicas: Final = replicas
-        self.changed: Final = dict(replicas)
-
-    def take(self) -> dict[RegionId, Replica]:
-        """Return the replicas that may have changed and are still in this worker."""
-        accepted = {
-            region_id: replica for region_id, replica in self.changed.items() if self.replicas.get(region_id) is replica
-        }
-        self.changed.clear()
-        return accepted
 
 
 def has_work(replica: Replica) -> bool:
@@ -172,16 +143,13 @@ def has_work(replica: Replica) -> bool:
         replica.reads
         or len(replica.pipeline)
         or len(replica.proposals)
-        or replica.restoring is not None
-        or replica.awaited_merge is not None
-        or replica.region_without_self is not None
-        or not replica.durable
+        or replica.state is not State.RUNNING
+        or replica.activity is Activity.NEW
     )
 
 
 class Hibernation:
-    """Decides which replicas of one worker get ticks. The manifest does not use this class, because group 0 is never
-    idle."""
+    """Decides which replicas of one worker get ticks."""
 
     def __init__(
         self,
@@ -189,23 +157,24 @@ class Hibernation:
         worker_id: WorkerId,
         incarnation: Incarnation,
         replicas: Mapping[RegionId, Replica],
+        obstacle: Callable[[Replica], str],
+        touch: Callable[[Replica], None],
     ) -> None:
+        """`obstacle` describes a change that keeps a replica awake. `touch` includes a replica in the coming pass."""
         raft, manifest, store_id = config.raft, config.manifest, StoreId(config.node.store_id)
         self._config: Final = raft
         self._store_id: Final = store_id
         # A long tick delays heartbeats to the manifest. This limit keeps the delay from looking like a failure.
         self._idle_ticks_max: Final = max(1, (manifest.down_after_ms - manifest.heartbeat_ms) // (2 * raft.tick_ms))
         self._replicas: Final = replicas
+        self._obstacle: Final = obstacle
+        self._touch: Final = touch
         self._heartbeats: Final = StoreHeartbeats(raft, store_id, worker_id, incarnation)
 
         self.awake: Final[dict[RegionId, Replica]] = {}
-        self.on_peer_started: Callable[[Replica], object] = lambda _replica: None
-        """Called with a replica when another member of its region has started or woken up."""
-        self.blockers: Final[list[Callable[[Replica], bool]]] = []
-        """Each function returns whether a replica must stay awake."""
         self._hibernating: Final[dict[RegionId, Replica]] = {}
-        self._followed: Final[dict[RegionId, _FollowedLeader]] = {}
-        self._groups: Final[dict[RegionId, _LedGroup]] = {}
+        self._followed: Final[dict[RegionId, FollowedLeader]] = {}
+        self._groups: Final[dict[RegionId, LedGroup]] = {}
         self._now_ms = 0
         self._ticks = 0
         self._lease_used_at = -IN_USE_TICKS
@@ -213,14 +182,8 @@ class Hibernation:
         self._stores: tuple[StoreId, ...] | None = None
         """The other stores of all regions of this worker. None: the stores must be determined again."""
         self._messages: list[tuple[StoreId, GroupMessage]] = []
-        self._trackers: list[dict[RegionId, Replica]] = []
-        self._changed: Final = self.track_changes()
 
         self.woken = 0
-
-    def __len__(self) -> int:
-        """Number of hibernating replicas."""
-        return len(self._hibernating)
 
     @property
     def lossy_network(self) -> bool:
@@ -233,7 +196,6 @@ class Hibernation:
         """Add a replica that starts. It wakes the other replicas of its region, because they may still consider it
         their leader."""
         self.awake[replica.region_id] = replica
-        replica.log_retention.groups = self._replicas
         self._wake_others(replica)
 
     def _wake_others(self, replica: Replica) -> None:
@@ -252,35 +214,17 @@ class Hibernation:
         self._peers.pop(region_id, None)
         self._stores = None
 
-    # ---- changes -----------------------------------------------------------------------------------------------------
-
-    def track_changes(self) -> "ChangedReplicas":
-        """Collect changed replicas from now on."""
-        tracker = ChangedReplicas(self._replicas)
-        self._trackers.append(tracker.changed)
-        return tracker
-
-    def take_changed(self) -> list[Replica]:
-        """Return the hibernating replicas that may have changed since the last call."""
-        return [replica for replica in self._changed.take().values() if replica.hibernating]
-
     # ---- after a pass ------------------------------------------------------------------------------------------------
 
     def update(self, replica: Replica) -> None:
         """Decide whether a replica that was visited in this pass gets ticks from now on."""
-        self.note_use(replica)
         if self._peers.get(replica.region_id) is not replica.region.peers:
             self._peers[replica.region_id], self._stores = replica.region.peers, None
-        if replica.hibernating:
+        if replica.region_id in self._hibernating:
             if not self._can_hibernate(replica):
                 self._wake(replica)
         elif not replica.leads and replica.region_id in self._followed and self._can_hibernate(replica):
             self._hibernate(replica)
-
-    def note_use(self, replica: Replica) -> None:
-        """Let all trackers know that a replica was used."""
-        for tracker in self._trackers:
-            tracker[replica.region_id] = replica
 
     def _can_hibernate(self, replica: Replica) -> bool:
         """Whether a replica needs no ticks."""
@@ -296,14 +240,14 @@ class Hibernation:
             return False
         return not has_work(replica)
 
-    def _leader_can_hibernate(self, replica: Replica, group: _LedGroup) -> bool:
+    def _leader_can_hibernate(self, replica: Replica, group: LedGroup) -> bool:
         last, votes, absent = replica.applied, 0, list[PeerId]()
         if group.ticked_at != last or not replica.idle:
             return False
         for other in group.others:
             follower = group.hibernating.get(other.id)
             if follower is not None and follower.commit >= last:
-                votes += follower.votes or not follower.remote.supports_echo
+                votes += follower.votes
             elif follower is None and self._is_absent(replica, other):
                 absent.append(other.id)
             else:
@@ -322,26 +266,24 @@ class Hibernation:
         return not self._heartbeats.is_alive(other.store_id) and not replica.node.hears(other.id)
 
     def _is_blocked(self, replica: Replica) -> bool:
-        return replica.region.state is not RegionState.RUNNING or any(blocks(replica) for blocks in self.blockers)
+        return replica.region.state is not RegionState.RUNNING or bool(self._obstacle(replica))
 
     def _hibernate(self, replica: Replica) -> None:
         del self.awake[replica.region_id]
         self._hibernating[replica.region_id] = replica
-        replica.hibernating = True
+        replica.set_activity(Activity.HIBERNATING)
         replica.sender.batcher.stop_delaying()
 
     def _wake(self, replica: Replica) -> None:
         """Give a replica ticks again."""
         if self._hibernating.pop(replica.region_id, None) is None:
             return
-        replica.hibernating = False
+        replica.set_activity(Activity.AWAKE)
         self.awake[replica.region_id] = replica
         self.woken += 1
         if replica.leads:
             group = self._groups.get(replica.region_id)
             hibernating = {} if group is None else group.hibernating
-            for other_id in [id_ for id_, follower in hibernating.items() if not follower.remote.supports_echo]:
-                del hibernating[other_id]  # the follower wakes up with the next message
             others = [
                 peer for peer in replica.region.peers if peer.id not in hibernating and peer.id != replica.peer_id
             ]
@@ -360,11 +302,10 @@ class Hibernation:
                 message.sender == followed.leader
                 and message.term == followed.term
                 and message.type in ACCEPTED_HIBERNATING
-                and followed.remote.supports_echo
             ):
                 followed.heard_ms = now_ms
             else:
-                self._stop_following(replica, notify=followed.remote.supports_echo or message.sender != followed.leader)
+                self._stop_following(replica)
         elif group is not None and message.type in (MessageType.VOTE, MessageType.PRE_VOTE):
             group.hibernating.pop(message.sender, None)  # the sender is awake: its WAKE message was lost or will follow
 
@@ -384,22 +325,16 @@ class Hibernation:
             self._heartbeats.count_missing_wakes(followed.remote.address[0], 1)
         self._wake(replica)
 
-    def _silent_ticks(self, followed: _FollowedLeader) -> int:
+    def _silent_ticks(self, followed: FollowedLeader) -> int:
         """Ticks that have certainly passed since the last message of the leader or its worker."""
         return min(followed.remote.silent_ticks, (self._now_ms - followed.heard_ms) // self._config.tick_ms)
 
     # ---- heartbeats of others ----------------------------------------------------------------------------------------
 
-    def receive(
-        self,
-        heartbeats: GroupHeartbeats,
-        step: Callable[[Replica, Message], None],
-        touch: Callable[[Replica], None],
-        now_ms: int,
-    ) -> int:
+    def receive(self, heartbeats: GroupHeartbeats, step: Callable[[Replica, Message], None], now_ms: int) -> int:
         """Handle the heartbeats of another store's worker. Returns the number of messages for replicas of this worker.
 
-        `step` passes a Raft message to a replica. `touch` includes a replica in this pass.
+        `step` passes a Raft message to a replica.
         """
         if heartbeats.store_id == self._store_id:
             return 0
@@ -421,7 +356,7 @@ class Hibernation:
             if replica is not None and message.to == replica.peer_id:
                 accepted += 1
                 if message.kind is GroupMessageKind.SLEEP_REQUEST:
-                    touch(replica)  # the commit index may have advanced
+                    self._touch(replica)  # the commit index may have advanced
                 self._handle(replica, message, remote, step, newest=newest)
         return accepted
 
@@ -447,11 +382,7 @@ class Hibernation:
             self._receive_wake(replica, sender)
         elif kind is GroupMessageKind.SLEEP_REQUEST:
             self._receive_sleep_request(replica, message, sender, remote)
-        elif kind is GroupMessageKind.SLEEP:
-            if replica.region_id not in self._followed and self._can_hibernate_with_leader(replica, message):
-                self._followed[replica.region_id] = _FollowedLeader(message.sender, message.term, remote, self._now_ms)
-                self._hibernate(replica)
-        elif newest:
+        elif kind is GroupMessageKind.SLEEP_READY and newest:
             self._receive_sleep_ready(replica, message, sender, remote)
 
     def _receive_wake(self, replica: Replica, sender: Peer) -> None:
@@ -460,19 +391,14 @@ class Hibernation:
             self._stop_following(replica)  # the leader has restarted or stepped down
         elif group is not None:
             group.hibernating.pop(sender.id, None)
-            group.ready.pop(sender.id, None)
-            if replica.hibernating:
-                self._wake(replica)
-        self.on_peer_started(replica)
+            self._wake(replica)
+        if replica.campaign_again():  # the first leader of a new region may need the vote of a replica that starts
+            self._touch(replica)
 
     def _receive_sleep_request(
         self, replica: Replica, message: GroupMessage, sender: Peer, remote: RemoteWorker
     ) -> None:
         """Handle a SLEEP_REQUEST, in which the leader asks this follower to hibernate."""
-        if not remote.supports_echo:
-            if self._can_hibernate_with_leader(replica, message):
-                self._send(GroupMessageKind.SLEEP_READY, replica, sender, message.commit)
-            return
         if not replica.node.follows(message.sender, message.term) or not replica.node.learn_commit(message.commit):
             return
         if not self._config.hibernate_ticks or self._is_blocked(replica):
@@ -480,32 +406,17 @@ class Hibernation:
         known = self._followed.get(replica.region_id)
         if known is not None and (known.leader, known.term, known.remote) != (message.sender, message.term, remote):
             self._stop_following(replica)
-        self._followed[replica.region_id] = _FollowedLeader(message.sender, message.term, remote, self._now_ms)
+        self._followed[replica.region_id] = FollowedLeader(message.sender, message.term, remote, self._now_ms)
         self._send(GroupMessageKind.SLEEP_READY, replica, sender, message.commit)
-
-    def _can_hibernate_with_leader(self, replica: Replica, message: GroupMessage) -> bool:
-        """Whether a follower may hibernate by the rules of older versions: its log is completely committed and
-        applied."""
-        return (
-            self._config.hibernate_ticks > 0
-            and replica.node.follows(message.sender, message.term)
-            and replica.node.has_applied_all(message.commit)
-            and replica.idle
-            and not self._is_blocked(replica)
-        )
 
     def _receive_sleep_ready(self, replica: Replica, message: GroupMessage, sender: Peer, remote: RemoteWorker) -> None:
         group = self._groups.get(replica.region_id)
         if group is None or not group.is_of(replica) or message.term != group.term:
             return
-        if remote.supports_echo:
-            group.hibernating[sender.id] = _HibernatingFollower(
-                remote, message.commit, votes=sender.role is not PeerRole.LEARNER
-            )
-            if not replica.hibernating and self._leader_can_hibernate(replica, group):
-                self._hibernate(replica)
-        elif message.commit == replica.applied:
-            group.ready[sender.id] = remote, self._ticks
+        votes = sender.role is not PeerRole.LEARNER
+        group.hibernating[sender.id] = HibernatingFollower(remote, message.commit, votes=votes)
+        if replica.region_id in self.awake and self._leader_can_hibernate(replica, group):
+            self._hibernate(replica)
 
     # ---- silent and returning workers --------------------------------------------------------------------------------
 
@@ -529,9 +440,7 @@ class Hibernation:
         for region_id, group in self._groups.items():
             replica = self._replicas[region_id]
             group.notified_absent.clear()
-            if replica.hibernating and any(
-                other.store_id == store_id and other.id not in group.hibernating for other in group.others
-            ):
+            if any(other.store_id == store_id and other.id not in group.hibernating for other in group.others):
                 self._wake(replica)
 
     # ---- ticks -------------------------------------------------------------------------------------------------------
@@ -571,7 +480,7 @@ class Hibernation:
         """Let the followers of a leader hibernate, and then the leader itself. Called in each tick of the leader."""
         group = self._groups.get(replica.region_id)
         if group is None or not group.is_of(replica):
-            group = self._groups[replica.region_id] = _LedGroup(replica)
+            group = self._groups[replica.region_id] = LedGroup(replica)
         if self._leader_can_hibernate(replica, group):
             self._hibernate(replica)
             return
@@ -582,20 +491,20 @@ class Hibernation:
         if self._ticks < group.next_request_at and not (settled and group.requested_commit < replica.applied):
             return
         group.next_request_at, group.requested_commit = self._ticks + self._config.heartbeat_ticks, replica.applied
-        matches, outdated = replica.node.match_indexes(), False
-        for other in group.others:
+        self._ask_followers(replica, group, group.others)
+
+    def _ask_followers(self, replica: Replica, group: LedGroup, others: Sequence[Peer]) -> None:
+        """Send SLEEP_REQUEST to those of these followers that are awake, or lack the commit index."""
+        matches, settled = replica.node.match_indexes(), replica.applied == replica.log.last_index()
+        for other in others:
             match, follower = matches.get(other.id, LogIndex(0)), group.hibernating.get(other.id)
             if self._is_absent(replica, other):
                 if other.id not in group.notified_absent:
                     group.notified_absent.add(other.id)  # the follower may still receive messages of this store
                     self._request_hibernation(replica, other, match)
-            elif not self._heartbeats.supports_echo(other.store_id):
-                outdated = True
             elif follower is None or (settled and match == replica.applied > follower.commit):
                 self._request_hibernation(replica, other, match)
                 replica.sender.batcher.commit_known(other.id)
-        if outdated:
-            self._hibernate_older_followers(replica, group)
 
     def _request_hibernation(self, replica: Replica, other: Peer, match: LogIndex) -> None:
         """Ask a follower to hibernate. `match`: how much of the log it is known to have.
@@ -604,39 +513,6 @@ class Hibernation:
         another leader has replaced.
         """
         self._send(GroupMessageKind.SLEEP_REQUEST, replica, other, min(match, replica.commit))
-
-    def _hibernate_older_followers(self, replica: Replica, group: _LedGroup) -> None:
-        """Let followers of an older version hibernate, together with their leader."""
-        activity = replica.term, replica.applied, replica.traffic.reads + replica.traffic.writes
-        if group.activity != activity or not replica.idle:
-            group.activity, group.idle_since = activity, self._ticks
-            group.ready.clear()
-            return
-        if (
-            self._ticks - group.idle_since < self._config.hibernate_ticks
-            or not replica.has_timestamp_floor
-            or self._is_blocked(replica)
-        ):
-            return
-        others = [other for other in group.others if not self._heartbeats.supports_echo(other.store_id)]
-        since = self._ticks - self._config.election_ticks
-        if any(group.ready.get(other.id, (None, since))[1] <= since for other in others):
-            matches = replica.node.match_indexes()
-            for other in others:
-                self._request_hibernation(replica, other, matches.get(other.id, LogIndex(0)))
-            return
-        for other in others:
-            remote, _at = group.ready.pop(other.id)
-            group.hibernating[other.id] = _HibernatingFollower(
-                remote, replica.applied, votes=other.role is not PeerRole.LEARNER
-            )
-        if self._leader_can_hibernate(replica, group):
-            for other in others:
-                self._send(GroupMessageKind.SLEEP, replica, other, replica.applied)
-            self._hibernate(replica)
-        else:
-            for other in others:
-                del group.hibernating[other.id]
 
     # ---- leases ------------------------------------------------------------------------------------------------------
 

@@ -27,6 +27,7 @@ from nokv.proto.region import Region, RegionEpoch, printable
 from nokv.proto.stats import HotKey
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import TS_BYTES, decode_key, encode_bounds
+from nokv.workers.change_tracker import Change
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
 
@@ -183,9 +184,8 @@ class LoadWatch:
         self._engine: Final = engine
         self._meter: Final = host.meter
         self._rng: Final = rng
-        assert host.hibernation is not None, "a worker's replicas may hibernate"
-        self._used: Final = host.hibernation.track_changes()
-        self._written: Final = host.hibernation.track_changes()
+        self._used: Final = host.tracker.subscribe(Change.VISITED, Change.READ)
+        self._written: Final = host.tracker.subscribe(Change.VISITED, Change.READ)
 
         self.countdown = SAMPLE_EVERY
         """Requests until the next sample."""

@@ -20,7 +20,9 @@ from nokv.proto.control import RegionStatus
 from nokv.proto.ids import Incarnation, RegionId, WorkerId
 from nokv.proto.region import Region
 from nokv.raft import Role
+from nokv.workers.change_tracker import Change
 from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.states import Activity
 from nokv.workers.replica_host import ReplicaHost
 
 TOMBSTONES_MAX: Final = 1024
@@ -38,6 +40,8 @@ class RegionReports:
 
     def __init__(self, host: ReplicaHost) -> None:
         self._host: Final = host
+        self._visited: Final = host.tracker.subscribe(Change.VISITED, Change.CHECKPOINTED)
+        self._unreported: Final = host.tracker.subscribe(Change.STATUS).changed
 
         self._resync: Final = ResyncBackoff()
         self._reported: set[RegionId] = set()
@@ -49,7 +53,7 @@ class RegionReports:
     @property
     def urgent(self) -> bool:
         """Whether a change should be reported before the next regular heartbeat."""
-        return any(replica.changed for replica in self._host.changed.values())
+        return any(region_id in self._visited.changed for region_id in self._unreported)
 
     def manifest_heard(self, manifest: Incarnation) -> None:
         """Handle a message of the manifest. A manifest that has restarted needs a full report."""
@@ -67,7 +71,7 @@ class RegionReports:
     def take(self, now_ms: int) -> tuple[Iterable[Replica], tuple[Region, ...], bool]:
         """Return (replicas to report now, tombstones, whether this is a full report)."""
         replicas = self._host.replicas
-        relevant = self._relevant(self._host.take_changed())
+        relevant = self._relevant(self._visited.take())
         if relevant or self._reported != replicas.keys():
             self._resync.changed(now_ms)
         full = self._reported != replicas.keys() or self._resync.due(now_ms)
@@ -75,10 +79,11 @@ class RegionReports:
             self._resync.sent(now_ms)
             self._reported = set(replicas)
             self._progress.clear()
+            self._unreported.clear()
         reported = tuple(replicas.values()) if full else (*relevant, *self._next_queued())
         for replica in reported:
-            replica.changed = False
-            (self._durable.add if replica.durable else self._durable.discard)(replica.region_id)
+            self._unreported.pop(replica.region_id, None)
+            (self._durable.discard if replica.activity is Activity.NEW else self._durable.add)(replica.region_id)
         tombstones = tuple(self._tombstones.values()) if full else ()
         for tombstone in tombstones[:-TOMBSTONES_MAX]:
             del self._tombstones[tombstone.id]
@@ -86,11 +91,11 @@ class RegionReports:
 
     def _relevant(self, changed: Mapping[RegionId, Replica]) -> list[Replica]:
         """The replicas with relevant changes. Replicas that have only applied more entries are queued."""
-        snapshots = self._host.snapshots
-        receiving = set() if snapshots is None else {replica.region_id for replica in snapshots.receiver.receivers}
+        receiving = {replica.region_id for replica in self._host.snapshots.receiver.receivers}
         relevant = []
         for region_id, replica in changed.items():
-            if replica.changed or region_id in receiving or replica.durable != (region_id in self._durable):
+            is_durable = replica.activity is not Activity.NEW
+            if region_id in self._unreported or region_id in receiving or is_durable != (region_id in self._durable):
                 self._progress.pop(region_id, None)
                 relevant.append(replica)
             else:
@@ -111,7 +116,7 @@ def status_of(replica: Replica, worker_id: WorkerId) -> RegionStatus:
     """
     role = replica.node.basic_status().role
     return RegionStatus(
-        region=replica.published_region or replica.region,
+        region=replica.region,
         peer_id=replica.peer_id,
         worker_id=worker_id,
         role=(Role.CANDIDATE if role is Role.LEADER and not replica.serves_reads else role).name.lower(),
@@ -121,6 +126,6 @@ def status_of(replica: Replica, worker_id: WorkerId) -> RegionStatus:
         applied=replica.applied,
         first_index=replica.log.first_index(),
         last_index=replica.log.last_index(),
-        durable=replica.durable,
+        durable=replica.activity is not Activity.NEW,
         pending_proposals=len(replica.pipeline),
     )

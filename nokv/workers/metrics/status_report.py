@@ -22,8 +22,8 @@ from nokv.status.process_status import (
 from nokv.storage.engine import Engine
 from nokv.storage.wal.log import Wal
 from nokv.workers.admission import Admission
+from nokv.workers.change_tracker import Change
 from nokv.workers.gc.lock_age import LockWatch
-from nokv.workers.hibernation.hibernation import Hibernation
 from nokv.workers.metrics.load_watch import LoadWatch
 from nokv.workers.replica.change_waits import ChangeWaits
 from nokv.workers.replica.replica import Replica
@@ -42,7 +42,7 @@ def raft_metrics(host: ReplicaHost, totals: Totals) -> RaftMetrics:
     """Counters and durations since the process started. `totals` are over all replicas of the host."""
     meter = host.meter
     meter.in_flight = len(host.pending)
-    meter.snapshots_sending = 0 if host.snapshots is None else len(host.snapshots.sender)
+    meter.snapshots_sending = len(host.snapshots.sender)
     meter.snapshots_receive_failed = meter.snapshots_dropped + meter.snapshots_refused
     return meter.record(RaftMetrics, ops=meter.ops(), gathered=totals.gathered, snapshots=meter.record(SnapshotMetrics))
 
@@ -68,9 +68,10 @@ class ReplicaTotals:
     again.
     """
 
-    def __init__(self, worker_id: WorkerId, hibernation: Hibernation) -> None:
+    def __init__(self, worker_id: WorkerId, host: ReplicaHost) -> None:
         self._worker_id: Final = worker_id
-        self._changed: Final = hibernation.track_changes()
+        self._replicas: Final = host.replicas
+        self._changed: Final = host.tracker.subscribe(Change.VISITED, Change.READ)
 
         self._counts: dict[RegionId, Totals] = {}
         self._totals = Totals()
@@ -91,7 +92,7 @@ class ReplicaTotals:
 
     def _update(self) -> None:
         """Process the replicas that have changed or were removed."""
-        changed, replicas = self._changed.take(), self._changed.replicas
+        changed, replicas = self._changed.take(), self._replicas
         for region_id, replica in changed.items():
             self._replace(region_id, totals_of(replica))
         for traffic in traffic_of(self._worker_id, changed.values()):
@@ -146,7 +147,7 @@ class WorkerReporter:
     def report(self) -> WorkerMetrics:
         """The metrics for the status file."""
         meter, stats = self._host.meter, self._stats()
-        if not self._host.checkpointing:
+        if not self._host.checkpoint.blocks_engine:
             self._locks.update()
         return meter.record(
             WorkerMetrics,
@@ -165,7 +166,7 @@ class WorkerReporter:
     def _sample(self) -> None:
         """Update the gauges. The gauges of the engine keep their values during a checkpoint, when it cannot be read."""
         meter, watchers = self._host.meter, self._admission.watchers
-        if not self._host.checkpointing:
+        if not self._host.checkpoint.blocks_engine:
             engine = self._engine.statistics()
             meter.map_bytes, meter.map_used_bytes = engine.map_bytes, engine.used_bytes
             meter.locks, meter.readers = engine.locks, engine.readers

@@ -13,72 +13,62 @@ Regions and group 0 use the same entries.
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from nokv.proto.command import EntryError
 from nokv.proto.frame import encode_body
-from nokv.proto.ids import GROUP_ZERO
+from nokv.proto.ids import GROUP_ZERO, PeerId
 from nokv.proto.raft import ConfChangeV2, Entry, decode_conf_change
 from nokv.proto.region import Region, RegionState
 from nokv.proto.region_changes import PeerChange, PeerChangeContext, decode_changed
-from nokv.raft import ConfChangeError, ProposalDropped
+from nokv.raft import ConfChangeError, ProposalDropped, RawNode
 from nokv.region.membership import conf_state_of, raft_changes, with_changes, without_joint
 from nokv.runtime.fault_sites import site
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
-from nokv.workers.effects import Effects
+from nokv.workers.replica.proposals import Proposals
 from nokv.workers.replica.stored_state import write_region
 
-if TYPE_CHECKING:
-    from nokv.workers.replica.replica import Replica
 
-
-def propose_change(replica: "Replica", changes: Sequence[PeerChange]) -> bool:
+def propose_change(region: Region, changes: Sequence[PeerChange], node: RawNode, proposals: Proposals) -> bool:
     """Propose a membership change. Returns False if Raft currently accepts no change. REQUIRES: the replica leads, and
     the rules allow the change."""
-    region, proposals = replica.region, replica.proposals
     after = with_changes(region, changes)
     sequence = proposals.pipeline.next_sequence()
     context = PeerChangeContext(proposals.incarnation, sequence, region.epoch, tuple(changes), after.peers, after.epoch)
     try:
-        replica.node.propose_conf_change(ConfChangeV2(changes=raft_changes(changes), context=encode_body(context)))
+        node.propose_conf_change(ConfChangeV2(changes=raft_changes(changes), context=encode_body(context)))
     except ProposalDropped:
         return False
     return True
 
 
-def apply_change(replica: "Replica", entry: Entry, engine: Engine, effects: Effects) -> bool:
-    """Apply a committed change to Raft, the replica and the open transaction. An invalid change is applied neither to
-    Raft nor to the replica or the transaction.
-
-    The lease ends, because elections may now depend on other voters than those that have granted the lease. Returns
-    False if the entry removes this replica. A removed replica applies no further entries.
-    """
+def apply_change(entry: Entry, region: Region, peer_id: PeerId, node: RawNode, engine: Engine) -> Region | None:
+    """Apply a committed change to Raft and the open transaction, unless it removes this replica. Returns the region
+    after the change, or None if the change is invalid."""
     site("members.change")
-    before = replica.region
     try:
         change = decode_conf_change(entry.type, entry.data).as_v2()
-        after = _region_after(before, change)
-        # A replica of group 0 does apply its own removal, because its store knows the cluster only through it.
-        if replica.region_id != GROUP_ZERO and after.peer(replica.peer_id) is None:
-            replica.region_without_self = after
-            return False
-        replica.node.apply_conf_change(change)
+        after = _region_after(region, change)
+        if removes(after, peer_id):
+            return after
+        node.apply_conf_change(change)
     except (msgspec.DecodeError, EntryError, ConfChangeError):
-        replica.machine.refused += 1
-        return True
+        return None
     site("members.counted")
-    replica.lease.drop()
     write_region(engine, after)
-    replica.machine.region, replica.changed = after, True
-    effects.membership_changes.append(before)
     if change.leaves_joint:
         site("members.settled")
     else:
         site("members.changed")
-    return True
+    return after
+
+
+def removes(after: Region, peer_id: PeerId) -> bool:
+    """Whether a replica must not apply the change that leads to `after`. A replica of group 0 does apply its own
+    removal, because its store knows the cluster only through it."""
+    return after.id != GROUP_ZERO and after.peer(peer_id) is None
 
 
 def _region_after(region: Region, change: ConfChangeV2) -> Region:

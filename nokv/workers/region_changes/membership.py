@@ -111,6 +111,7 @@ class _UnreportedRemoval:
     """A removal of replicas that is reported only after a majority of the remaining voters durably knows of it."""
 
     def __init__(self, replica: Replica, before: Region) -> None:
+        self.before: Final = before
         self.term: Final = replica.term
         self.index: Final = replica.log.last_index()
         """When a later entry is committed, followers know that the removal is committed."""
@@ -148,6 +149,11 @@ class MembershipChanges:
         """Whether a region must stay awake and in this worker because of a change."""
         region_id = replica.region_id
         return region_id in self._pending or region_id in self._joint or region_id in self._removals
+
+    def published_region(self, replica: Replica) -> Region:
+        """The description to report. It includes removed replicas until a majority knows of their removal."""
+        removal = self._removals.get(replica.region_id)
+        return replica.region if removal is None else removal.before
 
     # ---- requests --------------------------------------------------------------------------------------------------
 
@@ -253,14 +259,13 @@ class MembershipChanges:
         fault = change_fault(replica.region, changes)
         if fault is not None:
             return fault
-        obstacle = self._obstacle(replica)
-        if replica.published_region is not None:
+        if replica.region_id in self._removals:
             return Fault(
                 ChangeRefusalReason.PENDING,
                 "a majority has not confirmed the last change yet, which takes a few round trips",
             )
-        if obstacle or replica.frozen or replica.leaving:
-            return Fault(ChangeRefusalReason.PENDING, obstacle or "the region is being merged or moved")
+        if obstacle := self._obstacle(replica):
+            return Fault(ChangeRefusalReason.PENDING, obstacle)
         if not replica.serves_reads or not replica.has_timestamp_floor:
             return Fault(
                 ChangeRefusalReason.NOT_READY, f"store {self._store_id} has just been elected and does not serve yet"
@@ -315,7 +320,7 @@ class MembershipChanges:
             self._joint[replica.region_id] = 0
             self._leave_joint(replica.region_id)
             return True
-        return propose_change(replica, self._with_peer_ids(replica, pending))
+        return propose_change(replica.region, self._with_peer_ids(replica, pending), replica.node, replica.proposals)
 
     def _transfer_leadership(self, replica: Replica, pending: _PendingChange) -> None:
         """Transfer the leadership to a voter that keeps its vote."""
@@ -370,7 +375,7 @@ class MembershipChanges:
             self._advance(replica, pending, effects, now_ms, ticked=False)
         removal = _UnreportedRemoval(replica, before)
         if replica.leads and removal.removed:
-            self._removals[region.id], replica.published_region = removal, before
+            self._removals[region.id] = removal
             replica.propose_empty()
             self._touch(replica)
 
@@ -392,7 +397,7 @@ class MembershipChanges:
         del self._removals[region_id]
         if replica is None:
             return
-        replica.published_region, replica.changed = None, True
+        replica.note_status_change()
         self._touch(replica)
         for peer in removal.removed if leads else ():
             frame = encode(Kind.PEER_REMOVED, 0, region_id, encode_body(PeerRemoved(peer.id, replica.region)))

@@ -33,6 +33,7 @@ from nokv.workers.effects import Effects
 from nokv.workers.region_changes.requests import arrival_fault, refuse
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.states import State
 from nokv.workers.replica_host import ReplicaHost
 
 MERGE_MS_MAX: Final = 10_000
@@ -260,7 +261,7 @@ class MergeRequests:
         target = self._replicas.get(target_id)
         if target is None:
             return self._different_workers()
-        if source.restoring is not None or target.restoring is not None:
+        if State.RESTORING in (source.state, target.state):
             return f"store {self._store_id} installs a snapshot of one of the regions"
         self._reserve(source.region_id, target_id)
         return ""

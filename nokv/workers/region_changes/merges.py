@@ -36,7 +36,7 @@ issued a new timestamp. The source was frozen before, so all reads of the source
 request a timestamp anyway.
 """
 
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from typing import Final
 
 from nokv.config import MIB, NodeConfig
@@ -58,6 +58,7 @@ from nokv.workers.metrics.region_reports import TOMBSTONES_MAX
 from nokv.workers.region_changes.merge_entries import read_absorbed
 from nokv.workers.region_changes.merge_requests import MergeRequests, propose
 from nokv.workers.region_changes.moves.move_record import delete_log
+from nokv.workers.replica.events import RangeChanged
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.stored_state import stored_region, stored_regions
@@ -121,7 +122,7 @@ class Merges:
     def is_busy(self, replica: Replica) -> bool:
         """Whether a region must stay awake and in this worker. A source that has missed its merge is busy too, because
         an incoming snapshot of the merged region will end it."""
-        return bool(self.merge_of(replica.region_id)) or self._host.fills(replica.region)
+        return replica.frozen or bool(self.merge_of(replica.region_id)) or self._host.fills(replica.region)
 
     # ---- replicas come and go --------------------------------------------------------------------------------------
 
@@ -138,13 +139,10 @@ class Merges:
         self._waiting.pop(region_id, None)
         self._supplied.pop(region_id, None)
 
-    def end_replica(self, region_id: RegionId, detail: errors.ErrorDetail, effects: Effects) -> None:
+    def end_replica(self, region_id: RegionId, detail: errors.ErrorDetail) -> None:
         """Stop serving a replica that has only a tombstone in the open transaction. Waiting clients get `detail`. The
         log is deleted after the next checkpoint. A crash before that brings the replica back, and it needs its log."""
-        self.remove(region_id)
-        replica = self._host.remove(region_id)
-        replica.refuse_waiting(detail, effects)
-        replica.abandon(effects)
+        replica = self._host.stop(region_id, detail)
         tombstone = stored_region(self._reader, region_id)
         assert tombstone is not None and not tombstone.state.is_here, "the caller has written a tombstone"
         self._ended.append((replica.log, tombstone))
@@ -230,26 +228,26 @@ class Merges:
                 self._supplied[region_id] = self._waiting[region_id]  # once per tick: the entries may wait for a sync
                 self._supply_entries(target.awaited_merge, now_ms)
 
-    def applied(self, effects: Effects) -> None:
+    def applied(self, changed: Sequence[RangeChanged], awaiting: Sequence[RegionId], effects: Effects) -> None:
         """Record the changes that applied entries have made. The next steps of merges follow in the next pass. Called
         in the second half of a pass."""
-        for region_id in effects.awaiting_merge:
+        for region_id in awaiting:
             self._waiting.setdefault(region_id, 0)
-        for region_id in effects.changed_regions:
-            replica = self._replicas[region_id]
+        for event in changed:
+            replica = self._replicas[event.region_id]
             if replica.frozen:
-                self._frozen[region_id] = 0
+                self._frozen[event.region_id] = 0
                 self._host.touch(replica)
             for target_id in self._waiting:
                 if target_id in self._replicas:
                     self._host.touch(self._replicas[target_id])
-        for target_id, source_id in effects.merged_regions:
+        for target_id, source_id in [(event.region_id, event.absorbed) for event in changed if event.absorbed]:
             target = self._replicas[target_id].region
             self._remember_merged(source_id, target_id)
-            self.end_replica(source_id, errors.EpochNotMatch(source_id, (target,)), effects)
+            self.end_replica(source_id, errors.EpochNotMatch(source_id, (target,)))
             self.requests.merged(source_id, target, effects)
-        for region_id in effects.changed_regions:
-            self.requests.region_changed(region_id, effects)
+        for event in changed:
+            self.requests.region_changed(event.region_id, effects)
 
     # ---- commit or rollback ----------------------------------------------------------------------------------------
 
@@ -260,7 +258,7 @@ class Merges:
         if source is None or merging is None:
             del self._frozen[region_id]
             return
-        if self._frozen[region_id] or self._host.checkpointing:
+        if self._frozen[region_id] or self._host.checkpoint.blocks_engine:
             return
         target = self._replicas.get(merging.target.id)
         done = False

@@ -33,14 +33,14 @@ from nokv.region.membership import tombstone_of, was_removed
 from nokv.runtime.fault_sites import site
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, Engine
-from nokv.workers.effects import Effects
+from nokv.workers.replica.states import State
 from nokv.workers.replica.stored_state import write_region
 from nokv.workers.replica_host import ReplicaHost
 
 NOTICES_MAX: Final = 1024
 """Maximum number of removal notices that wait for the end of a checkpoint. The manifest repeats dropped notices."""
 
-EndReplica = Callable[[RegionId, errors.ErrorDetail, Effects], None]
+EndReplica = Callable[[RegionId, errors.ErrorDetail], None]
 
 
 class ReplicaRemovals:
@@ -82,7 +82,7 @@ class ReplicaRemovals:
         self._host.touch(replica)
         return True
 
-    def step(self, effects: Effects) -> bool:
+    def step(self) -> bool:
         """End the replicas for which notices were received. Returns whether the log has new records. REQUIRES: no
         checkpoint is running."""
         if not self._notices:
@@ -93,18 +93,18 @@ class ReplicaRemovals:
             replica = self._host.replicas.get(region_id)
             # A replica that moves or installs a snapshot does not end yet, and the manifest repeats the notice. A
             # frozen replica can end, because a newer description proves that its merge was committed or rolled back.
-            if replica is None or replica.leaving or replica.restoring is not None:
+            if replica is None or replica.state in (State.LEAVING, State.RESTORING):
                 continue
             # If an incoming snapshot covers the replica's keys, the snapshot ends the replica, and the replica must
             # protect its range until then.
             if replica.can_catch_up or self._host.fills(replica.region):
                 continue
             if replica.peer_id == notice.to_peer and was_removed(replica.peer_id, replica.region, notice.region):
-                self._remove(replica.region, notice.region, effects)
+                self._remove(replica.region, notice.region)
                 removed = True
         return removed
 
-    def _remove(self, known: Region, newer: Region, effects: Effects) -> None:
+    def _remove(self, known: Region, newer: Region) -> None:
         """End the replica of region `known`. `newer` is the description that proves its removal."""
         site("removal.tombstone")
         tombstone = tombstone_of(known, newer, self._store_id, RegionState.TOMBSTONE)
@@ -112,4 +112,4 @@ class ReplicaRemovals:
         self._engine.delete(ColumnFamily.META, keys.apply_state_key(known.id))
         self._delete_range(known)
         site("removal.written")
-        self._end_replica(known.id, errors.EpochNotMatch(known.id, (newer,) if newer.peers else ()), effects)
+        self._end_replica(known.id, errors.EpochNotMatch(known.id, (newer,) if newer.peers else ()))

@@ -5,7 +5,7 @@ has at most one pending split. Each request gets one reply: the outcome of its l
 the epoch has changed or the deadline has passed.
 
 Every replica applies the entry. After that, its worker starts the replicas of the new regions
-(`Worker._start_split_off`).
+(`RegionChanges.follow_ranges`).
 """
 
 from collections.abc import Mapping
@@ -28,7 +28,7 @@ from nokv.region.split import ids_needed, split_fault
 from nokv.workers.effects import Effects, ask_control_plane
 from nokv.workers.region_changes.requests import arrival_fault, refuse
 from nokv.workers.replica.proposals import Waiter
-from nokv.workers.replica.replica import FROZEN, FROZEN_RETRY_MS, Replica
+from nokv.workers.replica.replica import PAUSED, Replica
 
 RETRY_TICKS: Final = 3
 """Ticks between two requests for ids. Group 0 may be electing a leader."""
@@ -101,8 +101,8 @@ class Splits:
             return errors.InvalidArgument("keys", fault)
         if not replica.leads:
             return replica.not_leader()
-        if replica.frozen or replica.leaving or replica.region_without_self is not None:
-            return errors.ServerIsBusy(FROZEN, FROZEN_RETRY_MS)
+        if not replica.accepts_requests:
+            return PAUSED
         if replica.region_id in self._pending:
             return errors.ServerIsBusy("another split of this region waits for its ids")
         return None

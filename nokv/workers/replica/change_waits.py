@@ -26,8 +26,9 @@ from nokv.storage.engine import Engine
 from nokv.storage.keys import encode_bounds
 from nokv.workers.effects import Effects
 from nokv.workers.region_changes.requests import arrival_fault, refuse
-from nokv.workers.replica.replica import FROZEN, FROZEN_RETRY_MS, Replica
+from nokv.workers.replica.replica import PAUSED, Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.replica.states import State
 from nokv.workers.replica.waiting_ranges import Waiting, WaitingRanges
 
 ENTRIES_MAX: Final = 65_536
@@ -63,7 +64,7 @@ class _WatchedRegion:
             and replica.leads
             and replica.term == self.term
             and replica.region.epoch == self.epoch
-            and not replica.leaving
+            and replica.state is not State.LEAVING
             and self.machine.recent is self.record
         )
 
@@ -125,8 +126,8 @@ class ChangeWaits:
             return errors.EpochNotMatch(region.id, (region,))
         if not replica.leads:
             return replica.not_leader()
-        if replica.frozen or replica.leaving or replica.region_without_self is not None:
-            return errors.ServerIsBusy(FROZEN, FROZEN_RETRY_MS)
+        if not replica.accepts_requests:
+            return PAUSED
         if len(self._waiting) >= WAITING_MAX:
             return errors.ServerIsBusy("requests that wait for changes", 1000)
         return bounds_fault(start, end)

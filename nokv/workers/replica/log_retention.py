@@ -32,11 +32,11 @@ BYTES_MIN: Final = 1 << 16
 class LogRetention:
     """Truncates the log of one replica."""
 
-    def __init__(self, raft: RaftSection, log: RaftLog) -> None:
+    def __init__(self, raft: RaftSection, log: RaftLog, groups: Sized) -> None:
+        """`groups` are all regions that share the log files."""
         self._raft: Final = raft
         self._log: Final = log
-        self.groups: Sized = ()
-        """All regions that share the log files."""
+        self._groups: Final = groups
 
         self.floor = LogIndex(0)
         """The log may be compacted up to this index, according to the newest COMPACT entry."""
@@ -46,7 +46,7 @@ class LogRetention:
     @property
     def _retained(self) -> tuple[int, int]:
         """Maximum number and maximum bytes of the applied entries that are always kept."""
-        groups = max(len(self.groups), 1)
+        groups = max(len(self._groups), 1)
         entries = min(self._raft.log_retain_entries, max(RETAINED_ENTRIES // groups, ENTRIES_MIN))
         return entries, min(self._raft.log_retain_bytes, max(RETAINED_BYTES // groups, BYTES_MIN))
 
@@ -64,20 +64,15 @@ class LogRetention:
         if keep_from >= self._log.first_index():
             self._log.compact(LogIndex(keep_from))
 
-    def wanted_floor(
-        self, matches: Mapping[PeerId, LogIndex], snapshots: Mapping[PeerId, LogIndex] | None
-    ) -> LogIndex | None:
+    def wanted_floor(self, matches: Mapping[PeerId, LogIndex], snapshots: Mapping[PeerId, LogIndex]) -> LogIndex | None:
         """The index that the leader should propose in a COMPACT entry, or None if compacting would not free enough.
 
         Args:
             matches: how much of the log each replica is known to have.
-            snapshots: last index of the snapshots that are being sent, by replica. None: this group sends no snapshots,
-                so the log is kept for the slowest replica without limit.
+            snapshots: last index of the snapshots that are being sent, by replica.
         """
-        floor = min(matches.values(), default=LogIndex(0))
-        if snapshots is not None:
-            places = sorted(max(match, snapshots.get(peer, match)) for peer, match in matches.items())
-            floor = next((place for place in places if self._worth_keeping(place)), floor)
+        places = sorted(max(match, snapshots.get(peer, match)) for peer, match in matches.items())
+        floor = next(filter(self._worth_keeping, places), min(matches.values(), default=LogIndex(0)))
         if floor <= self.floor:
             return None
         entries, size_bytes = self._retained

@@ -37,7 +37,7 @@ NO_EPOCH: Final = RegionEpoch(0, 0)
 class Pipeline:
     """Proposals in flight: Raft has accepted them, and they are neither committed nor lost yet."""
 
-    def __init__(self, *, incarnation: Incarnation, proposals_max: int, meter: Meter | None = None) -> None:
+    def __init__(self, *, incarnation: Incarnation, proposals_max: int, meter: Meter) -> None:
         assert proposals_max > 0
         self._incarnation: Final = incarnation
         self._proposals_max: Final = proposals_max
@@ -47,7 +47,7 @@ class Pipeline:
         self._began_us: dict[int, int] = {}
         self._earliest_deadline_ms = 0
 
-        self.meter = Meter() if meter is None else meter
+        self.meter: Final = meter
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -115,14 +115,18 @@ class Pipeline:
 class Proposals:
     """The writes that one replica gathers and proposes while it leads. Times are monotonic milliseconds."""
 
-    def __init__(self, config: NodeConfig, region_id: RegionId, node: RawNode, incarnation: Incarnation) -> None:
+    def __init__(
+        self, config: NodeConfig, region_id: RegionId, node: RawNode, incarnation: Incarnation, meter: Meter
+    ) -> None:
         self._limits: Final = config.limits
         self._eager_bytes: Final = config.raft.proposal_eager_bytes
         self._gathered_bytes_max: Final = config.raft.uncommitted_bytes
         self._region_id: Final = region_id
         self._node: Final = node
         self.incarnation: Final = incarnation
-        self.pipeline: Final = Pipeline(incarnation=incarnation, proposals_max=config.raft.proposals_inflight_max)
+        self.pipeline: Final = Pipeline(
+            incarnation=incarnation, proposals_max=config.raft.proposals_inflight_max, meter=meter
+        )
 
         self.has_timestamp_floor = False
         self._gathered: list[PendingWrite] = []

@@ -1,7 +1,7 @@
 """A Replica is one member of a region's Raft group, with its Raft node, its log and its applied state.
 
 The class decides what the region proposes, logs and applies, which reply each client gets, and what happens to waiting
-clients when the leadership is lost.
+clients when the leadership is lost. states.py lists the states of a replica.
 
 - A message that promises durability is sent only after the promised log record was synced (pending_sync.py).
 - Epoch and leadership are checked when a request is offered. The epoch is checked again when its entry is
@@ -13,7 +13,8 @@ clients when the leadership is lost.
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from functools import partial
+from typing import Final, Protocol
 
 from nokv.config import APPLY_ENTRY_BYTES_MIN, NodeConfig, lease_ms
 from nokv.proto import command, errors
@@ -35,16 +36,19 @@ from nokv.raft import (
 )
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
+from nokv.workers.change_tracker import Change, ChangeTracker
 from nokv.workers.effects import Effects
 from nokv.workers.metrics.meter import CONFLICTS, Meter, Traffic
-from nokv.workers.region_changes.conf_changes import apply_change
+from nokv.workers.region_changes.conf_changes import apply_change, removes
+from nokv.workers.replica.events import Event, MembersChanged, MergeAwaited, RangeChanged
 from nokv.workers.replica.lease import Lease
 from nokv.workers.replica.log_retention import LogRetention
 from nokv.workers.replica.pending_sync import PendingSync
 from nokv.workers.replica.proposals import PendingWrite, Proposals, Waiter
 from nokv.workers.replica.reads import PendingRead, ReadQueue, StaleRead, evaluate_reads
 from nokv.workers.replica.state_machine import Result, StateMachine
-from nokv.workers.replica.stored_state import commit_up_to, write_applied
+from nokv.workers.replica.states import ACCEPTS_REQUESTS, NEXT_ACTIVITIES, NEXT_STATES, Activity, State
+from nokv.workers.replica.stored_state import commit_up_to, write_applied, write_region
 from nokv.workers.replica.timestamp_floor import TimestampFloor
 from nokv.workers.transport.raft_sender import RaftSender
 
@@ -79,9 +83,8 @@ CAMPAIGN_EVERY_TICKS: Final = 3
 """Ticks between two campaigns of a region's first leader. Each campaign is one round of pre-votes, which disturbs no
 other leader."""
 
-FROZEN: Final = "the region is being merged or moved, or its leader is being removed"
-FROZEN_RETRY_MS: Final = 20
-"""Time after which a client should repeat a request to a frozen region. A merge takes a few round trips and syncs."""
+PAUSED: Final = errors.ServerIsBusy("the region is being merged or moved, or its leader is being removed", 20)
+"""The refusal of a replica that accepts no requests. The pause takes a few round trips and syncs."""
 
 SILENT_RETRY_MS: Final = 100
 """Time after which a client should repeat a transfer to a replica that is silent. A running replica responds within a
@@ -92,12 +95,28 @@ SPLIT_OFF_MAX: Final = 64
 earlier through the control plane."""
 
 
+class Host(Protocol):
+    """What a replica needs from the ReplicaHost that runs it."""
+
+    @property
+    def replicas(self) -> Mapping[RegionId, "Replica"]: ...
+    @property
+    def meter(self) -> Meter: ...
+    @property
+    def tracker(self) -> ChangeTracker["Replica"]: ...
+    @property
+    def events(self) -> list[Event]: ...
+    def begin_snapshot(self, replica: "Replica", message: Message) -> bool: ...
+    def snapshot_indexes(self, region_id: RegionId) -> Mapping[PeerId, LogIndex]: ...
+
+
 class Replica:
     """One member of a region's Raft group. Times are monotonic milliseconds."""
 
     def __init__(
         self,
         *,
+        host: Host,
         config: NodeConfig,
         store_id: StoreId,
         peer_id: PeerId,
@@ -109,7 +128,8 @@ class Replica:
         applied_term: Term,
         incarnation: Incarnation,
         vote_grace_until_ms: int,
-        campaign_ticks: int = 0,
+        campaign_ticks: int,
+        activity: Activity,
     ) -> None:
         """Start from stored state.
 
@@ -119,16 +139,18 @@ class Replica:
         """
         self.peer_id: Final = peer_id
         self.region_id: Final = machine.region.id
+        self._host: Final = host
+        self._meter: Final = host.meter
         self._config: Final = config
-        self._store_id: Final = store_id
         self._vote_grace_until_ms: Final = vote_grace_until_ms
 
         self.node: Final = node
         self.log: Final = log
+        log.snapshot_source = self._newest_snapshot
         self.machine: Final = machine
         self._engine: Final = engine
         self.lease: Final = Lease(length_ms=lease_ms(config.raft))
-        self.proposals: Final = Proposals(config, machine.region.id, node, incarnation)
+        self.proposals: Final = Proposals(config, machine.region.id, node, incarnation, host.meter)
         self.pipeline: Final = self.proposals.pipeline
         self.reads: Final = ReadQueue(self.lease)
         self._asker: Final = b"%x.%x." % (peer_id, incarnation)
@@ -140,59 +162,30 @@ class Replica:
         self.pending_sync: Final = PendingSync(peer_id, log)
 
         # state that exists only in memory
+        self.state = State.RUNNING
+        self.activity = activity
+        self._blocked_by: CommitMerge | Region | None = None
+        """The content of the next entry: the merge while AWAITING_MERGE, and the region without this replica while
+        REMOVED."""
         self.term = Term(0)
         self.leader = PeerId(0)
         self.leads = False
         self.commit = applied
         self._to_apply: list[Message] = []
-        self.sender: Final = RaftSender(peer_id, store_id, node, lazy_appends=config.raft.lazy_appends)
+        self.sender: Final = RaftSender(
+            peer_id, store_id, node, partial(host.begin_snapshot, self), lazy_appends=config.raft.lazy_appends
+        )
         self._campaign_ticks = campaign_ticks
         self.timestamp_floor: Final = TimestampFloor(store_id, self.proposals, needed=machine.needs_timestamp_floor)
-        self.log_retention: Final = LogRetention(config.raft, log)
-        self.changed = True
-        """Whether the replica has changed in a way that the manifest should know soon."""
-        self.durable = True
-        """Whether a checkpoint contains this replica. The manifest relies on a new replica only after a checkpoint
-        contains it."""
-        self.hibernating = False
-        """Whether the replica hibernates, so that it gets no ticks (hibernation.py)."""
-        self.leaving = False
-        """Whether the replica refuses new requests because it moves to another worker (moves.py)."""
-        self.region_without_self: Region | None = None
-        """The description of the region after the next log entry, if this entry removes the replica. The replica does
-        not apply the entry. A replica that will be removed transfers its leadership and waits until it is deleted
-        (replica_removal.py)."""
-        self.published_region: Region | None = None
-        """After a peer is removed, the leader reports this description of the region until a quorum knows of the
-        removal."""
+        self.log_retention: Final = LogRetention(config.raft, log, host.replicas)
         self.split_off: tuple[RegionId, ...] = ()
         """Regions that were split off this one since the process started. EpochNotMatch errors list them."""
-        self._snapshot_floors: Callable[[], Mapping[PeerId, LogIndex]] | None = None
-        self.awaited_merge: CommitMerge | None = None
-        """The merge in the next log entry, if this entry must wait because the replica of the other region has not
-        applied enough yet."""
         self.has_backlog = False
         """Whether more entries are committed than one pass may apply."""
-        # whether a leadership transfer is in progress; appends are then not delayed, because the region accepts no
-        # writes before the successor has them
-        self._transferring = False
 
         self.traffic: Final = Traffic()
         self._update_status()
-
-    def use_meter(self, meter: Meter) -> None:
-        """Use this meter from now on."""
-        self.pipeline.meter = meter
-        self.machine.txns = meter.txns
-
-    def send_snapshots(self, begin: Callable[[Message], bool], floors: Callable[[], Mapping[PeerId, LogIndex]]) -> None:
-        """Truncate the log although a replica lags, and send that replica a snapshot.
-
-        `begin` starts to send the snapshot of a Raft message, or returns False if it cannot now. `floors` returns the
-        last index of each snapshot that is being sent.
-        """
-        self.sender.begin_snapshot, self._snapshot_floors = begin, floors
-        self.log.snapshot_source = self._newest_snapshot
+        self.note_status_change()
 
     def _newest_snapshot(self) -> Snapshot:
         """The description of the newest snapshot for Raft. The newest snapshot is the last checkpoint, whose data is
@@ -202,7 +195,7 @@ class Replica:
             SnapshotTemporarilyUnavailable: no checkpoint contains this replica, or its state is being replaced.
         """
         index, log = self.checkpointed, self.log
-        if not index or index < log.first_index() - 1 or self.restoring is not None:
+        if not index or index < log.first_index() - 1 or self.state is State.RESTORING:
             raise SnapshotTemporarilyUnavailable
         _hard_state, members = log.initial_state()
         return Snapshot(metadata=SnapshotMetadata(members, index, log.term(index)))
@@ -215,9 +208,19 @@ class Replica:
         return self.machine.region
 
     @property
-    def restoring(self) -> SnapshotMetadata | None:
-        """The received snapshot that replaces this replica's state, until its data is installed."""
-        return self.pending_sync.restoring
+    def hibernating(self) -> bool:
+        """Whether the replica gets no ticks."""
+        return self.activity is Activity.HIBERNATING
+
+    @property
+    def accepts_requests(self) -> bool:
+        """Whether new requests are accepted. If not, they get the refusal PAUSED."""
+        return self.state in ACCEPTS_REQUESTS and not self.frozen
+
+    @property
+    def awaited_merge(self) -> CommitMerge | None:
+        """The merge in the next entry, while the replica is AWAITING_MERGE."""
+        return self._blocked_by if isinstance(self._blocked_by, CommitMerge) else None
 
     @property
     def can_catch_up(self) -> bool:
@@ -227,7 +230,7 @@ class Replica:
         worker. One of the entries may be a split that a crash has undone. Only the log of the parent region can repeat
         the split, and the log of the new region, with the votes of its replica, is in this worker.
         """
-        return self.applied < self.commit and self.awaited_merge is None and self.region_without_self is None
+        return self.applied < self.commit and self._blocked_by is None
 
     @property
     def frozen(self) -> bool:
@@ -254,9 +257,9 @@ class Replica:
             or self.reads
             or self._to_apply
             or self.pending_sync
-            or self.restoring is not None
+            or self.state is State.RESTORING
             or self._campaign_ticks
-            or not self.durable
+            or self.activity is Activity.NEW
         )
 
     def not_leader(self) -> errors.NotLeader:
@@ -264,14 +267,59 @@ class Replica:
         peer = self.region.peer(self.leader)
         return errors.NotLeader(self.region_id, peer.store_id if peer else StoreId(0), self.leader)
 
+    def note_status_change(self) -> None:
+        """Let the manifest know the status of this replica soon."""
+        self._host.tracker.note(Change.STATUS, {self.region_id: self})
+
+    # ---- transitions (states.py) -------------------------------------------------------------------------------------
+
+    def _enter(self, state: State, blocked_by: CommitMerge | Region | None = None) -> None:
+        assert state in NEXT_STATES[self.state], f"a replica that is {self.state.name} cannot become {state.name}"
+        self.state, self._blocked_by = state, blocked_by
+
+    def set_activity(self, activity: Activity) -> None:
+        """Begin another activity."""
+        assert activity in NEXT_ACTIVITIES[self.activity], f"{activity.name} cannot follow {self.activity.name}"
+        self.activity = activity
+
+    def begin_leaving(self) -> None:
+        """Refuse new requests, so that the replica can move. A replica in another state cannot move yet anyway."""
+        if self.state is State.RUNNING:
+            self._enter(State.LEAVING)
+
+    def end_leaving(self) -> None:
+        """Accept requests again after a move has failed."""
+        if self.state is State.LEAVING:
+            self._enter(State.RUNNING)
+
+    def finish_restore(self, region: Region) -> None:
+        """Continue after a snapshot whose data is in the open transaction. The description and the index of the
+        snapshot are written into the same transaction."""
+        metadata = self.pending_sync.restoring
+        assert metadata is not None
+        self._enter(State.RUNNING)
+        self.machine.restored(region)
+        self.applied, self.applied_term = metadata.index, metadata.term
+        write_region(self._engine, region)
+        write_applied(self._engine, self.region_id, metadata.index, metadata.term)
+        self.note_status_change()
+        for message in self.pending_sync.end_restore():
+            self.node.step(message)
+
+    def stop(self, refusal: errors.ErrorDetail, effects: Effects) -> None:
+        """End the replica. Waiting clients get `refusal`, or OutcomeUnknown if their write was proposed."""
+        self._enter(State.STOPPED)
+        self._refuse_waiting(refusal, effects)
+        self._answer_all(self.pipeline.abandon(), errors.OutcomeUnknown(self.region_id), effects)
+
     # ---- requests ----------------------------------------------------------------------------------------------------
 
     def offer_write(self, write: PendingWrite) -> errors.ErrorDetail | None:
         """Gather a validated write, to be proposed at the end of this pass, or return why it is refused."""
         if not self.leads:
             return self.not_leader()
-        if self.frozen or self.leaving or self.region_without_self is not None:
-            return errors.ServerIsBusy(FROZEN, FROZEN_RETRY_MS)
+        if not self.accepts_requests:
+            return PAUSED
         self.traffic.bytes += len(write.frame)
         return self.proposals.add(write)
 
@@ -284,8 +332,8 @@ class Replica:
         """
         if not self.leads and (read.mode is not ReadMode.FOLLOWER or ts != LATEST or not self.leader):
             return self.not_leader()
-        if self.frozen or self.leaving or self.region_without_self is not None:
-            return errors.ServerIsBusy(FROZEN, FROZEN_RETRY_MS)
+        if not self.accepts_requests:
+            return PAUSED
         wait_index = self.commit if self.leads else LogIndex(0)
         if ts != LATEST:
             self.proposals.note_read(ts)
@@ -298,8 +346,8 @@ class Replica:
         """As `offer_read`. A replica whose state is recent enough for the read needs no leader."""
         if not self.leader and not self.reads.is_fresh_for(read, self.applied, now_ms):
             return self.not_leader()
-        if self.frozen or self.leaving or self.region_without_self is not None:
-            return errors.ServerIsBusy(FROZEN, FROZEN_RETRY_MS)
+        if not self.accepts_requests:
+            return PAUSED
         self.reads.add_stale(read)
         return None
 
@@ -328,7 +376,7 @@ class Replica:
             self.hand_over()
             self.lease.void(self.term)
             self.node.transfer_leader(target.id)
-            self._transferring = True
+            self.sender.is_urgent = True
         return None
 
     def hand_over(self) -> None:
@@ -343,9 +391,10 @@ class Replica:
         None: there is no other voter.
         """
         node, matches = self.node, self.node.match_indexes()
+        region = among or (self._blocked_by if isinstance(self._blocked_by, Region) else self.region)
         ranks = [
             (node.hears(peer.id), -node.declined(peer.id), matches.get(peer.id, 0), -peer.id, peer.store_id)
-            for peer in (among or self.region_without_self or self.region).peers
+            for peer in region.peers
             if peer.role is PeerRole.VOTER and peer.id != self.peer_id
         ]
         return max(ranks)[-1] if ranks else None
@@ -388,9 +437,9 @@ class Replica:
             if self._campaign_ticks % CAMPAIGN_EVERY_TICKS == 1 or self.timestamp_floor.inherits:
                 self.campaign_again()
         self._expire(effects, now_ms)
-        self._transferring &= self.leads
+        self.sender.is_urgent &= self.leads
         self.sender.tick(self.region, self.term, self.log.last_index(), effects)
-        if self.leads and self.region_without_self is not None:
+        if self.leads and self.state is State.REMOVED:
             successor = self.transfer_target()
             if successor is not None:
                 self.transfer_leader(successor)
@@ -455,23 +504,27 @@ class Replica:
             for message in ready.messages:
                 if message.to == LOCAL_APPEND_THREAD:
                     logged |= self.pending_sync.append(message)
+                    if message.snapshot is not None:
+                        self._enter(State.RESTORING)
                 elif message.to == LOCAL_APPLY_THREAD:
                     self._to_apply.append(message)
                 elif message.type is MessageType.VOTE:
                     self.pending_sync.send_after_sync(message)
                 else:
                     self._send(message, effects)
-        if self._transferring:
+        if self.sender.is_urgent:
             self.sender.flush(self.region, self.term, effects)
         return logged
 
     def apply(self, effects: Effects) -> bool:
         """Apply committed entries, up to the limit of one pass. Returns whether the Raft node has new work."""
-        if not self._to_apply or self.restoring is not None:  # a snapshot is about to replace the state
+        if not self._to_apply or self.state is State.RESTORING:
             return False
         messages, self._to_apply = self._to_apply, []
         before, bytes_left = self.applied, self._config.limits.apply_turn_bytes
-        self.awaited_merge, self.has_backlog = None, False
+        self.has_backlog = False
+        if self.state is State.AWAITING_MERGE:
+            self._enter(State.RUNNING)  # the entry is tried again
         for at, message in enumerate(messages):
             for entry in message.entries:
                 if entry.index <= self.applied:
@@ -479,8 +532,6 @@ class Replica:
                 self.has_backlog = bytes_left <= 0
                 if self.has_backlog or not self._apply_entry(entry, effects):
                     self._to_apply = messages[at:]
-                    if not self.has_backlog and self.region_without_self is None:
-                        effects.awaiting_merge.append(self.region_id)
                     return self.applied > before
                 bytes_left -= max(len(entry.data), APPLY_ENTRY_BYTES_MIN)
             for response in message.responses:
@@ -496,16 +547,16 @@ class Replica:
         reads, more = self.reads, False
         if reads.has_stale and reads.prove_stale(self.applied, clock_ms()) and self.leader:
             self._begin_round(now_ms)
-        if self.serves_reads or (not self.leads and self.restoring is None):
+        if self.serves_reads or (not self.leads and self.state is not State.RESTORING):
             leased, indexed = reads.take(self.term, self.applied, now_ms)
             if indexed:
                 frames = evaluate_reads(indexed, self.machine, self.region_id, clock_ms, until_ms)
-                self.pipeline.meter.index_reads += len(frames)
+                self._meter.index_reads += len(frames)
                 more = self._answer_reads(indexed, frames, effects)
             if leased:
                 frames = evaluate_reads(leased, self.machine, self.region_id, clock_ms, until_ms)
                 if reads.lease_held(leased, self.term, clock_ms):
-                    self.pipeline.meter.lease_reads += len(frames)
+                    self._meter.lease_reads += len(frames)
                     more |= self._answer_reads(leased, frames, effects)
                     if self.lease.wants_renewal(self.term, now_ms):
                         self._begin_round(now_ms)
@@ -529,8 +580,7 @@ class Replica:
 
     def _propose_compaction(self) -> None:
         """Propose to compact all logs of the region, if this frees enough space."""
-        floors = None if self._snapshot_floors is None else self._snapshot_floors()
-        floor = self.log_retention.wanted_floor(self.node.match_indexes(), floors)
+        floor = self.log_retention.wanted_floor(self.node.match_indexes(), self._host.snapshot_indexes(self.region_id))
         if floor is not None:
             self.proposals.propose_compaction(floor)
 
@@ -549,9 +599,9 @@ class Replica:
         was_leader = self.leads
         new_term = status.term != self.term
         if status.lead and (new_term or status.lead != self.leader):
-            self.pipeline.meter.leader_changes += 1
+            self._meter.leader_changes += 1
         self.term, self.leader, self.leads = status.term, status.lead, leads
-        self.changed = True
+        self.note_status_change()
         if effects is None:
             return
         if was_leader and (not leads or new_term):
@@ -565,7 +615,7 @@ class Replica:
         self.lease.drop()
         self.proposals.has_timestamp_floor = False
         self._answer_all(self.pipeline.abandon(), errors.OutcomeUnknown(self.region_id), effects)
-        self.refuse_waiting(self.not_leader(), effects)
+        self._refuse_waiting(self.not_leader(), effects)
 
     def _begin_round(self, now_ms: int) -> None:
         context = self.lease.begin_round(self.term, now_ms, asker=b"" if self.leads else self._asker)
@@ -582,21 +632,38 @@ class Replica:
         """
         assert entry.index == self.applied + 1, f"entry {entry.index} follows {self.applied}"
         if entry.type is not EntryType.NORMAL:
-            if not apply_change(self, entry, self._engine, effects):
+            if not self._apply_members(entry):
                 return False
         elif entry.data:
             try:
-                if entry.data[0] == command.ADMIN:
-                    self.awaited_merge = self.machine.waits_for(entry.data)
-                    if self.awaited_merge is not None:
-                        return False
+                if entry.data[0] == command.ADMIN and (merge := self.machine.waits_for(entry.data)) is not None:
+                    self._enter(State.AWAITING_MERGE, merge)
+                    self._host.events.append(MergeAwaited(self.region_id))
+                    return False
                 self._apply_data(entry.data, entry.index, effects)
             except command.EntryError:
                 self.machine.refused += 1  # all replicas refuse the entry in the same way and continue
-        # the replica now counts as leader (region_reports.py)
-        self.changed |= self.leads and entry.term != self.applied_term
+        if self.leads and entry.term != self.applied_term:
+            self.note_status_change()  # the replica now counts as leader (region_reports.py)
         self.applied, self.applied_term = entry.index, entry.term
-        self.pipeline.meter.applied_entries += 1
+        self._meter.applied_entries += 1
+        return True
+
+    def _apply_members(self, entry: Entry) -> bool:
+        """Apply a change of members. Returns False if the entry removes this replica."""
+        before = self.region
+        after = apply_change(entry, before, self.peer_id, self.node, self._engine)
+        if after is None:
+            self.machine.refused += 1
+        elif removes(after, self.peer_id):
+            if self.state is not State.REMOVED:
+                self._enter(State.REMOVED, after)
+            return False
+        else:
+            self.lease.drop()  # elections may now depend on other voters than those that have granted the lease
+            self.machine.region = after
+            self.note_status_change()
+            self._host.events.append(MembersChanged(before))
         return True
 
     def _apply_data(self, data: bytes, index: LogIndex, effects: Effects) -> None:
@@ -608,7 +675,7 @@ class Replica:
             return
         before, counted = self.machine.region, self.machine.commands
         results: list[Result] = self.machine.apply(origin, data, answer=bool(waiters))
-        self.pipeline.meter.applied_commands += self.machine.commands - counted
+        self._meter.applied_commands += self.machine.commands - counted
         if self.machine.region is not before:
             self._region_changed(index, effects)
         if not waiters:
@@ -626,27 +693,20 @@ class Replica:
         old epoch."""
         parts, self.machine.split_off = self.machine.split_off, ()
         absorbed, self.machine.merged_region = self.machine.merged_region, RegionId(0)
-        commit_up_to(
-            self.log, index
-        )  # before any record of the new regions, so that a restarted replica applies the split first
-        self.changed = True
-        effects.changed_regions.append(self.region_id)
+        # before any record of the new regions, so that a restarted replica applies the split first
+        commit_up_to(self.log, index)
+        self.note_status_change()
+        self._host.events.append(RangeChanged(self.region_id, parts, absorbed))
         if parts:
-            effects.new_regions.append((self.region_id, parts))
             self.split_off = (*(part.id for part in parts), *self.split_off)[:SPLIT_OFF_MAX]
-            self.pipeline.meter.splits += len(parts) if self.leads else 0
+            self._meter.splits += len(parts) if self.leads else 0
         if absorbed:
-            effects.merged_regions.append((self.region_id, absorbed))
-            self.pipeline.meter.merges += self.leads
+            self._meter.merges += self.leads
             if self.leads:
                 self.timestamp_floor.renew(self.term, self.region, effects)
-        self.refuse_waiting(errors.EpochNotMatch(self.region_id, (self.region, *parts)), effects)
+        self._refuse_waiting(errors.EpochNotMatch(self.region_id, (self.region, *parts)), effects)
         # followers create their new replicas as soon as they know that the split is committed
         self.sender.flush(self.region, self.term, effects)
-
-    def abandon(self, effects: Effects) -> None:
-        """End the replica. The clients of the replica are told that the outcome of their proposals is unknown."""
-        self._answer_all(self.pipeline.abandon(), errors.OutcomeUnknown(self.region_id), effects)
 
     def start_after_split(self, parent: "Replica", *, never_led: bool) -> None:
         """Start a replica of a region that was split off from `parent`.
@@ -656,14 +716,13 @@ class Replica:
         `parent` instead of asking the oracle, because no other leader has answered reads of these keys. A replica that
         is created again after a crash may have acknowledged a leader, and waits for its election timeout.
         """
-        self.durable = False
         if parent.leads and never_led:
             self.timestamp_floor.inherit(parent.proposals if parent.has_timestamp_floor else None)
             self.node.campaign()
 
     # ---- answers -----------------------------------------------------------------------------------------------------
 
-    def refuse_waiting(self, detail: errors.ErrorDetail, effects: Effects) -> None:
+    def _refuse_waiting(self, detail: errors.ErrorDetail, effects: Effects) -> None:
         """Refuse all waiting requests that were not proposed."""
         self._answer_all(self.proposals.take_all(), detail, effects)
         for read in self.reads.abandon():

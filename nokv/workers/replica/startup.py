@@ -13,21 +13,24 @@ from random import Random
 from typing import Final
 
 from nokv.config import NodeConfig, election_timeout_ms
-from nokv.proto.ids import Incarnation, LogIndex, PeerId, StoreId, Term
+from nokv.proto.control import Assign
+from nokv.proto.ids import Incarnation, LogIndex, PeerId, RegionId, StoreId, Term
 from nokv.proto.raft import NO_PEER, HardState, SnapshotMetadata, decode_message
 from nokv.proto.region import Region
 from nokv.raft import Config, RawNode
 from nokv.region.membership import conf_state_of
 from nokv.region.split import FIRST_INDEX, FIRST_TERM
+from nokv.runtime.fault_sites import site
 from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.snapshot import SnapshotInstaller, Staged, read_staged
 from nokv.storage.wal.log import Wal
 from nokv.workers.region_changes.conf_changes import conf_state_at_start
 from nokv.workers.region_changes.merge_entries import absorbed_of, end_absorbed
-from nokv.workers.region_changes.moves.move_record import START_RECORDS, checkpoint_if_large
-from nokv.workers.replica.replica import Replica
+from nokv.workers.region_changes.moves.move_record import START_RECORDS, checkpoint_if_large, recover_moves
+from nokv.workers.replica.replica import Host, Replica
 from nokv.workers.replica.state_machine import StateMachine
+from nokv.workers.replica.states import Activity
 from nokv.workers.replica.stored_state import (
     commit_up_to,
     stored_applied,
@@ -116,6 +119,37 @@ def restore_all(engine: Engine, wal: Wal, checkpoint_bytes: int) -> None:
             finish_restore(engine, RaftLog(wal, region.id), checkpoint_bytes)
 
 
+def prepare_assigned(engine: Engine, wal: Wal, assign: Assign, checkpoint_bytes: int) -> set[RegionId]:
+    """Bring the stored data of a starting worker in line with its assignment, and return the regions that are new.
+
+    This function waits for the disk: it completes interrupted moves and snapshots, and makes new replicas durable.
+
+    Raises:
+        CorruptionError: the data of a replica is missing.
+    """
+    here = {seed.region.id for seed in assign.regions}
+    recover_moves(
+        engine, wal, here=here, elsewhere=frozenset(assign.obsolete_copies), checkpoint_bytes=checkpoint_bytes
+    )
+    missing = [seed for seed in assign.regions if stored_region(engine, seed.region.id) is None]
+    if lost := [seed.region.id for seed in missing if not seed.fresh]:
+        raise CorruptionError(
+            f"regions {lost} were served here before, but this worker's data directory does not have them: "
+            f"restore the directory; if you cannot, {REJOIN_REMEDY}"
+        )
+    for seed in missing:
+        make_replica(engine, RaftLog(wal, seed.region.id), seed.region)
+    if missing:
+        site("replica.made")
+        wal.flush()
+        wal.sync()
+        site("replica.logged")
+        engine.checkpoint()
+        site("replica.durable")
+    restore_all(engine, wal, checkpoint_bytes)
+    return {seed.region.id for seed in missing}
+
+
 def snapshot_index(staged: Staged) -> LogIndex:
     """The last index of a staged snapshot."""
     snapshot = decode_message(staged.head.message).snapshot
@@ -158,8 +192,9 @@ def make_node(config: NodeConfig, peer_id: PeerId, log: RaftLog, applied: LogInd
     )
 
 
-def start_replica(
+def open_replica(
     *,
+    host: Host,
     config: NodeConfig,
     engine: Engine,
     log: RaftLog,
@@ -168,9 +203,10 @@ def start_replica(
     fresh: bool,
     now_ms: int,
     rng: Random,
-    first_leader: bool = False,
+    first_leader: bool,
+    activity: Activity,
 ) -> Replica:
-    """Start this store's replica of `machine.region` from its stored state. All entries of the log must be durable.
+    """Open this store's replica of `machine.region` from its stored state. All entries of the log must be durable.
 
     Unless the replica is `fresh`, a voter ignores vote requests for one election timeout: before the restart, it may
     have acknowledged a leader, whose lease relies on this acknowledgement. A single voter campaigns at once.
@@ -192,6 +228,7 @@ def start_replica(
     if alone:
         node.campaign()
     return Replica(
+        host=host,
         config=config,
         store_id=store_id,
         peer_id=peer.id,
@@ -204,4 +241,5 @@ def start_replica(
         incarnation=incarnation,
         campaign_ticks=FIRST_LEADER_TICKS if fresh and first_leader else 0,
         vote_grace_until_ms=0 if fresh or alone else now_ms + election_timeout_ms(config.raft),
+        activity=activity,
     )

@@ -69,8 +69,6 @@ class StateMachine(Protocol):
     """Regions that the last entry has split off. The replica reads and clears this list."""
     merged_region: RegionId
     """The region that the last entry has merged into this one, or 0. The replica reads and clears this value."""
-    txns: TxnStatistics
-    """Counts ended transactions."""
 
     @property
     def needs_timestamp_floor(self) -> bool:
@@ -112,7 +110,7 @@ class RegionStateMachine:
 
     needs_timestamp_floor: Final = True
 
-    def __init__(self, engine: Engine, region: Region, limits: Limits) -> None:
+    def __init__(self, engine: Engine, region: Region, limits: Limits, txns: TxnStatistics) -> None:
         self._engine: Final = engine
         self._limits: Final = limits
         self._index: Final = index_of(engine)
@@ -132,7 +130,7 @@ class RegionStateMachine:
 
         self.commands = 0
         self.refused = 0
-        self.txns = TxnStatistics()
+        self._txns: Final = txns
 
     def apply(self, origin: Origin, data: bytes, *, answer: bool) -> list[Result]:
         """See StateMachine. An entry that was proposed at another epoch has no effect."""
@@ -249,7 +247,7 @@ class RegionStateMachine:
             self.gc_state = self.gc_state.after(request, outcome)
             write_gc_state(self._engine, self.region.id, self.gc_state)
         if counted:
-            self.txns.note(request, outcome, ends_primary=ends)
+            self._txns.note(request, outcome, ends_primary=ends)
         return outcome
 
     def restored(self, region: Region) -> None:

@@ -17,9 +17,9 @@ nokv.storage.snapshot describes how a crash at any step leaves the old state or 
 - After a restart, the transfer continues after the staged chunks, if the sender still exists.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
@@ -55,7 +55,7 @@ from nokv.workers.effects import Effects
 from nokv.workers.metrics.meter import Meter
 from nokv.workers.region_changes.merge_entries import absorbed_of, end_absorbed
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.stored_state import write_applied, write_region
+from nokv.workers.replica.states import State
 from nokv.workers.snapshots.rate_limit import NOTHING_DUE_MS, RateLimit
 
 REPEAT_ACK_MS: Final = 1000
@@ -68,6 +68,17 @@ two, like writing the records of a chunk."""
 INCOMING_MAX: Final = 2
 """Maximum number of snapshots that one worker receives at a time. Further snapshots are refused, and Raft requests
 them again."""
+
+
+class Neighbours(Protocol):
+    """The other users of key ranges in the process that receives a snapshot."""
+
+    def moves_occupy(self, region: Region) -> bool:
+        """Whether a move to or from another worker prevents a replica of this region."""
+        ...
+
+    def end_replica(self, region_id: RegionId, refusal: ErrorDetail) -> None:
+        """Stop a replica whose region was merged into the region of a snapshot."""
 
 
 class IncomingSnapshot:
@@ -98,17 +109,20 @@ class IncomingSnapshot:
 class SnapshotReceiver:
     """All incoming snapshots of one worker."""
 
-    def __init__(self, config: NodeConfig, engine: Engine, replicas: Mapping[RegionId, Replica], meter: Meter) -> None:
+    def __init__(
+        self,
+        config: NodeConfig,
+        engine: Engine,
+        replicas: Mapping[RegionId, Replica],
+        neighbours: Neighbours,
+        meter: Meter,
+    ) -> None:
         self._piece_bytes_max: Final = config.raft.peer_message_bytes_max
         self._engine: Final = engine
         self._replicas: Final = replicas
+        self._neighbours: Final = neighbours
         self._meter: Final = meter
 
-        self.end_replica: Callable[[RegionId, ErrorDetail, Effects], None] = lambda _region_id, _detail, _effects: None
-        """Stops serving a replica that the snapshot of another region ends. Set by the owner, see
-        Merges.end_replica."""
-        self.moves_occupy: Callable[[Region], bool] = lambda _region: False
-        """Whether a move to or from another worker prevents a replica of a region in this worker. Set by the owner."""
         self.rate_limit: Final = RateLimit(config.raft.snapshot_bytes_per_s, pause_ms_max=config.raft.tick_ms)
         """The rate limit of the installation."""
         self._incoming: dict[RegionId, IncomingSnapshot] = {}
@@ -206,7 +220,7 @@ class SnapshotReceiver:
     def _refusal(self, replica: Replica, head: SnapshotHead) -> str:
         """The reason why a snapshot cannot be accepted, or "" if it can."""
         present = self._incoming.get(replica.region_id)
-        if replica.restoring is not None or (present is not None and present.durable and not present.offered):
+        if replica.state is State.RESTORING or (present is not None and present.durable and not present.offered):
             return "another snapshot is being installed"
         if replica.region_id not in self._incoming and len(self._incoming) >= INCOMING_MAX:
             return f"this worker already receives {INCOMING_MAX} snapshots"
@@ -234,7 +248,7 @@ class SnapshotReceiver:
         )
         if any(region.overlaps(other.region) for other in others) or self.occupies(region):
             return "the snapshot's range overlaps another replica of this worker"
-        if self.moves_occupy(region):
+        if self._neighbours.moves_occupy(region):
             return "the snapshot's range overlaps a move to or from another worker"
         return ""
 
@@ -250,7 +264,7 @@ class SnapshotReceiver:
         for snapshot in tuple(self._incoming.values()) if not self.disk_full else ():
             if snapshot.installer is not None:
                 if not snapshot.ended_absorbed:
-                    self._end_absorbed(snapshot, snapshot.installer, effects)
+                    self._end_absorbed(snapshot, snapshot.installer)
                 if now_ms >= self.rate_limit.due_ms:
                     self._install(snapshot, snapshot.installer, now_ms)
             elif snapshot.waiting:
@@ -282,7 +296,7 @@ class SnapshotReceiver:
         region_ids = (snapshot.replica.region_id, *absorbed_of(snapshot.staged.head))
         return any(self._replicas[id].can_catch_up for id in region_ids if id in self._replicas)
 
-    def _end_absorbed(self, snapshot: IncomingSnapshot, installer: SnapshotInstaller, effects: Effects) -> None:
+    def _end_absorbed(self, snapshot: IncomingSnapshot, installer: SnapshotInstaller) -> None:
         """End the replicas whose regions were merged into the snapshot's region, before the keys in its range are
         deleted."""
         snapshot.ended_absorbed = True
@@ -291,13 +305,13 @@ class SnapshotReceiver:
         installer.add_merged(ended)
         for absorbed in ended:
             if absorbed.id in self._replicas:
-                self.end_replica(absorbed.id, EpochNotMatch(absorbed.id, (region,)), effects)
+                self._neighbours.end_replica(absorbed.id, EpochNotMatch(absorbed.id, (region,)))
 
     def _install(self, snapshot: IncomingSnapshot, installer: SnapshotInstaller, now_ms: int) -> None:
         finished = installer.step(DELETED_RECORDS_MAX)
         self.rate_limit.spend(installer.step_bytes, now_ms)
         if finished:
-            finish_installation(snapshot.replica, self._engine, snapshot.staged.head.region)
+            snapshot.replica.finish_restore(snapshot.staged.head.region)
             del self._incoming[snapshot.replica.region_id]
             self._meter.snapshots_taken += 1
 
@@ -317,7 +331,7 @@ class SnapshotReceiver:
             replica = snapshot.replica
             if snapshot.installer is not None:
                 continue
-            if replica.restoring is not None:
+            if replica.state is State.RESTORING:
                 if not replica.pending_sync.restore_durable:
                     continue
                 assert snapshot.durable, "Raft is only offered durable snapshots"
@@ -357,17 +371,3 @@ class SnapshotReceiver:
         acks, self._acks = self._acks, []
         for store_id, frame in acks:
             effects.to_store(store_id, frame)
-
-
-def finish_installation(replica: Replica, engine: Engine, region: Region) -> None:
-    """Finish an installation whose data is in the open transaction: write the snapshot's description and index into
-    the same transaction, and tell Raft."""
-    metadata = replica.restoring
-    assert metadata is not None
-    replica.machine.restored(region)
-    replica.applied, replica.applied_term = metadata.index, metadata.term
-    write_region(engine, region)
-    write_applied(engine, replica.region_id, metadata.index, metadata.term)
-    replica.changed = True
-    for message in replica.pending_sync.end_restore():
-        replica.node.step(message)

@@ -48,7 +48,7 @@ def answer_replica_hash(host: ReplicaHost, reader: Reader, address: bytes, frame
     replica = host.replicas.get(RegionId(frame.region_id))
     if replica is None:
         outcome = EpochNotMatch(RegionId(frame.region_id))
-    elif host.checkpointing:
+    elif host.checkpoint.blocks_engine:
         outcome = ServerIsBusy("checkpoint")
     else:
         try:

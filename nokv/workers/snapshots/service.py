@@ -1,21 +1,20 @@
 """Sends and receives the snapshots of all replicas of one worker.
 
-- This module does not use the engine's open transaction while a checkpoint is running.
-- Only replicas that were passed to `add` send or receive snapshots.
+This module does not use the open transaction while a checkpoint blocks the engine.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 from nokv.config import NodeConfig, RaftSection
 from nokv.proto.frame import Frame, Kind
 from nokv.proto.ids import Incarnation, RegionId
-from nokv.proto.raft import Message, decode_ack, decode_chunk
+from nokv.proto.raft import decode_ack, decode_chunk
 from nokv.storage.engine import Engine
 from nokv.workers.effects import Effects
 from nokv.workers.metrics.meter import Meter
 from nokv.workers.replica.replica import Replica
-from nokv.workers.snapshots.receiver import SnapshotReceiver
+from nokv.workers.snapshots.receiver import Neighbours, SnapshotReceiver
 from nokv.workers.snapshots.sender import SnapshotSender
 
 
@@ -27,11 +26,12 @@ class Snapshots:
         config: NodeConfig,
         engine: Engine,
         replicas: Mapping[RegionId, Replica],
+        neighbours: Neighbours,
         incarnation: Incarnation,
         meter: Meter,
     ) -> None:
         self.sender: Final = SnapshotSender(config, engine, incarnation, meter)
-        self.receiver: Final = SnapshotReceiver(config, engine, replicas, meter)
+        self.receiver: Final = SnapshotReceiver(config, engine, replicas, neighbours, meter)
 
     def apply_settings(self, raft: RaftSection) -> None:
         """Use another rate limit from now on."""
@@ -45,15 +45,6 @@ class Snapshots:
     def wants_checkpoint(self) -> bool:
         """Whether a snapshot that was received, or that is to be sent, waits for a checkpoint."""
         return self.receiver.wants_checkpoint or self.sender.wants_checkpoint
-
-    def add(self, replica: Replica, checkpoint_runs: Callable[[], bool], clock_ms: Callable[[], int]) -> None:
-        """Let a replica send and receive snapshots."""
-
-        def send(message: Message) -> bool:
-            return not checkpoint_runs() and self.sender.begin(replica, message, clock_ms())
-
-        replica.send_snapshots(send, lambda: self.sender.snapshot_indexes(replica.region_id))
-        self.receiver.resume(replica, clock_ms())
 
     def remove(self, region_id: RegionId) -> None:
         """End the transfers to and from a replica that this worker no longer serves."""

@@ -41,16 +41,27 @@ class RaftSender:
         own_id: id of the replica.
         store_id: store of the replica.
         node: Raft node of the replica. The Raft node is told if a snapshot cannot be sent.
+        begin_snapshot: begins to send the snapshot of a Raft message, or returns False if it cannot now.
         lazy_appends: see AppendBatcher.
     """
 
-    def __init__(self, own_id: PeerId, store_id: StoreId, node: RawNode, *, lazy_appends: int) -> None:
+    def __init__(
+        self,
+        own_id: PeerId,
+        store_id: StoreId,
+        node: RawNode,
+        begin_snapshot: Callable[[Message], bool],
+        *,
+        lazy_appends: int,
+    ) -> None:
         self._store_id: Final = store_id
         self._node: Final = node
         self.batcher: Final = AppendBatcher(own_id, lazy_appends=lazy_appends)
         self._large_appends: Final = LargeAppends(node.match_indexes)
-        self.begin_snapshot: Callable[[Message], bool] | None = None
-        """Begins to send the snapshot of a Raft message. Returns False if the transfer cannot begin now."""
+        self._begin_snapshot: Final = begin_snapshot
+        self.is_urgent = False
+        """Whether each pass flushes the delayed messages. During a leadership transfer, the region accepts no writes
+        before the successor has all entries."""
         self._unknown_peers: dict[PeerId, StoreId] = {}
 
     def remember_store(self, peer_id: PeerId, store_id: StoreId) -> None:
@@ -71,7 +82,7 @@ class RaftSender:
     def send(self, message: Message, region: Region, last_index: LogIndex, effects: Effects) -> None:
         """Send a message now or soon. `last_index` is the end of the log."""
         if message.type is MessageType.SNAP:
-            if self.begin_snapshot is None or not self.begin_snapshot(message):
+            if not self._begin_snapshot(message):
                 self._node.report_snapshot(message.to, ok=False)
             return
         for ready in self.batcher.add(message, last_index):

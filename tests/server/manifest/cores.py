@@ -15,7 +15,7 @@ from msgspec import structs
 from nokv.config import GcSection, ManifestSection, NodeConfig, NodeSection, RaftSection, ScheduleSection
 from nokv.control.tso import Oracle
 from nokv.manifest import bootstrap
-from nokv.manifest.bootstrap import Founding, finish_snapshot, open_replica
+from nokv.manifest.bootstrap import Founding, finish_snapshot, open_group_zero
 from nokv.manifest.core import ManifestCore
 from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.manifest.identity import IdentityError, LostDataError, OutdatedDataError
@@ -136,13 +136,13 @@ class Cores:
         incarnation = Incarnation(self.rng.getrandbits(63))
         machine = ControlMachine(started.control, started.group_zero, Oracle(), incarnation)
         rng = Random(self.rng.getrandbits(64))
-        replica = open_replica(
-            config, node.engine, wal, machine, incarnation, now_ms=self.now_ms, rng=rng, joins=started.joins
+        host = open_group_zero(
+            config, node.engine, wal, machine, incarnation, clock_ms=lambda: self.now_ms, rng=rng, joins=started.joins
         )
         node.core = ManifestCore(
             config=config,
             started=started,
-            replica=replica,
+            host=host,
             machine=machine,
             engine=node.engine,
             wal=wal,
@@ -287,14 +287,14 @@ class Cores:
             node.inbox.clear()
         if self.now_ms >= node.next_tick_ms:
             node.next_tick_ms = self.now_ms + TICK_MS
-            core.host.tick(self.now_ms, WALL_MS + self.now_ms + self.wall_off_ms.get(at, 0))
-        for half in (core.host.propose, core.host.apply):
+            core.tick(self.now_ms, WALL_MS + self.now_ms + self.wall_off_ms.get(at, 0), 1)
+        for half in (core.propose, core.apply):
             effects, logged = half(self.now_ms)
             if logged:
                 core.host.flushed(core.wal.flush())
                 node.sync_at_ms = self.now_ms + 1 if node.sync_at_ms < 0 else node.sync_at_ms
             self._send(at, effects)
-        if (core.engine.dirty_bytes() > 1 << 14 or core.wants_checkpoint) and not core.host.checkpointing:
+        if (core.engine.dirty_bytes() > 1 << 14 or core.wants_checkpoint) and not core.host.checkpoint.blocks_engine:
             self.checkpoint(at)
         if core.stopped:
             self.stop(at)
@@ -304,7 +304,7 @@ class Cores:
         core = self.core(at)
         core.host.begin_checkpoint()
         core.engine.checkpoint()
-        core.host.end_checkpoint(committed=True)
+        core.end_checkpoint(committed=True)
 
     def _send(self, at: int, effects: Effects) -> None:
         dialled = {info.id: info.peer_addr for info in self.core(at).stores.stores}

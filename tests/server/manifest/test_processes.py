@@ -75,12 +75,12 @@ def test_the_router_gets_all_regions_before_any_worker_heartbeat() -> None:
 def test_a_restarted_router_gets_its_table_at_once() -> None:
     """Without the table the router cannot serve any region."""
     core = Cores(1).core(1)
-    core.host.tick(0, 0)
-    core.host.propose(0)
+    core.tick(0, 0, 1)
+    core.propose(0)
     for has_routes, given in ((True, False), (False, True)):
         report = RouterReport(20, RouterStats(), has_routes)
         core.receive(b"R", encode(Kind.ROUTER_STATS, 0, 0, encode_body(report)), 10)
-        effects, _logged = core.host.propose(10)
+        effects, _logged = core.propose(10)
         assert any(address == TO_ROUTER for address, _message in effects.local) is given
 
 
@@ -162,13 +162,13 @@ def test_replicas_are_reconciled_even_if_every_heartbeat_meets_a_checkpoint(monk
     monkeypatch.setattr(core.processes, "reconcile", lambda _directory, _effects, now_ms: runs.append(now_ms))
     for now_ms in (0, 5000, 10_000):
         core.host.begin_checkpoint()
-        core.host.tick(now_ms, now_ms)
-        core.host.propose(now_ms)
-        core.host.apply(now_ms)
+        core.tick(now_ms, now_ms, 1)
+        core.propose(now_ms)
+        core.apply(now_ms)
         core.engine.checkpoint()
-        core.host.end_checkpoint(committed=True)
-        core.host.propose(now_ms + 20)
-        core.host.propose(now_ms + 30)
+        core.end_checkpoint(committed=True)
+        core.propose(now_ms + 20)
+        core.propose(now_ms + 30)
     assert runs == [20, 5020, 10_020]
 
 

@@ -211,16 +211,16 @@ class Cluster:
         store.inbox.clear()
         ticking = store.ticking
         if now_ms >= ticking.due_ms:
-            core.host.tick(now_ms, WALL_MS + now_ms, ticking.ticks)
+            core.tick(now_ms, WALL_MS + now_ms, ticking.ticks)
             ticking.restart(now_ms, core.idle_ticks)
         elif core.idle_ticks == 1:
             ticking.shorten(now_ms)
-        for half in (core.host.propose, core.host.apply):
+        for half in (core.propose, core.apply):
             effects, logged = half(now_ms)
             if logged or core.host.log_full:
                 self._flush(store)
             self._send(store, effects)
-        if (core.engine.dirty_bytes() > 1 << 16 or core.wants_checkpoint) and not core.host.checkpointing:
+        if (core.engine.dirty_bytes() > 1 << 16 or core.wants_checkpoint) and not core.host.checkpoint.blocks_engine:
             self.checkpoint(store.store_id)
 
     def _flush(self, store: Store) -> None:
@@ -245,9 +245,9 @@ class Cluster:
             core.engine.checkpoint()
         except OutOfSpaceError:
             core.set_disk(free_bytes=0, full=True)
-            core.host.end_checkpoint(committed=False)
+            core.end_checkpoint(committed=False)
             return
-        core.host.end_checkpoint(committed=True)
+        core.end_checkpoint(committed=True)
 
     def _send(self, store: Store, effects: Effects) -> None:
         for target, frames in effects.peers.items():

@@ -223,7 +223,7 @@ def release_merge_entries(cluster: Cluster, target: int) -> None:
 def cut_off_after_check(cluster: Cluster, source: int, store_id: int) -> None:
     """Cut off a store after it has confirmed that it can merge the regions, and before it gets any
     entry of the merge."""
-    pending = cluster.core(cluster.leader(source)).merges.requests.pending
+    pending = cluster.core(cluster.leader(source)).host.changes.merges.requests.pending
     cluster.until(lambda: RegionId(source) in pending and StoreId(store_id) in pending[RegionId(source)].replies)
     cluster.cut(store_id)
 

@@ -12,7 +12,7 @@ ONE = RegionId(1)
 @pytest.mark.pure_python
 def test_a_full_transaction_stops_applying_until_the_next_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
     """The loop must not be busy while it waits for the checkpoint, which can take long on a full disk."""
-    monkeypatch.setattr(replica_host, "DIRTY_BYTES_MAX", 20_000)
+    monkeypatch.setattr(replica_host, "TRANSACTION_BYTES_MAX", 20_000)
     cluster = Cluster()
     leader = cluster.leader()
     core = cluster.core(leader)

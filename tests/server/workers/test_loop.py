@@ -80,11 +80,11 @@ def test_on_a_full_disk_checkpoints_are_small() -> None:
     loop = Loop(core, CONFIG, here, here, lambda: free_bytes, here)  # type: ignore[arg-type]
     core.engine.put(ColumnFamily.WRITE, b"k", b"v" * (CONFIG.storage.checkpoint_bytes // SMALL_CHECKPOINT_DIVISOR))
     loop.run_once(())
-    assert not core.host.checkpointing
+    assert not core.host.checkpoint.blocks_engine
     free_bytes = CONFIG.storage.free_bytes_min - 1
     here.now_ms += DISK_CHECK_MS
     loop.run_once(())
-    assert core.host.checkpointing
+    assert core.host.checkpoint.blocks_engine
 
 
 @pytest.mark.pure_python

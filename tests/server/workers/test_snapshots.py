@@ -17,6 +17,8 @@ from nokv.proto.raft import (
     decode_message,
 )
 from nokv.storage.snapshot import read_staged
+from nokv.workers.replica.replica import PAUSED
+from nokv.workers.replica.states import State
 from tests.server.workers.cluster import Cluster, region
 from tests.server.workers.regions import ONE, SHORT_LOGS, data_on, has_caught_up, leave_behind, snapshots_installed
 
@@ -111,7 +113,7 @@ def test_a_transfer_completes_although_the_receiver_crashes_again_and_again() ->
         cluster.run(200 + wait_ms)
         replica = cluster.core(away).host.replicas.get(ONE)
         seen_staged += read_staged(cluster.stores[StoreId(away)].engine, ONE) is not None
-        seen_restoring += replica is not None and replica.restoring is not None
+        seen_restoring += replica is not None and replica.state is State.RESTORING
         cluster.crash(away)
     assert seen_staged
     cluster.restart(away)
@@ -165,9 +167,9 @@ def test_staged_chunks_that_are_not_durable_are_not_offered_to_a_restarted_repli
     cluster.restart(away)
     cluster.until(lambda: read_staged(engine, ONE) is not None and received_all(cluster, away))
     core = cluster.core(away)
-    stopped = core.host.remove(ONE)
+    stopped = core.host.stop(ONE, PAUSED)
     stopped.write_apply_state()
-    core._start(stopped.region, fresh=False, campaign=False, now_ms=cluster.now_ms)
+    core.host.start_region(ONE, cluster.now_ms)
     cluster.run(500)
     cluster.crash(away, tear=False)
     cluster.checkpoint = checkpoint  # type: ignore[method-assign]
@@ -184,14 +186,14 @@ def test_older_entries_are_not_applied_during_an_installation() -> None:
     cluster.restart(away)
     core = cluster.core(away)
     peers = core.host.replicas
-    cluster.until(lambda: ONE in peers and peers[ONE].restoring is not None, within_ms=60_000)
+    cluster.until(lambda: ONE in peers and peers[ONE].state is State.RESTORING, within_ms=60_000)
     replica = core.host.replicas[ONE]
     applied = replica.applied
     old = Entry(replica.term, LogIndex(applied + 1), EntryType.NORMAL, b"")
     replica._to_apply.append(Message(MessageType.STORAGE_APPLY, replica.peer_id, replica.peer_id, entries=(old,)))
     core.host.touch(replica)
     cluster.run(1)
-    assert replica.restoring is not None and replica.applied == applied
+    assert replica.state is State.RESTORING and replica.applied == applied
     cluster.until(has_caught_up(cluster, leader, away), within_ms=60_000)
     assert data_on(cluster, away) == data_on(cluster, leader)
 
@@ -352,13 +354,13 @@ def test_a_repeated_last_chunk_is_acknowledged_during_the_installation() -> None
 
     cluster.loses = tap
     cluster.restart(away)
-    receiver = cluster.core(away).snapshots.receiver
+    receiver = cluster.core(away).host.snapshots.receiver
     peers = cluster.core(away).host.replicas
-    cluster.until(lambda: ONE in peers and peers[ONE].restoring is not None, within_ms=30_000)
+    cluster.until(lambda: ONE in peers and peers[ONE].state is State.RESTORING, within_ms=30_000)
     answers.clear()
     cluster.core(away).receive(b"P", last[0].whole, cluster.now_ms)
     cluster.run(2)
-    assert peers[ONE].restoring is not None, "the installation is still running"
+    assert peers[ONE].state is State.RESTORING, "the installation is still running"
     assert answers == [decode_chunk(last[0].body).number + 1]
     assert receiver.due_ms > 0
     cluster.until(has_caught_up(cluster, leader, away), within_ms=30_000)
@@ -370,7 +372,7 @@ def test_a_full_disk_pauses_the_transfer() -> None:
     cluster = small()
     leader, away = leave_behind(cluster)
     cluster.restart(away)
-    receiver = cluster.core(away).snapshots.receiver
+    receiver = cluster.core(away).host.snapshots.receiver
     cluster.until(lambda: cluster.core(away).host.meter.snapshot_bytes_received > 0, within_ms=30_000)
     cluster.core(away).set_disk(free_bytes=0, full=True)
     before = cluster.core(away).host.meter.snapshot_bytes_received

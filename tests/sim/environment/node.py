@@ -14,7 +14,7 @@ import msgspec
 from nokv.config import NodeConfig
 from nokv.control.tso import Oracle
 from nokv.manifest import bootstrap
-from nokv.manifest.bootstrap import finish_snapshot, open_replica
+from nokv.manifest.bootstrap import finish_snapshot, open_group_zero
 from nokv.manifest.catalog import read_offline
 from nokv.manifest.core import ManifestCore
 from nokv.manifest.group_zero.state_machine import ControlMachine
@@ -391,13 +391,13 @@ class Node:
         oracle = Oracle(window_ms=config.manifest.tso_window_ms, count_max=config.manifest.tso_count_max)
         machine = ControlMachine(started.control, started.group_zero, oracle, incarnation)
         rng = Random(self._rng.getrandbits(64))
-        replica = open_replica(
-            config, engine, wal, machine, incarnation, now_ms=self.clock.boot_ms(), rng=rng, joins=started.joins
+        host = open_group_zero(
+            config, engine, wal, machine, incarnation, clock_ms=process.clock_ms, rng=rng, joins=started.joins
         )
         return ManifestCore(
             config=config,
             started=started,
-            replica=replica,
+            host=host,
             machine=machine,
             engine=engine,
             wal=wal,

@@ -37,7 +37,7 @@ def split(cluster: "Cluster", rng: Random) -> None:
     region = replica.region
     low, high = keys.encode_bounds(region.start, region.end)
     process = next(one for one in cluster.nodes[store_id].processes() if replica.region_id in one.core.host.replicas)
-    if process.core.host.checkpointing:
+    if process.core.host.checkpoint.blocks_engine:
         return
     inside = sorted({keys.decode_key(key[: -keys.TS_BYTES]) for key, _ in process.core.engine.scan(_WRITE, low, high)})
     key = rng.choice(inside) if inside and rng.random() < 0.8 else region.start + bytes([rng.randrange(1, 255)])

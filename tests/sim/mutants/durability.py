@@ -87,7 +87,7 @@ def written_counts_as_durable() -> Patches:
 
     def patched(self: ReplicaHost) -> None:
         go_on(self)
-        for replica, applied in self._syncing or ():
+        for replica, applied in self._in_checkpoint:
             if applied - 1 > replica.log.first_index():
                 replica.log.compact(applied)
 

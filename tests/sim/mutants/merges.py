@@ -11,7 +11,7 @@ from nokv.proto.region import Region, RegionState
 from nokv.proto.region_changes import CommitMerge
 from nokv.region.merge import merged
 from nokv.storage.engine import Engine
-from nokv.workers import worker
+from nokv.workers import region_host
 from nokv.workers.region_changes import merge_entries, merges
 from nokv.workers.replica import state_machine
 from nokv.workers.replica.replica import Replica
@@ -55,7 +55,7 @@ def merging_forgotten_at_restart() -> Patches:
             return region
         return msgspec.structs.replace(region, state=RegionState.RUNNING)
 
-    return [patch.object(worker, "stored_region", patched)]
+    return [patch.object(region_host, "stored_region", patched)]
 
 
 @mutant(faults=CHANGES + ",net,process", workload="bank", seed=16, seconds=8)
@@ -89,8 +89,8 @@ def source_log_dropped_before_the_checkpoint() -> Patches:
     """The log of a merged region is deleted at once. A crash restores the data of the region, which needs the log."""
     end_replica = merges.Merges.end_replica
 
-    def patched(self: Any, region_id: Any, detail: Any, effects: Any) -> None:
-        end_replica(self, region_id, detail, effects)
+    def patched(self: Any, region_id: Any, detail: Any) -> None:
+        end_replica(self, region_id, detail)
         self.checkpointed()
 
     return [patch.object(merges.Merges, "end_replica", patched)]

@@ -7,11 +7,12 @@ from unittest.mock import patch
 from nokv.manifest.moves import rehoming
 from nokv.proto.placement.moves import CopyChunk
 from nokv.proto.raft import HardState
-from nokv.workers import worker
 from nokv.workers.region_changes.moves import move_record
 from nokv.workers.region_changes.moves.source import OutgoingCopy
 from nokv.workers.region_changes.moves.target import IncomingCopy
+from nokv.workers.replica import startup
 from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.states import State
 from nokv.workers.replica_host import ReplicaHost
 from tests.sim.mutants.kinds import Patches, mutant
 
@@ -48,13 +49,14 @@ def the_source_goes_on() -> Patches:
     """The source worker continues to serve a moved replica after it was told to stop. The copy lacks the data that
     clients write to the old replica."""
 
-    def patched(host: ReplicaHost, region_id: Any, remove: Callable[..., Replica] = ReplicaHost.remove) -> Replica:
-        replica = host.replicas[region_id]
-        remove(host, region_id)
-        host.replicas[region_id] = replica
+    def patched(
+        host: ReplicaHost, region_id: Any, refusal: Any, stop: Callable[..., Replica] = ReplicaHost.stop
+    ) -> Replica:
+        replica = host.replicas[region_id] = stop(host, region_id, refusal)
+        replica.state = State.RUNNING
         return replica
 
-    return [patch.object(ReplicaHost, "remove", patched)]
+    return [patch.object(ReplicaHost, "stop", patched)]
 
 
 @mutant(faults="move-worker,split", workload="bank", seed=123, seconds=8)
@@ -76,4 +78,4 @@ def rehomed_without_the_log() -> Patches:
 @mutant(faults=MOVES + ",kill-node", workload="bank")
 def copies_are_not_settled() -> Patches:
     """A restarted worker serves all replicas on its disk, even those that the catalog assigns to another worker."""
-    return [patch.object(worker, "recover_moves", lambda *_arguments, **_named: False)]
+    return [patch.object(startup, "recover_moves", lambda *_arguments, **_named: False)]

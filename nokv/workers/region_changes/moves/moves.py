@@ -44,6 +44,7 @@ from nokv.workers.region_changes.moves.move_record import (
 from nokv.workers.region_changes.moves.source import WINDOW, MoveFailed, OutgoingCopy, move_fault
 from nokv.workers.region_changes.moves.target import IncomingCopy
 from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.states import State
 from nokv.workers.replica_host import ReplicaHost
 
 REPORT_MS: Final = 1000
@@ -84,16 +85,13 @@ class WorkerMoves:
         wal: Wal,
         host: ReplicaHost,
         worker_id: WorkerId,
-        *,
-        is_busy: Callable[[Replica], bool],
-        on_stopped: Callable[[RegionId], object],
-        start_replica: Callable[[Region, int], object],
+        obstacle: Callable[[Replica], str],
+        start_replica: Callable[[RegionId, int], object],
     ) -> None:
         """Create it.
 
         Args:
-            is_busy: whether another change needs the replica in this worker.
-            on_stopped: called when this worker no longer serves a replica.
+            obstacle: describes another change that needs the replica in this worker, or returns "".
             start_replica: serves a replica that the engine contains.
         """
         self._config: Final = config
@@ -102,8 +100,7 @@ class WorkerMoves:
         self._wal: Final = wal
         self._host: Final = host
         self._worker_id: Final = worker_id
-        self._is_busy: Final = is_busy
-        self._on_stopped: Final = on_stopped
+        self._obstacle: Final = obstacle
         self._start_replica: Final = start_replica
 
         self._outgoing: OutgoingCopy | None = None
@@ -130,18 +127,19 @@ class WorkerMoves:
 
     # ---- state for the owner ---------------------------------------------------------------------------------------
 
-    def busy(self, *, writable: bool) -> bool:
-        """Whether moves have work for the next pass. `writable`: no checkpoint is running."""
+    @property
+    def busy(self) -> bool:
+        """Whether moves have work for the next pass."""
         outgoing = self._outgoing
         if outgoing is not None and outgoing.busy:
             return True
         received = self._chunks or self._decisions or self._start_move is not None
-        return writable and bool(received or self._can_delete)
+        return bool(received or self._can_delete) and not self._host.checkpoint.blocks_engine
 
     @property
     def _can_delete(self) -> bool:
         deletions = self._deletions  # fast path: every pass reads this property, and the dict is nearly always empty
-        if not deletions or self._host.checkpoint_postponed:
+        if not deletions or self._host.checkpoint.lacks_space:
             return False
         return any(deletion.log_position <= self._durable for deletion in deletions.values())
 
@@ -180,13 +178,16 @@ class WorkerMoves:
         stopped = self._outgoing is not None and self._outgoing.stopped and self._outgoing.region.overlaps(region)
         return copies or stopped or any(deletion.record.overlaps(region) for deletion in self._deletions.values())
 
-    def is_leaving(self, region_id: RegionId) -> bool:
+    def is_busy(self, replica: Replica) -> bool:
         """Whether a replica is being moved to another worker."""
+        return self._is_outgoing(replica.region_id)
+
+    def _is_outgoing(self, region_id: RegionId) -> bool:
         return self._outgoing is not None and self._outgoing.region_id == region_id
 
     def refusal(self, region_id: RegionId) -> errors.ServerIsBusy | None:
         """The refusal for clients of a region whose replica is stopped for a move. None if the region is served."""
-        if region_id in self._incoming or self.is_leaving(region_id):
+        if region_id in self._incoming or self._is_outgoing(region_id):
             return errors.ServerIsBusy(MOVING, RETRY_MS)
         return None
 
@@ -301,7 +302,7 @@ class WorkerMoves:
         if outgoing is not None and not outgoing.stopped:
             self._advance(outgoing, effects, now_ms)
         logged |= self._write_chunks(effects, now_ms)
-        if not self._host.checkpoint_postponed:
+        if not self._host.checkpoint.lacks_space:
             self._delete_data()
         return logged
 
@@ -321,7 +322,7 @@ class WorkerMoves:
             if replica is None
             else move_fault(replica, for_merge=message.for_merge)
         )
-        if replica is not None and not fault and not message.for_merge and self._is_busy(replica):
+        if replica is not None and not fault and not message.for_merge and self._obstacle(replica):
             fault = BUSY
         if replica is None or fault or self.draining:
             failure = MoveFailed(STOPPING) if self.draining else MoveFailed(fault, temporary=True)
@@ -338,18 +339,14 @@ class WorkerMoves:
         try:
             outgoing.check()
             outgoing.open()
-            if not (outgoing.may_stop or outgoing.replica.leaving) or not outgoing.try_stop(now_ms):
+            if not (outgoing.may_stop or outgoing.replica.state is State.LEAVING) or not outgoing.try_stop(now_ms):
                 return
-            if not self._for_merge and self._is_busy(outgoing.replica):
+            if not self._for_merge and self._obstacle(outgoing.replica):
                 raise MoveFailed(BUSY, temporary=True)
         except MoveFailed as failure:
             self._fail(outgoing, failure, effects)
             return
-        replica = self._host.remove(outgoing.region_id)
-        self._on_stopped(outgoing.region_id)
-        replica.refuse_waiting(errors.ServerIsBusy(MOVING, RETRY_MS), effects)
-        replica.abandon(effects)
-        replica.write_apply_state()
+        self._host.stop(outgoing.region_id, errors.ServerIsBusy(MOVING, RETRY_MS)).write_apply_state()
         outgoing.stopped, outgoing.stop_position = True, self._wal.position
         site("move.stopped")
         self._report(
@@ -420,7 +417,7 @@ class WorkerMoves:
             return True  # the replica may start again after the next sync; the next report gets the same decision
         self._end_outgoing(outgoing)
         if not decision.moved:
-            self._start_replica(outgoing.region, now_ms)
+            self._start_replica(outgoing.region_id, now_ms)
             return True
         retire_replica(self._engine, self._wal, outgoing.region)
         site("move.left")
@@ -435,7 +432,7 @@ class WorkerMoves:
             self._reported.pop(copy.region_id, None)
             region = activate_copy(self._engine, copy.region_id, copy.record)
             site("move.arrived")
-            self._start_replica(region, now_ms)
+            self._start_replica(region.id, now_ms)
 
     def _drop(self, copy: IncomingCopy) -> None:
         """Delete a copy that is not needed."""

@@ -26,6 +26,7 @@ from nokv.storage.engine import Snapshot as View
 from nokv.storage.snapshot import BEGIN, END, extent_of, read_chunk
 from nokv.workers.region_changes.moves.move_record import log_base
 from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.states import Activity, State
 from nokv.workers.replica.stored_state import stored_applied, stored_region
 from nokv.workers.replica_host import ReplicaHost
 
@@ -183,7 +184,7 @@ class OutgoingCopy:
         replica, raft = self.replica, self._config.raft
         if not self.stopped and self._host.replicas.get(self.region_id) is not replica:
             raise MoveFailed("this worker no longer has the replica", temporary=True)
-        if replica.region != self.region or replica.restoring is not None:
+        if replica.region != self.region or replica.state is State.RESTORING:
             raise MoveFailed("the region has changed during the copy", temporary=True)
         if self._next_entry and self._next_entry < replica.log.first_index():
             raise MoveFailed("a snapshot has replaced the region's log during the copy", temporary=True)
@@ -280,7 +281,7 @@ class OutgoingCopy:
                 self._next_transfer_ms = now_ms + TRANSFER_RETRY_MS
                 self._host.touch(replica)
             return False
-        replica.leaving = True  # the only replica accepts no new requests, and its pending proposals end
+        replica.begin_leaving()  # the only replica accepts no new requests, and its pending proposals end
         waiting = len(replica.pipeline) or len(replica.proposals) or bool(replica.reads)
         return not waiting and replica.applied == replica.log.last_index()
 
@@ -289,7 +290,7 @@ class OutgoingCopy:
         if self._view is not None:
             self._view.close()
             self._view = None
-        self.replica.leaving = False
+        self.replica.end_leaving()
         self.replica.log_retention.paused = False
 
 
@@ -306,6 +307,6 @@ def move_fault(replica: Replica, *, for_merge: bool) -> str:
     other worker, so the replica may be frozen."""
     if replica.region.state is not RegionState.RUNNING and not (for_merge and replica.frozen):
         return f"the region is {replica.region.state.name.lower()}"
-    if replica.restoring is not None or not replica.durable:
+    if replica.state is State.RESTORING or replica.activity is Activity.NEW:
         return "the replica is being created"
     return ""

@@ -22,6 +22,7 @@ from nokv.runtime.fault_sites import site
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.snapshot import put_records
 from nokv.storage.wal.log import Wal
+from nokv.workers.metrics.meter import TxnStatistics
 from nokv.workers.region_changes.moves.move_record import MoveRecord, begin_copy, begin_log_at, write_move_record
 from nokv.workers.replica.state_machine import RegionStateMachine
 
@@ -94,7 +95,7 @@ class IncomingCopy:
         self.next_chunk += 1
         put_records(self._engine, chunk.data)
         if chunk.complete and self._machine is None:
-            self._machine = RegionStateMachine(self._engine, self.region, self._limits)
+            self._machine = RegionStateMachine(self._engine, self.region, self._limits, TxnStatistics())
             site("move.copied")
         if chunk.entries:
             self._log.append(chunk.entries)

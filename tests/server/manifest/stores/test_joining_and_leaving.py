@@ -77,7 +77,7 @@ def test_a_joining_store_gets_a_snapshot_and_then_a_vote() -> None:
     newcomer = cores.core(new)
     cores.until(lambda: newcomer.machine.state.snapshot() == leader.machine.state.snapshot())
     assert newcomer.host.snapshots is not None
-    assert newcomer.host.host.meter.snapshots_taken >= 1
+    assert newcomer.host.meter.snapshots_taken >= 1
     assert newcomer.host.replicas[GROUP].log.first_index() > 5
 
 

@@ -17,6 +17,7 @@ from nokv.storage.engine import ColumnFamily
 from nokv.workers.gc import collector
 from nokv.workers.gc.lock_cleanup import EXPIRED_SCAN_MS, GRACE_MS
 from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.snapshots.sender import SnapshotSender
 from tests.server.workers.cluster import WALL_MS, Cluster, region
 
 CONFIG = NodeConfig(
@@ -452,7 +453,7 @@ def test_collection_waits_for_outgoing_snapshots_for_a_limited_time(monkeypatch:
     wait_cleared(cluster, safe_point)
     garbage = cluster.core(1).gc
     steps, sending = garbage.steps, [True]
-    garbage.sending_snapshots = lambda: sending[0]
+    monkeypatch.setattr(SnapshotSender, "__len__", lambda _self: sending[0])
     cluster.push_safe_points(safe_point, safe_point)
     cluster.run(5000)
     assert garbage.steps == steps

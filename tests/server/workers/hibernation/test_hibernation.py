@@ -121,22 +121,22 @@ def test_a_region_hibernates_between_rare_writes() -> None:
 def test_hibernating_followers_accept_entries() -> None:
     cluster, leader = hibernating()
     followers = followers_of(cluster, leader)
-    woken = [cluster.core(follower).hibernation.woken for follower in followers]
+    woken = [cluster.core(follower).host.hibernation.woken for follower in followers]
     for number in range(50):
         assert not cluster.answer(cluster.put(leader, b"k", b"%d" % number)).refused
         cluster.run(cluster.rng.randrange(2 * TICK_MS))
     cluster.until(lambda: all_hibernate(cluster))
-    assert [cluster.core(follower).hibernation.woken for follower in followers] == woken
+    assert [cluster.core(follower).host.hibernation.woken for follower in followers] == woken
     assert {replica_on(cluster, follower).applied for follower in followers} == {replica_on(cluster, leader).applied}
 
 
 def test_followers_hibernate_under_constant_load() -> None:
     cluster, leader = hibernating()
-    woken = sum(cluster.core(follower).hibernation.woken for follower in followers_of(cluster, leader))
+    woken = sum(cluster.core(follower).host.hibernation.woken for follower in followers_of(cluster, leader))
     for _ in range(300):
         cluster.put(leader, b"k", b"v")
         cluster.run(10)
-    assert sum(cluster.core(follower).hibernation.woken for follower in followers_of(cluster, leader)) == woken
+    assert sum(cluster.core(follower).host.hibernation.woken for follower in followers_of(cluster, leader)) == woken
 
 
 def test_a_single_replica_hibernates_without_a_request() -> None:
@@ -342,7 +342,6 @@ def test_outdated_group_heartbeats_let_no_replica_hibernate() -> None:
     the old message."""
     cluster, leader = hibernating()
     follower = followers_of(cluster, leader)[0]
-    hibernation = cluster.core(leader).hibernation
     held: list[bytes] = []
 
     def holds(source: int, target: int, frame: Frame) -> bool:
@@ -362,10 +361,10 @@ def test_outdated_group_heartbeats_let_no_replica_hibernate() -> None:
     wake_by_vote_request(cluster, follower, of=followers_of(cluster, leader)[1])
     cluster.until(lambda: not replica_on(cluster, leader).hibernating)
     cluster.run(TICK_MS)
-    before = len(hibernation)
+    assert not replica_on(cluster, leader).hibernating
     cluster.stores[StoreId(leader)].inbox.append((b"P", held[-1]))
     cluster.run(3 * TICK_MS)
-    assert len(hibernation) == before == 0
+    assert not replica_on(cluster, leader).hibernating
 
 
 # ---- replicas that wake up ------------------------------------------------------------------------------------------
@@ -407,9 +406,9 @@ def by_vote_request(cluster: Cluster, leader: int) -> None:
 @pytest.mark.parametrize("begin_election", [by_transfer, by_campaign, by_vote_request])
 def test_an_election_wakes_the_leader(begin_election: Callable[[Cluster, int], None]) -> None:
     cluster, leader = hibernating()
-    woken = cluster.core(leader).hibernation.woken
+    woken = cluster.core(leader).host.hibernation.woken
     begin_election(cluster, leader)
-    cluster.until(lambda: cluster.core(leader).hibernation.woken > woken, within_ms=3 * TICK_MS)
+    cluster.until(lambda: cluster.core(leader).host.hibernation.woken > woken, within_ms=3 * TICK_MS)
     cluster.until(lambda: all_hibernate(cluster))
     assert len({replica.term for replica in replicas(cluster)}) == 1
 
@@ -425,7 +424,7 @@ def test_a_hibernating_follower_refuses_requests_without_waking_up() -> None:
 def test_visits_without_work_do_not_wake_replicas() -> None:
     """The test uses a visit without a reason, and messages that arrive after their receiver began to hibernate."""
     cluster, leader = hibernating()
-    woken = [cluster.core(store_id).hibernation.woken for store_id in (1, 2, 3)]
+    woken = [cluster.core(store_id).host.hibernation.woken for store_id in (1, 2, 3)]
     replica, sender = replica_on(cluster, leader), replica_on(cluster, followers_of(cluster, leader)[0])
     for kind, index in ((MessageType.HEARTBEAT_RESP, LogIndex(0)), (MessageType.APP_RESP, replica.applied)):
         late = Message(kind, replica.peer_id, sender.peer_id, replica.term, index=index)
@@ -433,7 +432,7 @@ def test_visits_without_work_do_not_wake_replicas() -> None:
     for one in replicas(cluster):
         cluster.core(one.region.peer(one.peer_id).store_id).host.touch(one)  # type: ignore[union-attr]
     cluster.run(500)
-    assert [cluster.core(store_id).hibernation.woken for store_id in (1, 2, 3)] == woken
+    assert [cluster.core(store_id).host.hibernation.woken for store_id in (1, 2, 3)] == woken
 
 
 @pytest.mark.sample(1)
@@ -444,10 +443,10 @@ def test_replicas_hibernate_on_slow_links(delay_ms: int) -> None:
     cluster.delay_ms = delay_ms
     cluster.answer(cluster.put(leader, b"k", b"v"))
     cluster.until(lambda: all_hibernate(cluster), within_ms=20_000)
-    woken = [cluster.core(store_id).hibernation.woken for store_id in (1, 2, 3)]
+    woken = [cluster.core(store_id).host.hibernation.woken for store_id in (1, 2, 3)]
     cluster.run(5000)
     assert all_hibernate(cluster)
-    assert [cluster.core(store_id).hibernation.woken for store_id in (1, 2, 3)] == woken
+    assert [cluster.core(store_id).host.hibernation.woken for store_id in (1, 2, 3)] == woken
 
 
 # ---- failed leaders -------------------------------------------------------------------------------------------------
@@ -638,7 +637,7 @@ def test_a_voter_that_wakes_up_has_not_counted_too_many_ticks(woken_after_ms: in
     cluster.run(2 * HEARTBEAT_MS)
     follower = followers_of(cluster, leader)[0]
     replica = replica_on(cluster, follower)
-    remote = cluster.core(follower).hibernation._heartbeats.remote_worker((StoreId(leader), WorkerId(0)))
+    remote = cluster.core(follower).host.hibernation._heartbeats.remote_worker((StoreId(leader), WorkerId(0)))
     assert remote is not None
     cluster.until(lambda: remote.silent_ticks > 0)
     cluster.until(lambda: remote.silent_ticks == 0)

@@ -262,14 +262,14 @@ def test_hibernating_replicas_are_measured_once() -> None:
     leader = cluster.leader()
     core = cluster.core(leader)
     watch = LoadWatch(WorkerId(0), core.host, core.engine, Random(1))
-    cluster.until(lambda: not core.hibernation.awake)
+    cluster.until(lambda: not core.host.hibernation.awake)
     for second in range(1, 4):
         counted(watch, second * 1000)
         watch.loads(second * 1000)
     rested = watch.loads(5000)
     assert watch.loads(7000) is rested
     cluster.answer(cluster.put(leader, b"k", b"v" * 100))
-    cluster.until(lambda: not core.hibernation.awake)
+    cluster.until(lambda: not core.host.hibernation.awake)
     (load,) = watch.loads(9000)
     assert load.writes_per_s > 0
     counted(watch, 9000)

@@ -11,6 +11,7 @@ from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.region import FIRST_EPOCH, Peer, PeerRole, Region
 from nokv.status.process_status import LagMetrics
 from nokv.workers.metrics.status_report import LAG_MS, LagTracker, Totals, totals_of, traffic_of
+from nokv.workers.replica.replica import PAUSED
 from tests.server.workers.cluster import Cluster, region
 
 CONFIG = NodeConfig(raft=RaftSection(hibernate_ticks=5))
@@ -41,10 +42,10 @@ def test_totals_are_right_after_replicas_hibernate_wake_up_and_are_removed() -> 
     for key, one in ((b"a", left), (b"b", left), (b"x", right), (b"c", left)):
         put(cluster, key, one.id)
         looked_at(cluster)
-        cluster.until(lambda: not any(cluster.core(int(store)).hibernation.awake for store in cluster.stores))
+        cluster.until(lambda: not any(cluster.core(int(store)).host.hibernation.awake for store in cluster.stores))
         assert sum(each.leaders for each in looked_at(cluster)) == 2
     core = cluster.core(cluster.leader(left.id))
-    core.host.remove(left.id)
+    core.host.stop(left.id, PAUSED)
     looked_at(cluster)
 
 
@@ -60,7 +61,7 @@ def test_counters_do_not_decrease_when_a_replica_is_removed() -> None:
     assert before.applied_commands == 3
     assert before.applied_entries >= 3
     assert before.lease_reads + before.index_reads == 3
-    core.host.remove(RegionId(1))
+    core.host.stop(RegionId(1), PAUSED)
     after = core.metrics.stats()
     assert after.regions == after.leaders == 0
     for name in ("applied_entries", "applied_commands", "lease_reads", "index_reads"):

@@ -31,7 +31,7 @@ class CrashAtSite:
 
     def checkpoint(self, store_id: int) -> None:
         """Take a checkpoint of a store, unless a checkpoint is running. The store may crash during the checkpoint."""
-        if not self._cluster.core(store_id).host.checkpointing:
+        if not self._cluster.core(store_id).host.checkpoint.blocks_engine:
             self._run(store_id, lambda: self._cluster.checkpoint(store_id))
 
     def _run(self, store_id: int, what: Callable[[], None]) -> None:

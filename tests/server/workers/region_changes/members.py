@@ -34,7 +34,12 @@ class MemberCluster(Cluster):
     def _run_once(self, store: Store) -> None:
         super()._run_once(store)
         core = store.core
-        if core is not None and self.now_ms % 1000 == 0 and core.engine.dirty_bytes() and not core.host.checkpointing:
+        if (
+            core is not None
+            and self.now_ms % 1000 == 0
+            and core.engine.dirty_bytes()
+            and not core.host.checkpoint.blocks_engine
+        ):
             self.checkpoint(store.store_id)
 
     def checkpoint(self, store_id: int) -> None:

@@ -282,7 +282,7 @@ def fill_transactions(cluster: Cluster, leader: int, *store_ids: int) -> None:
 
 @pytest.fixture(autouse=True)
 def small_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replica_host, "DIRTY_BYTES_MAX", 20_000)
+    monkeypatch.setattr(replica_host, "TRANSACTION_BYTES_MAX", 20_000)
 
 
 @pytest.mark.pure_python

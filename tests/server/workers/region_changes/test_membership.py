@@ -13,6 +13,7 @@ from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily
 from nokv.workers.region_changes.moves import moves
 from nokv.workers.region_changes.moves.move_record import read_move_records
+from nokv.workers.replica.states import State
 from tests.server.workers.cluster import region
 from tests.server.workers.region_changes.members import (
     ADD,
@@ -232,7 +233,7 @@ def test_a_removed_replica_still_votes_until_the_others_durably_know_of_its_remo
 
     def has_heard() -> bool:
         replica = cluster.replica(old)
-        return replica is None or replica.region_without_self is not None
+        return replica is None or replica.state is State.REMOVED
 
     cluster.until(has_heard, within_ms=20_000)
     for store in (leader, 4):

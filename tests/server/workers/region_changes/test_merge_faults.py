@@ -26,7 +26,9 @@ from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import encode_bounds, merge_target_key
 from nokv.workers.region_changes.merge_entries import merged_gc_state
 from nokv.workers.replica.proposals import PendingWrite, Waiter
+from nokv.workers.replica.replica import PAUSED
 from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.replica.states import State
 from nokv.workers.replica.stored_state import stored_region
 from tests.server.workers.cluster import WORKER, Cluster, Store, region
 from tests.server.workers.regions import (
@@ -251,7 +253,7 @@ def test_a_crash_while_the_snapshot_of_a_merged_region_is_installed_is_recovered
     cluster.heal()
     target = replica_on(cluster, away, 2)
     assert target is not None
-    cluster.until(lambda: target.restoring is not None, within_ms=30_000)
+    cluster.until(lambda: target.state is State.RESTORING, within_ms=30_000)
     cluster.run(3)
     assert replica_on(cluster, away, 1) is not None
     cluster.crash(away, tear=False)
@@ -286,7 +288,7 @@ def test_the_snapshot_of_a_merged_region_deletes_source_keys_that_belong_to_a_ne
         cluster.run(100)
         cluster.checkpoint(leader)
     cluster.heal()
-    receiver = cluster.core(away).snapshots.receiver
+    receiver = cluster.core(away).host.snapshots.receiver
     cluster.until(
         lambda: receiver.snapshot_range(LEFT) is not None and replica_on(cluster, away, 2) is None, within_ms=30_000
     )
@@ -346,7 +348,7 @@ def test_a_replica_that_an_incoming_snapshot_will_end_is_not_removed_before() ->
     assert replica_on(cluster, away, part.id) is None, (
         "the worker must not create the replica, because the split of the snapshot's region will create it"
     )
-    assert replica_on(cluster, away, 2) is source and core.merges.is_busy(source), (
+    assert replica_on(cluster, away, 2) is source and core.host.changes.merges.is_busy(source), (
         "the source's replica must stay on this worker until the snapshot is installed"
     )
     cluster.loses = lambda _from, _to, _frame: False
@@ -622,9 +624,9 @@ def move_away(cluster: Cluster, store_id: int, region_id: int) -> list[MoveWorke
         if frame.kind == Kind.MOVE_WORKER:
             requests.append(msgspec.msgpack.decode(frame.body, type=MoveWorkerRequest))
             if moved.region_id not in core.host.replicas:
-                core._start(moved.region, fresh=False, campaign=False, now_ms=cluster.now_ms)
+                core.host.start_region(moved.region_id, cluster.now_ms)
 
-    moved = core.host.remove(RegionId(region_id))
+    moved = core.host.stop(RegionId(region_id), PAUSED)
     cluster.on_manifest_frame = listen
     return requests
 

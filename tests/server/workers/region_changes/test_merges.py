@@ -14,7 +14,7 @@ from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import region_records_bounds
 from nokv.workers.metrics.region_reports import TOMBSTONES_MAX, RegionReports
 from nokv.workers.region_changes.merge_requests import BUSY_RETRY_MS, RESERVED_MS
-from nokv.workers.replica.replica import FROZEN, FROZEN_RETRY_MS
+from nokv.workers.replica.replica import PAUSED
 from nokv.workers.replica.stored_state import stored_region
 from tests.server.workers.cluster import Cluster, Store, region
 from tests.server.workers.regions import (
@@ -137,7 +137,7 @@ def test_regions_on_different_stores_are_not_merged() -> None:
 def test_a_refusal_names_the_store_that_serves_the_regions_in_two_workers() -> None:
     cluster = two_regions()
     transfer_leadership(cluster, 1, 1)
-    cluster.core(3).host.remove(RIGHT)
+    cluster.core(3).host.stop(RIGHT, PAUSED)
     detail = cluster.answer(request_merge(cluster, 1, 2)).detail
     assert detail == errors.InvalidArgument("workers", "merge: worker differs on store 3")
     assert region_at_leader(cluster, 1).epoch == FIRST_EPOCH
@@ -177,14 +177,14 @@ def test_a_split_of_a_frozen_region_is_refused_temporarily() -> None:
     assert source is not None
     source.machine.region = frozen(source.region)
     detail = cluster.answer(request_split(cluster, leader, b"c", region=source.region)).detail
-    assert detail == errors.ServerIsBusy(FROZEN, FROZEN_RETRY_MS)
+    assert detail == PAUSED
 
 
 def test_a_merged_region_is_free_for_other_changes_at_once() -> None:
     cluster = two_regions()
     merged_region(cluster.answer(request_merge(cluster, 1, 2)))
     cluster.until(lambda: replicas_agree(cluster))
-    assert [cluster.core(store_id).merges.merge_of(RIGHT) for store_id in (1, 2, 3)] == ["", "", ""]
+    assert [cluster.core(store_id).host.changes.merges.merge_of(RIGHT) for store_id in (1, 2, 3)] == ["", "", ""]
 
 
 def test_regions_are_free_for_other_changes_soon_after_a_refused_merge() -> None:
@@ -195,11 +195,15 @@ def test_regions_are_free_for_other_changes_soon_after_a_refused_merge() -> None
     token = request_merge(cluster, 1, 2)
     cluster.run(4000)
     others = [store_id for store_id in (1, 2, 3) if store_id != away]
-    reasons = {cluster.core(store_id).merges.merge_of(region_id) for store_id in others for region_id in (LEFT, RIGHT)}
+    reasons = {
+        cluster.core(store_id).host.changes.merges.merge_of(region_id)
+        for store_id in others
+        for region_id in (LEFT, RIGHT)
+    }
     assert reasons == {"region 1 is about to be merged into region 2"}
     assert cluster.answer(token).refused
     cluster.run(RESERVED_MS + 200)
-    assert not any(cluster.core(store_id).merges.merge_of(LEFT) for store_id in others)
+    assert not any(cluster.core(store_id).host.changes.merges.merge_of(LEFT) for store_id in others)
 
 
 def record_tombstones(cluster: Cluster) -> list[tuple[int, tuple[Region, ...]]]:

@@ -49,7 +49,7 @@ class Worker(Cluster):
 
     @property
     def moves(self) -> WorkerMoves:
-        return self.core(1).moves
+        return self.core(1).host.changes.moves
 
     @property
     def copy(self) -> IncomingCopy | None:
@@ -79,7 +79,7 @@ class Worker(Cluster):
             super().checkpoint(store_id)
             return
         self.core(store_id).host.begin_checkpoint()
-        self.core(store_id).host.end_checkpoint(committed=False)
+        self.core(store_id).end_checkpoint(committed=False)
 
     def _manifest(self, store: Store, frame: Frame) -> None:
         if frame.kind != Kind.MOVE:
@@ -164,14 +164,14 @@ def test_deletion_waits_while_checkpoints_fail() -> None:
     core, rest = target.core(1), region(1, b"", b"m", stores=1)
     for number in range(3 * DELETED_RECORDS_MAX):
         core.engine.put(ColumnFamily.DEFAULT, b"k%06d" % number, b"v")
-    core.moves.delete_removed(rest)
+    core.host.changes.moves.delete_removed(rest)
     target.checkpoint(1)
     target.fill()
     target.checkpoint(1)
     before = core.engine.statistics().entries
     target.run(100)
     assert core.engine.statistics().entries == before
-    assert not core.moves.busy(writable=True)
+    assert not core.host.changes.moves.busy
     target.repair()
     target.until(lambda: not list(core.engine.scan(ColumnFamily.DEFAULT, b"", b"")))
 
@@ -188,7 +188,7 @@ def test_all_deletions_share_the_limit_of_one_pass() -> None:
         for number in range(2 * DELETED_RECORDS_MAX):
             core.engine.put(ColumnFamily.DEFAULT, start + b"%06d" % number, b"v")
     for region_id, start in enumerate(starts, 1):
-        core.moves.delete_removed(region(region_id, start, start + b"z", stores=1))
+        core.host.changes.moves.delete_removed(region(region_id, start, start + b"z", stores=1))
 
     def left() -> list[int]:
         return [len(list(core.engine.scan(ColumnFamily.DEFAULT, start, start + b"z"))) for start in starts]

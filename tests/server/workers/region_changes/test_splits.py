@@ -13,6 +13,7 @@ from nokv.proto.region import FIRST_EPOCH, RegionEpoch
 from nokv.proto.region_changes import PeerIdsGrant, PeerRemoved, SplitRequest
 from nokv.region.route_table import tiling_fault
 from nokv.region.split import ids_needed, split
+from nokv.workers.replica.states import State
 from tests.server.workers.cluster import WORKER, Cluster
 from tests.server.workers.regions import (
     ONE,
@@ -286,7 +287,7 @@ def test_a_snapshot_waits_until_a_repeated_split_is_durable() -> None:
     (replica,) = replicas_on(cluster, away)
     replica.apply = lambda _turn: False  # type: ignore[method-assign]  # as if there were much to apply
     cluster.run(1500)
-    assert replica.restoring is None and cluster.core(away).host.meter.snapshot_bytes_received
+    assert replica.state is not State.RESTORING and cluster.core(away).host.meter.snapshot_bytes_received
     del replica.apply  # type: ignore[method-assign]
     cluster.core(away).host.touch(replica)
     cluster.until(lambda: replica.pending_sync.restore_durable)

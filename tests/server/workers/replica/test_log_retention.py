@@ -21,7 +21,7 @@ def log_of(entries: int, entry_bytes: int = 1) -> RaftLog:
 
 
 def keeper(entries: int, entry_bytes: int = 1) -> LogRetention:
-    return LogRetention(LIMITS, log_of(entries, entry_bytes))
+    return LogRetention(LIMITS, log_of(entries, entry_bytes), ())
 
 
 def at(*indexes: int) -> dict[PeerId, LogIndex]:
@@ -30,7 +30,7 @@ def at(*indexes: int) -> dict[PeerId, LogIndex]:
 
 def test_logs_are_kept_for_the_slowest_replica_within_limits() -> None:
     assert keeper(100).wanted_floor(at(100, 100, 60), {}) == 60
-    assert keeper(100).wanted_floor(at(100, 100, 5), None) is None, (
+    assert keeper(10).wanted_floor(at(10, 10, 5), {}) is None, (
         "the log must not be truncated if this frees too little"
     )
 
@@ -39,10 +39,6 @@ def test_logs_are_kept_for_the_slowest_replica_within_limits() -> None:
 def test_logs_are_not_kept_for_a_replica_that_lags_too_far(entries: int, entry_bytes: int) -> None:
     """The log keeps a limited number of entries and, if entries are large, a limited number of bytes."""
     assert keeper(entries, entry_bytes).wanted_floor(at(entries, entries, 2), {}) == entries
-
-
-def test_without_snapshots_the_log_is_kept_for_every_replica() -> None:
-    assert keeper(500).wanted_floor(at(500, 500, 20), None) == 20
 
 
 def test_a_replica_counts_with_the_snapshot_that_it_receives() -> None:
@@ -63,7 +59,7 @@ def test_the_next_floor_follows_after_enough_entries() -> None:
 
 def test_the_newest_entries_are_always_kept() -> None:
     log = log_of(100)
-    kept = LogRetention(LIMITS, log)
+    kept = LogRetention(LIMITS, log, ())
     kept.compact(LogIndex(100))
     assert log.first_index() == 1, "the log must not be truncated without a COMPACT entry"
     kept.compaction_applied(LogIndex(90))
@@ -75,7 +71,7 @@ def test_the_newest_entries_are_always_kept() -> None:
 
 def test_large_entries_are_limited_by_bytes() -> None:
     log = log_of(40, 1000)
-    kept = LogRetention(LIMITS, log)
+    kept = LogRetention(LIMITS, log, ())
     kept.compaction_applied(LogIndex(40))
     kept.compact(LogIndex(40))
     assert 35 < log.first_index() < 40
@@ -87,8 +83,7 @@ def test_large_entries_are_limited_by_bytes() -> None:
 def test_many_regions_share_the_kept_entries(groups: int, kept: int) -> None:
     """The total is limited because a restarted worker reads all logs."""
     log = log_of(10_000)
-    one = LogRetention(RaftSection(), log)
-    one.groups = range(groups)
+    one = LogRetention(RaftSection(), log, range(groups))
     assert one.wanted_floor(at(kept - 1, kept - 1, kept - 1), {}) is None
     assert one.wanted_floor(at(kept, kept, kept), {}) == kept
     one.compaction_applied(LogIndex(9_000))

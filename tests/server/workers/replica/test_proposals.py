@@ -1,6 +1,7 @@
 """The proposal pipeline gives each waiting client exactly one answer."""
 
 from nokv.proto.ids import Incarnation
+from nokv.workers.metrics.meter import Meter
 from nokv.workers.replica.proposals import Pipeline, Waiter
 
 OURS, THEIRS = Incarnation(11), Incarnation(22)
@@ -11,7 +12,7 @@ def waiter(name: bytes, deadline_ms: int = 3000) -> Waiter:
 
 
 def test_each_result_completes_the_waiters_of_its_proposal_in_order() -> None:
-    pipeline = Pipeline(incarnation=OURS, proposals_max=4)
+    pipeline = Pipeline(incarnation=OURS, proposals_max=4, meter=Meter())
     first, second = waiter(b"a"), waiter(b"b")
     sequence = pipeline.next_sequence()
     pipeline.add(sequence, [first, second])
@@ -21,7 +22,7 @@ def test_each_result_completes_the_waiters_of_its_proposal_in_order() -> None:
 
 def test_an_entry_of_another_incarnation_completes_nothing() -> None:
     """All leaders number their proposals from 1, so different leaders use the same numbers."""
-    pipeline = Pipeline(incarnation=OURS, proposals_max=4)
+    pipeline = Pipeline(incarnation=OURS, proposals_max=4, meter=Meter())
     sequence = pipeline.next_sequence()
     pipeline.add(sequence, [waiter(b"a")])
     assert not pipeline.complete(THEIRS, sequence)
@@ -29,7 +30,7 @@ def test_an_entry_of_another_incarnation_completes_nothing() -> None:
 
 
 def test_an_entry_applied_twice_answers_once() -> None:
-    pipeline = Pipeline(incarnation=OURS, proposals_max=4)
+    pipeline = Pipeline(incarnation=OURS, proposals_max=4, meter=Meter())
     sequence = pipeline.next_sequence()
     pipeline.add(sequence, [waiter(b"a")])
     assert pipeline.complete(OURS, sequence)
@@ -37,7 +38,7 @@ def test_an_entry_applied_twice_answers_once() -> None:
 
 
 def test_a_full_pipeline_accepts_no_proposal() -> None:
-    pipeline = Pipeline(incarnation=OURS, proposals_max=1)
+    pipeline = Pipeline(incarnation=OURS, proposals_max=1, meter=Meter())
     sequence = pipeline.next_sequence()
     pipeline.add(sequence, [waiter(b"a")])
     assert pipeline.full
@@ -46,7 +47,7 @@ def test_a_full_pipeline_accepts_no_proposal() -> None:
 
 
 def test_expired_waiters_are_returned_once() -> None:
-    pipeline = Pipeline(incarnation=OURS, proposals_max=4)
+    pipeline = Pipeline(incarnation=OURS, proposals_max=4, meter=Meter())
     sequence = pipeline.next_sequence()
     pipeline.add(sequence, [waiter(b"early", 100), waiter(b"late", 200)])
     assert [w.address for w in pipeline.expire(99)] == []
@@ -57,7 +58,7 @@ def test_expired_waiters_are_returned_once() -> None:
 
 
 def test_lost_leadership_returns_all_waiters() -> None:
-    pipeline = Pipeline(incarnation=OURS, proposals_max=4)
+    pipeline = Pipeline(incarnation=OURS, proposals_max=4, meter=Meter())
     for name in (b"a", b"b"):
         pipeline.add(pipeline.next_sequence(), [waiter(name)])
     assert [w.address for w in pipeline.abandon()] == [b"Ca", b"Cb"]
@@ -66,12 +67,12 @@ def test_lost_leadership_returns_all_waiters() -> None:
 
 
 def test_lost_leadership_does_not_return_expired_waiters_again() -> None:
-    pipeline = Pipeline(incarnation=OURS, proposals_max=4)
+    pipeline = Pipeline(incarnation=OURS, proposals_max=4, meter=Meter())
     pipeline.add(pipeline.next_sequence(), [waiter(b"a", 100), waiter(b"b", 500)])
     pipeline.expire(100)
     assert [w.address for w in pipeline.abandon()] == [b"Cb"]
 
 
 def test_sequence_numbers_are_unique() -> None:
-    pipeline = Pipeline(incarnation=OURS, proposals_max=4)
+    pipeline = Pipeline(incarnation=OURS, proposals_max=4, meter=Meter())
     assert len({pipeline.next_sequence() for _ in range(1000)}) == 1000

@@ -13,7 +13,7 @@ from nokv.proto.ids import LATEST, LogIndex, RegionId, StoreId, Term, Ts, ts_of
 from nokv.proto.raft import Message, MessageType
 from nokv.proto.region import FIRST_EPOCH, RegionEpoch
 from nokv.workers.metrics.region_reports import status_of
-from nokv.workers.replica.replica import TO_LEADERS
+from nokv.workers.replica.replica import PAUSED, TO_LEADERS
 from tests.server.workers.cluster import WALL_MS, WORKER, Cluster, region
 
 
@@ -303,10 +303,9 @@ def test_a_restarted_replica_does_not_answer_its_earlier_proposals() -> None:
     cluster.put(leader, b"old", b"v")
     first = core.host.replicas[RegionId(1)]
     cluster.until(lambda: not first.leads)
-    core.host.remove(RegionId(1))
-    core.merges.remove(RegionId(1))
+    core.host.stop(RegionId(1), PAUSED)
     first.write_apply_state()
-    core.moves._start_replica(first.region, cluster.now_ms)
+    core.host.start_region(first.region_id, cluster.now_ms)
     cluster.heal()
     cluster.sync_delay_ms = 20  # so that the next write is proposed before the old one is committed
     second = core.host.replicas[RegionId(1)]

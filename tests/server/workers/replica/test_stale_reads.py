@@ -102,7 +102,7 @@ def test_steady_reads_never_wait_need_few_rounds_and_let_the_follower_hibernate(
         cluster.run(49)
         assert at_once(cluster, 400) == b"old"
     assert 4 <= sum(rounds) <= 6, "one round each 200 ms"
-    assert ONE not in cluster.core(FOLLOWER).hibernation.awake
+    assert ONE not in cluster.core(FOLLOWER).host.hibernation.awake
 
 
 def test_a_read_does_not_wait_for_the_disk_of_the_follower() -> None:
@@ -135,7 +135,7 @@ def test_a_follower_that_is_suspended_after_reading_its_clock_returns_nothing_to
     ask(cluster, 200)
     core = cluster.core(FOLLOWER)
     core.receive(*store.inbox.pop(), pass_began_ms)
-    effects, _logged = core.host.apply(pass_began_ms)
+    effects, _logged = core.apply(pass_began_ms)
     assert not effects.replies
     assert len(core.host.replicas[ONE].reads) == 1
 

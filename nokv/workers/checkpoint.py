@@ -1,0 +1,104 @@
+"""The phases of a checkpoint, and what may run in each phase.
+
+Applied entries change one open transaction of the engine. A checkpoint commits this transaction on a helper thread, so
+the loop continues meanwhile. Raft, proposals and the log run in every phase. The rest depends on the phase:
+
+    phase       the engine                  the phase ends when
+    IDLE        is usable                   the transaction is large or old, or a part of the process wants a checkpoint
+    WRITING     is blocked                  the data is written or durable, or the disk is full
+    SYNCING     is usable (1)               the data is durable
+    POSTPONED   is usable (2)               the loop tries again, after a second
+    RETRYING    is blocked                  as WRITING
+
+    (1) It is blocked again as soon as the next transaction is full.
+    (2) No range is deleted, because a deletion needs space. A full transaction accepts no further entries.
+
+While the engine is blocked, nothing reads or writes it: no entry is applied, no read is answered, no snapshot begins
+or is installed, no replica starts, moves or ends, and garbage collection and wait queues pause. Snapshots and moves
+that have begun continue to send, because they read an earlier checkpoint. Requests are still admitted.
+
+Usually a checkpoint passes through SYNCING, so that the engine is blocked only briefly. It goes from WRITING directly
+to IDLE if a part of the process needs a checkpoint with everything that was applied, for example a new replica
+(`Core.checkpoint_blocks_engine`). Only such a checkpoint is *complete*.
+"""
+
+from enum import IntEnum
+from typing import Final
+
+TRANSACTION_BYTES_MAX: Final = 40 << 20
+"""Size at which the open transaction is full. The engine has room for much more, because a single entry may change
+10,000 pages."""
+
+
+class Phase(IntEnum):
+    """See the module docstring."""
+
+    IDLE = 0
+    WRITING = 1
+    SYNCING = 2
+    POSTPONED = 3
+    RETRYING = 4
+
+
+class Progress(IntEnum):
+    """What the loop reports about a checkpoint."""
+
+    BEGUN = 0
+    WRITTEN = 1
+    DURABLE = 2
+    DISK_FULL = 3
+
+
+_AFTER_WRITING: Final = {
+    Progress.WRITTEN: Phase.SYNCING,
+    Progress.DURABLE: Phase.IDLE,
+    Progress.DISK_FULL: Phase.POSTPONED,
+}
+TRANSITIONS: Final = {
+    Phase.IDLE: {Progress.BEGUN: Phase.WRITING},
+    Phase.WRITING: _AFTER_WRITING,
+    Phase.SYNCING: {Progress.DURABLE: Phase.IDLE},
+    Phase.POSTPONED: {Progress.BEGUN: Phase.RETRYING},
+    Phase.RETRYING: _AFTER_WRITING,
+}
+
+_WRITES: Final = frozenset({Phase.WRITING, Phase.RETRYING})
+_RUNS: Final = frozenset({Phase.WRITING, Phase.RETRYING, Phase.SYNCING})
+_LACKS_SPACE: Final = frozenset({Phase.POSTPONED, Phase.RETRYING})
+
+
+class Checkpoint:
+    """The checkpoint phase of one process."""
+
+    def __init__(self) -> None:
+        self.phase = Phase.IDLE
+        self.transaction_full = False
+        """Whether the open transaction had reached TRANSACTION_BYTES_MAX when it was last measured."""
+
+    def advance(self, progress: Progress) -> None:
+        """Enter the phase that follows."""
+        before = self.phase
+        assert progress in TRANSITIONS[before], f"a checkpoint in phase {before.name} cannot become {progress.name}"
+        self.phase = TRANSITIONS[before][progress]
+        if before in _WRITES and progress is not Progress.DISK_FULL:
+            self.transaction_full = False  # a new transaction begins
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the helper thread works on a checkpoint, so that no other checkpoint can begin."""
+        return self.phase in _RUNS
+
+    @property
+    def blocks_engine(self) -> bool:
+        """Whether the engine must not be used."""
+        return self.phase in _WRITES or (self.transaction_full and self.phase is Phase.SYNCING)
+
+    @property
+    def lacks_space(self) -> bool:
+        """Whether the last checkpoint has failed because the disk is full."""
+        return self.phase in _LACKS_SPACE
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether nothing can be applied until the disk has space."""
+        return self.transaction_full and self.lacks_space

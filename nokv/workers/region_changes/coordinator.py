@@ -1,0 +1,157 @@
+"""Decides which changes of a region exclude each other, and runs the changes of one worker in each pass.
+
+A region has at most one request of each kind at a time. Between the kinds, WAITS_FOR is the whole rule of a worker:
+
+- A change of members waits for a split, whose ids are counted for the present members; for a merge, which needs both
+  regions on the same stores; and for a move, which copies the present members.
+- A move waits for the three other changes, because their requests exist only in the memory of this worker. The
+  exception is a move that brings the two regions of a merge together, which waits for nothing.
+- Splits and merges wait for no other change. A move fails if its region changes.
+- A region with one of the three replicated changes does not hibernate, because these changes advance with ticks.
+
+The table only avoids useless work. The log keeps concurrent changes safe: each entry names the epoch that it was made
+for, and each change raises the epoch, so the second of two concurrent entries has no effect. Besides, a frozen region
+accepts no split and no change of members, and a region in a joint configuration is not split or merged (nokv.region).
+"""
+
+from enum import IntEnum
+from functools import partial
+from typing import Final, Protocol
+
+from nokv.config import NodeConfig
+from nokv.mvcc.limits import Limits
+from nokv.proto import errors
+from nokv.proto.ids import RegionId, StoreId, WorkerId
+from nokv.runtime.fault_sites import site
+from nokv.storage.engine import Engine
+from nokv.storage.raft_log import RaftLog
+from nokv.storage.wal.log import Wal
+from nokv.workers.region_changes.membership import MembershipChanges
+from nokv.workers.region_changes.merges import Merges
+from nokv.workers.region_changes.moves.moves import WorkerMoves
+from nokv.workers.region_changes.replica_removal import ReplicaRemovals
+from nokv.workers.region_changes.splits import Splits
+from nokv.workers.replica.events import MembersChanged, MergeAwaited, RangeChanged
+from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.startup import begin_log
+from nokv.workers.replica.states import Activity
+from nokv.workers.replica_host import ReplicaHost
+
+
+class Operation(IntEnum):
+    """An operation on a region that can wait for another one, or make another one wait."""
+
+    SPLIT = 0
+    MERGE = 1
+    MEMBERS = 2
+    MOVE = 3
+    HIBERNATION = 4
+
+
+WAITS_FOR: Final[dict[Operation, tuple[Operation, ...]]] = {
+    Operation.MEMBERS: (Operation.SPLIT, Operation.MERGE, Operation.MOVE),
+    Operation.MOVE: (Operation.SPLIT, Operation.MERGE, Operation.MEMBERS),
+    Operation.HIBERNATION: (Operation.SPLIT, Operation.MERGE, Operation.MEMBERS),
+}
+
+
+class StartRegion(Protocol):
+    """See RegionHost.start_region."""
+
+    def __call__(
+        self, region_id: RegionId, now_ms: int, *, fresh: bool = ..., first_leader: bool = ..., activity: Activity = ...
+    ) -> Replica: ...
+
+
+class RegionChanges:
+    """All changes of the regions of one worker. Times are monotonic milliseconds."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        limits: Limits,
+        worker_id: WorkerId,
+        engine: Engine,
+        wal: Wal,
+        host: ReplicaHost,
+        start_region: StartRegion,
+    ) -> None:
+        self._wal: Final = wal
+        self._host: Final = host
+        self._start_region: Final = start_region
+
+        self.splits: Final = Splits(config, host.replicas)
+        self.merges: Final = Merges(config, worker_id, engine, host)
+        self.membership: Final = MembershipChanges(
+            config, host.replicas, partial(self.obstacle, Operation.MEMBERS), host.touch
+        )
+        self.moves: Final = WorkerMoves(
+            config, limits, engine, wal, host, worker_id, partial(self.obstacle, Operation.MOVE), start_region
+        )
+        self.removals: Final = ReplicaRemovals(
+            StoreId(config.node.store_id), engine, host, self.merges.end_replica, self.moves.delete_removed
+        )
+        self._in_progress: Final = {
+            Operation.SPLIT: (self.splits.is_busy, "a split of the region waits for its ids"),
+            Operation.MERGE: (self.merges.is_busy, "a merge of the region requires that its members do not change"),
+            Operation.MEMBERS: (self.membership.is_busy, "the members of the region are being changed"),
+            Operation.MOVE: (self.moves.is_busy, "the replica moves to another worker"),
+        }
+
+    def obstacle(self, operation: Operation, replica: Replica) -> str:
+        """The change of the replica's region for which `operation` must wait. "": there is none."""
+        for other in WAITS_FOR[operation]:
+            is_busy, description = self._in_progress[other]
+            if is_busy(replica):
+                return description
+        return ""
+
+    def refusal_for_missing(self, region_id: RegionId) -> errors.ErrorDetail:
+        """The refusal for a region without a running replica in this worker."""
+        return self.moves.refusal(region_id) or errors.EpochNotMatch(region_id, self.merges.merged_into(region_id))
+
+    # ---- in the order of a pass --------------------------------------------------------------------------------------
+
+    def tick(self, now_ms: int) -> None:
+        """Repeat lost messages, and end requests that have waited too long."""
+        effects = self._host.effects
+        self.splits.tick(effects, now_ms)
+        self.merges.tick(effects, now_ms)
+        self.membership.tick(effects, now_ms)
+        self.moves.tick(effects, now_ms)
+
+    def propose(self, now_ms: int) -> None:
+        """Propose the steps that are due. Called before the replicas propose."""
+        effects = self._host.effects
+        self.merges.propose(effects, now_ms)
+        self.moves.send(effects, now_ms)
+        self.splits.propose(effects)
+
+    def follow_ranges(self, now_ms: int) -> list[RangeChanged]:
+        """Continue the splits and merges that this pass has applied, and return them."""
+        host = self._host
+        changed = [event for event in host.events if isinstance(event, RangeChanged)]
+        for event in changed:
+            parent = host.replicas[event.region_id]
+            for region in event.split_off:
+                is_new = begin_log(RaftLog(self._wal, region.id), region)
+                site("split.born")
+                child = self._start_region(
+                    region.id, now_ms, fresh=is_new, first_leader=parent.leads, activity=Activity.NEW
+                )
+                child.start_after_split(parent, never_led=is_new)
+        awaiting = [event.region_id for event in host.events if isinstance(event, MergeAwaited)]
+        self.merges.applied(changed, awaiting, host.effects)
+        return changed
+
+    def follow_members(self, now_ms: int) -> None:
+        """Continue the changes of members that this pass has applied."""
+        host = self._host
+        for event in host.events:
+            if isinstance(event, MembersChanged) and (replica := host.replicas.get(event.before.id)) is not None:
+                self.membership.applied(event.before, replica, host.effects, now_ms)
+
+    def step(self, now_ms: int) -> bool:
+        """Remove and move replicas. Returns whether the log has new records. REQUIRES: the engine is not blocked."""
+        logged = self.removals.step()
+        return self.moves.step(self._host.effects, now_ms) or logged

@@ -1,0 +1,212 @@
+"""RegionHost adds to ReplicaHost what only data regions need: idle replicas hibernate, and regions are split, merged,
+moved and given other members. Group 0 is never idle, and it is neither split nor moved."""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from random import Random
+from typing import Final
+
+import msgspec
+
+from nokv.config import NodeConfig
+from nokv.mvcc.limits import Limits
+from nokv.proto.control import PeerTsoGrant
+from nokv.proto.errors import ErrorDetail
+from nokv.proto.frame import DECODE_ERRORS, Frame, Kind
+from nokv.proto.group_heartbeats import decode_group_heartbeats
+from nokv.proto.ids import Incarnation, RegionId, WorkerId
+from nokv.proto.raft import Message
+from nokv.proto.region import Region
+from nokv.proto.region_changes import decode_ids_grant
+from nokv.storage.engine import Engine
+from nokv.storage.raft_log import RaftLog
+from nokv.storage.wal.log import Wal
+from nokv.workers.change_tracker import Change
+from nokv.workers.effects import Effects
+from nokv.workers.hibernation.legacy import CompatibleHibernation
+from nokv.workers.region_changes.coordinator import Operation, RegionChanges
+from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.replica.states import Activity
+from nokv.workers.replica.stored_state import stored_region
+from nokv.workers.replica_host import READS_PASS_MS, ReplicaHost
+
+_grant_decoder: Final = msgspec.msgpack.Decoder(PeerTsoGrant)
+
+
+class RegionHost(ReplicaHost):
+    """Runs the replicas of one worker. Times are monotonic milliseconds."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        limits: Limits,
+        worker_id: WorkerId,
+        incarnation: Incarnation,
+        engine: Engine,
+        wal: Wal,
+        clock_ms: Callable[[], int],
+        rng: Random,
+    ) -> None:
+        super().__init__(config, engine, incarnation, clock_ms, neighbours=self)
+        self._limits: Final = limits
+        self._wal: Final = wal
+        self._rng: Final = rng
+        self.changes: Final = RegionChanges(config, limits, worker_id, engine, wal, self, self.start_region)
+        obstacle = partial(self.changes.obstacle, Operation.HIBERNATION)
+        self.hibernation: Final = CompatibleHibernation(
+            config, worker_id, incarnation, self.replicas, obstacle, self.touch
+        )
+        self._readers: dict[RegionId, Replica] = {}  # hibernating leaders with new reads
+
+    # ---- replicas ----------------------------------------------------------------------------------------------------
+
+    def start_region(
+        self,
+        region_id: RegionId,
+        now_ms: int,
+        *,
+        fresh: bool = False,
+        first_leader: bool = False,
+        activity: Activity = Activity.AWAKE,
+    ) -> Replica:
+        """Start this store's replica of a region that the engine has."""
+        region = stored_region(self._engine, region_id)
+        assert region is not None
+        log = RaftLog(self._wal, region_id)
+        machine = RegionStateMachine(self._engine, region, self._limits, self.meter.txns)
+        # Each start has its own incarnation, because a move can start the same region in this worker again.
+        incarnation, rng = Incarnation(self._rng.getrandbits(63)), Random(self._rng.getrandbits(64))
+        replica = self.start(
+            machine, log, incarnation, rng, now_ms, fresh=fresh, first_leader=first_leader, activity=activity
+        )
+        self.hibernation.add(replica)
+        self.changes.merges.add(replica)
+        self.changes.membership.add(replica)
+        return replica
+
+    def stop(self, region_id: RegionId, refusal: ErrorDetail) -> Replica:
+        """See ReplicaHost."""
+        replica = super().stop(region_id, refusal)
+        self._readers.pop(region_id, None)
+        self.hibernation.remove(replica)
+        self.changes.merges.remove(region_id)
+        return replica
+
+    def touch_for_reads(self, replica: Replica) -> None:
+        """Answer new reads of a replica in the coming pass. Most regions of a large cluster have no other work."""
+        if replica.leads and replica.hibernating:
+            self._readers[replica.region_id] = replica
+        else:
+            self._touched[replica.region_id] = replica
+
+    @property
+    def awake(self) -> Mapping[RegionId, Replica]:
+        """See ReplicaHost."""
+        return self.hibernation.awake
+
+    def moves_occupy(self, region: Region) -> bool:
+        """See Neighbours."""
+        return self.changes.moves.occupies(region)
+
+    def end_replica(self, region_id: RegionId, refusal: ErrorDetail) -> None:
+        """See Neighbours."""
+        self.changes.merges.end_replica(region_id, refusal)
+
+    # ---- input -------------------------------------------------------------------------------------------------------
+
+    def _handle_other(self, replica: Replica, frame: Frame, now_ms: int) -> bool:
+        if frame.kind == Kind.PEER_TSO_GRANT:
+            grant = _grant_decoder.decode(frame.body)
+            replica.receive_timestamp(grant.ts, grant.term, now_ms, grant.version)
+        elif frame.kind == Kind.PEER_IDS_GRANT:
+            self.changes.splits.grant(replica, decode_ids_grant(frame.body))
+        else:
+            return super()._handle_other(replica, frame, now_ms)
+        return True
+
+    def _step(self, replica: Replica, message: Message, now_ms: int) -> bool:
+        self.hibernation.before_step(replica, message, now_ms)
+        return replica.step(message, now_ms)
+
+    def receive_group_heartbeats(self, frame: Frame, now_ms: int) -> None:
+        """Handle the group heartbeats of a worker of another store."""
+
+        def step(replica: Replica, message: Message) -> None:
+            if self._step(replica, message, now_ms):
+                self._touched[replica.region_id] = replica
+            else:
+                self.meter.peer_frames_refused += 1
+
+        try:
+            self.meter.peer_frames += self.hibernation.receive(decode_group_heartbeats(frame.body), step, now_ms)
+        except DECODE_ERRORS:
+            self.meter.peer_frames_refused += 1
+
+    def tick(self, now_ms: int, ticks: int) -> None:
+        """See ReplicaHost. For hibernating replicas, all `ticks` count."""
+        self.hibernation.tick(self.effects, now_ms, ticks)
+        self.leader_eviction.lossy_network = self.hibernation.lossy_network
+        super().tick(now_ms, ticks)
+        self.changes.tick(now_ms)
+
+    def synced(self, position: int) -> None:
+        """See ReplicaHost."""
+        super().synced(position)
+        self.changes.moves.synced(position, self.effects)
+
+    # ---- one pass of the loop ----------------------------------------------------------------------------------------
+
+    def apply(self, now_ms: int) -> bool:
+        """See ReplicaHost. Afterwards each visited replica gets ticks if it needs them."""
+        if self._readers:
+            self._serve_leased_reads(now_ms)
+        visited = self._touched
+        logged = super().apply(now_ms)
+        for region_id, replica in visited.items():
+            if self.replicas.get(region_id) is replica:
+                self.hibernation.update(replica)
+        return logged
+
+    def _serve_leased_reads(self, now_ms: int) -> None:
+        """Answer the reads of hibernating leaders that have a lease. Only leaders with further work are visited."""
+        readers, self._readers = self._readers, {}
+        if self.checkpoint.blocks_engine:
+            self._touched.update(readers)
+            return
+        until_ms, served = self._clock_ms() + READS_PASS_MS, {}
+        for region_id, replica in readers.items():
+            self.hibernation.renew_lease(replica, now_ms)
+            if not replica.lease.wants_renewal(replica.term, now_ms):
+                replica.serve_reads(self.effects, now_ms, self._clock_ms, until_ms)
+                served[region_id] = replica
+            if replica.reads:
+                self._touched[region_id] = replica
+        self.tracker.note(Change.READ, served)
+
+    def _before_reads(self, replica: Replica, now_ms: int) -> None:
+        self.hibernation.renew_lease(replica, now_ms)
+
+    def take_effects(self) -> Effects:
+        """See ReplicaHost."""
+        if self.effects.group_messages or self.hibernation.has_messages:
+            self.hibernation.add_to(self.effects, self._clock_ms)
+        return super().take_effects()
+
+    def _new_effects(self) -> Effects:
+        return Effects(self.pending, group_heartbeats=True)
+
+    @property
+    def due_ms(self) -> int:
+        """See ReplicaHost."""
+        return 0 if self.changes.moves.busy else super().due_ms
+
+    @property
+    def receives_data(self) -> bool:
+        """See ReplicaHost. The data may also come from another worker."""
+        return self.changes.moves.receiving or super().receives_data
+
+    @property
+    def wants_sync(self) -> bool:
+        """See ReplicaHost."""
+        return self.changes.moves.wants_sync or super().wants_sync

@@ -1,0 +1,42 @@
+"""The phase of a checkpoint decides whether the engine may be used."""
+
+import pytest
+
+from nokv.workers.checkpoint import Checkpoint, Phase, Progress
+
+
+def after(*steps: Progress) -> Checkpoint:
+    checkpoint = Checkpoint()
+    for progress in steps:
+        checkpoint.advance(progress)
+    return checkpoint
+
+
+def test_the_engine_is_usable_during_the_sync_until_the_next_transaction_is_full() -> None:
+    checkpoint = after(Progress.BEGUN)
+    assert checkpoint.blocks_engine
+
+    checkpoint.advance(Progress.WRITTEN)
+    assert checkpoint.is_running and not checkpoint.blocks_engine
+
+    checkpoint.transaction_full = True
+    assert checkpoint.blocks_engine
+
+
+def test_space_is_lacking_until_a_repeated_checkpoint_is_written() -> None:
+    checkpoint = after(Progress.BEGUN)
+    checkpoint.transaction_full = True
+
+    checkpoint.advance(Progress.DISK_FULL)
+    assert checkpoint.is_stuck and not checkpoint.blocks_engine
+    checkpoint.advance(Progress.BEGUN)
+    assert checkpoint.is_stuck and checkpoint.blocks_engine
+    checkpoint.advance(Progress.DURABLE)
+
+    assert checkpoint.phase is Phase.IDLE and not checkpoint.transaction_full
+
+
+@pytest.mark.parametrize("progress", [Progress.BEGUN, Progress.DISK_FULL])
+def test_a_written_checkpoint_can_only_become_durable(progress: Progress) -> None:
+    with pytest.raises(AssertionError, match="SYNCING"):
+        after(Progress.BEGUN, Progress.WRITTEN, progress)

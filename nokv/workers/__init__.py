@@ -7,7 +7,7 @@ leave the worker directly, without the router.
 The main classes, from the outside to the inside:
 
     Loop (loop.py)                      event loop: sockets, timers, log syncs, checkpoints
-      Worker (worker.py)                clients, the manifest, garbage collection, reports; the manifest has its own core
+      Worker (worker.py)                clients, assignment, garbage collection, reports; the manifest has its own core
         RegionHost (region_host.py)     what data regions need: hibernation and region changes; it extends
         ReplicaHost (replica_host.py)   what every Raft group needs: ticks, syncs, snapshots, checkpoints
           Replica (replica/replica.py)  one member of a Raft group

@@ -30,9 +30,7 @@ def at(*indexes: int) -> dict[PeerId, LogIndex]:
 
 def test_logs_are_kept_for_the_slowest_replica_within_limits() -> None:
     assert keeper(100).wanted_floor(at(100, 100, 60), {}) == 60
-    assert keeper(10).wanted_floor(at(10, 10, 5), {}) is None, (
-        "the log must not be truncated if this frees too little"
-    )
+    assert keeper(10).wanted_floor(at(10, 10, 5), {}) is None, "the log must not be truncated if this frees too little"
 
 
 @pytest.mark.parametrize(("entries", "entry_bytes"), [(100, 1), (40, 1000)])

@@ -22,6 +22,7 @@ from nokv.proto.region import Region
 from nokv.region.split import FIRST_INDEX
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily
+from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
 from tests.sim.cluster import Cluster
 from tests.sim.environment.loop import US_PER_S
@@ -85,7 +86,7 @@ class Watch:
             if not replica.leads or replica.term >= elected.term:
                 continue
             now_ms = self._cluster.nodes[store_id].clock.boot_ms()
-            if process.core.host.hibernation is not None:
+            if isinstance(process.core.host, RegionHost):
                 process.core.host.hibernation.renew_lease(replica, now_ms)  # a read would renew it in the same way
             if replica.lease.valid(replica.term, now_ms):
                 raise Broken(

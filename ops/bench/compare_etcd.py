@@ -11,7 +11,6 @@ Needs `etcd` on the PATH, and its own load generator `benchmark`: ops/bench/buil
 """
 
 import argparse
-import shutil
 import signal
 import sys
 from collections.abc import Sequence
@@ -24,7 +23,7 @@ from ops.bench.comparison import results
 from ops.bench.comparison.options import add_options, argument, finish
 from ops.bench.comparison.plot import plot
 from ops.bench.comparison.rounds import Peer, Period, measure_rounds
-from ops.bench.etcd_load import find_generator
+from ops.bench.etcd_load import find_generator, is_installed
 from ops.bench.nokv_peer import NokvPeer, Version, parse_version
 
 
@@ -33,7 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parse(arguments)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl+C: `timeout` sends it
     generator = find_generator()
-    if generator is None or shutil.which("etcd") is None:
+    if generator is None or not is_installed():
         print("error: etcd or its load generator is not on the PATH: run ops/bench/build_etcd FOLDER", file=sys.stderr)
         return EXIT_USAGE
     peers: list[Peer] = [etcd_peer.EtcdPeer(generator), *map(NokvPeer, options.versions)]

@@ -13,12 +13,15 @@ import random
 import statistics
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from multiprocessing.queues import Queue
 from multiprocessing.synchronize import Barrier
 from typing import Final, NamedTuple
 
+from msgspec import Struct
+
 import nokv
+from nokv.cli.common.output import emit_json
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 from nokv.testing.cluster import LocalCluster
 
@@ -42,6 +45,26 @@ class Round(NamedTuple):
     fairness: float
     failures: int
     slowest_s: float
+
+
+class Summary(Struct, frozen=True):
+    """All rounds of one call with one number of processes: medians of the rates, and otherwise the worst round."""
+
+    call: str
+    processes: int
+    per_s: float
+    rate_ratio: float
+    fairness: float
+    failures: int
+    slowest_s: float
+
+    def line(self) -> str:
+        """The result as a line of text."""
+        return (
+            f"{self.call:9} {self.processes:3} processes: {self.per_s:5.0f} calls/s, "
+            f"{self.rate_ratio:.2f} times one process; slowest / fastest process {self.fairness:.2f}; "
+            f"{self.failures} failed; slowest call {self.slowest_s:.2f} s"
+        )
 
 
 def put_many(db: nokv.Client, keys: list[bytes]) -> None:
@@ -98,24 +121,22 @@ def measure(url: str, call: str, keys: list[bytes], processes: int, seconds: flo
     )
 
 
-def compare(url: str, call: str, keys: list[bytes], options: argparse.Namespace) -> bool:
-    """Measure one kind of call, and print a line for each number of processes. Returns whether all limits hold."""
+def compare(url: str, call: str, keys: list[bytes], options: argparse.Namespace) -> Iterator[Summary]:
+    """Measure one kind of call with each number of processes."""
     rounds: dict[int, list[Round]] = {processes: [] for processes in (1, *options.processes)}
     for _ in range(options.rounds):
         for processes, results in rounds.items():
             results.append(measure(url, call, keys, processes, options.seconds))
-    holds = True
     for processes, results in rounds.items():
-        ratio = statistics.median(one.per_s / alone.per_s for one, alone in zip(results, rounds[1], strict=True))
-        fairness, failures = min(one.fairness for one in results), sum(one.failures for one in results)
-        print(
-            f"{call:9} {processes:3} processes: {statistics.median(one.per_s for one in results):5.0f} calls/s, "
-            f"{ratio:.2f} times one process; slowest / fastest process {fairness:.2f}; {failures} failed; "
-            f"slowest call {max(one.slowest_s for one in results):.2f} s",
-            flush=True,
+        yield Summary(
+            call,
+            processes,
+            statistics.median(one.per_s for one in results),
+            statistics.median(one.per_s / alone.per_s for one, alone in zip(results, rounds[1], strict=True)),
+            min(one.fairness for one in results),
+            sum(one.failures for one in results),
+            max(one.slowest_s for one in results),
         )
-        holds &= not failures and ratio >= options.rate_ratio and fairness >= options.fairness
-    return holds
 
 
 def main() -> int:
@@ -128,12 +149,21 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--rate-ratio", type=float, default=0.7)
     parser.add_argument("--fairness", type=float, default=0.25)
+    parser.add_argument("--json", dest="as_json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
     with LocalCluster(nodes=options.nodes, workers=1, regions=REGIONS) as cluster:
         with nokv.Client(cluster.url) as db:
             keys = [route.region.start + b"hot" for route in db.cluster.regions()]
-        holds = [compare(cluster.url, call, keys, options) for call in options.calls]
-    return EXIT_FINE if all(holds) else EXIT_DEGRADED
+        results = [one for call in options.calls for one in compare(cluster.url, call, keys, options)]
+    holds = all(
+        not one.failures and one.rate_ratio >= options.rate_ratio and one.fairness >= options.fairness
+        for one in results
+    )
+    if options.as_json:
+        emit_json("nokv.contention.v1", {"results": results, "passed": holds})
+    else:
+        print("\n".join(one.line() for one in results))
+    return EXIT_FINE if holds else EXIT_DEGRADED
 
 
 if __name__ == "__main__":

@@ -52,11 +52,6 @@ end
 """
 
 
-def missing_programs() -> list[str]:
-    """The required programs that are not installed."""
-    return [name for name in ("etcd", "wrk") if shutil.which(name) is None]
-
-
 class Load(Struct, frozen=True):
     """The result of one run. Times are milliseconds."""
 
@@ -89,6 +84,11 @@ def find_generator() -> Generator | None:
     if shutil.which("benchmark") is not None:
         return Benchmark()
     return Wrk() if shutil.which("wrk") is not None else None
+
+
+def is_installed() -> bool:
+    """Whether etcd and a load generator are on the PATH."""
+    return shutil.which("etcd") is not None and find_generator() is not None
 
 
 class Benchmark:

@@ -122,9 +122,13 @@ def render(options: argparse.Namespace, samples: Samples, base: str) -> str:
     return f"{title}, ratios to {base}   {host(options.dir)}\n{table(names, rows)}"
 
 
+def file_system(directory: Path) -> str:
+    """The type of the file system that contains `directory`."""
+    found = subprocess.run(["df", "--output=fstype", str(directory)], capture_output=True, text=True, check=False)
+    return found.stdout.split()[-1] if found.returncode == 0 else "unknown"
+
+
 def host(folder: Path) -> str:
     """The machine of a comparison with its data below `folder`."""
-    found = subprocess.run(["df", "--output=fstype", str(folder)], capture_output=True, text=True, check=False)
-    file_system = found.stdout.split()[-1] if found.returncode == 0 else "unknown"
-    machine = f"{os.cpu_count()} cpus, {platform.release()}, {file_system}, python {platform.python_version()}"
+    machine = f"{os.cpu_count()} cpus, {platform.release()}, {file_system(folder)}, python {platform.python_version()}"
     return f"host: {machine}, load {os.getloadavg()[0]:.2f}"

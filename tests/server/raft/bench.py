@@ -15,6 +15,7 @@ from statistics import median
 from time import process_time
 from typing import Final
 
+from nokv.cli.common.output import emit_json
 from nokv.proto.ids import PeerId
 from nokv.proto.raft import ConfState, HardState, Message
 from nokv.raft import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Config, MemoryStorage, RawNode, Role
@@ -165,6 +166,7 @@ def main() -> int:
     """Run the command line. Returns 1 if a figure exceeds its budget."""
     parser = argparse.ArgumentParser(prog="tests.server.raft.bench", description=__doc__)
     parser.add_argument("--rounds", type=int, default=30)
+    parser.add_argument("--json", dest="as_json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
     proposal_us, batch_us, tick_us, heartbeat_us = measure(options.rounds)
     rows = (
@@ -172,10 +174,14 @@ def main() -> int:
         (f"a batch of {BATCH} on three nodes", batch_us, proposal_us * BATCH_RATIO_MAX),
         ("an idle tick of an awake group", tick_us, TICK_US_MAX),
     )
-    for name, figure_us, limit_us in rows:
-        verdict = "ok" if figure_us <= limit_us else "TOO SLOW"
-        print(f"{name:32} {figure_us:8.2f} µs  limit {limit_us:8.2f} µs  {verdict}")
-    print(f"{'a heartbeat of a whole group':32} {heartbeat_us:8.2f} µs")
+    if options.as_json:
+        results = {"proposal_us": proposal_us, "batch_us": batch_us, "tick_us": tick_us, "heartbeat_us": heartbeat_us}
+        emit_json("nokv.raft-bench.v1", {"batch": BATCH, **results})
+    else:
+        for name, figure_us, limit_us in rows:
+            verdict = "ok" if figure_us <= limit_us else "TOO SLOW"
+            print(f"{name:32} {figure_us:8.2f} µs  limit {limit_us:8.2f} µs  {verdict}")
+        print(f"{'a heartbeat of a whole group':32} {heartbeat_us:8.2f} µs")
     return 0 if all(figure_us <= limit_us for _, figure_us, limit_us in rows) else 1
 
 

@@ -3,7 +3,7 @@
 Both have three nodes, and all writes are durable. Keys, value size and the number of requests in flight are equal, in a
 closed loop. Both are measured in interleaved rounds. etcd is one Raft group, whatever the number of NoKV's regions. The
 columns "rate", "p50" and "CPU" are medians of the ratios to etcd in the same round. Mixed requests are compared with
-puts of etcd (50 % gets) or with gets (95 %). Processor time is that of one request (or key, where a request has many),
+puts of etcd (50 % gets) or with gets (95 %). CPU time is that of one request (or key, where a request has many),
 summed over the clients and all processes of three nodes.
 
 Needs `etcd` on the PATH, and its own load generator `benchmark`: ops/bench/build_etcd builds both. Without `benchmark`,
@@ -70,7 +70,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "installed, or another checkout; may be repeated",
     )
     add_options(parser)
-    parser.add_argument("--plot", type=Path, metavar="FILE.svg", help="draw the processor time of the requests")
+    parser.add_argument("--plot", type=Path, metavar="FILE.svg", help="draw the CPU time of the requests")
     options = finish(parser, parser.parse_args(arguments))
     options.versions = options.versions or [Version("nokv")]
     if len({etcd_peer.NAME, *(version.name for version in options.versions)}) <= len(options.versions):

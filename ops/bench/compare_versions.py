@@ -2,7 +2,7 @@
 
 PATH is a checkout, which runs with the present interpreter, or an interpreter or environment that has NoKV installed.
 All versions are measured in interleaved rounds. The columns "rate" and "CPU" are medians of the ratios to the first
-version in the same round, which vary less than the figures themselves. Processor time is that of one request (or key,
+version in the same round, which vary less than the results themselves. CPU time is that of one request (or key,
 where a request has many), summed over the clients and all processes of three nodes.
 """
 

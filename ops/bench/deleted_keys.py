@@ -170,7 +170,7 @@ def main() -> int:
     parser.add_argument("--keys", type=int, default=100_000, help="deleted in each range")
     parser.add_argument("--ways", nargs="+", choices=list(WAYS), default=list(WAYS), help="of deleting them")
     parser.add_argument("--jobs", type=int, default=0, help="finished jobs of the work queue; 0: leave it out")
-    parser.add_argument("--rounds", type=int, default=25, help="calls measured for each figure")
+    parser.add_argument("--rounds", type=int, default=25, help="calls measured for each result")
     parser.add_argument("--rows-ratio", type=float, default=2.0)
     parser.add_argument("--claims-ratio", type=float, default=1.5)
     arguments = parser.parse_args()

@@ -1,7 +1,7 @@
 """Load generators for etcd: its own, `benchmark`, or else `wrk`.
 
 `benchmark` comes from etcd's repository and uses gRPC, as programs do (build_etcd builds it). `wrk` uses the HTTP
-gateway of etcd: this takes hardly any processor time from the nodes, but the gateway takes some of etcd's.
+gateway of etcd: this takes hardly any CPU time from the nodes, but the gateway takes some of etcd's.
 """
 
 import json
@@ -126,7 +126,7 @@ class Benchmark:
 
 
 def parse_report(text: str) -> Load:
-    """The figures of what `benchmark` prints."""
+    """The results of what `benchmark` prints."""
 
     def figure(pattern: str) -> float:
         found = re.search(pattern + r"\s*([\d.e+-]+)", text)

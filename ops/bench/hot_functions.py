@@ -1,6 +1,6 @@
-"""`python -m ops.bench.hot_functions CASE`: shows which functions take the processor time in a case of the comparisons.
+"""`python -m ops.bench.hot_functions CASE`: shows which functions take the CPU time in a case of the comparisons.
 
-For the busiest process of each kind, it prints which threads have used its processor time. The thread of Python code is
+For the busiest process of each kind, it prints which threads have used its CPU time. The thread of Python code is
 called "main", and "sockets" are those of ZeroMQ. Then come the functions in which Python code ran, found by py-spy:
 `own` is the share of the samples in the function itself, `total` includes the functions that it calls. Calls into C
 that release the interpreter's lock, such as sending and waiting, are not counted.
@@ -61,7 +61,7 @@ def hottest(stacks: Iterable[str], count: int) -> list[Function]:
 
 
 def thread_seconds(pid: int) -> dict[str, float]:
-    """The processor time of the threads of a process, in user and kernel mode, by their names."""
+    """The CPU time of the threads of a process, in user and kernel mode, by their names."""
     found: dict[str, float] = defaultdict(float)
     for thread in psutil.Process(pid).threads():
         name = "main"
@@ -80,7 +80,7 @@ class Profiler:
         self._processes = processes
         self._folder = folder
         self.threads: dict[str, dict[str, float]] = {}
-        """The processor time of the threads of each profiled process, by kind."""
+        """The CPU time of the threads of each profiled process, by kind."""
 
     def watch(self, clients: Sequence[int], begin_s: float, end_s: float) -> None:
         """Profile from `begin_s` to `end_s` on the monotonic clock."""

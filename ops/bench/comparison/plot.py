@@ -1,4 +1,4 @@
-"""Draws the processor time of a request in each case as SVG: one bar for each system, divided by kind of process."""
+"""Draws the CPU time of a request in each case as SVG: one bar for each system, divided by kind of process."""
 
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -27,7 +27,7 @@ def plot(cases: Sequence[Case], samples: Samples, title: str) -> str:
     """The SVG document."""
     medians = {case.name: {name: median(found) for name, found in samples[case.name].items()} for case in cases}
     longest = max(cpu_us(sample) for of_case in medians.values() for sample in of_case.values()) or 1.0
-    parts = [text(10, 20, f"Processor time of a request in microseconds, and requests per second. {title}")]
+    parts = [text(10, 20, f"CPU time of a request in microseconds, and requests per second. {title}")]
     parts += legend({kind for of_case in medians.values() for sample in of_case.values() for kind in sample.cpu_us})
     top = TOP
     for case, of_case in medians.items():
@@ -52,7 +52,7 @@ def legend(kinds: set[str]) -> Iterator[str]:
 
 
 def bar(sample: Sample, top: float, scale: float) -> Iterator[str]:
-    """The bar of one system in one case, with its figures behind it."""
+    """The bar of one system in one case, with its results behind it."""
     left = float(BARS_FROM)
     for kind, colour in COLOURS.items():
         if value := sample.cpu_us.get(kind, 0.0):

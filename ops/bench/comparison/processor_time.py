@@ -1,4 +1,4 @@
-"""Measures how much processor time each kind of process takes in a period.
+"""Measures how much CPU time each kind of process takes in a period.
 
 On a machine whose cores are busy, this is what limits the rate of requests, and it varies much less than the rate.
 """
@@ -11,7 +11,7 @@ CLIENT: Final = "client"
 
 
 def processor_seconds(pid: int) -> float:
-    """The processor time that all threads of a process have taken, with those that have ended.
+    """The CPU time that all threads of a process have taken, with those that have ended.
 
     Raises:
         OSError: there is no such process.
@@ -20,7 +20,7 @@ def processor_seconds(pid: int) -> float:
 
 
 class ProcessorTime:
-    """The processor time of the processes of a cluster and of its clients."""
+    """The CPU time of the processes of a cluster and of its clients."""
 
     def __init__(self, processes: Mapping[str, Sequence[int]]) -> None:
         """`processes` are the process ids of the cluster by kind."""

@@ -29,7 +29,7 @@ class Ratios(Struct, frozen=True):
 
 
 def median(samples: Sequence[Sample]) -> Sample:
-    """The median of each figure, and the sum of the errors."""
+    """The median of each result, and the sum of the errors."""
     return Sample(
         statistics.median(sample.per_s for sample in samples),
         statistics.median(sample.p50_ms for sample in samples),
@@ -40,12 +40,12 @@ def median(samples: Sequence[Sample]) -> Sample:
 
 
 def cpu_us(sample: Sample) -> float:
-    """The processor time of a request, summed over all processes."""
+    """The CPU time of a request, summed over all processes."""
     return sum(sample.cpu_us.values())
 
 
 def ratio(samples: Iterable[Sample], others: Iterable[Sample], figure: Callable[[Sample], float]) -> float:
-    """The median of the ratios of a figure in the same rounds, `samples` to `others`."""
+    """The median of the ratios of a result in the same rounds, `samples` to `others`."""
     pairs = zip(samples, others, strict=True)
     return statistics.median(figure(one) / max(figure(other), 1e-9) for one, other in pairs)
 
@@ -63,7 +63,7 @@ def errors(samples: Samples) -> int:
 def compare(case: Case, samples: Samples, base: str) -> dict[str, Ratios]:
     """The ratios of each system to `base` in one case.
 
-    If `base` has not run this case, its figures in the similar case `case.counterpart` are used.
+    If `base` has not run this case, its results in the similar case `case.counterpart` are used.
     """
     of_base = samples[case.name].get(base) or samples.get(case.counterpart, {}).get(base)
     if not of_base:

@@ -27,7 +27,7 @@ class Sample(Struct, frozen=True):
     errors: int
     """Failed requests and wrong answers."""
     cpu_us: dict[str, float]
-    """Microseconds of processor time for each request or key, by kind of process."""
+    """Microseconds of CPU time for each request or key, by kind of process."""
 
 
 class Period(Struct, frozen=True):

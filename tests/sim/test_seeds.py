@@ -62,8 +62,7 @@ def test_clusters_keep_their_promises_under_random_faults(first: int) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("seed", "job"), [*((seed, Job()) for seed in FOUND), *FOUND_BY_JOBS])
 def test_seeds_that_have_found_a_bug_pass(seed: int, job: Job) -> None:
-    """docs/contributing/simulator.md describes the bugs that these seeds have found. The runs of the seeds have
-    changed with the code."""
+    """The run of a seed changes with the code, so a seed may no longer reach the bug that it has found."""
     report = one(seed, job)
     assert not report.failure, report.failure
 

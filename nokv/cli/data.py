@@ -66,7 +66,7 @@ def _common(command: Callable[..., int]) -> Callable[..., int]:
     type=click.Choice(["lease", "read-index", "follower"]),
     default="lease",
     show_default=True,
-    help="Who answers: the leader by its lease, the leader after a quorum round, or another replica.",
+    help="How to read: from the leader by its lease, from the leader after a quorum round, or from a follower.",
 )
 @_common
 def get(
@@ -115,7 +115,7 @@ def put(
 @click.argument("keys", nargs=-1, required=True, metavar="KEY...")
 @_common
 def delete(keys: tuple[str, ...], url: str | None, timeout: float | None, as_json: bool, as_hex: bool) -> int:
-    """Delete keys, one after the other. A key without a value is no error."""
+    """Delete keys, one after the other. A key without a value is not an error."""
     wanted = [key_from_argument(key, as_hex=as_hex) for key in keys]
     with _client(url, timeout) as db:
         for key in wanted:
@@ -171,12 +171,12 @@ def _moment(text: str) -> int | datetime:
     try:
         return int(text) if text.isdecimal() else datetime.fromisoformat(text)
     except ValueError:
-        raise ValueError(f"{text!r} is neither a commit_ts nor a time such as 2027-01-15T08:30:00Z") from None
+        raise ValueError(f"{text!r:.80} is neither a commit_ts nor a time such as 2027-01-15T08:30:00Z") from None
 
 
 @data.command()
 @click.argument("prefix", default="")
-@click.option("--since", type=_moment, metavar="TS", help="Begin after this commit_ts or ISO 8601 time, not now.")
+@click.option("--since", type=_moment, metavar="TS", help="Begin after this commit_ts or ISO 8601 time instead of now.")
 @click.option("--limit", type=click.IntRange(min=1), help="End after this number of changes.")
 @_common
 def watch(
@@ -221,7 +221,7 @@ def export_file(
     """Write all keys and values of one snapshot to FILE or the standard output.
 
     Bytes that are not text are written as hex:... or b64:... In a table, text that a spreadsheet would take for a
-    formula gets a mark, which the import removes. Names that end in .gz are packed. Expiry times are not exported:
+    formula gets a mark, which the import removes. Names that end in .gz are compressed. Expiry times are not exported:
     imported values do not expire. nokv-node backup keeps them.
     """
     from nokv.cli import transfer
@@ -240,17 +240,17 @@ def _encoding(_ctx: click.Context, _param: click.Parameter, name: str | None) ->
             codecs.getincrementaldecoder(name)
         return name
     except (LookupError, UnicodeError):
-        raise click.BadParameter(f"{name!r} is not known; common ones are utf-8, utf-16, cp1252 and cp850") from None
+        raise click.BadParameter(f"unknown encoding {name!r:.80}: try utf-8, utf-16, cp1252 or cp850") from None
 
 
 @data.command("import")
 @click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
 @click.option("--format", "form", type=click.Choice(["ndjson", "csv"]), help="[default: by the content and the name]")
 @click.option("--ttl", type=click.FloatRange(min=0.001), help="Time until the values expire, in seconds.")
-@click.option("--skip", type=click.IntRange(min=0), default=0, metavar="ROWS", help="Rows that are written already.")
+@click.option("--skip", type=click.IntRange(min=0), default=0, metavar="ROWS", help="Rows to skip at the start.")
 @click.option("--key-column", default="key", show_default=True, help="Column or JSON field that has the keys.")
 @click.option("--value-column", default="value", show_default=True, help="Column or JSON field that has the values.")
-@click.option("--encoding", callback=_encoding, help="Encoding of the file, such as cp850.  [default: recognised]")
+@click.option("--encoding", callback=_encoding, help="Encoding of the file, such as cp850.  [default: detected]")
 @_reaching
 def import_file(
     file: Path | None,
@@ -267,7 +267,7 @@ def import_file(
     """Write the keys and values of FILE or the standard input into the cluster.
 
     FILE is NDJSON or a table with the columns key and value (CSV), as programs save it: with any usual separator,
-    encoding and order of columns, and packed with gzip or not. Texts that begin with hex: or b64: are read as bytes.
+    encoding and order of columns, with or without gzip. Texts that begin with hex: or b64: are read as bytes.
     JSON may also be one array of objects. Other fields are ignored. A value that is not a string is stored as its JSON
     text.
 

@@ -22,7 +22,7 @@ COMMANDS = {
         "nokv.cli.inspect.doctor:doctor",
         "Find what is wrong with a node or a cluster, and name the command that helps. Changes nothing.",
     ),
-    "stats": ("nokv.cli.inspect.stats:stats", "Print every counter and gauge of each node, one on a line."),
+    "stats": ("nokv.cli.inspect.stats:stats", "Print every counter and gauge of each node, one per line."),
     "wait-ready": (
         "nokv.cli.inspect.status:wait_ready",
         "Wait until all nodes are up, and the control plane and every region have a leader.",
@@ -33,11 +33,11 @@ COMMANDS = {
     ),
     "stores": (
         "nokv.cli.cluster.stores:stores",
-        "List the nodes: state, replicas, disk, and what a node that leaves waits for.",
+        "List the nodes: state, replicas, disk, and the progress of leaving nodes.",
     ),
     "decommission": (
         "nokv.cli.cluster.stores:decommission",
-        "Remove a node from the cluster for good: its replicas move to other nodes, then it stops.",
+        "Remove a node permanently: its replicas move to other nodes, then the node stops.",
     ),
     "regions": (
         "nokv.cli.cluster.regions:regions",
@@ -47,7 +47,7 @@ COMMANDS = {
         "nokv.cli.cluster.scheduler:scheduler",
         "Show nodes and regions with last heartbeat, lag, leader and replicas, and operations under way.",
     ),
-    "ctl": ("nokv.cli.cluster.ctl:ctl", "Show and control what the cluster does to its regions by itself."),
+    "ctl": ("nokv.cli.cluster.ctl:ctl", "Show and control the schedulers and their operations on regions."),
     "manifest": (
         "nokv.cli.inspect.manifest:manifest",
         "Show what the nodes store about themselves: identity, regions, sizes of databases and logs.",
@@ -61,11 +61,11 @@ COMMANDS = {
     ),
     "backup": (
         "nokv.cli.cluster.backup:backup",
-        "Back up all keys at one timestamp into FOLDER while the cluster runs.",
+        "Back up all keys at one timestamp into DIRECTORY while the cluster runs.",
     ),
     "restore": (
         "nokv.cli.cluster.backup:restore",
-        "Write a backup, and those that it builds on, into a cluster. All checksums are verified first.",
+        "Verify a backup and the backups that it builds on, then write them into a cluster.",
     ),
     "redis": (
         "nokv.cli.local.redis:redis",

@@ -242,7 +242,7 @@ def _table_entries(lines: Iterator[str], source: Source) -> Iterator[Entry]:
             continue
         key, value = fields[key_at], fields[value_at]
         if "\0" in key or "\0" in value:
-            yield Entry(line, None, "contains a zero byte: remove it, or write the text as hex: and hexadecimal digits")
+            yield Entry(line, None, "contains a zero byte: remove the byte, or write the text as hex: and digits")
         else:
             yield _entry(line, unmarked(key), unmarked(value))
 

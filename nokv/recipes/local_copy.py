@@ -32,7 +32,7 @@ class LocalCopy(dict[K, V]):
     def __init__(self) -> None:
         super().__init__()
         self._readable_class = type(self)
-        self._forbid_reads("this copy was not started: use it in a with block, or call start() first")
+        self._forbid_reads("this cached space was not started: use a with block, or call start() first")
 
     def _forbid_reads(self, reason: str) -> None:
         """Drop the content, and let reads raise UsageError. REQUIRES: no other thread uses the copy."""
@@ -73,7 +73,7 @@ class LocalCopy(dict[K, V]):
             dict.update(self, written)
 
     def _refuse(self, *_arguments: object, **_more: object) -> NoReturn:
-        raise TypeError("a local copy cannot be changed: write to the space, and the copy follows")
+        raise TypeError("a cached space cannot be changed: write to the underlying space")
 
     __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _refuse
 

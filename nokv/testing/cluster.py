@@ -6,9 +6,9 @@
         cluster.nodes[1].kill()
 
 - The ports are reserved for the lifetime of the cluster.
-- Sockets are in a private folder with a short path.
+- Sockets are in a private directory with a short path.
 - No process is left after `stop`.
-- After an exception in the block, data and logs are kept, and a note on the exception names their folder.
+- After an exception in the block, data and logs are kept, and a note on the exception names their directory.
 """
 
 import shutil
@@ -68,7 +68,7 @@ class LocalCluster:
             regions: number of initial regions; by default enough for every worker.
             ports: a (client, peer) pair for each node instead of reserved ports.
             http: serve status pages at each node's `http_addr`.
-            data_dir: folder for data and logs, which is kept, instead of a temporary one.
+            data_dir: directory for data and logs, which is kept, instead of a temporary one.
             settings: settings of every node by dotted name, for example {"raft.tick_ms": 20}.
             curve: encrypt client and peer connections, with one key for all clients.
             keep: do not delete temporary data.
@@ -347,7 +347,7 @@ class LocalCluster:
         for node in self.nodes:
             if not node.is_running():
                 if node.has_ended():
-                    raise ClusterError(f"node {node.store_id} ended with {node.exit_code(0)}\n{self.log_tails()}")
+                    raise ClusterError(f"node {node.store_id} exited with code {node.exit_code(0)}\n{self.log_tails()}")
                 continue
             try:
                 status = self.status(node)

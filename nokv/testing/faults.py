@@ -61,7 +61,7 @@ def kill_processes(processes: Sequence[psutil.Process]) -> None:
     deadline = time.monotonic() + GONE_S
     for process in processes:
         while is_alive(process):
-            assert time.monotonic() < deadline, f"process {process.pid} does not die"
+            assert time.monotonic() < deadline, f"process {process.pid} is still alive after SIGKILL"
             time.sleep(POLL_S)
 
 

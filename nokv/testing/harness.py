@@ -72,7 +72,7 @@ class Harness:
                 if route.region.covers(key) and leader and self._node(leader).is_running():
                     return leader
             time.sleep(POLL_S)
-        raise ClusterError(f"nobody is known to lead the region of {key!r}")
+        raise ClusterError(f"the region of {key!r:.80} has no running leader")
 
     # ---- faults -----------------------------------------------------------------------------------------------------
 
@@ -170,7 +170,7 @@ class Harness:
         for node in self.cluster.nodes:
             while not is_whole(self.cluster, node):
                 if time.monotonic() >= deadline or node.has_ended():
-                    raise ClusterError(f"node {node.store_id} is not whole\n{self.cluster.log_tails()}")
+                    raise ClusterError(f"not all processes of node {node.store_id} are up\n{self.cluster.log_tails()}")
                 time.sleep(POLL_S)
         self.cluster.wait_ready(max(1.0, deadline - time.monotonic()))
 

@@ -1,6 +1,6 @@
 """Find locks of dead transactions by reading all data directly from the leaders.
 
-The SDK resolves every lock that it meets, so it cannot show whether there was one. This search changes nothing. Locks
+The client resolves every lock that it meets, so it cannot show which locks existed. This search changes nothing. Locks
 that only protect a read do not block readers and are not reported.
 """
 

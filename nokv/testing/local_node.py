@@ -64,7 +64,7 @@ class LocalNode:
 
     def start(self) -> None:
         """Start the node. It is not ready yet when this returns."""
-        assert not self.is_running(), f"node {self.store_id} runs already"
+        assert not self.is_running(), f"node {self.store_id} is already running"
         self._ended_by_us = False
         command = list(self._command)
         if self.workers is not None:

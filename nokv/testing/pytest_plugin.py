@@ -34,7 +34,7 @@ all keys are deleted, and after each test, the faults that the test has caused a
         with nokv_cluster.wrong_clock(2, seconds=3600): ...
 
 pytest's ini file can set the size of the shared cluster: `nokv_nodes` (default 3), `nokv_workers` (1) and
-`nokv_regions` (3). With pytest-xdist, each test process has its own cluster, with its own ports and folders.
+`nokv_regions` (3). With pytest-xdist, each test process has its own cluster, with its own ports and directories.
 
 When a test with a cluster fails, pytest shows the last lines of the nodes' logs. This plugin imports NoKV only when a
 test uses one of the fixtures, so other tests start as fast as before. The class `Harness` in harness.py causes the

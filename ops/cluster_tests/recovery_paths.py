@@ -20,7 +20,7 @@ from msgspec import Struct
 
 import nokv
 from nokv.cli.backup.dump import back_up
-from nokv.cli.backup.files import Folder
+from nokv.cli.backup.files import Directory
 from nokv.cli.backup.restore import restore
 from nokv.cli.doctor.data_facts import open_log
 from nokv.node.admin import AdminError
@@ -183,7 +183,7 @@ async def _copy_by_backup(url: str, folder: Path) -> tuple[int, dict[bytes, byte
         book = await back_up(source, folder)
     with LocalCluster(1, 1, regions=1) as other:
         async with nokv.AsyncClient(other.url, timeout=WAIT_S) as copy:
-            await restore(copy, Folder(folder))
+            await restore(copy, Directory(folder))
             async with copy.snapshot() as snapshot:
                 return book.ts, {pair.key: pair.value async for pair in snapshot.scan()}
 

@@ -86,7 +86,7 @@ def test_figures_that_must_not_be_used_say_so() -> None:
     assert verdict(result(), result(errors=2)) == "FAILED: 2 errors, 0 wrong answers"
     assert verdict(result(wrong=1)).startswith("FAILED")
     assert verdict(result(overloaded=3)).startswith("VOID: overloaded")
-    assert verdict(result(), result(cpu_share=0.99)).startswith("VOID: a client process was busy 99%")
+    assert verdict(result(), result(cpu_share=0.99)).startswith("VOID: a client process was 99% busy")
 
 
 def test_loops_are_labelled_as_what_they_are() -> None:
@@ -172,7 +172,7 @@ async def test_the_share_of_reads_can_be_chosen(reads: float, written: bool) -> 
 
 
 def test_more_keys_in_a_request_than_there_are_is_refused() -> None:
-    with pytest.raises(click.UsageError, match="cannot have 100 different keys of 30: lower --batch or raise --keys"):
+    with pytest.raises(click.UsageError, match="--batch 100 is larger than --keys 30: lower --batch or raise --keys"):
         bench.main(["--workload", "get-many", "--keys", "30"], standalone_mode=False)
 
 

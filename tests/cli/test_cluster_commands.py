@@ -222,7 +222,7 @@ def test_a_command_that_stops_waiting_says_that_the_change_may_still_happen(
 
     nodes[0].other = under_way
     assert run(node, "nokv-node", ["regions", "--url", f"nokv://{nodes[0].address}", *asked, "--wait", "2"]) == 4
-    assert "yet, and may still be" in capsys.readouterr().err
+    assert "may still finish" in capsys.readouterr().err
 
 
 def test_a_node_is_listed_with_the_address_at_which_it_was_asked(

@@ -188,7 +188,7 @@ def test_the_manifest_command_asks_running_nodes(capsys: pytest.CaptureFixture[s
         assert all(part["log_position"] > 0 for row in rows for part in row["parts"])
         held = str(cluster.data_root / "node-1")
         assert run(node, "nokv-node", ["manifest", "--data-dir", held]) == 6
-        assert "its node runs" in capsys.readouterr().err
+        assert "omit --data-dir" in capsys.readouterr().err
 
 
 @pytest.mark.processes

@@ -122,10 +122,10 @@ def test_the_age_grows_while_the_store_cannot_be_reached(db: MemoryClient) -> No
 
 def test_a_copy_cannot_be_changed_by_the_program(db: MemoryClient) -> None:
     with CachedSpace(ages_in(db)) as cache:
-        with pytest.raises(TypeError, match="write to the space"):
+        with pytest.raises(TypeError, match="write to the underlying space"):
             cache["ada"] = 5
         for change in (lambda: cache.update(ada=5), cache.clear, lambda: cache.pop("ada", None)):
-            with pytest.raises(TypeError, match="write to the space"):
+            with pytest.raises(TypeError, match="write to the underlying space"):
                 change()
 
 
@@ -154,7 +154,7 @@ def test_a_closed_copy_keeps_its_content(db: MemoryClient) -> None:
     assert cache == {"ada": 1}
     with pytest.raises(nokv.UsageError, match="not open"):
         cache.refresh()
-    with pytest.raises(nokv.UsageError, match="make another one"):
+    with pytest.raises(nokv.UsageError, match="started before"):
         cache.start()
 
 

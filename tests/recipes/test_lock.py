@@ -135,9 +135,9 @@ def test_wrong_use_of_a_lock_is_refused(db: MemoryClient) -> None:
     with pytest.raises(nokv.UsageError, match="above 0"):
         Lock(db, KEY, ttl=0)
     lock = Lock(db, KEY)
-    with pytest.raises(nokv.UsageError, match="acquire it first"):
+    with pytest.raises(nokv.UsageError, match="does not hold the lock"):
         lock.release()
-    with lock, pytest.raises(nokv.UsageError, match="has the lock"):
+    with lock, pytest.raises(nokv.UsageError, match="already holds the lock"):
         lock.acquire()
 
 

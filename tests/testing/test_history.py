@@ -65,7 +65,7 @@ def test_a_process_has_one_operation_at_a_time_and_none_after_an_unknown_outcome
     history.unknown(process, 21)
     with pytest.raises(AssertionError, match="unknown outcome"):
         history.invoke(process, Get("k"), 22)
-    with pytest.raises(AssertionError, match="nothing under way"):
+    with pytest.raises(AssertionError, match="no operation under way"):
         history.ok(process, Get("k"), 22)
     with pytest.raises(AssertionError, match="clock went back"):
         history.invoke(history.new_process(), Get("k"), 5)
@@ -106,7 +106,7 @@ def test_histories_of_several_recorders_are_merged_by_time() -> None:
 
 def test_contradictory_events_are_refused() -> None:
     events = recorded().events
-    with pytest.raises(HistoryError, match="nothing under way"):
+    with pytest.raises(HistoryError, match="no operation under way"):
         calls_of(events[2:])
-    with pytest.raises(HistoryError, match="has not ended"):
+    with pytest.raises(HistoryError, match="already has an operation"):
         calls_of([events[0], events[0]])

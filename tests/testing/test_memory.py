@@ -127,7 +127,7 @@ def test_a_write_after_a_split_is_invisible_to_earlier_snapshots() -> None:
 def test_invalid_regions_and_split_keys_are_refused(arguments: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"region|split"):
         MemoryStore(**arguments)
-    with pytest.raises(ValueError, match="belong to the store"):
+    with pytest.raises(ValueError, match="cannot be combined"):
         MemoryClient(MemoryStore(), regions=2)
 
 
@@ -139,7 +139,7 @@ def test_the_time_of_the_store_follows_the_given_clock() -> None:
         assert physical_ms(Ts(db.now())) == 1_000_500
         clock.advance(86_400 * 365)
         assert physical_ms(Ts(db.now())) == 1_000_500 + 86_400_000 * 365
-    with pytest.raises(ValueError, match="forward"):
+    with pytest.raises(ValueError, match="cannot advance"):
         clock.advance(-1)
 
 

@@ -1,6 +1,6 @@
 """Backups: the keys and values of a cluster at one timestamp, in files with checksums.
 
-A backup is a folder::
+A backup is a directory::
 
     backup.json        cluster, timestamp, list of parts, and the parent of an incremental backup (index.py)
     part-00001.nkb     one key range in key order, in blocks with checksums (blocks.py)

@@ -81,7 +81,7 @@ class Scan:
             if len(content) < len(FILE_HEAD) and FILE_HEAD.startswith(content):
                 self.good_bytes = 0  # truncated before the first block
                 return
-            raise BackupDamagedError(f"{name}: not a backup of format {FORMAT}")
+            raise BackupDamagedError(f"{name} does not begin with the header of a backup of format {FORMAT}")
 
     def __iter__(self) -> Iterator[list[Change]]:
         """The changes of each complete block. If the file is truncated, the iteration ends without an error.
@@ -99,7 +99,7 @@ class Scan:
                 return
             end = at + _HEAD.size + body_bytes
             if body_bytes > BODY_BYTES_MAX:
-                raise self._damaged(at, "a length that no block has")
+                raise self._damaged(at, f"the block has {body_bytes} bytes, the limit is {BODY_BYTES_MAX}")
             if end > len(content):
                 return
             body = content[at + _HEAD.size : end]
@@ -112,14 +112,14 @@ class Scan:
         try:
             changes = _decoder.decode(zlib.decompress(body))
         except (zlib.error, msgspec.DecodeError) as error:
-            raise self._damaged(at, f"a block passes its checksum and makes no sense: {error}") from error
+            raise self._damaged(at, f"a block passes its checksum but cannot be decoded: {error}") from error
         distinct: list[Change] = []
         for change in changes:
             if self.last_key is None or change[0] > self.last_key:
                 distinct.append(change)
                 self.last_key, self._last = change[0], change
             elif change != self._last:
-                raise self._damaged(at, f"keys out of order at {change[0]!r}")
+                raise self._damaged(at, f"keys are out of order at {change[0]!r:.80}")
         self.changes += len(changes)
         return distinct
 
@@ -128,9 +128,9 @@ class Scan:
             return
         _zero, count, checksum = _END.unpack_from(self._content, at)
         if extend(0, _U64.pack(count)) != checksum or count != self.changes:
-            raise self._damaged(at, f"the end says {count} changes, {self.changes} were read")
+            raise self._damaged(at, f"the end marker counts {count} changes, but {self.changes} were read")
         if at + END_BYTES != len(self._content):
-            raise self._damaged(at + END_BYTES, "bytes behind the end")
+            raise self._damaged(at + END_BYTES, "the file continues after its end marker")
         self.complete = True
 
     def _damaged(self, at: int, what: str) -> BackupDamagedError:

@@ -55,7 +55,7 @@ def source_time_ms(index: BackupIndex, wall_ms: int) -> int:
     try:
         made = datetime.strptime(index.made, MADE_FORMAT).replace(tzinfo=UTC)
     except ValueError:
-        raise BackupDamagedError(f"the index has {index.made!r} as `made`, not a time like {MADE_FORMAT}") from None
+        raise BackupDamagedError(f"the index has the invalid time {index.made!r:.80} in `made`") from None
     backup_ms = physical_ms(Ts(index.ts))
     lead_ms = backup_ms - int(made.timestamp()) * 1000
     # `made` has whole seconds, and may come from the clock of the machine that ran the backup.

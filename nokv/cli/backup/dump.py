@@ -16,7 +16,7 @@ import msgspec
 import nokv
 from nokv.cli.backup.blocks import Change
 from nokv.cli.backup.clocks import cluster_time
-from nokv.cli.backup.files import Folder, PartWriter, chain, state_in
+from nokv.cli.backup.files import Directory, PartWriter, chain, state_in
 from nokv.cli.backup.index import CHAIN_MAX, FORMAT, BackupIndex, Parent, Part, parts_of
 from nokv.client.routing.key_range import successor
 
@@ -36,25 +36,25 @@ class BackupRefusedError(Exception):
 async def back_up(
     db: "nokv.AsyncClient", path: Path, *, since: Path | None = None, jobs: int = 4, progress: Progress | None = None
 ) -> BackupIndex:
-    """Back up the cluster into a folder, or continue an interrupted backup. Returns the complete index.
+    """Back up the cluster into a directory, or continue an interrupted backup. Returns the complete index.
 
     Args:
         since: an earlier backup of this cluster; only the differences to it are stored.
         jobs: number of ranges read at once.
 
     Raises:
-        BackupRefusedError: the folder contains a complete backup, or one of another cluster or with another parent.
-        BackupDamagedError: the folder or the parent is damaged.
+        BackupRefusedError: the directory contains a complete backup, or one of another cluster or with another parent.
+        BackupDamagedError: the directory or the parent is damaged.
         nokv.NokvError: the cluster failed; SnapshotTooOldError if the versions of the timestamp were collected.
         OSError: the disk failed.
     """
     assert jobs > 0
-    folder = Folder(path)
+    directory = Directory(path)
     # resolve links: `latest` will soon point to another backup
-    parents = chain(Folder(since.resolve())) if since is not None else []
+    parents = chain(Directory(since.resolve())) if since is not None else []
     if len(parents) >= CHAIN_MAX:
-        raise BackupRefusedError(f"{CHAIN_MAX} backups build on each other already: make a full one")
-    index = await _index(db, folder, parents)
+        raise BackupRefusedError(f"--since ends a chain of {CHAIN_MAX} backups, the limit: make a full backup")
+    index = await _index(db, directory, parents)
     indexes = asyncio.Lock()
     queue = [part for part in index.parts if not part.done]
     queue.reverse()
@@ -67,10 +67,10 @@ async def back_up(
         async def work() -> None:
             nonlocal index
             while queue:
-                part = await _dump_part(snapshot, folder, queue.pop(), parents=parents, report=report)
+                part = await _dump_part(snapshot, directory, queue.pop(), parents=parents, report=report)
                 async with indexes:
                     index = index.with_part(part)
-                    folder.write_index(index)
+                    directory.write_index(index)
 
         async with asyncio.TaskGroup() as group:
             for _ in range(min(jobs, len(queue))):
@@ -79,54 +79,56 @@ async def back_up(
     return index
 
 
-async def _index(db: "nokv.AsyncClient", folder: Folder, parents: list[tuple[Folder, BackupIndex]]) -> BackupIndex:
-    """The index in the folder, or a new one with a new timestamp."""
+async def _index(
+    db: "nokv.AsyncClient", directory: Directory, parents: list[tuple[Directory, BackupIndex]]
+) -> BackupIndex:
+    """The index in the directory, or a new one with a new timestamp."""
     cluster_id = await _cluster_id(db)
     parent = None
     if parents:
-        base_folder, base = parents[-1]
+        base_dir, base = parents[-1]
         if base.cluster_id != cluster_id:
-            raise BackupRefusedError(f"{base_folder.path} is a backup of cluster {base.cluster_id}, not {cluster_id}")
-        parent = Parent(os.path.relpath(base_folder.path, folder.path.resolve()), base.ts)
-    index = folder.read_index()
+            raise BackupRefusedError(f"{base_dir.path} is a backup of cluster {base.cluster_id}, not {cluster_id}")
+        parent = Parent(os.path.relpath(base_dir.path, directory.path.resolve()), base.ts)
+    index = directory.read_index()
     if index is None:
-        folder.path.mkdir(parents=True, exist_ok=True)
-        if any(entry != folder.new_index_path for entry in folder.path.iterdir()):
-            raise BackupRefusedError(f"{folder.path} is not empty and holds no backup: choose an empty folder")
+        directory.path.mkdir(parents=True, exist_ok=True)
+        if any(entry != directory.new_index_path for entry in directory.path.iterdir()):
+            raise BackupRefusedError(f"{directory.path} is not empty and holds no backup: choose an empty directory")
         regions = [route.region for route in await db.cluster.regions()]
         now = await cluster_time(db)
         index = BackupIndex(FORMAT, cluster_id, now.ts, now.made, nokv.__version__, parts_of(regions), parent)
-        folder.write_index(index)
+        directory.write_index(index)
     if index.cluster_id != cluster_id:
-        raise BackupRefusedError(f"{folder.path} is a backup of cluster {index.cluster_id}, not of {cluster_id}")
+        raise BackupRefusedError(f"{directory.path} is a backup of cluster {index.cluster_id}, not of {cluster_id}")
     if (index.parent and index.parent.ts) != (parent and parent.ts):
         raise BackupRefusedError(
-            f"{folder.path} was begun with another parent: give the same --since, or another folder"
+            f"{directory.path} was begun with another parent: give the same --since, or another directory"
         )
     if index.complete:
-        raise BackupRefusedError(f"{folder.path} has a complete backup of {index.made} already: give another folder")
-    return msgspec.structs.replace(index, parent=parent)  # the parent's folder may have moved, or was named by a link
+        raise BackupRefusedError(f"{directory.path} already has a backup of {index.made}: choose another directory")
+    return msgspec.structs.replace(index, parent=parent)  # the parent's directory may have moved, or be a link
 
 
 async def _cluster_id(db: "nokv.AsyncClient") -> int:
     status = await db.cluster.status()
     known = next((view.status for view in status.nodes if view.status is not None), None)
     if known is None:
-        raise BackupRefusedError("no node tells which cluster this is")
+        raise BackupRefusedError("no node returned the id of the cluster: see nokv-node status")
     return int(known.cluster_id)
 
 
 async def _dump_part(
     snapshot: "nokv.AsyncSnapshot",
-    folder: Folder,
+    directory: Directory,
     part: Part,
     *,
-    parents: list[tuple[Folder, BackupIndex]],
+    parents: list[tuple[Directory, BackupIndex]],
     report: Progress,
 ) -> Part:
     """Write the rest of a part. Returns its new entry for the index."""
     start, end = part.bounds()
-    writer = PartWriter(folder, part)
+    writer = PartWriter(directory, part)
     try:
         if writer.last_key is not None:
             start = successor(writer.last_key)

@@ -18,8 +18,8 @@ from nokv.cli.backup.index import BOOK_NAME, CHAIN_MAX, BackupIndex, Part, decod
 HASH_BYTES: Final = 1 << 20
 
 
-class Folder:
-    """The folder of a backup."""
+class Directory:
+    """The directory of a backup."""
 
     def __init__(self, path: Path) -> None:
         self.path: Final = path
@@ -55,7 +55,7 @@ class Folder:
         """
         index = self.read_index()
         if index is None:
-            raise BackupDamagedError(f"{self.path} holds no {BOOK_NAME}: not a backup")
+            raise BackupDamagedError(f"{self.path} is not a backup: the file {BOOK_NAME} is missing")
         if not index.complete:
             done = sum(part.done for part in index.parts)
             raise BackupDamagedError(f"{self.path} is not complete ({done} of {len(index.parts)} parts): back up again")
@@ -85,13 +85,13 @@ class Folder:
         scan = Scan(str(self.path / part.file), self._content(part))
         yield from scan
         if not scan.complete or scan.changes != part.changes:
-            raise BackupDamagedError(f"{self.path / part.file}: cut short after {scan.changes} changes")
+            raise BackupDamagedError(f"{self.path / part.file} is truncated after {scan.changes} changes")
 
     def verify(self, part: Part) -> None:
         """Check a complete part against its hash and all checksums. Raises like `blocks`."""
         found = sha256(self._content(part)).hexdigest()
         if found != part.sha256:
-            raise BackupDamagedError(f"{self.path / part.file}: not the file that was written (sha256 {found})")
+            raise BackupDamagedError(f"{self.path / part.file} has changed since the backup (sha256 {found})")
         for _changes in self.blocks(part):
             pass
 
@@ -111,16 +111,16 @@ def content_of(path: Path) -> bytes | mmap:
 class PartWriter:
     """Writes a new part, or continues an interrupted one."""
 
-    def __init__(self, folder: Folder, part: Part) -> None:
+    def __init__(self, directory: Directory, part: Part) -> None:
         """Open the file and remove what follows its last complete block.
 
         Raises:
             BackupDamagedError: a block is damaged.
             OSError: the disk failed.
         """
-        self._folder = folder
+        self._directory = directory
         self._part = part
-        path = folder.path / part.file
+        path = directory.path / part.file
         content = content_of(path) if path.exists() else b""
         scan = Scan(str(path), content)
         for _changes in scan:
@@ -146,7 +146,7 @@ class PartWriter:
         self._file.flush()
         os.fsync(self._file.fileno())
         self._file.close()
-        path = self._folder.path / self._part.file
+        path = self._directory.path / self._part.file
         digest = sha256()
         with open(path, "rb") as file:
             while chunk := file.read(HASH_BYTES):
@@ -160,17 +160,17 @@ class PartWriter:
         self._file.close()
 
 
-def chain(folder: Folder) -> list[tuple[Folder, BackupIndex]]:
+def chain(directory: Directory) -> list[tuple[Directory, BackupIndex]]:
     """A backup and its parents, the full backup first.
 
     Raises:
         BackupDamagedError: one is missing or incomplete, or is not the parent that the next backup names.
     """
-    found: list[tuple[Folder, BackupIndex]] = []
-    at: Folder | None = folder
+    found: list[tuple[Directory, BackupIndex]] = []
+    at: Directory | None = directory
     while at is not None:
         if len(found) == CHAIN_MAX:
-            raise BackupDamagedError(f"{folder.path}: more than {CHAIN_MAX} backups build on each other")
+            raise BackupDamagedError(f"{directory.path}: more than {CHAIN_MAX} backups build on each other")
         index = at.need_index()
         if found:
             child = found[0][1]
@@ -178,29 +178,29 @@ def chain(folder: Folder) -> list[tuple[Folder, BackupIndex]]:
             if (index.ts, index.cluster_id) != (child.parent.ts, child.cluster_id):
                 raise BackupDamagedError(f"{at.path} is not the parent that {found[0][0].path} was made from")
         found.insert(0, (at, index))
-        at = Folder(at.path / index.parent.path) if index.parent is not None else None
+        at = Directory(at.path / index.parent.path) if index.parent is not None else None
     return found
 
 
-def changes_in(folder: Folder, index: BackupIndex, start: bytes, end: bytes) -> Iterator[Change]:
+def changes_in(directory: Directory, index: BackupIndex, start: bytes, end: bytes) -> Iterator[Change]:
     """The changes of one backup in a key range, in key order. Raises BackupDamagedError."""
     for part in index.parts:
         low, high = part.bounds()
         if (high and high <= start) or (end and low >= end):
             continue
-        for changes in folder.blocks(part):
+        for changes in directory.blocks(part):
             for change in changes:
                 if change[0] >= start and (not end or change[0] < end):
                     yield change
 
 
 def state_in(
-    indexes: Sequence[tuple[Folder, BackupIndex]], start: bytes, end: bytes
+    indexes: Sequence[tuple[Directory, BackupIndex]], start: bytes, end: bytes
 ) -> Iterator[tuple[bytes, bytes, int]]:
     """Keys, values and expiry times of a chain of backups in a key range, in key order, without deleted keys."""
     merged: Iterator[Change] = iter(())
-    for folder, index in indexes:
-        merged = overlay(merged, changes_in(folder, index, start, end))
+    for directory, index in indexes:
+        merged = overlay(merged, changes_in(directory, index, start, end))
     return ((key, value, expire_ms) for key, value, expire_ms in merged if value is not None)
 
 

@@ -1,4 +1,4 @@
-"""The index of a backup, backup.json: the parts of the folder and which of them are complete.
+"""The index of a backup, backup.json: the parts of the directory and which of them are complete.
 
 The parts cover the key space. `ts` is fixed when the backup begins. A backup is complete when every part is done. An
 incremental backup names its parent by path and timestamp; both are checked when it is used.
@@ -40,7 +40,7 @@ class Part(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Parent(Struct, frozen=True, forbid_unknown_fields=True):
-    """The parent of an incremental backup. `path` is the parent's folder, relative to the folder of the incremental
+    """The parent of an incremental backup. `path` is the parent's directory, relative to the incremental
     backup. Symbolic links are resolved first."""
 
     path: str
@@ -98,8 +98,8 @@ def decode(path: str, data: bytes) -> BackupIndex:
     except (msgspec.DecodeError, ValueError) as error:
         raise BackupDamagedError(f"{path}: {error}") from error
     if index.format != FORMAT:
-        raise BackupDamagedError(f"{path}: format {index.format}, this program reads {FORMAT}")
+        raise BackupDamagedError(f"{path} has format {index.format}, but this version reads format {FORMAT}")
     tiled = bool(bounds) and not bounds[0][0] and not bounds[-1][1]
     if not tiled or any(left[1] != right[0] or not left[1] for left, right in pairwise(bounds)):
-        raise BackupDamagedError(f"{path}: its parts do not cover the key space")
+        raise BackupDamagedError(f"{path}: the listed parts do not cover the key space")
     return index

@@ -17,7 +17,7 @@ from msgspec import Struct
 import nokv
 from nokv.cli.backup.clocks import cluster_time, source_time_ms
 from nokv.cli.backup.dump import PAGE, BackupRefusedError, Pair, Progress
-from nokv.cli.backup.files import Folder, chain, state_in
+from nokv.cli.backup.files import Directory, chain, state_in
 from nokv.cli.backup.index import BackupIndex
 from nokv.cli.common.output import duration
 from nokv.proto.ids import Ts, physical_ms, ts_of
@@ -45,7 +45,7 @@ class Restored(Struct, frozen=True):
     jump_ms: int
 
 
-def verify(path: Folder) -> list[tuple[Folder, BackupIndex]]:
+def verify(path: Directory) -> list[tuple[Directory, BackupIndex]]:
     """Check every file of a backup and its parents against hashes and checksums. Returns the chain.
 
     Raises:
@@ -53,15 +53,15 @@ def verify(path: Folder) -> list[tuple[Folder, BackupIndex]]:
         OSError: the disk failed.
     """
     indexes = chain(path)
-    for folder, index in indexes:
+    for directory, index in indexes:
         for part in index.parts:
-            folder.verify(part)
+            directory.verify(part)
     return indexes
 
 
 async def restore(
     db: "nokv.AsyncClient",
-    folder: Folder,
+    directory: Directory,
     *,
     jobs: int = 8,
     overwrite: bool = False,
@@ -84,11 +84,11 @@ async def restore(
         OSError: the disk failed.
     """
     assert jobs > 0
-    indexes = await asyncio.to_thread(verify, folder)
+    indexes = await asyncio.to_thread(verify, directory)
     newest = indexes[-1][1]
     if not (overwrite or replace) and await _holds_keys(db):
         raise BackupRefusedError(
-            "the cluster holds keys already: restore into an empty one, or give --overwrite (keeps keys that the "
+            "the cluster holds keys already: restore into an empty cluster, or give --overwrite (keeps keys that the "
             "backup lacks) or --replace (deletes them)"
         )
     now = await cluster_time(db)
@@ -128,7 +128,7 @@ async def restore(
     async with asyncio.TaskGroup() as group:
         for _ in range(jobs):
             group.create_task(work())
-    timestamps = tuple(index.ts for _folder, index in indexes)
+    timestamps = tuple(index.ts for _directory, index in indexes)
     return Restored(keys, value_bytes, expired + expired_meanwhile, timestamps, kept, deleted, jump_ms)
 
 
@@ -156,7 +156,7 @@ async def _advance_oracle(db: "nokv.AsyncClient", above: Ts) -> None:
     try:
         await db.cluster.advance_timestamps(above)
     except nokv.UsageError as error:
-        raise BackupRefusedError(f"{error}; or give --reset-clock, with which fencing tokens go back") from error
+        raise BackupRefusedError(f"{error}; or give --reset-clock (fencing tokens then decrease)") from error
 
 
 # ---- keys that the backup lacks -------------------------------------------------------------------------------------
@@ -178,9 +178,9 @@ async def _count_kept(extra: AsyncIterator["nokv.KV"], jump_ms: int) -> int:
     async for found in extra:
         if found.expire_ms and jump_ms > JUMP_MS_MAX:
             raise BackupRefusedError(
-                f"the backup's clock is {duration(jump_ms)} ahead of this cluster's, and following it would expire "
-                f"values early that the backup lacks, such as {found.key!r}: restore into an empty cluster, or give "
-                "--replace (deletes them) or --reset-clock (fencing tokens go back)"
+                f"the backup's clock is {duration(jump_ms)} ahead of this cluster's clock, and advancing the clock "
+                f"would expire keys that the backup lacks, such as {found.key!r:.80}: restore into an empty cluster, "
+                "or give --replace (deletes these keys) or --reset-clock (fencing tokens then decrease)"
             )
         kept += 1
     return kept

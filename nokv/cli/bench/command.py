@@ -1,4 +1,4 @@
-"""`nokv-node bench` measures a running cluster and prints everything that the figures depend on.
+"""`nokv-node bench` measures a running cluster and prints everything that the results depend on.
 
 Clients run in processes of their own. If their CPU share exceeds CLIENT_CPU_MAX, the clients were the bottleneck and
 the run is void. Errors and wrong answers are counted and make the run fail. The keys are spread over all regions,
@@ -26,7 +26,7 @@ CLIENT_CPU_MAX = 0.95
 DELETE_BATCH = 500
 
 
-class Figures(Struct, frozen=True):
+class Latencies(Struct, frozen=True):
     """Percentiles of one histogram, microseconds."""
 
     p50_us: int
@@ -53,8 +53,8 @@ class BenchResult(Struct, frozen=True):
     fill_s: float
     count: int
     ops_per_s: float
-    latency: Figures
-    service: Figures
+    latency: Latencies
+    service: Latencies
     errors: int
     wrong: int
     overloaded: int
@@ -65,15 +65,13 @@ class BenchResult(Struct, frozen=True):
 
     @property
     def verdict(self) -> str:
-        """ "ok", or why these figures must not be used."""
+        """ "ok", or why these results must not be used."""
         if self.errors or self.wrong:
             return f"FAILED: {self.errors} errors, {self.wrong} wrong answers"
         if self.overloaded:
-            return f"VOID: overloaded, {self.overloaded} due requests were never sent"
+            return f"VOID: overloaded, {self.overloaded} scheduled requests were never sent"
         if max(self.client_cpu, default=0.0) > CLIENT_CPU_MAX:
-            return (
-                f"VOID: a client process was busy {max(self.client_cpu):.0%} of the time: more --procs or fewer clients"
-            )
+            return f"VOID: a client process was {max(self.client_cpu):.0%} busy: raise --procs or lower --clients"
         return "ok"
 
 
@@ -102,11 +100,11 @@ class BenchResult(Struct, frozen=True):
     "--rate",
     type=click.FloatRange(min=0),
     default=0.0,
-    help="Requests per second, whatever is in flight; 0: as fast as --clients allow.",
+    help="Requests per second, regardless of replies; 0: as fast as --clients allow.",
 )
 @click.option("--keys", type=click.IntRange(min=1), default=10_000, show_default=True, help="Number of keys.")
 @click.option("--value", "value_bytes", type=click.IntRange(0, 1 << 20), default=128, show_default=True)
-@click.option("--duration", type=click.FloatRange(min=0.1), default=10.0, show_default=True, help="Seconds.")
+@click.option("--duration", type=click.FloatRange(min=0.1), default=10.0, show_default=True, help="Seconds to measure.")
 @click.option(
     "--warmup", type=click.FloatRange(min=0), default=2.0, show_default=True, help="Seconds before measuring begins."
 )
@@ -142,7 +140,7 @@ def bench(
     or if it is interrupted.
     """
     if workload in ("get-many", "put-many") and batch > keys:
-        raise click.UsageError(f"a request cannot have {batch} different keys of {keys}: lower --batch or raise --keys")
+        raise click.UsageError(f"--batch {batch} is larger than --keys {keys}: lower --batch or raise --keys")
     spec = LoadSpec(
         url, workload, keys, value_bytes, clients, rate, 0.0, warmup, duration, seed, reads=reads / 100, batch=batch
     )
@@ -172,7 +170,7 @@ def delete(url: str, keys: Iterable[bytes]) -> None:
             for at in range(0, len(ordered), DELETE_BATCH):
                 db.delete_many(ordered[at : at + DELETE_BATCH])
     except nokv.NokvError as error:
-        raise CommandError(f"keys of this run are still there: {error}", EXIT_DEGRADED) from error
+        raise CommandError(f"the keys of this run were not deleted: {error}", EXIT_DEGRADED) from error
 
 
 def summarise(spec: LoadSpec, results: list[LoadResult], fill_s: float) -> BenchResult:
@@ -193,8 +191,8 @@ def summarise(spec: LoadSpec, results: list[LoadResult], fill_s: float) -> Bench
         fill_s=fill_s,
         count=latency.count,
         ops_per_s=latency.count / spec.duration_s,
-        latency=figures(latency),
-        service=figures(service),
+        latency=latencies(latency),
+        service=latencies(service),
         errors=sum(result.errors for result in results),
         wrong=sum(result.wrong for result in results),
         overloaded=sum(result.overloaded for result in results),
@@ -204,10 +202,10 @@ def summarise(spec: LoadSpec, results: list[LoadResult], fill_s: float) -> Bench
     )
 
 
-def figures(histogram: Histogram) -> Figures:
+def latencies(histogram: Histogram) -> Latencies:
     """The percentiles that are reported."""
     p50, p90, p99, p999 = (histogram.percentile(percent) for percent in PERCENTILES)
-    return Figures(p50, p90, p99, p999, histogram.max_us, round(histogram.mean_us(), 1))
+    return Latencies(p50, p90, p99, p999, histogram.max_us, round(histogram.mean_us(), 1))
 
 
 def render(result: BenchResult) -> str:

@@ -130,7 +130,7 @@ class Load:
         if self._spec.workload == "txn":
             self._borders = [route.region.start for route in await self._db.cluster.regions()]
             if len({self._region_of(key_of(number)) for number in range(min(self._spec.keys, 64))}) < 2:
-                raise ValueError("the workload txn needs keys in at least two regions")
+                raise ValueError("the keys of the workload txn are in a single region: split the region")
 
     async def fill(self) -> float:
         """Write this process's share of the keys. Returns the duration in seconds."""

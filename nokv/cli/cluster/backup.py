@@ -1,4 +1,4 @@
-"""`nokv-node backup` and `nokv-node restore`: all keys at one timestamp, to a folder and back (see nokv.cli.backup).
+"""`nokv-node backup` and `nokv-node restore`: all keys at one timestamp, to a directory and back (see nokv.cli.backup).
 
 Progress goes to stderr: bars on a terminal, otherwise a line now and then. An interrupted command continues when it is
 repeated soon. Exit code 3: the backup is damaged or was refused. Exit code 4: the cluster did not answer.
@@ -17,7 +17,7 @@ import click
 import nokv
 from nokv.cli.backup.blocks import BackupDamagedError
 from nokv.cli.backup.dump import BackupRefusedError, back_up
-from nokv.cli.backup.files import Folder
+from nokv.cli.backup.files import Directory
 from nokv.cli.backup.restore import restore as restore_backup
 from nokv.cli.backup.restore import verify
 from nokv.cli.common.entry import CommandError
@@ -35,7 +35,7 @@ jobs_option = click.option(
 
 
 @click.command("backup")
-@click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("folder", metavar="DIRECTORY", type=click.Path(file_okay=False, path_type=Path))
 @url_option
 @click.option(
     "--since",
@@ -46,7 +46,7 @@ jobs_option = click.option(
     "--verify",
     "verify_only",
     is_flag=True,
-    help="Only check FOLDER, and the backups that it builds on, against their checksums.",
+    help="Only verify the checksums of DIRECTORY and of the backups that it builds on.",
 )
 @jobs_option
 @timeout_option(30.0)
@@ -54,13 +54,13 @@ jobs_option = click.option(
 def backup(
     folder: Path, url: str | None, since: Path | None, verify_only: bool, jobs: int, timeout: float, as_json: bool
 ) -> int:
-    """Back up all keys at one timestamp into FOLDER while the cluster runs.
+    """Back up all keys at one timestamp into DIRECTORY while the cluster runs.
 
     An interrupted backup continues if the command is repeated soon. After gc.lifetime_ms (10 minutes) the cluster may
-    have removed what there was at that timestamp; then begin again in another directory.
+    have removed the versions at that timestamp; then begin again in another directory.
     """
     if verify_only:
-        indexes = run_or_refuse(asyncio.to_thread(verify, Folder(folder)))
+        indexes = run_or_refuse(asyncio.to_thread(verify, Directory(folder)))
         if as_json:
             emit_json(
                 "nokv.cli.backup-verify.v1", {"folder": str(folder), "chain": [index.ts for _at, index in indexes]}
@@ -89,19 +89,18 @@ def backup(
 
 
 @click.command("restore")
-@click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("folder", metavar="DIRECTORY", type=click.Path(exists=True, file_okay=False, path_type=Path))
 @url_option
 @click.option(
     "--overwrite",
     is_flag=True,
-    help="Write into a cluster that has keys already, also to continue an interrupted restore. Keys that the backup "
-    "lacks stay.",
+    help="Write into a cluster that has keys, or continue an interrupted restore. Keys that the backup lacks are kept.",
 )
 @click.option("--replace", is_flag=True, help="Like --overwrite, but delete the keys that the backup lacks.")
 @click.option(
     "--reset-clock",
     is_flag=True,
-    help="Keep this cluster's time even if the backup is ahead of it. Timestamps and fencing tokens then go back.",
+    help="Keep this cluster's time even if the backup is ahead. Timestamps and fencing tokens then decrease.",
 )
 @jobs_option
 @timeout_option(30.0)
@@ -116,13 +115,13 @@ def restore(
     timeout: float,
     as_json: bool,
 ) -> int:
-    """Write a backup, and those that it builds on, into a cluster. All checksums are verified first."""
+    """Verify a backup and the backups that it builds on, then write them into a cluster."""
 
     async def work(progress: "Bars") -> Any:
         async with nokv.AsyncClient(url, timeout=timeout, client_name="nokv-restore") as db:
             return await restore_backup(
                 db,
-                Folder(folder),
+                Directory(folder),
                 jobs=jobs,
                 overwrite=overwrite,
                 replace=replace,
@@ -137,7 +136,7 @@ def restore(
         fields = {"folder": str(folder), "keys": done.keys, "expired": done.expired, "chain": done.chain}
         emit_json("nokv.restore.v1", {**fields, "kept": done.kept, "deleted": done.deleted, "jump_ms": done.jump_ms})
     else:
-        gone = f", {done.expired:,} left out since they expired" if done.expired else ""
+        gone = f", {done.expired:,} skipped because they expired" if done.expired else ""
         took = time.monotonic() - began
         click.echo(f"{done.keys:,} keys, {done.value_bytes / MIB:.1f} MiB restored in {took:.1f} s{gone}")
         if done.kept:
@@ -173,7 +172,7 @@ def run_or_refuse(work: Coroutine[Any, Any, T]) -> T:
     except (nokv.ConnectError, nokv.TimeoutError, nokv.UnavailableError) as error:
         raise CommandError(f"{error}; repeat the command to continue", EXIT_UNREACHABLE) from error
     except nokv.SnapshotTooOldError as error:
-        raise CommandError(f"{error}; start again in another folder", EXIT_DEGRADED) from error
+        raise CommandError(f"{error}; start again in another directory", EXIT_DEGRADED) from error
     except nokv.NokvError as error:
         raise CommandError(str(error), EXIT_DEGRADED) from error
     except OSError as error:

@@ -21,17 +21,17 @@ from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE, 
 
 @click.command("block")
 @click.argument("store", type=click.IntRange(min=1))
-@click.argument("peers", type=click.IntRange(min=1), nargs=-1, required=True, metavar="PEER...")
+@click.argument("peers", type=click.IntRange(min=1), nargs=-1, required=True, metavar="NODE...")
 @reach_options
 @timeout_option(5.0)
 @json_option
 def block(store: int, peers: tuple[int, ...], url: str, topology: str, timeout: float, as_json: bool) -> int:
-    """Cut node STORE off from the nodes PEER, in both directions, for a test.
+    """Cut node STORE off from each NODE, in both directions, for a test.
 
-    This replaces an earlier block of the node. Clients still reach it. The node must run with --chaos.
+    This replaces an earlier block of the node. Clients still reach the node. The node must run with --chaos.
     """
     if store in peers:
-        raise CommandError(f"node {store} cannot be cut off from itself", EXIT_USAGE)
+        raise CommandError(f"node {store} cannot be cut off from itself: name only other nodes", EXIT_USAGE)
     return _set_blocked(store, peers, url, topology, timeout, as_json=as_json)
 
 

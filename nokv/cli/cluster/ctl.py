@@ -26,7 +26,7 @@ OPERATION_HEADER = ("ID", "KIND", "REGION", "STATE", "STEP", "AGE", "BY", "WHY",
 
 @click.group("ctl")
 def ctl() -> None:
-    """Show and control what the cluster does to its regions by itself."""
+    """Show and control the schedulers and their operations on regions."""
 
 
 ctl.add_command(block)
@@ -46,7 +46,7 @@ def operations(url: str, topology: str, history: int, timeout: float, as_json: b
         with nokv.Client(url, topology=topology or None, timeout=timeout) as db:
             found = db.cluster.operations(history=history)
     except nokv.NokvError as error:
-        raise CommandError(f"operations are not known: {error}", EXIT_UNREACHABLE) from error
+        raise CommandError(f"cannot list the operations: {error}", EXIT_UNREACHABLE) from error
     if as_json:
         counts = {name: getattr(found.queue, name) for name in found.queue.__struct_fields__}
         missing = [{name: getattr(one, name) for name in one.__struct_fields__} for one in found.missing]
@@ -71,18 +71,18 @@ def operations(url: str, topology: str, history: int, timeout: float, as_json: b
 @timeout_option(5.0)
 @json_option
 def schedulers(switch: str | None, name: str | None, url: str, topology: str, timeout: float, as_json: bool) -> int:
-    """List the schedulers. `on NAME` or `off NAME` switches one until the control plane has another leader."""
+    """List the schedulers. `on NAME` or `off NAME` switches a scheduler until the control plane changes its leader."""
     import nokv
 
     if switch and not name:
-        raise click.UsageError(f"{switch} needs the name of a scheduler")
+        raise click.UsageError(f"no scheduler was named: give its name after `{switch}`")
     try:
         with nokv.Client(url, topology=topology or None, timeout=timeout) as db:
             found = switched(db, name, switch == "on") if name else db.cluster.schedulers()
     except nokv.UsageError as error:
         raise CommandError(str(error), EXIT_DEGRADED) from error
     except nokv.NokvError as error:
-        raise CommandError(f"schedulers are not known: {error}", EXIT_UNREACHABLE) from error
+        raise CommandError(f"cannot list the schedulers: {error}", EXIT_UNREACHABLE) from error
     if as_json:
         emit_json("nokv.schedulers.v1", {"schedulers": [scheduler_row(one) for one in found]})
         return EXIT_FINE

@@ -102,7 +102,7 @@ def show(ctx: click.Context, region_id: int) -> None:
     load, as_json = ctx.obj
     row = next((row for row in load() if row.id == region_id), None)
     if row is None:
-        raise CommandError(f"there is no region {region_id}", EXIT_DEGRADED)
+        raise CommandError(f"there is no region {region_id}: see nokv-node regions", EXIT_DEGRADED)
     if as_json:
         emit_json("nokv.region.v1", {"region": row})
         return
@@ -140,7 +140,7 @@ def split(ctx: click.Context, region_id: int, keys: tuple[str, ...], as_hex: boo
         with nokv.Client(place["url"], topology=place["topology"] or None, timeout=place["timeout"]) as db:
             region = next((route.region for route in db.cluster.regions() if route.region.id == region_id), None)
             if region is None:
-                raise CommandError(f"there is no region {region_id}", EXIT_DEGRADED)
+                raise CommandError(f"there is no region {region_id}: see nokv-node regions", EXIT_DEGRADED)
             if strange := [key for key in cuts if not region.covers(key) or key <= region.start]:
                 raise CommandError(
                     f"{printable(strange[0])} does not lie inside {region.describe()}: see nokv-node regions",
@@ -178,7 +178,7 @@ def merge(ctx: click.Context, source: int, target: int, wait: float) -> None:
     except nokv.UsageError as error:
         raise CommandError(f"region {source} was not merged: {error}", EXIT_USAGE) from error
     except (nokv.TimeoutError, nokv.UnavailableError) as error:
-        text = f"region {source} is not merged yet, and may still be: see nokv-node regions: {error}"
+        text = f"region {source} is not merged yet ({error}); the merge may still finish: see nokv-node regions"
         raise CommandError(text, EXIT_UNREACHABLE) from error
     except nokv.NokvError as error:
         raise CommandError(f"region {source} was not merged: {error}", EXIT_UNREACHABLE) from error
@@ -192,23 +192,23 @@ def merge(ctx: click.Context, source: int, target: int, wait: float) -> None:
 @regions.command("move")
 @click.argument("region_id", type=int)
 @click.option("--worker", required=True, type=int, metavar="N", help="Number of the worker, from 0.")
-@click.option("--store", type=int, metavar="ID", help="Id of the node.  [default: the only one with a replica]")
+@click.option("--store", type=int, metavar="ID", help="Id of the node.  [default: the only node with a replica]")
 @wait_option
 @click.pass_context
 def move(ctx: click.Context, region_id: int, worker: int, store: int | None, wait: float) -> None:
-    """Move a replica of a region to another worker of its node. The region is served, but for a short pause."""
+    """Move a replica of a region to another worker of its node. Requests to the region pause briefly."""
     _load, as_json = ctx.obj
     assert ctx.parent is not None
     place = ctx.parent.params
     if place["data_dir"] is not None:
-        raise CommandError("a stopped node's regions move when it is started with another --workers", EXIT_USAGE)
+        raise CommandError("a stopped node's regions cannot be moved: give --url or --topology", EXIT_USAGE)
     import nokv
 
     try:
         with nokv.Client(place["url"], topology=place["topology"] or None, timeout=wait) as db:
             region = next((route.region for route in db.cluster.regions() if route.region.id == region_id), None)
             if region is None:
-                raise CommandError(f"there is no region {region_id}", EXIT_DEGRADED)
+                raise CommandError(f"there is no region {region_id}: see nokv-node regions", EXIT_DEGRADED)
             stores = [int(peer.store_id) for peer in region.peers] if store is None else [store]
             if len(stores) != 1:
                 raise CommandError(f"region {region_id} has replicas on stores {stores}: give --store", EXIT_USAGE)
@@ -216,7 +216,7 @@ def move(ctx: click.Context, region_id: int, worker: int, store: int | None, wai
     except nokv.UsageError as error:
         raise CommandError(f"region {region_id} was not moved: {error}", EXIT_USAGE) from error
     except (nokv.TimeoutError, nokv.UnavailableError) as error:
-        text = f"region {region_id} is not moved yet, and may still be: see nokv-node regions show {region_id}: {error}"
+        text = f"the move may still finish ({error}): see nokv-node regions show {region_id}"
         raise CommandError(text, EXIT_UNREACHABLE) from error
     except nokv.NokvError as error:
         raise CommandError(f"region {region_id} was not moved: {error}", EXIT_UNREACHABLE) from error
@@ -239,17 +239,17 @@ store_option = click.option("--store", required=True, type=click.IntRange(min=1)
 @regions.command("add-peer")
 @click.argument("region_id", type=int)
 @store_option
-@click.option("--learner", is_flag=True, help="Do not give it a vote.")
+@click.option("--learner", is_flag=True, help="Add the replica as a learner, without a vote.")
 @wait_option
 @click.pass_context
 def add_peer(ctx: click.Context, region_id: int, store: int, learner: bool, wait: float) -> None:
-    """Add a replica of a region on a node. It gets a vote once it has the data.
+    """Add a replica of a region on a node. The replica gets a vote once it has the data.
 
-    A replica without a vote (--learner) gets one all the same if the region has fewer votes than schedule.replicas.
+    Even with --learner, the replica gets a vote if the region has fewer voters than schedule.replicas.
     """
     plan = [
         f"learner on store {store}, which gets the data",
-        *([] if learner else ["promote it when it has caught up"]),
+        *([] if learner else ["promote the learner when it has caught up"]),
     ]
 
     def act(db: "Client", tell: Callable[[str], None]) -> Region:
@@ -267,8 +267,8 @@ def add_peer(ctx: click.Context, region_id: int, store: int, learner: bool, wait
 def remove_peer(ctx: click.Context, region_id: int, store: int, wait: float) -> None:
     """Remove the replica of a region from a node, which may be dead, and delete its data there.
 
-    After half a minute a region with fewer replicas than schedule.replicas gets another one, maybe on the same node.
-    Set that to 0 to prevent it.
+    After half a minute a region with fewer replicas than schedule.replicas gets a new replica, maybe on the same node.
+    To prevent this, set schedule.replicas to 0.
     """
     plan = [f"remove the replica on store {store}, after it has transferred its leadership if it leads"]
 
@@ -288,10 +288,8 @@ def remove_peer(ctx: click.Context, region_id: int, store: int, wait: float) -> 
 
 @regions.command("replace")
 @click.argument("region_id", type=int)
-@click.option(
-    "--from", "source", required=True, type=click.IntRange(min=1), metavar="ID", help="Node that has the replica."
-)
-@click.option("--to", "target", required=True, type=click.IntRange(min=1), metavar="ID", help="Node that gets it.")
+@click.option("--from", "source", required=True, type=click.IntRange(min=1), metavar="ID", help="Source node.")
+@click.option("--to", "target", required=True, type=click.IntRange(min=1), metavar="ID", help="Destination node.")
 @wait_option
 @click.pass_context
 def replace(ctx: click.Context, region_id: int, source: int, target: int, wait: float) -> None:
@@ -320,7 +318,7 @@ def need_store(db: "Client", store_id: int) -> None:
 def _find_store(db: "Client", store_id: int) -> StoreView:
     view = next((view for view in db.cluster.stores(gone=True) if view.info.id == store_id), None)
     if view is None:
-        raise CommandError(f"there is no store {store_id}: nokv-node stores lists them", EXIT_USAGE)
+        raise CommandError(f"there is no store {store_id}: see nokv-node stores", EXIT_USAGE)
     return view
 
 
@@ -370,7 +368,7 @@ def _carry_out(
     except nokv.UsageError as error:
         raise CommandError(f"region {region_id} was not changed: {error}", EXIT_USAGE) from error
     except nokv.NokvError as error:
-        raise CommandError(f"region {region_id} is not changed as wanted: {error}", EXIT_UNREACHABLE) from error
+        raise CommandError(f"the change of region {region_id} is not complete: {error}", EXIT_UNREACHABLE) from error
     wait_until_listed(place, lambda rows: _is_listed(region, rows))
     if as_json:
         peers = [{"peer": peer.id, "store": peer.store_id, "role": peer.role.name.lower()} for peer in region.peers]

@@ -82,7 +82,7 @@ def scheduler(url: str, topology: str, timeout: float, as_json: bool) -> int:
     click.echo(table(STORE_HEADER, [_store_cells(line) for line in stores]))
     click.echo("\n" + table(REGION_HEADER, [_region_cells(line) for line in regions]))
     if plans.fault:
-        click.echo(f"\nwhat is being done is not known: {plans.fault}", err=True)
+        click.echo(f"\ncannot list the operations: {plans.fault}", err=True)
         return EXIT_DEGRADED
     click.echo(f"\nschedulers that are on: {', '.join(on) or 'none'}")
     if plans.operations:
@@ -112,7 +112,7 @@ def store_lines(seen: ClusterSample, views: Mapping[int, StoreView]) -> list[Sto
             continue  # the store has left, but the topology file still names it
         state, note = "up", ""
         if not isinstance(answer, StatusReply):
-            state, note = "down", f"its processes are gone, or out of reach: {answer}"
+            state, note = "down", f"the node is stopped or unreachable: {answer}"
         if view is not None and view.state is not StoreState.UP:
             state, note = view.state.name.lower(), view.waits or note
         lines.append(

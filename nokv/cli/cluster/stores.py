@@ -29,14 +29,14 @@ CALL_S_MAX = 10.0
 @timeout_option(5.0)
 @json_option
 def stores(url: str, topology: str, gone: bool, timeout: float, as_json: bool) -> int:
-    """List the nodes: state, replicas, disk, and what a node that leaves waits for."""
+    """List the nodes: state, replicas, disk, and the progress of leaving nodes."""
     import nokv
 
     try:
         with nokv.Client(url, topology=topology or None, timeout=timeout) as db:
             found = db.cluster.stores(gone=gone)
     except nokv.NokvError as error:
-        raise CommandError(f"the stores are not known: {error}", EXIT_UNREACHABLE) from error
+        raise CommandError(f"cannot list the stores: {error}", EXIT_UNREACHABLE) from error
     if as_json:
         emit_json("nokv.stores.v1", {"stores": [row_of(view) for view in found]})
         return EXIT_FINE
@@ -63,15 +63,15 @@ def stores(url: str, topology: str, gone: bool, timeout: float, as_json: bool) -
 @click.command("decommission")
 @click.argument("store_id", type=click.IntRange(min=1), metavar="STORE")
 @reach_options
-@click.option("--cancel", is_flag=True, help="Let the node stay; possible until it is empty.")
-@click.option("--force", is_flag=True, help="Proceed even if regions keep fewer replicas or a majority is in danger.")
+@click.option("--cancel", is_flag=True, help="Keep the node in the cluster; possible until the node has no replicas.")
+@click.option("--force", is_flag=True, help="Proceed even if regions keep fewer replicas or a majority is at risk.")
 @click.option("--wait", is_flag=True, help="Wait until the node has left.")
 @timeout_option(600.0)
 @json_option
 def decommission(
     store_id: int, url: str, topology: str, cancel: bool, force: bool, wait: bool, timeout: float, as_json: bool
 ) -> int:
-    """Remove a node from the cluster for good: its replicas move to other nodes, then it stops."""
+    """Remove a node permanently: its replicas move to other nodes, then the node stops."""
     import nokv
 
     began = time.monotonic()
@@ -108,7 +108,7 @@ def left(db: "Client", store_id: int, *, deadline: float) -> StoreState:
         if view is None or view.state is StoreState.TOMBSTONE:
             return StoreState.TOMBSTONE
         if view.state is StoreState.UP:
-            raise CommandError(f"store {store_id} stays: its leaving was cancelled", EXIT_DEGRADED)
+            raise CommandError(f"store {store_id} stays: the decommission was cancelled", EXIT_DEGRADED)
         if view.waits != said:
             said = view.waits
             click.echo(f"store {store_id}: {view.state.name}, {view.replicas} replicas left: {said}", err=True)

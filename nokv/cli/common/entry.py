@@ -168,7 +168,7 @@ def client_failure(error: "NokvError") -> CommandError:
     """The message and exit code of an error of the client."""
     import nokv  # here, so that --help stays quick
 
-    unknown = " (outcome unknown: it may have been carried out)" if error.outcome == "unknown" else ""
+    unknown = " (outcome unknown: the request may have been applied)" if error.outcome == "unknown" else ""
     code = EXIT_UNEXPECTED
     if isinstance(error, nokv.ConnectError | nokv.TimeoutError | nokv.UnavailableError):
         code = EXIT_UNREACHABLE
@@ -266,6 +266,6 @@ def _explained(error: OSError) -> str:
     try:
         os.getcwd()
     except OSError:
-        return "the working directory does not exist any more: change to another one"
+        return "the working directory does not exist any more: change to another directory"
     where = f"{os.fsdecode(error.filename)}: " if isinstance(error.filename, str | bytes) else ""
     return f"{where}{error.strerror or error}"

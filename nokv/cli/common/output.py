@@ -41,7 +41,7 @@ def from_argument(text: str, *, as_hex: bool) -> bytes:
     try:
         return bytes.fromhex(text)
     except ValueError:
-        raise click.BadParameter(f"{text!r} is not an even number of hexadecimal digits") from None
+        raise click.BadParameter(f"{text!r:.80} is not hexadecimal: give two digits for each byte") from None
 
 
 def key_from_argument(text: str, *, as_hex: bool) -> bytes:

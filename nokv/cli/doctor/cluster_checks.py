@@ -81,11 +81,11 @@ def _identity(facts: ClusterFacts) -> list[Finding]:
             wanted = listed.get(address, 0)
             if wanted and wanted != answer.node.store_id:
                 text = f"{address} should be store {wanted} but is store {answer.node.store_id}"
-                found.append(fail("store-id", text, f"stop the node at {address}; start it with its own --data-dir"))
+                found.append(fail("store-id", text, f"restart the node at {address} with its own --data-dir"))
     for store_id, addresses in sorted(by_id.items()):
         if len(addresses) > 1:
             text = f"store {store_id} answers at {' and at '.join(addresses)}: two nodes have the same id"
-            fix = "stop all but one of them, and start the others with another --store-id and an empty --data-dir"
+            fix = "keep one of these nodes; restart the others with another --store-id and an empty --data-dir"
             found.append(fail("duplicate-store", text, fix))
     if len(clusters) > 1:
         parts = "; ".join(f"cluster {cluster} at {', '.join(at)}" for cluster, at in sorted(clusters.items()))
@@ -118,19 +118,19 @@ def _addresses(facts: ClusterFacts) -> list[Finding]:
         if why and address in owner:
             store_id, plane, flag = owner[address]
             text = f"store {store_id} advertises {address} for its {plane} plane, but no connection is possible: {why}"
-            found.append(fail("advertised", text, f"restart store {store_id} with {flag} HOST:PORT that others reach"))
+            found.append(fail("advertised", text, f"restart store {store_id} with a reachable {flag} HOST:PORT"))
     if not facts.connects:
         return []
-    return found or [ok("advertised", "the advertised addresses of all nodes that run accept connections")]
+    return found or [ok("advertised", "the advertised addresses of all running nodes accept connections")]
 
 
 def check_ranges(regions: Sequence[Region], where: str) -> list[Finding]:
-    """Whether the regions cover every key exactly once, and whether all peer ids are different."""
+    """Whether the regions cover every key exactly once, and whether all replica ids are different."""
     if not regions:
         return [unknown("ranges", f"the {where} lists no region")]
     found = []
     ordered = sorted(regions, key=lambda region: (region.start, region.id))
-    fix = "restore the manifest directory of a store from its peers: nokv-node regions --data-dir DIR on each, compare"
+    fix = "restore the manifest directory from another store; compare with nokv-node regions --data-dir DIR"
     if ordered[0].start:
         found.append(fail("ranges", f"{where}: no region below {printable(ordered[0].start)}", fix))
     for left, right in pairwise(ordered):
@@ -143,7 +143,7 @@ def check_ranges(regions: Sequence[Region], where: str) -> list[Finding]:
         found.append(fail("ranges", f"{where}: no region from {printable(ordered[-1].end)} on", fix))
     peers = [peer.id for region in regions for peer in region.peers]
     if len(set(peers)) < len(peers):
-        found.append(fail("ranges", f"{where}: a peer id is used twice", fix))
+        found.append(fail("ranges", f"{where}: a replica id is used twice", fix))
     return found or [ok("ranges", f"{where}: {len(regions)} regions cover every key exactly once")]
 
 
@@ -158,7 +158,7 @@ def _quorum(facts: ClusterFacts) -> list[Finding]:
             text = f"region {route.region.id} has {up} of {len(voters)} voters: start store {missing}"
             found.append(fail("quorum", text, f"nokv-node start --store-id {missing.partition(',')[0]} ..."))
         elif not route.leader_store:
-            text = f"region {route.region.id} has a quorum and no leader"
+            text = f"region {route.region.id} has a quorum but no leader"
             found.append(warn("leader", text, f"nokv-node regions show {route.region.id}"))
     return found or [ok("quorum", "every region has a quorum and a leader")]
 
@@ -193,7 +193,7 @@ def _lag(facts: ClusterFacts) -> list[Finding]:
         behind = commits.get(status.region.id, status.applied) - status.applied
         if behind > LAG_ENTRIES:
             text = f"region {status.region.id} on store {store_id} is {behind:,} entries behind its leader"
-            found.append(warn("lag", text, "nokv-node top   # what holds up the worker that serves it"))
+            found.append(warn("lag", text, "nokv-node top   # shows what delays the replica's worker"))
     return found or [ok("lag", "no replica is far behind its leader")]
 
 
@@ -213,12 +213,12 @@ def _workers(facts: ClusterFacts) -> list[Finding]:
             name = f"worker {worker.worker_id} of store {answer.node.store_id}"
             stats = worker.stats
             if worker.state not in SERVING:
-                found.append(fail("workers", f"{name} is {worker.state}", "nokv-node top   # its cause, then its log"))
+                found.append(fail("workers", f"{name} is {worker.state}", "nokv-node top   # then read the node's log"))
             elif worker.age_ms > STALLED_MS:
                 text = f"{name} has not reported for {worker.age_ms / 1000:.1f} s"
                 found.append(fail("workers", text, f"kill -USR1 {worker.pid}   # prints its stacks to the log"))
             if worker.state == "disk_full":
-                text = f"{name} refuses writes: {stats.free_bytes >> 20:,} MiB free; deleting data frees none"
+                text = f"{name} refuses writes: {stats.free_bytes >> 20:,} MiB free; deleting keys frees no space"
                 larger = "df -h   # enlarge its data disk, or remove other files"
                 instead = f"nokv-node decommission {answer.node.store_id}   # or: once a larger node has joined"
                 found.append(fail("disk-space", text, larger, instead))
@@ -231,8 +231,8 @@ def _workers(facts: ClusterFacts) -> list[Finding]:
             if stats.wal_bytes > LOG_BYTES_MAX:
                 size = f"{stats.wal_bytes >> 20:,} MiB"
                 text = f"{name}: its log has {size}, because replicas are behind or very many regions are busy"
-                found.append(warn("log-size", text, "nokv-node scheduler   # lag; then the store that is behind"))
-    return found or [ok("workers", "all workers are up, report in time and have room in their maps")]
+                found.append(warn("log-size", text, "nokv-node scheduler   # shows which store is behind"))
+    return found or [ok("workers", "all workers are up, report in time and have space in their maps")]
 
 
 def _watches(facts: ClusterFacts) -> list[Finding]:
@@ -262,7 +262,7 @@ def _clock(facts: ClusterFacts) -> list[Finding]:
         return [
             unknown("clock-offset", f"the oracle gave no timestamp: {facts.oracle_error or 'no leader of group 0'}")
         ]
-    # The oracle never goes back. So after a clock was set back, it stays ahead of all clocks until they reach it.
+    # The oracle never goes back. So after a clock was corrected, it stays ahead of all clocks until they reach it.
     oracle_ahead_ms = max(
         (
             answer.node.oracle.ahead_ms
@@ -276,16 +276,16 @@ def _clock(facts: ClusterFacts) -> list[Finding]:
     is_reported = any(problem.kind == ORACLE_CLOCK for node in nodes for problem in node.problems)  # see _reported
     if oracle_ahead_ms > facts.tso_window_ms + CLOCK_SLACK_MS and not is_reported:
         text = (
-            f"the cluster's oracle is {oracle_ahead_ms / 1000:.1f} s ahead of the nodes' clocks, because one was ahead "
-            "before; timestamps stay right, and locks and values expire later until the clocks reach it"
+            f"the cluster's oracle is {oracle_ahead_ms / 1000:.1f} s ahead of the nodes' clocks, because a clock was "
+            "ahead earlier; timestamps stay right, and locks and values expire late until the clocks catch up"
         )
-        found.append(warn(ORACLE_CLOCK, text, "wait; nokv-node doctor shows the rest of the time"))
+        found.append(warn(ORACLE_CLOCK, text, "wait; nokv-node doctor shows the remaining time"))
     offset_ms = facts.clock_offset_ms - oracle_ahead_ms
     if not -CLOCK_SLACK_MS <= offset_ms <= facts.tso_window_ms + CLOCK_SLACK_MS:
         side = "behind" if offset_ms > 0 else "ahead of"
         text = f"this machine's clock is {abs(offset_ms) / 1000:.1f} s {side} the clock of the cluster"
         return [*found, fail("clock-offset", text, "chronyc makestep   # or: timedatectl set-ntp true")]
-    return [*found, ok("clock-offset", f"this machine's clock and that of the cluster are {abs(offset_ms)} ms apart")]
+    return [*found, ok("clock-offset", f"this machine's clock and the cluster's clock are {abs(offset_ms)} ms apart")]
 
 
 def _node_clocks(facts: ClusterFacts) -> list[Finding]:
@@ -301,7 +301,7 @@ def _node_clocks(facts: ClusterFacts) -> list[Finding]:
 
 def _replicas(facts: ClusterFacts) -> list[Finding]:
     if not facts.replicas_compared:
-        return [unknown("replicas", "replicas were not compared; --replicas does")]
+        return [unknown("replicas", "replicas were not compared: give --replicas to compare them")]
     found: list[Finding] = []
     by_region: dict[int, list[ReplicaFacts]] = {}
     for replica in facts.replicas:
@@ -312,7 +312,7 @@ def _replicas(facts: ClusterFacts) -> list[Finding]:
             said = "; ".join(f"store {replica.store_id}: {replica.error}" for replica in missing)
             found.append(unknown("replicas", f"region {region_id} could not be compared: {said}"))
         elif len({replica.applied for replica in replicas}) > 1:
-            found.append(unknown("replicas", f"region {region_id} was written while it was compared; try again"))
+            found.append(unknown("replicas", f"region {region_id} changed during the comparison; try again"))
         elif len({replica.digest for replica in replicas}) > 1:
             found.append(_diverged(region_id, replicas))
     return found or [ok("replicas", f"{len(by_region)} regions: all replicas hold the same data")]
@@ -327,4 +327,4 @@ def _diverged(region_id: int, replicas: list[ReplicaFacts]) -> Finding:
     text = f"region {region_id}: replicas differ at applied index {replicas[0].applied}: stores {groups}"
     stores = ", ".join(map(str, odd))
     fix = f"keep store {stores}'s data directory, and {REJOIN_REMEDY}"
-    return fail("replicas", text, fix, f"nokv-node debug dump {region_id} --data-dir DIR   # on each, to see where")
+    return fail("replicas", text, fix, f"nokv-node debug dump {region_id} --data-dir DIR   # on each store; compare")

@@ -1,4 +1,4 @@
-"""Checks of the data directory of a stopped node: folders, key ranges, log indexes, locks, LMDB maps, log files."""
+"""Checks of the data directory of a stopped node: directories, key ranges, log indexes, locks, LMDB maps, log files."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -43,7 +43,7 @@ def _check_directory(facts: DataFacts) -> list[Finding]:
         found += _slots(facts, part)
     if facts.running:
         who = f"process {facts.running_pid}" if facts.running_pid else "a running node"
-        return [*found, unknown("data", f"{facts.path} is in use by {who}: its data are read only when it is stopped")]
+        return [*found, unknown("data", f"{facts.path} is in use by {who}: stop the node to check its data")]
     regions = [entry.region for entry in facts.catalog if entry.region.state is not RegionState.TOMBSTONE]
     if facts.store_id:
         found += check_ranges([*regions, *facts.elsewhere], f"{facts.path}: catalog")
@@ -62,7 +62,7 @@ def _duplicates(all_facts: Sequence[DataFacts]) -> list[Finding]:
     return [
         fail(
             "duplicate-store",
-            f"store {store_id} of cluster {cluster_id} is in {' and in '.join(paths)}: one of them is a copy",
+            f"store {store_id} of cluster {cluster_id} is in {' and in '.join(paths)}: one directory is a copy",
             f"mv {paths[1]} {paths[1]}.copy   # never start both",
         )
         for (cluster_id, store_id), paths in sorted(by_store.items())
@@ -77,7 +77,7 @@ def _parts(facts: DataFacts) -> list[Finding]:
         place = f"{facts.path}/{part.name}"
         if not part.exists:
             count = sum(entry.worker_id == part.worker_id and entry.confirmed for entry in facts.catalog)
-            lost = f", and with it {count} replicas" if part.worker_id in needed else ""
+            lost = f", including {count} replicas" if part.worker_id in needed else ""
             text = f"{place} is missing{lost}; the worker does not start, because without its log it could vote twice"
             fix = f"put {place} back; if it is lost, {REJOIN_REMEDY}"
             found.append(fail("worker-dir", text, fix))
@@ -87,7 +87,7 @@ def _parts(facts: DataFacts) -> list[Finding]:
             part.store_id and facts.store_id and (part.cluster_id, part.store_id) != (facts.cluster_id, facts.store_id)
         ):
             text = f"{place} belongs to store {part.store_id} of cluster {part.cluster_id}"
-            found.append(fail("part", text, f"mv {place} elsewhere; it was copied from another node"))
+            found.append(fail("part", text, f"mv {place} elsewhere; the directory was copied from another node"))
     return found or [ok("data-dir", f"{facts.path}: store {facts.store_id}, all {len(facts.parts)} parts are there")]
 
 
@@ -108,7 +108,7 @@ def _indexes(facts: DataFacts, part: PartFacts) -> list[Finding]:
         group_name = f"region {group.region_id}" if group.region_id else "the control plane"
         name = f"{facts.path}/{part.name}: {group_name}"
         if group.applied > group.last >= 0:
-            text = f"{name}: applied {group.applied} > last log entry {group.last}: the log was cut"
+            text = f"{name}: applied {group.applied} > last log entry {group.last}: the log was truncated"
             found.append(fail("indexes", text, REJOIN_REMEDY))
         elif group.applied >= 0 and group.last < 0:
             found.append(fail("indexes", f"{name} has data and no log", REJOIN_REMEDY))
@@ -127,10 +127,10 @@ def _locks(facts: DataFacts, part: PartFacts) -> list[Finding]:
             f"{facts.path}/{part.name}: {printable(lock.key)} is locked for {age_s:,.0f} s by a transaction that "
             f"allowed {lock.ttl_ms / 1000:g} s; its primary {printable(lock.primary)} is {decided}"
         )
-        found.append(warn("locks", text, f"nokv get --hex {lock.key.hex()}   # any read resolves it"))
+        found.append(warn("locks", text, f"nokv get --hex {lock.key.hex()}   # any read resolves the lock"))
     if len(abandoned) > LOCK_SHOWN or part.locks_more:
         more = len(abandoned) - LOCK_SHOWN + part.locks_more
-        found.append(warn("locks", f"{facts.path}/{part.name}: {more} more locks", "nokv scan   # reads resolve them"))
+        found.append(warn("locks", f"{facts.path}/{part.name}: {more} more locks", "nokv scan   # reads resolve locks"))
     return found
 
 
@@ -143,7 +143,7 @@ def _map(facts: DataFacts, part: PartFacts) -> list[Finding]:
     if not part.map_bytes or part.map_used_bytes <= MAP_FULL_SHARE * part.map_bytes:
         return []
     share = part.map_used_bytes / part.map_bytes
-    text = f"{facts.path}/{part.name}: LMDB map {share:.0%} full; it grows at the next start"
+    text = f"{facts.path}/{part.name}: LMDB map {share:.0%} full; the map grows at the next start"
     return [warn("map", text, f"nokv-node start --map-size {2 * part.map_bytes >> 20}MiB", f"df -h {facts.path}")]
 
 
@@ -166,7 +166,7 @@ def _slots(facts: DataFacts, part: PartFacts) -> list[Finding]:
         elif slot.behind > READER_BEHIND_MAX:
             who = "the node itself" if slot.own else f"process {slot.pid}"
             text = f"{place}: {who} reads a snapshot {slot.behind} checkpoints old: the file grows meanwhile"
-            found.append(warn("readers", text, f"ps -fp {slot.pid}   # end it if it is one of your tools"))
+            found.append(warn("readers", text, f"ps -fp {slot.pid}   # end the process if it is one of your tools"))
     return found
 
 

@@ -103,7 +103,7 @@ def lock_directory(path: Path) -> Iterator[int | None]:
 
 
 def _running(path: Path, now_ms: int, holder: int) -> DataFacts:
-    """The facts that can be read while the node runs: the names of the folders, and the readers of the LMDB
+    """The facts that can be read while the node runs: the names of the directories, and the readers of the LMDB
     environments."""
     names = ["manifest", *(entry.name for entry in sorted(path.glob("worker-*")))]
     own = _process_ids(holder)
@@ -222,7 +222,7 @@ def _worker(path: Path, worker_id: WorkerId, catalog: OfflineCatalog, *, deep: b
 
 
 def open_log(path: Path) -> tuple[Wal, tuple[str, ...]]:
-    """Open a log as its worker would. Returns it with the names of files in its folder that do not belong to it.
+    """Open a log as its worker would. Returns it with the names of files in its directory that do not belong to it.
 
     Raises:
         CorruptionError: a record that may have been acknowledged is damaged or missing.

@@ -1,4 +1,4 @@
-"""The facts that the collectors return and the checks evaluate. None: the fact could not be determined."""
+"""The facts that the `*_facts` modules return and the checks evaluate. None: the fact could not be determined."""
 
 from enum import Enum
 
@@ -139,13 +139,13 @@ class SlotFacts(Struct, frozen=True):
 class ReadFailure(Enum):
     """The reason why data could not be read."""
 
-    OTHER = "the place, its rights or its version"
-    DAMAGE = "it is not what was written"
-    UNFINISHED = "only a start of the node can finish it"
+    OTHER = "wrong path, permissions or version"
+    DAMAGE = "the data is damaged"
+    UNFINISHED = "only a start of the node can complete the data"
 
 
 class PartFacts(Struct, frozen=True):
-    """The data folder of one process. `error`: why it could not be read."""
+    """The data directory of one process. `error`: why it could not be read."""
 
     name: str
     exists: bool

@@ -44,7 +44,7 @@ def _open_files(facts: HostFacts) -> list[Finding]:
         names = ", ".join(f"{process.name} {process.open_files_max}" for process in low)
         fixes = [f"prlimit --pid {process.pid} --nofile={OPEN_FILES_GOOD}" for process in low]
         text = f"open files limit below {OPEN_FILES_MIN}: {names}"
-        return [fail("open-files", text, *fixes, f"LimitNOFILE={OPEN_FILES_GOOD} in the unit file, to keep it")]
+        return [fail("open-files", text, *fixes, f"LimitNOFILE={OPEN_FILES_GOOD} in the unit file, to keep the limit")]
     if not facts.processes and facts.open_files_max < OPEN_FILES_MIN:
         text = f"open files limit {facts.open_files_max} < {OPEN_FILES_MIN}"
         return [fail("open-files", text, f"ulimit -n {OPEN_FILES_GOOD}", f"LimitNOFILE={OPEN_FILES_GOOD} in the unit")]
@@ -159,7 +159,7 @@ def _disk(disk: DiskFacts) -> list[Finding]:
         text = f"{disk.path}: a synced write takes {worst_us / 1000:.1f} ms (p99 of {len(disk.sync_us)})"
         slow = worst_us > SYNC_SLOW_US
         fix = "nokv-node start --data-dir DIR   # on a faster disk"
-        found.append(warn("sync-time", f"{text}: commits wait for it", fix) if slow else ok("sync-time", text))
+        found.append(warn("sync-time", f"{text}: commits are slow", fix) if slow else ok("sync-time", text))
     return found
 
 

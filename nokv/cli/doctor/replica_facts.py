@@ -86,7 +86,7 @@ def _hash_all(admin: AdminClient, address: Address, store_id: StoreId, route: Re
         except AdminError as error:
             return ReplicaFacts(region_id, store_id, error=error.reason)
         if applied not in (-1, page.applied):
-            return ReplicaFacts(region_id, store_id, error="it was written while it was read")
+            return ReplicaFacts(region_id, store_id, error="the region changed while the replica was read")
         applied, cursor = page.applied, page.cursor
         whole.update(page.digest)
         if not cursor:
@@ -141,7 +141,7 @@ def _hash_visible(
             return ReplicaFacts(region.id, store_id, error=error.reason)
         if page.applied < floor:
             if time.monotonic() >= deadline:
-                return ReplicaFacts(region.id, store_id, error=f"it has applied {page.applied}, its leader {floor}")
+                return ReplicaFacts(region.id, store_id, error=f"applied {page.applied}, the leader {floor}")
             time.sleep(POLL_S)
             continue
         applied = applied or page.applied

@@ -94,7 +94,7 @@ def locals_of(url: str, topology: str, *, timeout_ms: int) -> list[LocalNodeProc
         answers = reach.statuses(cluster.stores, regions=False, timeout_ms=timeout_ms)
     found = find_local(answers)
     if not found:
-        raise CommandError("no node of this cluster runs on this machine and answers", EXIT_UNREACHABLE)
+        raise CommandError("no node answers on this machine: run the command on a node's machine", EXIT_UNREACHABLE)
     return found
 
 

@@ -57,7 +57,7 @@ DEFAULT_CLIENT = NodeConfig().listen.client
 @click.option("--deep", is_flag=True, help="Read every record below --data-dir.")
 @click.option("--probe-disk", is_flag=True, help="Measure synced writes in a temporary file beside the data.")
 @click.option(
-    "--fix-script", is_flag=True, help="Print only the commands that help, as a script to review. Nothing is run."
+    "--fix-script", is_flag=True, help="Print only the suggested commands, as a script to review. Nothing is run."
 )
 @timeout_option(1.0)
 @json_option

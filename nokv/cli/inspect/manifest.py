@@ -90,7 +90,7 @@ def running(url: str, topology: str, timeout_ms: int) -> list[ManifestRow]:
         answers = reach.statuses(cluster.stores, regions=True, timeout_ms=timeout_ms)
     found = [_running(answer, cluster) for answer in answers.values() if isinstance(answer, StatusReply)]
     if not found:
-        raise CommandError("no node answers: --data-dir reads a stopped one's directory", EXIT_UNREACHABLE)
+        raise CommandError("no node answers: give --data-dir to read a stopped node", EXIT_UNREACHABLE)
     return sorted(found, key=lambda row: row.store_id)
 
 
@@ -121,7 +121,7 @@ def stopped(data_dir: Path) -> ManifestRow:
     """
     facts = data_facts(data_dir, deep=False)
     if facts.running:
-        raise CommandError(f"{data_dir}: its node runs as process {facts.running_pid}: ask it", EXIT_DATA_DIR)
+        raise CommandError(f"{data_dir} is in use by process {facts.running_pid}: omit --data-dir", EXIT_DATA_DIR)
     fault = facts.error or next((f"{part.name}: {part.error}" for part in facts.parts if part.error), "")
     if fault:
         raise CommandError(f"{data_dir}: {fault}", EXIT_DATA_DIR)

@@ -1,6 +1,6 @@
 """`nokv-node stats`: every counter and gauge of a node as one flat list of names, for grep, scripts and bug reports.
 
-By default the figures come from the manifest processes of the cluster. With --run-dir they come from the status files
+By default the metrics come from the manifest processes of the cluster. With --run-dir they come from the status files
 of a local node's processes, which works even if manifest and router do not answer. With --data-dir they come from the
 data of a stopped node. The names are those of the Structs in nokv.proto.stats and nokv.status.process_status.
 """
@@ -38,7 +38,7 @@ OF_REGIONS = re.compile(r"(^|\.)(region|traffic|hot)\.")
 @click.option(
     "--run-dir",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Run directory of a node: read its metrics there instead of asking it.",
+    help="Run directory of a node: read the metrics from its files instead of asking the node.",
 )
 @click.option(
     "--data-dir",
@@ -62,7 +62,7 @@ def stats(
     timeout: float,
     as_json: bool,
 ) -> int:
-    """Print every counter and gauge of each node, one on a line."""
+    """Print every counter and gauge of each node, one per line."""
     if run_dir is not None:
         found = {"node": file_figures(run_dir)}
     elif data_dir is not None:
@@ -78,8 +78,8 @@ def stats(
     if as_json:
         emit_json("nokv.stats.v1", {"nodes": found, **({"redis": served} if gateway else {})})
         return EXIT_FINE
-    for node, figures in (*found.items(), ("redis", served)):
-        for name, value in figures.items():
+    for node, metrics in (*found.items(), ("redis", served)):
+        for name, value in metrics.items():
             click.echo(f"{node}.{name} {value}")
     return EXIT_FINE
 
@@ -92,7 +92,7 @@ def gateway_figures(place: str, timeout: float) -> dict[str, object]:
     """
     host, _, port = place.removeprefix("http://").partition("/")[0].rpartition(":")
     if not host or not port.isdecimal():
-        raise CommandError(f"--redis {place}: host:port is meant", EXIT_USAGE)
+        raise CommandError(f"--redis {place!r:.80} is not an address: give HOST:PORT", EXIT_USAGE)
     connection = http.client.HTTPConnection(host, int(port), timeout=timeout)
     try:
         connection.request("GET", VARS_PATH)
@@ -100,13 +100,13 @@ def gateway_figures(place: str, timeout: float) -> dict[str, object]:
         told = msgspec.json.decode(answer.read(ANSWER_BYTES_MAX), type=dict[str, dict[str, object]])
         return dict(_walk(told["redis"], ""))
     except (OSError, http.client.HTTPException, msgspec.DecodeError, KeyError, UnicodeError) as error:
-        raise CommandError(f"--redis {place}: no counters: {error}", EXIT_UNREACHABLE) from error
+        raise CommandError(f"--redis {place:.80} returned no counters: {error}", EXIT_UNREACHABLE) from error
     finally:
         connection.close()
 
 
 def asked_figures(url: str, topology: str, timeout_ms: int) -> dict[str, dict[str, object]]:
-    """The figures of each node by store id.
+    """The metrics of each node by store id.
 
     Raises:
         CommandError: no node answers (exit code 4).
@@ -126,12 +126,12 @@ def asked_figures(url: str, topology: str, timeout_ms: int) -> dict[str, dict[st
         if isinstance(answer, StatusReply)
     }
     if not found:
-        raise CommandError("no node answers: --run-dir reads the figures of a node on this machine", EXIT_UNREACHABLE)
+        raise CommandError("no node answers: give --run-dir to read a node on this machine", EXIT_UNREACHABLE)
     return found
 
 
 def _file_figures(node: LocalNodeProcess) -> dict[str, object]:
-    """The figures of a node's processes on this machine; empty if another user owns their files."""
+    """The metrics of a node's processes on this machine; empty if another user owns their files."""
     run_dir = None if node.router is None else run_dir_of(node.router)
     try:
         return {} if run_dir is None else file_figures(run_dir)
@@ -140,7 +140,7 @@ def _file_figures(node: LocalNodeProcess) -> dict[str, object]:
 
 
 def file_figures(run_dir: Path) -> dict[str, object]:
-    """The last figures of every process of a node on this machine, with their age.
+    """The last metrics of every process of a node on this machine, with their age.
 
     Raises:
         CommandError: there are no such files (exit code 4).
@@ -153,19 +153,19 @@ def file_figures(run_dir: Path) -> dict[str, object]:
             found[f"{name}.age_ms"] = now_ms - status.boot_ms
             found |= {f"{name}.{key}": value for key, value in flat(status).items()}
     if not found:
-        raise CommandError(f"{run_dir}: no node has written its status here", EXIT_UNREACHABLE)
+        raise CommandError(f"{run_dir} has no status files: give the --run-dir of a node", EXIT_UNREACHABLE)
     return found
 
 
 def region_figures(answer: StatusReply, total: int) -> dict[str, object]:
     """Number of regions in the cluster, and of this node's replicas by state and by role."""
-    figures: dict[str, object] = {"region.total": total, "region.here": len(answer.regions)}
+    metrics: dict[str, object] = {"region.total": total, "region.here": len(answer.regions)}
     for status in answer.regions:
         for key in (f"region.{status.region.state.name.lower()}", f"region.{status.role}"):
-            known = figures.get(key, 0)
+            known = metrics.get(key, 0)
             assert isinstance(known, int)
-            figures[key] = known + 1
-    return figures
+            metrics[key] = known + 1
+    return metrics
 
 
 def flat(value: msgspec.Struct, prefix: str = "") -> dict[str, object]:

@@ -178,7 +178,7 @@ def change(node: LocalNodeProcess, path: str, value: str, *, timeout_s: float) -
     deadline = time.monotonic() + timeout_s
     while flatten(from_json((run_dir / EFFECTIVE_NAME).read_bytes()))[path] != wanted:
         if time.monotonic() >= deadline:
-            raise CommandError(f"node {node.store_id} has not taken {path} over: see its log", EXIT_UNREACHABLE)
+            raise CommandError(f"node {node.store_id} has not applied {path}: see its log", EXIT_UNREACHABLE)
         time.sleep(SET_POLL_S)
     return wanted
 

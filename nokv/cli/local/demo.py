@@ -88,7 +88,7 @@ class Report(Struct):
     "--ports",
     type=click.Choice(["fixed", "auto"]),
     default="fixed",
-    help="Ports 6658, 6668, 6678..., or free ones.  [default: fixed]",
+    help="Use the ports 6658, 6668, 6678..., or free ports.  [default: fixed]",
 )
 @json_option
 def demo(
@@ -137,7 +137,7 @@ def choose_ports(nodes: int, how: str) -> list[tuple[int, int]] | None:
     pairs = [(PORT + PORT_STRIDE * at, PORT + PORT_STRIDE * at + 1) for at in range(nodes)]
     taken = [port for pair in pairs for port in (*pair, pair[0] + HTTP_AUTO_STEP) if not is_free(port)]
     if taken:
-        raise CommandError(f"port {', '.join(map(str, taken))} is taken: --ports auto takes free ones", EXIT_PORT)
+        raise CommandError(f"port {', '.join(map(str, taken))} is in use: give --ports auto", EXIT_PORT)
     return pairs
 
 
@@ -203,7 +203,7 @@ class Run:
         await db.put(b"hello", b"world")
         self._report.first_put_ms = (time.monotonic() - began) * 1000
         value = await db.get(b"hello")
-        assert value == b"world", "the first thing a store must do"
+        assert value == b"world", "the get did not return the value of the put"
         self._say(f"put/get     hello -> world  ok   ({self._report.first_put_ms:.1f} ms)")
 
     async def _load(self, db: "nokv.AsyncClient") -> None:

@@ -35,7 +35,7 @@ def drain(url: str, topology: str, store_id: int | None, timeout: float, as_json
     with Reach(url, topology) as reach:
         while node.supervisor.is_running() and node.supervisor.status() != psutil.STATUS_ZOMBIE:
             if time.monotonic() - began >= timeout:
-                left = f"{leaders} leaders left" if leaders >= 0 else "it does not answer"
+                left = "the node does not answer" if leaders >= 0 else "it does not answer"
                 raise CommandError(f"node {node.store_id} still runs after {timeout:g} s, {left}", EXIT_UNREACHABLE)
             now = led_by(reach, node.store_id)
             if now != leaders and now >= 0:
@@ -60,7 +60,7 @@ def chosen(nodes: list[LocalNodeProcess], store_id: int | None) -> LocalNodeProc
     if len(wanted) == 1:
         return wanted[0]
     here = ", ".join(str(node.store_id) for node in nodes)
-    raise CommandError(f"nodes {here} run on this machine: say which with --store-id", EXIT_USAGE)
+    raise CommandError(f"nodes {here} run on this machine: choose a node with --store-id", EXIT_USAGE)
 
 
 def led_by(reach: Reach, store_id: int) -> int:

@@ -53,7 +53,7 @@ def client(file: Path, as_json: bool) -> None:
 @click.option("--until", type=click.DateTime(["%Y-%m-%d"]), help="Last day (UTC) on which the key is valid.")
 @click.option("--note", default="", help="Comment, for example the owner of the key.")
 def allow_key(directory: Path, public_key: str, plane: str, until: datetime | None, note: str) -> None:
-    """Add PUBLIC_KEY to an allow list of the node whose keys are in DIRECTORY. A running node reads it again.
+    """Add PUBLIC_KEY to an allow list of the node whose keys are in DIRECTORY. A running node reloads the list.
 
     A node that joins a cluster must be in both lists (client and peer) of every node.
     """

@@ -113,7 +113,7 @@ def machine_script(places: tuple[CpuInfo, ...], workers_cpus: tuple[int, ...]) -
     lines += [f'    echo {spelled} >"$irq/smp_affinity_list" 2>/dev/null || true   # some are fixed', "done", ""]
     governed = [place for place in places if place.cpu in workers_cpus and place.governor]
     if not governed:
-        lines.append("# This machine lets nobody choose a governor.")
+        lines.append("# This machine has no CPU governor that can be set.")
     for place in governed:
         target = f"/sys/devices/system/cpu/cpu{place.cpu}/cpufreq/scaling_governor"
         lines.append(f"echo performance >{shlex.quote(target)}   # is {place.governor}")
@@ -158,7 +158,7 @@ def apply(url: str, topology: str, timeout: float, as_json: bool) -> int:
 
 
 @pin.command("systemd")
-@click.option("--cpus", metavar="LIST", help="CPUs of the service.  [default: all usable ones]")
+@click.option("--cpus", metavar="LIST", help="CPUs of the service.  [default: all usable CPUs]")
 def systemd(cpus: str | None) -> int:
     """Print a drop-in that keeps the service on its CPUs; save it as nokv.service.d/cpus.conf."""
     usable = pinning.read_cpus().numbers

@@ -44,7 +44,9 @@ def redis(url: str, topology: str, addr: str, metrics_addr: str, metrics_hosts: 
     hosts = [place[0], _place(metrics_addr)[0]] if metrics_addr else [place[0]]
     outside = [host for host in hosts if not is_loopback(host)]
     if outside and not insecure_bind:
-        raise CommandError(f"{outside[0]} is not loopback, and this protocol has no keys: --insecure-bind", EXIT_CONFIG)
+        raise CommandError(
+            f"{outside[0]} is not loopback, and there are no passwords: give --insecure-bind", EXIT_CONFIG
+        )
     try:
         db = nokv.AsyncClient(url, timeout=OPERATION_S, topology=topology or None)
     except nokv.UsageError as error:
@@ -58,7 +60,7 @@ def redis(url: str, topology: str, addr: str, metrics_addr: str, metrics_hosts: 
 def _place(text: str) -> tuple[str, int]:
     host, _, port = text.rpartition(":")
     if not host or not port.isdigit():
-        raise CommandError(f"{text}: host:port is meant", EXIT_USAGE)
+        raise CommandError(f"{text!r:.80} is not an address: give HOST:PORT", EXIT_USAGE)
     return host, int(port)
 
 
@@ -66,23 +68,23 @@ async def _run(db: "nokv.AsyncClient", place: tuple[str, int], metrics_addr: str
     stopped = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-    figures = GatewayMetrics()
+    metrics = GatewayMetrics()
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(db)
         try:
             await db.connect()
         except nokv.NokvError as error:
             raise CommandError(str(error), EXIT_UNREACHABLE) from error
-        server = Server(*place, Commands(db, figures, clocks.wall_ms), figures)
+        server = Server(*place, Commands(db, metrics, clocks.wall_ms), metrics)
         try:
             port = await server.start()
             stack.push_async_callback(server.close)
             if metrics_addr:
-                page = HttpServer(metrics_addr, metrics_hosts, figures.page, hosts_setting="--metrics-hosts")
+                page = HttpServer(metrics_addr, metrics_hosts, metrics.page, hosts_setting="--metrics-hosts")
                 await page.start()
                 stack.push_async_callback(page.close)
         except OSError as error:
-            raise CommandError(f"{error.strerror or error}: --addr, --metrics-addr", EXIT_PORT) from error
+            raise CommandError(f"{error.strerror or error}: change --addr or --metrics-addr", EXIT_PORT) from error
         shown = f"; counters on http://{metrics_addr}/metrics" if metrics_addr else ""
         click.echo(f"redis protocol on {place[0]}:{port}{shown}; Ctrl-C stops it")
         await stopped.wait()

@@ -72,7 +72,7 @@ FLAGS = {
     help="Configuration file (TOML).  [default: $NOKV_CONFIG, else ./nokv.toml]",
 )
 @click.option("--set", "sets", multiple=True, metavar="SECTION.KEY=VALUE", help="Change a setting; may be repeated.")
-@click.option("--die-with", type=int, hidden=True, help="Process id of the parent not to outlive: test harnesses.")
+@click.option("--die-with", type=int, hidden=True, help="Stop when the process with this id ends; for test harnesses.")
 @click.option("--check", "check_only", is_flag=True, help="Only check settings and ports.")
 def start(
     config_path: str | None, sets: tuple[str, ...], die_with: int | None, check_only: bool, **flags: object
@@ -80,7 +80,7 @@ def start(
     """Run a node in the foreground.
 
     Settings come from the defaults, the topology file, the configuration file, the environment
-    (NOKV_RAFT__ELECTION_TICKS=10) and flags; the later ones of these win. Ctrl-C or SIGTERM stops the node in order:
+    (NOKV_RAFT__ELECTION_TICKS=10) and flags; later sources take precedence. Ctrl-C or SIGTERM stops the node in order:
     its leaders move to other nodes first.
     """
     if die_with is not None:

@@ -69,7 +69,7 @@ def read_table(lines: Iterator[str], wanted: Sequence[str] = (), separator: str 
         above += 1
     if above == len(head):
         if next(rest, None) is not None:
-            raise HeaderError(f"no header in the first {HEAD_LINES} lines, which are blank", 1)
+            raise HeaderError(f"no header: the first {HEAD_LINES} lines are blank; remove them", 1)
         return Table([], iter(()), ())
     separators = (separator,) if separator else tuple(SEPARATORS)
     usual = _find_usual(head[above:], separators)
@@ -161,7 +161,7 @@ def _shown(name: str) -> str:
 def _place(header: _Header, name: str, above: int) -> int:
     places = [at for at, column in enumerate(header.columns) if _folded(column) == _folded(name)]
     if len(places) > 1:
-        raise HeaderError(f"{len(places)} columns are called {name}: rename all but one", above + header.first)
+        raise HeaderError(f"{len(places)} columns are called {name}: use different names", above + header.first)
     return places[0]
 
 
@@ -191,5 +191,5 @@ def _rows(lines: Iterator[str], begin: int, header: _Header, places: tuple[int, 
             fault = f"has {len(fields)} of {width} fields"
         elif len(fields) > width and not is_blank(fields[width:]):
             separator = SEPARATORS.get(header.separator, header.separator)
-            fault = f"has {len(fields)} fields, the header {width}: put a text that contains a {separator} in quotes"
+            fault = f"has {len(fields)} fields, but the header has {width}: quote texts that contain a {separator}"
         yield Row(line, fields, fault)

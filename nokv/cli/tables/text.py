@@ -5,7 +5,7 @@
 - Other files are UTF-8. But if the first non-ASCII bytes are invalid UTF-8, the file is read as Windows-1252, which
   contains Latin-1, or as Mac Roman if its lines end with CR. Such a guess is reported to `notice`.
 - Lines end with LF, CRLF or CR, and keep their ends. A Ctrl-Z or zeros at the end of the file are dropped.
-- The file is read in pieces, so it may be a pipe or larger than the memory.
+- The file is read in chunks, so it may be a pipe or larger than the memory.
 """
 
 import codecs
@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import BinaryIO, Final
 
-PIECE_BYTES: Final = 1 << 18
+CHUNK_BYTES: Final = 1 << 18
 LINE_CHARS_MAX: Final = 64 << 20
 """Twice the largest value in hexadecimal digits. It bounds the memory for a file without line breaks."""
 PADDING: Final = "\x1a\0"
@@ -34,11 +34,11 @@ _MARKS: Final = (
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
 _OTHER_FORMATS: Final = (
-    (b"PK\x03\x04", "a zip archive or a workbook (.xlsx, .ods, .numbers): unpack it, or save the sheet as CSV"),
+    (b"PK\x03\x04", "a zip archive or a workbook (.xlsx, .ods, .numbers): unzip the file, or save the sheet as CSV"),
     (b"\xd0\xcf\x11\xe0", "an Excel workbook (.xls): save the sheet as CSV"),
-    (b"BZh", "packed with bzip2: unpack it with bunzip2"),
-    (b"\xfd7zXZ\0", "packed with xz: unpack it with unxz"),
-    (b"\x28\xb5\x2f\xfd", "packed with zstd: unpack it with unzstd"),
+    (b"BZh", "compressed with bzip2: decompress the file with bunzip2"),
+    (b"\xfd7zXZ\0", "compressed with xz: decompress the file with unxz"),
+    (b"\x28\xb5\x2f\xfd", "compressed with zstd: decompress the file with unzstd"),
     (b"%PDF-", "a PDF file: save the table as CSV"),
 )
 _LINE: Final = re.compile(r"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
@@ -66,17 +66,17 @@ def read_lines(source: BinaryIO, encoding: str | None = None, *, notice: Notice 
     """
     number = 0
     parts: list[str] = []
-    """Pieces of a line whose end has not been read yet."""
+    """Chunks of a line whose end has not been read yet."""
     parts_chars = 0
     ends = io.IncrementalNewlineDecoder(None, translate=False)  # keeps the two characters of CRLF together
     try:
-        for text in _decoded(_pieces(source), encoding, notice):
+        for text in _decoded(_chunks(source), encoding, notice):
             for line in _LINE.findall(ends.decode(text)):
                 if line[-1] not in "\r\n":
                     parts.append(line)
                     parts_chars += len(line)
                     if parts_chars > LINE_CHARS_MAX:
-                        raise TextError(f"longer than {LINE_CHARS_MAX >> 20} MiB: is this a text file?")
+                        raise TextError(f"the line is longer than {LINE_CHARS_MAX >> 20} MiB: give a text file")
                     continue
                 if parts:
                     line = "".join(parts) + line
@@ -93,23 +93,23 @@ def read_lines(source: BinaryIO, encoding: str | None = None, *, notice: Notice 
         yield last
 
 
-def _pieces(source: BinaryIO) -> Iterator[bytes]:
-    """The content of a file, unpacked. The first piece has at least four bytes, except at the end of the file."""
-    head = source.read(PIECE_BYTES)
-    while len(head) < 4 and (more := source.read(PIECE_BYTES)):  # a pipe may give single bytes
+def _chunks(source: BinaryIO) -> Iterator[bytes]:
+    """The content of a file, unpacked. The first chunk has at least four bytes, except at the end of the file."""
+    head = source.read(CHUNK_BYTES)
+    while len(head) < 4 and (more := source.read(CHUNK_BYTES)):  # a pipe may give single bytes
         head += more
     for magic, what in _OTHER_FORMATS:
         if head.startswith(magic):
             raise TextError(f"this is {what}")
     if not head.startswith(b"\x1f\x8b"):
         yield head
-        while piece := source.read(PIECE_BYTES):
-            yield piece
+        while chunk := source.read(CHUNK_BYTES):
+            yield chunk
         return
     unpacked = gzip.GzipFile(fileobj=_Rejoined(head, source))
     try:
-        while piece := unpacked.read1(PIECE_BYTES):  # returns what it has before it raises an error
-            yield piece
+        while chunk := unpacked.read1(CHUNK_BYTES):  # returns what it has before it raises an error
+            yield chunk
     except (EOFError, gzip.BadGzipFile, zlib.error) as error:
         raise TextError(f"the gzip file is damaged or incomplete: {error}") from error
 
@@ -133,19 +133,19 @@ class _Rejoined(io.RawIOBase):
         return taken
 
 
-def _decoded(pieces: Iterator[bytes], encoding: str | None, notice: Notice) -> Iterator[str]:
+def _decoded(chunks: Iterator[bytes], encoding: str | None, notice: Notice) -> Iterator[str]:
     """The text of a file. A TextError is raised only after all text before the error has been returned."""
-    head = next(pieces, b"")
+    head = next(chunks, b"")
     name = encoding or _recognised(head)
     sure = name is not None
     """Whether the encoding is known: it was given, the first bytes show it, or a character has proved it."""
     name = name or "utf-8"
     decoder = codecs.getincrementaldecoder(name)()
-    for piece in chain((head,), pieces, (None,)):
-        data = piece or b""
+    for chunk in chain((head,), chunks, (None,)):
+        data = chunk or b""
         while True:
             try:
-                text = decoder.decode(data, final=piece is None)
+                text = decoder.decode(data, final=chunk is None)
                 break
             except UnicodeDecodeError as error:
                 good = error.object[: error.start].decode(name)

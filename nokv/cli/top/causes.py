@@ -1,4 +1,4 @@
-"""Why a worker is slow, in one sentence with the cause and the remedy, for readers who do not know the figures.
+"""Why a worker is slow, in one sentence with the cause and the remedy, for readers who do not know the metrics.
 
 The first cause in RULES that holds is shown; the rules are ordered by severity. A worker without load is never slow.
 """
@@ -48,7 +48,7 @@ def _stopped(row: WorkerRow) -> str:
         return f"is stalled: {row.note or 'alive and silent'} (nokv-node debug stacks, or kill -CONT {row.pid})"
     if row.state == "down":
         how = f" ({row.note})" if row.note else ""
-        return f"is down{how}; its regions are led elsewhere, the supervisor starts it again (restarts: {row.restarts})"
+        return f"is down{how}; other nodes lead its regions, the supervisor restarts it (restarts: {row.restarts})"
     if row.state == "poisoned":
         return "stopped itself after a disk error: see its log, then nokv-node doctor"
     if row.state == "starting":
@@ -66,7 +66,7 @@ def _disk_full(row: WorkerRow) -> str:
     if row.state != "disk_full":
         return ""
     free = _mib(row.free_bytes)
-    return f"refuses writes: {free} free, less than storage.free_bytes_resume; deleting data frees none"
+    return f"refuses writes: {free} free, less than storage.free_bytes_resume; deleting keys frees no space"
 
 
 def _blocked(row: WorkerRow) -> str:
@@ -78,7 +78,7 @@ def _blocked(row: WorkerRow) -> str:
     elif row.sync_us_max > row.loop_lag_us_max // 2:
         by = f"a log sync of {_ms(row.sync_us_max)}"
     elif row.cpu_share < 0.5 * row.loop_share:
-        by = "other processes on its CPU: it got half of the time it wanted"
+        by = "other processes on its CPU: the worker got half of the CPU time that it needed"
     return f"loop blocked {_ms(row.loop_lag_us_max)} by {by}"
 
 
@@ -99,7 +99,7 @@ def _slow_disk(row: WorkerRow) -> str:
 def _map_full(row: WorkerRow) -> str:
     if not row.map_bytes or row.map_used_bytes < MAP_FULL_SHARE * row.map_bytes:
         return ""
-    return f"LMDB map {row.map_used_bytes / row.map_bytes:.0%} full: it will grow, and pauses while it does"
+    return f"LMDB map {row.map_used_bytes / row.map_bytes:.0%} full: the worker will pause while the map grows"
 
 
 def _behind(row: WorkerRow) -> str:

@@ -1,7 +1,7 @@
 """`nokv-node top`: workers, regions, requests, nodes and events of a cluster as they change.
 
 On a terminal the command shows an interactive screen. With -b, --once, --csv or --json, or on a pipe, it prints one
-table after the other. All figures come from the manifest processes, so a busy worker is shown, too.
+table after the other. All metrics come from the manifest processes, so a busy worker is shown, too.
 """
 
 import os

@@ -25,7 +25,7 @@ def describe(row: WorkerRow | RegionRow | TxnRow | NodeRow | Event, board: Board
 
 def _worker(row: WorkerRow, board: Board) -> str:
     name = f"worker {row.worker_id} of node {row.store_id}"
-    lines = [f"{name} {row.cause}" if row.cause else f"{name}: nothing holds it up"]
+    lines = [f"{name} {row.cause}" if row.cause else f"{name}: no bottleneck"]
     own = [r for r in board.regions if r.leader_store == row.store_id and r.worker_id == row.worker_id]
     hot = sorted(own, key=lambda region: (-region.entries_per_s, region.id))[:HOT_REGIONS]
     lines += [

@@ -98,7 +98,7 @@ def _leaders(before: ClusterSample, after: ClusterSample) -> Iterator[Change]:
         elif route.leader_store != was:
             to = f"node {route.leader_store}" if route.leader_store else "nobody"
             of = f"node {was}" if was else "nobody"
-            yield "leader", route.leader_store, f"region {route.region.id} is led by {to}, was by {of}"
+            yield "leader", route.leader_store, f"region {route.region.id} is led by {to}, before by {of}"
     now = {route.region.id: route.region for route in after.routes}
     for route in before.routes:
         if route.region.id not in now:

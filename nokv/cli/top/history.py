@@ -1,4 +1,4 @@
-"""Shows the last minute of a figure as a small chart in one line of text.
+"""Shows the last minute of a metric as a small chart in one line of text.
 
 A series has at most `span_s` seconds and POINTS_MAX points. The newest value is on the right, and the highest value of
 the series fills the line's height.

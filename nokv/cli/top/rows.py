@@ -1,7 +1,7 @@
 """Computes the rows of `nokv-node top` from two samples of the cluster.
 
 Processes report counters that only increase, so a rate is the difference between two samples. All views use the same
-two samples, so their figures agree. Every known node and every worker that it reported has a row, even if it does not
+two samples, so their metrics agree. Every known node and every worker that it reported has a row, even if it does not
 answer. After a restart the counters of a worker begin again, and its first interval shows zeros.
 """
 
@@ -44,12 +44,12 @@ class ClusterSample(Struct, frozen=True):
         return {answer.node.store_id: answer.node for answer in found}
 
     def summaries(self) -> dict[int, NodeSummary]:
-        """The figures of the last second for each node that reports them, by store id."""
+        """The metrics of the last second for each node that reports them, by store id."""
         replies = (answer for _store, answer in self.nodes() if isinstance(answer, StatusReply))
         return {reply.node.store_id: reply.summary for reply in replies if reply.summary is not None}
 
     def last_seconds(self) -> dict[tuple[int, int], WorkerSummary]:
-        """The figures of the last second for each worker in the summaries, by (store, worker)."""
+        """The metrics of the last second for each worker in the summaries, by (store, worker)."""
         found = self.summaries()
         return {
             (store_id, worker.worker_id): worker for store_id in sorted(found) for worker in found[store_id].workers
@@ -139,7 +139,7 @@ class RegionRow(Struct, frozen=True):
 RATES: Final = tuple(
     name for name in WorkerRow.__struct_fields__ if name.endswith(("_per_s", "_share")) or name == "sync_us_mean"
 )
-"""The figures that need two reports of a worker. All others are those of the last report."""
+"""The metrics that need two reports of a worker. All others are those of the last report."""
 SHORTEST_REPORT_S: Final = 0.2
 """Workers report once a second. An interval below this value between two reports is a measurement error, because the
 time of a slow sample is inexact."""
@@ -248,8 +248,8 @@ def worker_rows(before: ClusterSample, after: ClusterSample, last: Board | None 
 
 
 def _with_summary(row: WorkerRow, summary: WorkerSummary | None) -> WorkerRow:
-    """Add the figures that a node reads from the status files of its processes: the state of the process, and its
-    figures of the last second."""
+    """Add the metrics that a node reads from the status files of its processes: the state of the process, and its
+    metrics of the last second."""
     if summary is None:
         return row
     queue = max(summary.queue, row.queue)
@@ -403,7 +403,7 @@ def _hottest(after: ClusterSample) -> dict[int, str]:
 
 
 def _busy(traffic: RegionTraffic) -> bool:
-    """Whether these figures are from the leader of the region. Other replicas serve no requests."""
+    """Whether these metrics are from the leader of the region. Other replicas serve no requests."""
     return bool(traffic.reads or traffic.writes or traffic.conflicts)
 
 

@@ -1,7 +1,7 @@
 """The screen of `nokv-node top`: tabs, a table, details of the selected row, and keys.
 
 The cluster is asked in a thread, so the keys work while the cluster does not answer. A paused screen asks nothing. When
-the order of rows changes, the cursor stays on its row. If the cluster does not answer, the last figures stay on the
+the order of rows changes, the cursor stays on its row. If the cluster does not answer, the last metrics stay on the
 screen, with their age.
 """
 
@@ -32,7 +32,7 @@ DELAYS_S: Final = (0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
 SPARK_COLUMN: Final = "60s"
 SPARK_CHARS: Final = 15
 CLOCK_S: Final = 0.5
-"""Time between two updates of the displayed age of the figures."""
+"""Time between two updates of the displayed age of the metrics."""
 
 HELP: Final = """\
 [b]1-5[/b]      workers, regions, requests, nodes, events
@@ -43,7 +43,7 @@ HELP: Final = """\
 [b]q[/b]        quit
 
 LOOP% is the share of time in which a worker's loop was not waiting for work: near 100 the worker is full.
-BLOCKms is the longest time in the last second in which it did not get to its timers.
+BLOCKms is the longest time in the last second in which the loop did not run its timers.
 """
 
 
@@ -219,7 +219,7 @@ class Top(App[None]):
         self._show_note()
 
     def _show_head(self) -> None:
-        """Show the number of workers, their load, the age of the figures, and the load of the last minute."""
+        """Show the number of workers, their load, the age of the metrics, and the load of the last minute."""
         parts = []
         if self.board is not None:
             workers = self.board.workers
@@ -282,7 +282,7 @@ class Top(App[None]):
         return self._rows[at] if 0 <= at < len(self._rows) else None
 
     def _key_of(self, row: Row | None) -> tuple[object, ...]:
-        """The part of a row that identifies it while its figures change."""
+        """The part of a row that identifies it while its metrics change."""
         match row:
             case None:
                 return ()
@@ -353,7 +353,7 @@ class Top(App[None]):
         self.push_screen(HelpScreen())
 
     def action_export(self) -> None:
-        """Write the shown rows as CSV to a file in the current folder."""
+        """Write the shown rows as CSV to a file in the current directory."""
         path = f"nokv-top-{self.view.name}-{time.strftime('%Y%m%d-%H%M%S')}.csv"
         try:
             with open(path, "w", encoding="utf-8") as file:

@@ -71,7 +71,7 @@ class View(Struct, frozen=True):
             if column.name == name.lower():
                 return column
         known = ", ".join(column.name for column in self.columns)
-        raise FilterError(f"view {self.name} has no column {name!r}: {known}")
+        raise FilterError(f"view {self.name} has no column {name!r:.80}; the columns are {known}")
 
     def fields(self, names: str) -> tuple[Column, ...]:
         """The columns in a comma-separated list. "" means all columns.
@@ -270,7 +270,7 @@ def _comparison(
     try:
         number = float(wanted)
     except ValueError:
-        raise FilterError(f"{column.name}{sign}{wanted!r}: a number is needed") from None
+        raise FilterError(f"{wanted!r:.80} is not a number: compare {column.name} with a number") from None
     return lambda row: compare(round(float(column.of(row)), 6), number)
 
 

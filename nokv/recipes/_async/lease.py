@@ -286,7 +286,7 @@ async def _keep(reference: "weakref.ref[AsyncLease]", terms: Terms, helper: Asyn
     while not await helper.wait_for(lambda: helper.is_ending, pause_s):
         lease = reference()
         if lease is None:
-            log.warning("the lease of %s expires, because the program has dropped its object", printable(terms.key))
+            log.warning("the lease of %s expires, because the program dropped the object", printable(terms.key))
             return
         pause_s = await lease.maintain()
         del lease

@@ -32,7 +32,7 @@ CHOICE: Final = 32
 PAGE: Final = 256
 """Keys in one request. A worker reads up to this many keys of delayed jobs in vain."""
 
-NO_JOB: Final = "the queue had no free job within the time"
+NO_JOB: Final = "the queue had no free job within the timeout"
 NO_RESULT: Final = "the claim has expired: the worker has died, was cut off, or has dropped the job"
 
 V = TypeVar("V")
@@ -119,7 +119,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         self._db = db
         self._prefix = as_bytes("prefix", prefix)
         if not self._prefix:
-            raise UsageError("a queue needs a prefix of at least one byte")
+            raise UsageError("the prefix of the queue is empty: give at least one byte")
         self._keys = QueueKeys(self._prefix)
         self._codec = value
         self._ttl = checked_lease_ttl(ttl)

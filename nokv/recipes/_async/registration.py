@@ -38,7 +38,7 @@ class AsyncRegistration(Generic[K, V]):
             TypeError, CodecError: a codec does not support the key or the value.
         """
         if not isinstance(space.target, AsyncClient):
-            raise UsageError("a registration is renewed: use the client's space")
+            raise UsageError("cannot register in a space of a transaction or a snapshot: use the client's space")
         self._db = space.target
         self._space = space
         self._key = key
@@ -61,7 +61,7 @@ class AsyncRegistration(Generic[K, V]):
             NokvError: the cluster does not answer.
         """
         if self._starting_pid == os.getpid() or (self._lease is not None and not self._lease.is_inherited):
-            raise UsageError("this registration has begun")
+            raise UsageError("this registration was already started: create a new registration")
         terms = Terms(self._raw_key, self._space.encoded_value(self._raw_key, self._value), self._ttl)
         try:
             self._starting_pid = os.getpid()

@@ -129,7 +129,7 @@ async def clean_up(
             await helper.wait_for(lambda: False, pause_s)
             await Retries("a cleanup", within_s).run(lambda: db.run(work))
         except NokvError as error:
-            log.info("a cleanup has failed, so its keys stay until they expire: %s", error)
+            log.info("a cleanup failed, so its keys stay until they expire: %s", error)
         finally:
             helper.end()
 

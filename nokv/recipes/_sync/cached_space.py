@@ -70,7 +70,7 @@ class CachedSpace(LocalCopy[K, V]):
         """
         super().__init__()
         if not isinstance(space.target, Client):
-            raise UsageError("a transaction or a snapshot does not change: use the client's space")
+            raise UsageError("cannot cache a space of a transaction or a snapshot: use the client's space")
         # Constant
         self._db = space.target
         self._space = space
@@ -99,7 +99,7 @@ class CachedSpace(LocalCopy[K, V]):
         if self._helper is not None and not self._helper.is_ending:
             leave_to_parent(self._helper, self._changes)
             self._reset()
-            self._forbid_reads("this copy was started before a fork: call start() in this process")
+            self._forbid_reads("this cached space was started before a fork: call start() in this process")
 
     def __repr__(self) -> str:
         state = "unstarted copy" if self._unreadable else f"{len(self)} keys"
@@ -114,7 +114,7 @@ class CachedSpace(LocalCopy[K, V]):
         """
         notice_fork()
         if self._helper is not None:
-            raise UsageError("this copy was started before: make another one")
+            raise UsageError("this cached space was started before: create a new cached space")
         self._helper = helper = BlockingHelper("nokv-cached-space")
         try:
             self._load(helper)
@@ -164,7 +164,7 @@ class CachedSpace(LocalCopy[K, V]):
         notice_fork()
         helper = self._helper
         if helper is None or helper.is_ending:
-            raise UsageError("the copy is not open: use it in a with block, or call start()")
+            raise UsageError("the cached space is not open: use a with block, or call start()")
         if self.age <= max_age:
             return
         until = min(helper.now() + self._db.config.timeout, block_deadline())
@@ -246,7 +246,7 @@ class CachedSpace(LocalCopy[K, V]):
 
     def _leave_out(self, error: CodecError) -> None:
         """Log an undecodable pair and remove its key, because the previous value is outdated."""
-        _log.warning("%r leaves out a pair: %s", self, error)
+        _log.warning("%r skips a pair that cannot be decoded: %s", self, error)
         try:
             key = self._space.decoded_key(error.key)
         except CodecError:

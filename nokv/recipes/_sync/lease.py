@@ -289,7 +289,7 @@ def _keep(reference: "weakref.ref[Lease]", terms: Terms, helper: BlockingHelper,
     while not helper.wait_for(lambda: helper.is_ending, pause_s):
         lease = reference()
         if lease is None:
-            log.warning("the lease of %s expires, because the program has dropped its object", printable(terms.key))
+            log.warning("the lease of %s expires, because the program dropped the object", printable(terms.key))
             return
         pause_s = lease.maintain()
         del lease

@@ -125,7 +125,7 @@ class Lock:
         retries = Retries(f"waiting for the lock {printable(self._keys.lock)}", timeout)
         caller = BlockingHelper.caller()
         if self._holding is not None and self._holding.caller() is caller and self._holding.lease.is_held:
-            raise UsageError("this object has the lock already: release it first")
+            raise UsageError(f"this object already holds the lock {printable(self._keys.lock)}: call release() first")
         turns = self._local_turns()
         turn = Place(b"%016x" % next(self._numbers), retries.helper.notify)
         try:
@@ -288,7 +288,7 @@ class Lock:
     def _taken(self) -> _Holding:
         holding = self._own()
         if holding is None:
-            raise UsageError("this object does not have the lock: acquire it first")
+            raise UsageError(f"this object does not hold the lock {printable(self._keys.lock)}: call acquire() first")
         return holding
 
     # ---- others -----------------------------------------------------------------------------------------------------

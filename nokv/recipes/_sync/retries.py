@@ -132,7 +132,7 @@ def clean_up(
             helper.wait_for(lambda: False, pause_s)
             Retries("a cleanup", within_s).run(lambda: db.run(work))
         except NokvError as error:
-            log.info("a cleanup has failed, so its keys stay until they expire: %s", error)
+            log.info("a cleanup failed, so its keys stay until they expire: %s", error)
         finally:
             helper.end()
 

@@ -31,7 +31,7 @@ def _audit(call: Call, opening: Mapping[str, int]) -> list[Anomaly]:
     found = []
     if balances.keys() != opening.keys():
         missing = sorted(opening.keys() ^ balances.keys())
-        found.append(Anomaly("wrong accounts", f"missing or invented are {', '.join(missing)} in {call.describe()}"))
+        found.append(Anomaly("wrong accounts", f"{call.describe()} lacks or invents {', '.join(missing)}"))
     if sum(balances.values()) != sum(opening.values()):
         total, due = sum(balances.values()), sum(opening.values())
         found.append(Anomaly("wrong total", f"{total} instead of {due} in {call.describe()}"))

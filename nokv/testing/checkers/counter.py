@@ -28,7 +28,7 @@ def check_counters(calls: Iterable[Call]) -> list[Anomaly]:
     reads: dict[str, list[Call]] = {}
     for call in calls:
         if isinstance(call.operation, Add):
-            assert call.operation.by > 0, "a counter only rises"
+            assert call.operation.by > 0, f"an addition of {call.operation.by} is not positive"
             adds.setdefault(call.operation.key, []).append(call)
         elif isinstance(call.operation, Get) and call.told:
             reads.setdefault(call.operation.key, []).append(call)

@@ -155,7 +155,7 @@ class History:
         return calls_of(self.events)
 
     def _end(self, process: ProcessId) -> Operation:
-        assert process in self._open, f"process {process} has nothing under way"
+        assert process in self._open, f"process {process} has no operation under way"
         return self._open.pop(process)
 
     def _record(self, event: Event) -> None:
@@ -204,13 +204,13 @@ def calls_of(events: Sequence[Event]) -> list[Call]:
     for place, event in enumerate(events):
         if event.phase is Phase.INVOKE:
             if event.process in last and calls[last[event.process]].ended == FOREVER:
-                raise HistoryError(f"event {place}: process {event.process} has not ended what it does")
+                raise HistoryError(f"event {place}: process {event.process} already has an operation under way")
             last[event.process] = len(calls)
             calls.append(Call(event.process, event.operation, Outcome.UNKNOWN, place, FOREVER, event.at))
         else:
             index = last.get(event.process)
             if index is None or calls[index].ended != FOREVER:
-                raise HistoryError(f"event {place}: process {event.process} has nothing under way")
+                raise HistoryError(f"event {place}: process {event.process} has no operation under way")
             calls[index] = _ended(calls[index], event, place)
     return calls
 

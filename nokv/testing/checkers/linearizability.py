@@ -202,7 +202,7 @@ class _Key:
                     elif _admit(seen, next_state, next_done, next_used):
                         following.append((next_state, next_done, next_used))
             if len(seen) + len(result) > CONFIGURATIONS_MAX:
-                raise TooManyConfigurations(f"{self._key}: more than {CONFIGURATIONS_MAX} at once")
+                raise TooManyConfigurations(f"key {self._key} has more than {CONFIGURATIONS_MAX} possible states")
             frontier = following
         return result
 

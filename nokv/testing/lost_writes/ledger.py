@@ -39,7 +39,7 @@ class Ledger:
     def attempt(self, key: bytes) -> int:
         """Begin a write. Returns its version."""
         history = self._histories.setdefault(key, _History())
-        assert not history.open, "a key has one writer, which writes one version at a time"
+        assert not history.open, f"{key!r} already has a write under way"
         history.open = True
         history.attempted += 1
         return history.attempted
@@ -82,7 +82,7 @@ class Ledger:
 
     def _end(self, key: bytes, version: int) -> _History:
         history = self._histories[key]
-        assert history.open and version == history.attempted, "this attempt is not open"
+        assert history.open and version == history.attempted, f"version {version} of {key!r} is not under way"
         history.open = False
         return history
 

@@ -81,7 +81,7 @@ def _store(store: MemoryStore | None, regions: int, splits: Sequence[bytes], clo
     if store is None:
         return MemoryStore(regions=regions, splits=splits, clock=clock)
     if regions != 1 or splits or clock is not time.time:
-        raise ValueError("regions, splits and clock belong to the store that was given")
+        raise ValueError("store cannot be combined with regions, splits or clock: pass these to MemoryStore")
     return store
 
 

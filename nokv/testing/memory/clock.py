@@ -22,5 +22,5 @@ class ManualClock:
             ValueError: `seconds` is negative.
         """
         if not seconds >= 0:
-            raise ValueError(f"time passes forward; cannot advance by {seconds!r} seconds")
+            raise ValueError(f"cannot advance the clock by {seconds!r} seconds: give 0 or more")
         self._now_us += round(seconds * 1e6)

@@ -81,10 +81,10 @@ class MemoryStore:
             ValueError: `splits` do not ascend, both are given, or the number of regions is zero or too large.
         """
         if splits and regions != 1:
-            raise ValueError("give either regions or splits")
+            raise ValueError(f"both regions={regions} and splits were given: omit regions or splits")
         borders = (b"", *(splits or split_keys(regions)), b"")
         if any(left >= right for left, right in pairwise(borders[:-1])):
-            raise ValueError("splits are ascending keys, none of them empty")
+            raise ValueError(f"splits={splits!r:.80} has an empty, repeated or unsorted key: give ascending keys")
         self._clock = clock
         self.expiry_clock = ExpiryClock(clock, jump_s=0.0, is_manual=clock is not time.time)
         """For its clients. The oracle in memory never crashes, so its clock does not jump."""
@@ -118,7 +118,7 @@ class MemoryStore:
             left = next(leader for leader in self._leaders.values() if leader.region.covers(key))
             old = left.region
             if key == old.start:
-                raise ValueError(f"a region begins at {key!r} already")
+                raise ValueError(f"a region already begins at {key!r:.80}: split at another key")
             epoch = RegionEpoch(old.epoch.version + 1, old.epoch.conf_ver)
             new_id = RegionId(max(self._leaders) + 1)
             left.region = _region(old.id, old.start, key, epoch)

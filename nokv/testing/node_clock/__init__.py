@@ -1,7 +1,7 @@
 """The wall clock of a test node, which a test can set wrong while the node runs.
 
-Python imports `sitecustomize` at its start from the first folder that has it. The processes of a test node get this
-folder in PYTHONPATH; the module there reads an offset from a shared file and adds it to the wall clock. Monotonic
+Python imports `sitecustomize` at its start from the first directory that has it. The processes of a test node get this
+directory in PYTHONPATH; the module there reads an offset from a shared file and adds it to the wall clock. Monotonic
 clocks, which measure durations, stay right, as on a machine whose wall clock is wrong.
 """
 

@@ -57,13 +57,13 @@ def parse(arguments: list[str] | None) -> Options:
     parser = argparse.ArgumentParser(prog="python -m nokv.testing.workloads")
     parser.add_argument("workload", choices=list(WORKLOADS))
     parser.add_argument("--url", required=True)
-    parser.add_argument("--history", required=True, help="file that gets the events, one line each")
+    parser.add_argument("--history", required=True, help="file for the events, one per line")
     parser.add_argument(
         "--recorder", type=int, default=default.recorder, help="number of this process, unique in a run"
     )
     parser.add_argument("--clients", type=int, default=default.clients)
-    parser.add_argument("--operations", type=int, default=default.operations, help="of each client")
-    parser.add_argument("--timeout-s", type=float, default=default.timeout_s, help="of each call and transaction")
+    parser.add_argument("--operations", type=int, default=default.operations, help="operations of each client")
+    parser.add_argument("--timeout-s", type=float, default=default.timeout_s, help="for each call and transaction")
     parser.add_argument("--seed", type=int, default=default.seed)
     return Options(**vars(parser.parse_args(arguments)))
 

@@ -19,7 +19,7 @@ class ClientSettings(Struct, frozen=True):
 
     url: str
     folder: Path
-    """Folder for the history files."""
+    """Directory for the history files."""
     clients: int = 4
     timeout_s: float = 3.0
     seed: int = 1

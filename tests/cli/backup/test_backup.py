@@ -13,7 +13,7 @@ import pytest
 
 import nokv
 from nokv.cli.backup.dump import back_up
-from nokv.cli.backup.files import Folder, chain, state_in
+from nokv.cli.backup.files import Directory, chain, state_in
 from nokv.cli.backup.index import BackupIndex
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.lost_writes.ledger import Ledger
@@ -49,7 +49,7 @@ def content_at(url: str, ts: int | None = None) -> dict[bytes, bytes]:
         return dict(snapshot.scan())
 
 
-def state(indexes: list[tuple[Folder, BackupIndex]]) -> dict[bytes, bytes]:
+def state(indexes: list[tuple[Directory, BackupIndex]]) -> dict[bytes, bytes]:
     return {key: value for key, value, _expire_ms in state_in(indexes, b"", b"")}
 
 
@@ -72,7 +72,7 @@ def test_a_backup_under_load_restores_exactly_its_snapshot(source: LocalCluster,
         assert done.returncode == 0, done.stderr
 
     asyncio.run(under_load())
-    indexes = chain(Folder(more))
+    indexes = chain(Directory(more))
     wanted = content_at(source.url, indexes[0][1].ts)
     assert state(indexes[:1]) == wanted
     later = content_at(source.url, indexes[1][1].ts)
@@ -120,23 +120,23 @@ def test_an_interrupted_backup_continues_at_the_same_timestamp(source: LocalClus
     wait_until(lambda: list(folder.glob("*.nkb")) or running.poll() is not None, "a first part")
     os.kill(running.pid, signal.SIGKILL)
     running.wait()
-    cut = Folder(folder).read_index()
+    cut = Directory(folder).read_index()
     assert cut is not None
     with nokv.Client(source.url, timeout=30.0) as db:
         db.put(b"written after", b"the backup began")
     done = command("backup", str(folder), "--url", source.url, "--json")
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["at"] == cut.ts
-    assert state(chain(Folder(folder))) == content_at(source.url, cut.ts)
+    assert state(chain(Directory(folder))) == content_at(source.url, cut.ts)
 
 
 def test_a_backup_interrupted_while_it_wrote_its_first_index_can_be_repeated(
     source: LocalCluster, tmp_path: Path
 ) -> None:
-    Folder(tmp_path).new_index_path.write_text("{")
+    Directory(tmp_path).new_index_path.write_text("{")
     done = command("backup", str(tmp_path), "--url", source.url)
     assert done.returncode == 0, done.stderr
-    assert Folder(tmp_path).need_index().complete
+    assert Directory(tmp_path).need_index().complete
 
 
 def test_impossible_backups_and_restores_are_refused_with_the_reason(source: LocalCluster, tmp_path: Path) -> None:
@@ -164,7 +164,7 @@ def test_a_backup_of_another_cluster_is_not_continued(source: LocalCluster, tmp_
 
     asyncio.run(begin(source.url))
     done = command("backup", str(folder), "--url", source.url)
-    assert done.returncode == 3 and "already: give another folder" in done.stderr, (
+    assert done.returncode == 3 and "already: give another directory" in done.stderr, (
         "otherwise a daily backup would always be the first one"
     )
     with LocalCluster(nodes=1, workers=1) as other:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from nokv import AsyncClient, SnapshotTooOldError
 from nokv.cli.backup.blocks import FILE_HEAD, BackupDamagedError, Change, Scan, encode_block, encode_end
 from nokv.cli.backup.dump import PAGE, BackupRefusedError, back_up
-from nokv.cli.backup.files import Folder, PartWriter, chain, overlay, state_in
+from nokv.cli.backup.files import Directory, PartWriter, chain, overlay, state_in
 from nokv.cli.backup.index import CHAIN_MAX, FORMAT, BackupIndex, Parent, Part, decode, encode, parts_of
 from nokv.cli.backup.restore import BATCH_KEYS, batches, verify
 from nokv.cli.cluster.backup import run_or_refuse
@@ -73,10 +73,12 @@ def test_keys_out_of_order_and_data_after_the_end_are_damage() -> None:
 # ---- folders --------------------------------------------------------------------------------------------------------
 
 
-def make(path: Path, changes: list[Change], *, ts: int, parent: Parent | None = None, border: bytes = b"m") -> Folder:
+def make(
+    path: Path, changes: list[Change], *, ts: int, parent: Parent | None = None, border: bytes = b"m"
+) -> Directory:
     """A complete backup of two parts."""
     path.mkdir(parents=True)
-    folder = Folder(path)
+    folder = Directory(path)
     bounds = ((b"", border), (border, b""))
     parts = [Part(f"part-{at}.nkb", low.hex(), high.hex()) for at, (low, high) in enumerate(bounds)]
     index = BackupIndex(FORMAT, 7, ts, "2026-01-01T00:00:00Z", "0", tuple(parts), parent)
@@ -102,7 +104,7 @@ def test_an_index_whose_parts_do_not_cover_all_keys_is_refused() -> None:
 
 
 def test_a_truncated_part_continues_after_its_last_complete_block(tmp_path: Path) -> None:
-    folder, part = Folder(tmp_path), Part("p.nkb", "", "")
+    folder, part = Directory(tmp_path), Part("p.nkb", "", "")
     writer = PartWriter(folder, part)
     writer.add([(b"a", b"1", 0)])
     writer.add([(b"b", b"2", 9)])
@@ -118,7 +120,7 @@ def test_a_truncated_part_continues_after_its_last_complete_block(tmp_path: Path
 
 
 def test_a_complete_part_can_be_finished_again_if_the_index_was_not_written(tmp_path: Path) -> None:
-    folder, part = Folder(tmp_path), Part("p.nkb", "", "")
+    folder, part = Directory(tmp_path), Part("p.nkb", "", "")
     writer = PartWriter(folder, part)
     writer.add([(b"a", b"1", 0)])
     first = writer.finish()
@@ -139,7 +141,7 @@ def test_damage_is_found_before_anything_is_restored(tmp_path: Path) -> None:
     with pytest.raises(BackupDamagedError, match="is missing"):
         folder.verify(index.parts[1])
     with pytest.raises(BackupDamagedError, match="not a backup"):
-        Folder(tmp_path).need_index()
+        Directory(tmp_path).need_index()
 
 
 @given(st.lists(changes_lists, min_size=1, max_size=4))
@@ -204,7 +206,7 @@ async def test_the_parent_is_found_after_a_symbolic_link_to_it_has_changed(tmp_p
         await back_up(db, tmp_path / "here" / "tuesday", since=latest)
     latest.unlink()
     latest.symlink_to("here/tuesday")
-    assert [(key, value) for key, value, _expiry in state_in(chain(Folder(latest)), b"", b"")] == [
+    assert [(key, value) for key, value, _expiry in state_in(chain(Directory(latest)), b"", b"")] == [
         (b"a", b"1"),
         (b"b", b"2"),
     ]
@@ -214,7 +216,7 @@ async def test_a_backup_with_too_many_parents_is_refused_before_it_begins(tmp_pa
     make(tmp_path / "0", [], ts=1)
     for at in range(1, CHAIN_MAX):
         make(tmp_path / str(at), [], ts=at + 1, parent=Parent(f"../{at - 1}", at))
-    with pytest.raises(BackupRefusedError, match="make a full one"):
+    with pytest.raises(BackupRefusedError, match="make a full backup"):
         await back_up(cast(AsyncClient, None), tmp_path / "more", since=tmp_path / str(CHAIN_MAX - 1))
     assert not (tmp_path / "more").exists()
 
@@ -249,5 +251,5 @@ def test_a_backup_whose_snapshot_was_collected_must_start_again() -> None:
     async def work() -> None:
         raise SnapshotTooOldError("collected up to 9")
 
-    with pytest.raises(CommandError, match="collected up to 9; start again in another folder"):
+    with pytest.raises(CommandError, match="collected up to 9; start again in another directory"):
         run_or_refuse(work())

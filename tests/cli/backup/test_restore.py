@@ -10,7 +10,7 @@ from msgspec import structs
 from nokv import HistoryChangedError
 from nokv.cli.backup.blocks import BackupDamagedError
 from nokv.cli.backup.dump import BackupRefusedError, back_up
-from nokv.cli.backup.files import Folder
+from nokv.cli.backup.files import Directory
 from nokv.cli.backup.restore import BATCH_KEYS, restore
 from nokv.proto.ids import TS_STEP, ts_of
 from nokv.testing import AsyncMemoryClient
@@ -56,7 +56,7 @@ async def test_values_keep_their_remaining_life_whichever_oracle_is_ahead(
     backup_ts = await sessions(tmp_path, lead_s=source_lead_s)
     async with await cluster(at_s=NOW_S + 100, lead_s=target_lead_s) as db:
         before = await db.now()
-        done = await restore(db, Folder(tmp_path), reset_clock=reset_clock)
+        done = await restore(db, Directory(tmp_path), reset_clock=reset_clock)
         assert (done.keys, done.expired) == (2, 1)
         assert await db.ttl(b"session") == pytest.approx(500, abs=0.01)
         assert await db.ttl(b"user") is None
@@ -66,7 +66,7 @@ async def test_values_keep_their_remaining_life_whichever_oracle_is_ahead(
 async def test_a_backup_from_clocks_that_were_still_ahead_gives_no_longer_life(tmp_path: Path) -> None:
     backup_ts = await sessions(tmp_path, at_s=NOW_S + YEAR_S)
     async with await cluster() as db:
-        await restore(db, Folder(tmp_path))
+        await restore(db, Directory(tmp_path))
         assert await db.ttl(b"session") == pytest.approx(600, abs=0.01)
         assert await db.now() > backup_ts
 
@@ -74,15 +74,15 @@ async def test_a_backup_from_clocks_that_were_still_ahead_gives_no_longer_life(t
 async def test_a_repeated_restore_does_not_move_the_oracle_again(tmp_path: Path) -> None:
     await sessions(tmp_path, lead_s=YEAR_S)
     async with await cluster() as db:
-        assert (await restore(db, Folder(tmp_path))).jump_ms == pytest.approx(YEAR_S * 1000, abs=10)
-        assert (await restore(db, Folder(tmp_path), overwrite=True)).jump_ms == 0
+        assert (await restore(db, Directory(tmp_path))).jump_ms == pytest.approx(YEAR_S * 1000, abs=10)
+        assert (await restore(db, Directory(tmp_path), overwrite=True)).jump_ms == 0
         assert await db.ttl(b"session") == pytest.approx(600, abs=0.01)
 
 
 async def test_a_watch_position_of_the_lost_cluster_is_refused_after_the_oracle_has_passed_it(tmp_path: Path) -> None:
     position = await sessions(tmp_path, lead_s=YEAR_S) + ts_of(5_000)
     async with await cluster(at_s=NOW_S + 100) as db:
-        await restore(db, Folder(tmp_path))
+        await restore(db, Directory(tmp_path))
         assert await db.now() > position
         with pytest.raises(HistoryChangedError):
             async with db.watch(prefix=b"user", since=position):
@@ -94,13 +94,13 @@ async def test_a_jump_that_would_expire_values_of_the_cluster_is_refused(tmp_pat
     async with await cluster() as db:
         await db.put(b"mine", b"x", ttl=60)
         with pytest.raises(BackupRefusedError, match=r"b'mine'.*--replace"):
-            await restore(db, Folder(tmp_path), overwrite=True)
+            await restore(db, Directory(tmp_path), overwrite=True)
         assert [pair.key async for pair in db.scan()] == [b"mine"]
 
 
 async def test_a_backup_without_a_valid_time_is_damaged(tmp_path: Path) -> None:
     await sessions(tmp_path)
-    folder = Folder(tmp_path)
+    folder = Directory(tmp_path)
     folder.write_index(structs.replace(folder.need_index(), made="Monday"))
     async with await cluster() as db:
         with pytest.raises(BackupDamagedError, match="Monday"):
@@ -118,7 +118,7 @@ async def test_keys_that_the_backup_lacks_are_counted_or_deleted(tmp_path: Path,
         await back_up(db, tmp_path)
     async with AsyncMemoryClient(splits=[b"0200"]) as db:
         await db.put_many(present)
-        done = await restore(db, Folder(tmp_path), overwrite=not replace, replace=replace)
+        done = await restore(db, Directory(tmp_path), overwrite=not replace, replace=replace)
         extra = len(present.keys() - saved.keys())
         assert (done.kept, done.deleted) == ((0, extra) if replace else (extra, 0))
         assert {key: value async for key, value in db.scan()} == (saved if replace else present | saved)
@@ -128,7 +128,7 @@ async def test_replace_deletes_a_key_whose_value_in_the_backup_has_expired(tmp_p
     await sessions(tmp_path)
     async with await cluster(at_s=NOW_S + 100) as db:
         await db.put(b"short", b"newer")
-        await restore(db, Folder(tmp_path), replace=True)
+        await restore(db, Directory(tmp_path), replace=True)
         assert not await db.exists(b"short")
 
 
@@ -140,6 +140,6 @@ async def test_values_with_different_ttls_are_written_in_batches(tmp_path: Path)
         await back_up(db, tmp_path)
     async with await cluster(at_s=NOW_S + 1) as db:
         since = await db.now()
-        await restore(db, Folder(tmp_path))
+        await restore(db, Directory(tmp_path))
         assert await db.now() - since < 20 * TS_STEP, "each commit takes a timestamp"
         assert await db.ttl(b"0777") == pytest.approx(876, abs=0.01)

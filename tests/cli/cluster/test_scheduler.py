@@ -25,7 +25,7 @@ def test_a_store_that_is_down_is_listed_until_it_has_left() -> None:
     seen = sample(0.0, node(1), node(2), "no answer")
     lines = store_lines(seen, {1: view(1), 3: view(3, heard_ms=41_000)})
     assert [(line.store_id, line.state, line.heard_ms) for line in lines] == [(1, "up", 300), (3, "down", 41_000)]
-    assert "processes are gone" in lines[1].note and "no answer" in lines[1].note
+    assert "stopped or unreachable" in lines[1].note and "no answer" in lines[1].note
     assert [line.leaders for line in lines] == [2, 1] and lines[0].replicas == 4
     (leaving, *_) = store_lines(seen, {1: view(1, state=StoreState.LEAVING, waits="3 replicas")})
     assert (leaving.state, leaving.note) == ("leaving", "3 replicas")
@@ -69,7 +69,7 @@ def test_the_command_lists_running_and_dead_nodes_of_a_real_cluster() -> None:
         cluster.nodes[2].kill()
         wait_until(lambda: told()["stores"][2]["heard_ms"] > 3000, "the silence to grow")
         lines = scheduler(cluster).stdout.splitlines()
-        assert "down" in lines[3] and "its processes are gone" in lines[3]
+        assert "down" in lines[3] and "its stopped or unreachable" in lines[3]
         assert "1 replica down" in lines[6]
         cluster.nodes[1].kill()
 

@@ -228,7 +228,7 @@ def test_an_oracle_that_is_ahead_of_all_clocks_is_not_a_wrong_clock_of_this_mach
         (cluster(*GOOD, clock_offset_ms=60_000), "clock-offset", Level.FAIL, "60.0 s behind"),
         (cluster(*GOOD, clock_offset_ms=3_500), "clock-offset", Level.OK, "3500 ms"),
         (cluster(FAST, node(2), node(3)), "node-clocks", Level.WARN, "store 1's clock is 7200.0 s ahead of most"),
-        (cluster(*GOOD, replicas_compared=False), "replicas", Level.UNKNOWN, "--replicas does"),
+        (cluster(*GOOD, replicas_compared=False), "replicas", Level.UNKNOWN, "give --replicas"),
         (cluster(*GOOD, answers={}), "nodes", Level.FAIL, "no node is known"),
     ],
 )

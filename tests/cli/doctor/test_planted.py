@@ -341,7 +341,7 @@ def test_data_ahead_of_their_log_are_reported(data: Path) -> None:
     close_engine(engine)
     code, report = doctor("--data-dir", str(data))
     assert code == 3
-    assert "the log was cut" in complaint(report, "indexes").text
+    assert "the log was truncated" in complaint(report, "indexes").text
 
 
 def test_a_nearly_full_map_is_reported(data: Path) -> None:
@@ -386,7 +386,7 @@ def test_a_missing_worker_directory_is_reported(data: Path) -> None:
     code, report = doctor("--data-dir", str(data))
     line = complaint(report, "worker-dir")
     assert code == 3
-    assert "worker-01 is missing, and with it 2 replicas" in line.text
+    assert "worker-01 is missing, including 2 replicas" in line.text
 
 
 def test_a_file_that_does_not_belong_to_the_log_is_reported(data: Path) -> None:
@@ -403,7 +403,7 @@ def test_a_copied_store_is_reported(data: Path, stopped: Path) -> None:
     """The doctor must find the copy before both stores run, because both would vote as the same member."""
     code, report = doctor("--data-dir", str(stopped), "--data-dir", str(data))
     assert code == 3
-    assert "one of them is a copy" in complaint(report, "duplicate-store").text
+    assert "one directory is a copy" in complaint(report, "duplicate-store").text
 
 
 def test_a_damaged_value_is_found_when_all_records_are_read(data: Path) -> None:

@@ -217,8 +217,8 @@ def test_each_change_between_two_updates_is_one_event() -> None:
     found = [(event.kind, event.store_id, event.text) for event in events(before, after)]
     assert [kind for kind, _, _ in found] == ["node", "state", "restart", "leader", "leader", "leader"]
     assert "node 2" in found[0][2] and "worker 0 of node 1 is down, was up" in found[1][2]
-    assert found[-2][2] == "region 2 is led by node 3, was by node 2"
-    assert found[-1][2] == "region 4 is led by nobody, was by node 1"
+    assert found[-2][2] == "region 2 is led by node 3, before by node 2"
+    assert found[-1][2] == "region 4 is led by nobody, before by node 1"
     back = events(after, before)
     assert ("node", 2) in [(event.kind, event.store_id) for event in back]
     assert events(before, before) == []
@@ -265,7 +265,7 @@ def test_rows_can_be_sorted_by_any_column_in_both_directions() -> None:
                    sample(1.0, node(1, worker(0, requests=5)), node(2, worker(0, requests=9)))).workers  # fmt: skip
     assert [row.store_id for row in arrange(WORKERS, rows, sort="-ops", wanted="")] == [2, 1]
     assert [row.store_id for row in arrange(WORKERS, rows, sort="ops", wanted="")] == [1, 2]
-    with pytest.raises(FilterError, match="no column 'opps': node, wrk"):
+    with pytest.raises(FilterError, match="no column 'opps'; the columns are node, wrk"):
         arrange(WORKERS, rows, sort="opps", wanted="")
 
 

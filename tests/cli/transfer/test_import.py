@@ -154,7 +154,7 @@ def importing(db: MemoryClient, tmp_path: Path, capsys: pytest.CaptureFixture[st
         ("x.csv", "\n\nname;people\nKöln;1,5\n", 3, "separated by semicolon: .*--key-column"),
         ("x.csv", "key,value,Key\n", 1, "2 columns are called key"),
         ("x.csv", "key,value\na,b\na\n", 3, "has 1 of 2 fields"),
-        ("x.csv", "key,value\na,1,5\n", 2, "contains a comma in quotes"),
+        ("x.csv", "key,value\na,1,5\n", 2, "quote texts that contain a comma"),
         ("x.csv", 'key,value\n"a,b\nc,d\n', 2, "quote is opened here"),
         ("x.csv", 'key,value\n"a\nb",1\n"c"d,2\n', 4, "expected after"),
         ("x.csv", "key,value\na,1\n,2\n", 3, "key is empty"),

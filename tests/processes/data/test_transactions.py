@@ -292,6 +292,6 @@ def test_the_benchmark_of_transactions_runs(cluster: LocalCluster) -> None:
     assert "txn/s, each of two keys in two regions" in done.stdout, done.stderr
     assert done.returncode in (0, 3), done.stderr
     assert "FAILED" not in done.stdout, done.stdout
-    if "keys of this run are still there" not in done.stderr:
+    if "keys of this run were not deleted" not in done.stderr:
         with nokv.Client(cluster.url, timeout=30.0) as db:
             assert db.get_many(map(key_of, range(1000))) == {}, "it removes its keys"

@@ -320,7 +320,7 @@ class CallContext:
         error: NokvError
         allowed_s = self.deadline - self._began
         if allowed_s < CLOCK_S:
-            return self.failed(TimeoutError(f"{self._operation}: not sent, because the deadline had passed before"))
+            return self.failed(TimeoutError(f"{self._operation}: not sent, because the deadline had already passed"))
         text = f"{self._operation}: no answer within {allowed_s:.3g} s"
         cause = f"; last: {self.last}" if self.last is not None else ""
         if self.last is not None and not self.maybe_applied and not self.met_leader:

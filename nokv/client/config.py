@@ -16,6 +16,7 @@ Grammar::
 """
 
 import os
+import re
 from collections.abc import Mapping
 from typing import Final
 from urllib.parse import parse_qsl, unquote
@@ -62,19 +63,19 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         """Check all settings, so that a bad value is reported where it is given."""
-        _require(bool(self.seeds or self.topology), "give at least one host, or a topology file")
-        _require(0 < self.timeout < 1e6, f"timeout must be above 0 seconds, not {self.timeout}")
-        _require(0 < self.txn_timeout < 1e6, f"txn_timeout must be above 0 seconds, not {self.txn_timeout}")
-        _require(0 < self.connect_timeout < 1e6, f"connect_timeout must be above 0 seconds, not {self.connect_timeout}")
+        _require(bool(self.seeds or self.topology), "no node was given: pass a host or a topology file")
+        _require(0 < self.timeout < 1e6, f"timeout is {self.timeout}: pass 0 < seconds < 1e6")
+        _require(0 < self.txn_timeout < 1e6, f"txn_timeout is {self.txn_timeout}: pass 0 < seconds < 1e6")
+        _require(0 < self.connect_timeout < 1e6, f"connect_timeout is {self.connect_timeout}: pass 0 < seconds < 1e6")
         _require(self.max_inflight > 0, f"max_inflight must be above 0, not {self.max_inflight}")
-        _require(self.cluster_id >= 0, f"cluster_id must not be negative, it is {self.cluster_id}")
+        _require(self.cluster_id >= 0, f"cluster_id must be 0 or more, not {self.cluster_id}")
         _require(self.read == "leader", f"read must be 'leader', not {self.read!r}")
         _require(
             len(self.server_key) in (0, SERVER_KEY_CHARS),
-            f"a CURVE public key has {SERVER_KEY_CHARS} characters, not {len(self.server_key)}; {_QUOTING}",
+            f"server_key has {len(self.server_key)} characters instead of {SERVER_KEY_CHARS}; {_QUOTING}",
         )
         with_key = not self.curve or bool(self.server_key) or not self.seeds
-        _require(with_key, "nokv+curve needs the node's public key: ?server_key=...")
+        _require(with_key, "the nokv+curve URL lacks the node's public key: add ?server_key=...")
 
     @property
     def address(self) -> str:
@@ -123,11 +124,12 @@ def parse_url(url: str) -> dict[str, object]:
     """
     scheme, separator, rest = url.partition("://")
     _require(
-        bool(separator) and scheme in ("nokv", "nokv+curve"), f"{url!r} does not begin with nokv:// or nokv+curve://"
+        bool(separator) and scheme in ("nokv", "nokv+curve"),
+        f"{_shown(url)} does not begin with nokv:// or nokv+curve://",
     )
     place, _, query = rest.partition("?")
     hosts, _, path = place.partition("/")
-    _require(not path, f"{url!r}: nothing may follow the hosts but ?options, not {path!r}")
+    _require(not path, f"the URL has the path {_shown(path)}: remove the path")
     fields: dict[str, object] = {"seeds": tuple(_address(host) for host in hosts.split(",") if host)}
     if scheme == "nokv+curve":
         fields["curve"] = True
@@ -135,7 +137,7 @@ def parse_url(url: str) -> dict[str, object]:
     try:
         options = parse_qsl(query.replace("+", "%2B"), keep_blank_values=True, strict_parsing=bool(query))
     except ValueError:
-        raise UsageError(f"{url!r}: options are name=value with & between them; {_QUOTING}") from None
+        raise UsageError(f"the URL has an option that is not name=value; {_QUOTING}") from None
     for name, value in options:
         fields[_CURVE.get(name, name)] = _option(name, value, scheme)
     return fields
@@ -166,8 +168,8 @@ def _option(name: str, value: str, scheme: str) -> object:
         return _count(name, value)
     if name in _TEXTS:
         return value
-    _require(name in _CURVE, f"unknown option {name!r}; known: {', '.join((*_SPANS, *_COUNTS, *_TEXTS, *_CURVE))}")
-    _require(scheme == "nokv+curve", f"{name} belongs to nokv+curve://")
+    _require(name in _CURVE, f"unknown option {name!r:.40}; known: {', '.join((*_SPANS, *_COUNTS, *_TEXTS, *_CURVE))}")
+    _require(scheme == "nokv+curve", f"{name} has no effect with nokv://: use nokv+curve://")
     return value
 
 
@@ -180,11 +182,16 @@ def _seconds(name: str, text: str) -> float:
     try:
         return float(text) * scale
     except ValueError:
-        raise UsageError(f"{name} must be a time like 5s, 200ms or 0.5, not {text!r}") from None
+        raise UsageError(f"{name} must be a time like 5s, 200ms or 0.5, not {text!r:.80}") from None
+
+
+def _shown(text: str) -> str:
+    """A part of a URL for a message, without the password or the options that a URL of another service may have."""
+    return repr(re.sub(r"^(\w+://)?.*@", r"\1...@", text).partition("?")[0][:80])
 
 
 def _count(name: str, text: str) -> int:
-    _require(text.isascii() and text.isdigit(), f"{name} must be a whole number, not {text!r}")
+    _require(text.isascii() and text.isdigit(), f"{name} must be a whole number, not {text!r:.80}")
     return int(text)
 
 
@@ -192,12 +199,12 @@ def _address(text: str) -> str:
     host, port = unquote(text), ""
     if host.startswith("["):
         inner, bracket, tail = host.partition("]")
-        _require(bool(bracket) and (not tail or tail.startswith(":")), f"{text!r} is not [IPv6]:port")
+        _require(bool(bracket) and (not tail or tail.startswith(":")), f"{_shown(text)} is not [IPv6]:port")
         host, port = inner + "]", tail[1:]
     elif ":" in host:
         host, _, port = host.rpartition(":")
-    _require(bool(host) and (host.startswith("[") or ":" not in host), f"{text!r} is not host:port")
-    _require(not port or (port.isascii() and port.isdigit() and 0 < int(port) < 65536), f"{text!r}: bad port")
+    _require(bool(host) and (host.startswith("[") or ":" not in host), f"{_shown(text)} is not host:port")
+    _require(not port or (port.isascii() and port.isdigit() and 0 < int(port) < 65536), f"{_shown(text)}: bad port")
     address = f"{host}:{port or PORT_DEFAULT}"
     if not host.startswith("["):
         try:

@@ -117,7 +117,7 @@ class WrongThreadError(UsageError):
 
     def __init__(self, message: str, *, code: str = "", outcome: Outcome = "not_applied", region: int = 0) -> None:
         if is_forked():
-            message += "; what was begun before the fork belongs to the parent process"
+            message += "; objects from before the fork belong to the parent process"
         super().__init__(message, code=code, outcome=outcome, region=region)
 
 

@@ -64,7 +64,7 @@ def checked_key(key: BytesLike, bytes_max: int = KEY_BYTES_MAX) -> bytes:
         key = as_bytes("key", key)
     if not 0 < len(key) <= bytes_max:
         if not key:
-            raise UsageError("a key needs at least one byte")
+            raise UsageError("the key is empty: pass at least one byte")
         raise LimitError("key_bytes_max", bytes_max, len(key))
     return key
 
@@ -133,7 +133,7 @@ def checked_integer(number: int) -> int:
         UsageError: too large.
     """
     if not isinstance(number, int):
-        raise TypeError(f"a number must be an int, not {type(number).__name__}")
+        raise TypeError(f"the number must be an int, not {type(number).__name__}")
     if not -(1 << 63) <= number < 1 << 63:
         raise UsageError(f"{number} does not fit into 64 bits")
     return number
@@ -192,7 +192,7 @@ def checked_read_mode(name: str | None) -> ReadMode:
         return ReadMode.LEASE
     mode = _READ_MODES.get(name) if isinstance(name, str) else None
     if mode is None:
-        raise UsageError(f"read_mode must be one of {', '.join(_READ_MODES)}, not {name!r}")
+        raise UsageError(f"read_mode must be one of {', '.join(_READ_MODES)}, not {name!r:.80}")
     return mode
 
 
@@ -204,7 +204,7 @@ def checked_staleness(seconds: float, read_mode: str | None) -> int:
         UsageError: below 0, or the read mode is not "follower".
     """
     if read_mode is not None and checked_read_mode(read_mode) is not ReadMode.FOLLOWER:
-        raise UsageError(f"max_staleness needs read_mode='follower' or no read_mode, not {read_mode!r}")
+        raise UsageError(f"max_staleness was given with read_mode={read_mode!r}: omit read_mode or pass 'follower'")
     if not checked_seconds("max_staleness", seconds) >= 0:
         raise UsageError(f"max_staleness must be 0 seconds or more, not {seconds!r}")
     return int(min(seconds * 1000, STALENESS_MS_MAX))

@@ -38,7 +38,7 @@ def checked_ts(ts: int) -> Ts:
     if not isinstance(ts, int) or isinstance(ts, bool):
         raise TypeError(f"a timestamp must be an int, not {type(ts).__name__}")
     if not 0 < ts < LATEST:
-        raise UsageError(f"{ts} is not a timestamp")
+        raise UsageError(f"{ts} is not a timestamp: pass a timestamp of the store, such as snapshot.ts")
     return Ts(ts)
 
 

@@ -1,6 +1,6 @@
-"""The Redis gateway: it accepts Redis commands and executes them on a NoKV cluster through the SDK.
+"""The Redis gateway: it accepts Redis commands and executes them on a NoKV cluster through the NoKV client.
 
-    redis-cli, redis-py ... --RESP--> server.py -- resp.py: requests --> session.py --> commands/ --SDK--> nodes
+    redis-cli, redis-py ... --RESP--> server.py -- resp.py: requests --> session.py --> commands/ --client--> nodes
                                           | <-------------- replies in order ------------- |
 
     server                one connection: bytes, limits, keepalive
@@ -15,7 +15,7 @@
 INCR and SET NX never lose updates, because the store evaluates them.
 
 Guarantees
-- The SDK and Redis clients see the same keys, values, counters and expiry times.
+- NoKV clients and Redis clients see the same keys, values, counters and expiry times.
 - A connection gets one reply per request, in order. At the time of the reply, the effect is durable on a
   majority. An error says whether the request may have been applied.
 - The requests of one connection take effect in their order. Consecutive reads are sent together, and so are

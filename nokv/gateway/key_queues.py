@@ -4,7 +4,7 @@ A transaction locks the keys that it has read and runs again after a conflict. I
 only one commits at a time, and the last transactions would time out. A transaction queues for its keys in sorted order,
 which prevents deadlocks. The queues only improve speed. After a timeout, a transaction stops waiting and runs anyway. A
 transaction with a single key waits until its deadline, because it could not read the key earlier without the queue
-either. Transactions of other gateways and of the SDK do not take part and may still conflict.
+either. Transactions of other gateways and of NoKV clients do not take part and may still conflict.
 """
 
 import asyncio

@@ -251,7 +251,7 @@ class Connection(asyncio.Protocol):
         try:
             while len(batch) < PIPELINE_MAX and (request := self._requests.next()) is not None:
                 if request[0].upper() in HTTP:
-                    fault = "this is no HTTP server"
+                    fault = "this is not an HTTP server"
                     break
                 batch.append(request)
         except ProtocolError as error:

@@ -127,7 +127,7 @@ class Session(SessionState):
             check_words(request)
             self._queue_bytes += sum(len(word) + OBJECT_BYTES for word in request)
             if self._queue_bytes > QUEUE_BYTES_MAX:
-                raise CommandError(f"ERR a transaction of more than {QUEUE_BYTES_MAX >> 20} MiB")
+                raise CommandError(f"ERR the transaction has more than {QUEUE_BYTES_MAX >> 20} MiB")
         except CommandError as error:
             self._queue, self._is_aborted = [], True
             self.metrics.errors += 1

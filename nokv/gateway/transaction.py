@@ -1,6 +1,6 @@
 """A transaction of Redis commands. Each command sees the changes of earlier commands in the same transaction.
 
-`RedisTransaction` has the methods of a client, so most commands work with either. The SDK's transaction alone has no
+`RedisTransaction` has the methods of a client, so most commands work with either. The client's transaction alone has no
 add, cas or ttl, and reads keys one after the other. All reads see the snapshot of the transaction. Changes are written
 after the last command, and a refused command changes nothing.
 """
@@ -69,7 +69,7 @@ class RedisTransaction:
         """Size of the values of the changed keys."""
 
     async def write(self, tx: AsyncTxn, delay_ms: int) -> None:
-        """Pass the changes to the SDK's transaction.
+        """Pass the changes to the NoKV client's transaction.
 
         `delay_ms`: the expected `expiry_delay_ms`. It is subtracted from expiry times that are kept, so that the delays
         of many transactions on one key do not add up.
@@ -84,7 +84,7 @@ class RedisTransaction:
             elif not expire_ms:
                 await tx.put(key, value)
             elif origin is _Expiry.TTL:
-                await tx.put(key, value, ttl=(expire_ms - self.now_ms - 0.5) / 1000)  # the SDK rounds up
+                await tx.put(key, value, ttl=(expire_ms - self.now_ms - 0.5) / 1000)  # put rounds up
             else:
                 await tx.put_until(key, value, expire_ms - (delay_ms if origin is _Expiry.KEPT else 0))
         if self._changed:  # also lock keys that were only read, because Redis clients cannot request locks
@@ -163,7 +163,7 @@ class RedisTransaction:
 
     async def scan(self, start: bytes, end: bytes | None, *, limit: int | None = None) -> AsyncIterator[bytes]:
         """The keys of a range in order."""
-        assert self._tx is not None, "only commands that run in a transaction of the SDK scan"
+        assert self._tx is not None, "only commands that run in a NoKV transaction scan"
         changed = sorted(key for key in self._changed if start <= key and (end is None or key < end))
         stored_max = None if limit is None else limit + len(changed)
         found = [pair.key async for pair in self._tx.scan(start, end, limit=stored_max, keys_only=True)]

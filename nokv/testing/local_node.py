@@ -216,5 +216,5 @@ def _kill_all(family: Sequence[psutil.Process]) -> None:
     deadline = time.monotonic() + EXIT_WAIT_S
     for process in family:
         while is_alive(process):
-            assert time.monotonic() < deadline, f"process {process.pid} does not die"
+            assert time.monotonic() < deadline, f"process {process.pid} is still alive after SIGKILL"
             time.sleep(POLL_S)

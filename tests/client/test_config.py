@@ -133,3 +133,10 @@ def test_a_pickled_configuration_makes_an_equal_client() -> None:
 def test_clients_cannot_be_pickled(kind: Any) -> None:
     with pytest.raises(TypeError, match="config"):
         pickle.dumps(kind("nokv://h"))
+
+
+@pytest.mark.parametrize("url", ["redis://ada:secret@host/0", "nokv://ada:secret@host", "http://host?password=secret"])
+def test_the_error_about_a_url_does_not_show_its_password(url: str) -> None:
+    with pytest.raises(nokv.UsageError) as caught:
+        nokv.Client(url)
+    assert "secret" not in str(caught.value)

@@ -60,7 +60,7 @@ def test_wrong_registrations_are_refused(db: MemoryClient) -> None:
         Registration(workers.on(tx), "one", 80)
     with pytest.raises(nokv.UsageError, match="above 0"):
         Registration(workers, "one", 80, ttl=-1)
-    with Registration(workers, "one", 80) as one, pytest.raises(nokv.UsageError, match="has begun"):
+    with Registration(workers, "one", 80) as one, pytest.raises(nokv.UsageError, match="already started"):
         one.start()
 
 

@@ -49,7 +49,7 @@ def test_an_encrypted_cluster_replicates_and_refuses_clients_without_keys() -> N
 
 def test_a_cluster_that_cannot_start_reports_the_reason(tmp_path: Path) -> None:
     broken = LocalCluster(nodes=1, settings={"raft.tick_ms": 0}, data_dir=tmp_path)
-    with pytest.raises(ClusterError, match="ended with 5") as caught, broken:
+    with pytest.raises(ClusterError, match="exited with code 5") as caught, broken:
         pass
     assert any(str(tmp_path) in note for note in caught.value.__notes__)
     assert "raft.tick_ms" in str(caught.value)

@@ -189,7 +189,7 @@ class AsyncClient:
             warnings.warn(f"{type(self).__name__} was not closed", ResourceWarning, stacklevel=2, source=self)
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a client cannot be pickled: pass client.config and make a new client from it")
+        raise TypeError("a client cannot be pickled: pass client.config and create a new client")
 
     # ---- reads ------------------------------------------------------------------------------------------------------
 
@@ -492,7 +492,7 @@ class AsyncClient:
             NokvError: a part of the range may have been removed; calling it again removes the rest.
         """
         if start is None and end is None and prefix is None:
-            raise UsageError("say what to delete: start, end or prefix")
+            raise UsageError("no range to delete was given: pass start, end or prefix")
         wanted = scan_range(b"" if start is None else start, end, prefix)
         if wanted.is_empty:
             raise UsageError("the range is empty: no key satisfies all of start, end and prefix")
@@ -679,7 +679,7 @@ class AsyncClient:
         with self._begin(name) as ctx:
             reply = await self._writes.atomic(ctx, operation, key, b"%d" % operand)
             if reply.current is None:
-                raise ctx.failed(ProtocolError("the reply has no number"))
+                raise ctx.failed(ProtocolError("the node's reply lacks the resulting number"))
             return int(reply.current)
 
     # ---- calls ------------------------------------------------------------------------------------------------------

@@ -115,13 +115,11 @@ class AsyncCluster:
         """
         with self._begin("advance_timestamps") as ctx:
             if not 0 <= above < 1 << 63:
-                raise ctx.failed(UsageError(f"a timestamp is at least 0 and below 2**63, not {above!r}"))
+                raise ctx.failed(UsageError(f"timestamp {above!r} is out of range: pass 0 to 2**63 - 1"))
             body = encode_body(TsoRequest(1, Ts(above)))
             first = (await self._sender.call_control(ctx, Kind.TSO, body, _decode_timestamps)).first
             if first <= above:
-                text = (
-                    f"the control plane's leader is too old a version to move its timestamps above {above}: upgrade it"
-                )
+                text = f"the control plane's leader is too old to advance timestamps to {above}: upgrade the node"
                 raise ctx.failed(UsageError(text))
             return first
 
@@ -215,7 +213,7 @@ class AsyncCluster:
         """
         with self._begin("split") as ctx:
             if not keys:
-                raise ctx.failed(UsageError("split needs at least one key"))
+                raise ctx.failed(UsageError("split was given no key: pass at least one key"))
             return await self._changes.split(ctx, set(keys))
 
     async def merge(self, source: int, target: int) -> Region:

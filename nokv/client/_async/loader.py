@@ -89,7 +89,7 @@ class AsyncLoader:
             Exception: any exception from the iterable. A new loader must continue.
         """
         if self._owner is not None:
-            raise WrongThreadError("another task or thread runs this loader")
+            raise WrongThreadError("another task or thread runs this loader: wait until it has finished")
         self._owner = current_owner()
         try:
             if not self._parts.sender.session.knows_limits:
@@ -113,7 +113,7 @@ class AsyncLoader:
     def _take_round(self) -> bool:
         """Take the next pairs. Returns False if there are none."""
         if self._source_failed:
-            raise UsageError("the pairs have ended with an error: continue behind `written` with a new loader")
+            raise UsageError("the source of the pairs has failed: continue after `written` with a new loader")
         limits = self._parts.sender.session.limits
         puts: dict[bytes, Mutation] = {}
         taken = size_bytes = 0

@@ -204,7 +204,7 @@ class RegionChanges:
     ) -> Region:
         """Add a replica as a learner, then promote it and remove the old replica in one membership change."""
         if from_store == to_store:
-            raise ctx.failed(UsageError("a replica cannot replace itself"))
+            raise ctx.failed(UsageError(f"store {to_store} is both source and target: choose another target"))
         region = await self._current_region(ctx, region_id)
         if region.peer_on(StoreId(from_store)) is None and region.peer_on(StoreId(to_store)) is None:
             raise ctx.failed(UsageError(f"region {region_id} has no replica on store {from_store}"))

@@ -64,7 +64,7 @@ class AsyncScan(AsyncIterator[KV]):
         owner = current_owner()
         if owner is not self._owner:
             if self._owner is not None:
-                raise WrongThreadError("a scan belongs to the first task or thread that uses it")
+                raise WrongThreadError("another task or thread uses this scan: start a separate scan")
             self._owner = owner
         while not self._buffer:
             if self._cursor.done or self._left == 0:

@@ -135,5 +135,5 @@ class AsyncSnapshot:
         if self._ts is not None:
             return self._ts
         if not isinstance(self._at, int):
-            raise UsageError("enter the with block of the snapshot first")
+            raise UsageError("the snapshot is not open: enter its with block first")
         return snapshot_ts(self._at, origin=self._oracle.origin, now=LATEST)

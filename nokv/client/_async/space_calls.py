@@ -126,7 +126,7 @@ class AsyncSpaceCalls(Generic[K, V]):
         """
         self.prefix = as_bytes("prefix", prefix)
         if not self.prefix:
-            raise UsageError("a space needs a prefix of at least one byte")
+            raise UsageError("the prefix of the space is empty: pass at least one byte")
         self._target = target
         self._key = key
         self._value = value

@@ -131,7 +131,7 @@ class AsyncTxn:
             UsageError: the block has not been entered yet.
         """
         if not self._start_ts:
-            raise UsageError("enter the with block of the transaction first")
+            raise UsageError("the transaction is not open: enter its with block first")
         return self._start_ts
 
     @property
@@ -165,7 +165,7 @@ class AsyncTxn:
 
     async def __aenter__(self) -> "AsyncTxn":
         if self._owner is not None:
-            raise UsageError("a transaction can be entered only once; begin another one")
+            raise UsageError("the transaction was already entered: begin a new transaction")
         self._owner = current_owner()
         with self._parts.begin("begin", self._deadline) as ctx:
             await self._prepare_begin(ctx)
@@ -201,7 +201,7 @@ class AsyncTxn:
         """
         self._check_usable()
         if self._managed:
-            raise UsageError("the transaction commits by itself when the function or block has ended")
+            raise UsageError("commit() was called in a managed transaction: return or leave the block to commit")
         await self._commit()
 
     async def rollback(self) -> None:
@@ -212,7 +212,7 @@ class AsyncTxn:
         """
         self._check_usable()
         if self._managed:
-            raise UsageError("raise an error to roll back this transaction")
+            raise UsageError("rollback() was called in a managed transaction: raise an exception to roll back")
         self._outcome = "rolled_back"
 
     # ---- reads ------------------------------------------------------------------------------------------------------
@@ -425,8 +425,8 @@ class AsyncTxn:
             raise TxnClosedError(f"the transaction is {'committing' if self._is_committing else self._outcome}")
         if current_owner() is not self._owner:
             if self._owner is None:
-                raise UsageError("enter the with block of the transaction first")
-            raise WrongThreadError("a transaction belongs to the task or thread that entered it")
+                raise UsageError("the transaction is not open: enter its with block first")
+            raise WrongThreadError("another task or thread entered this transaction: begin a separate transaction")
 
     async def _commit(self) -> None:
         self._check_usable()
@@ -532,7 +532,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
     async def __anext__(self) -> "AsyncAttempt":
         self._suppressed = ""
         if self._last is not None and not self._last.was_entered:
-            raise UsageError("use every attempt in a with block")
+            raise UsageError("the previous attempt was not entered: use every attempt in a with block")
         if not self._continues:
             raise StopAsyncIteration
         if self._last is None:
@@ -562,7 +562,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
                     return result
         finally:
             self._suppressed = ""  # an interrupt between two attempts is not a mistake in the program
-        raise AssertionError("the last attempt commits or raises")
+        raise AssertionError("the last attempt neither committed nor raised")
 
     @property
     def reservation(self) -> Reservation | None:

@@ -102,7 +102,7 @@ def check_size(mutations: Sequence[Mutation], limits: Limits) -> None:
     size_bytes = sum(len(mutation.key) + len(mutation.value) for mutation in mutations)
     if size_bytes > limits.txn_bytes_max:
         error = LimitError("txn_bytes_max", limits.txn_bytes_max, size_bytes)
-        error.add_note("client.loader writes any number of pairs, but not all or none.")
+        error.add_note("client.loader writes any number of pairs, but not atomically.")
         raise error
 
 

@@ -95,7 +95,7 @@ class AsyncNet(Forkable):
         if self._closing:
             raise ClientClosedError("the client is closed")
         if self._loop is not None:
-            raise WrongThreadError("an AsyncClient belongs to the event loop of its first call")
+            raise WrongThreadError("this AsyncClient is used by another event loop: create a client for each loop")
         self._loop = loop
         if self._dial is None:
             timeout_s = self._settings.connect_timeout_s

@@ -89,7 +89,7 @@ class Session:
     def accept(self, reply: HelloReply) -> ProtocolError | None:
         """Check a node's reply and take its limits. Returns the reason if the node does not match."""
         if reply.protocol != VERSION:
-            text = f"the node speaks protocol {reply.protocol}, we speak {VERSION}"
+            text = f"the node speaks protocol {reply.protocol}, the client {VERSION}"
             return ProtocolError(text, ours=VERSION, theirs=reply.protocol)
         if self.cluster_id and reply.cluster_id != self.cluster_id:
             text = f"the node belongs to cluster {reply.cluster_id}, not to {self.cluster_id}"
@@ -306,7 +306,7 @@ class Link:
 
     def _refuse_protocol(self, version: int) -> None:
         if version:
-            text = f"the node speaks protocol {version}, we speak {VERSION}"
+            text = f"the node speaks protocol {version}, the client {VERSION}"
             self.refuse(ProtocolError(text, ours=VERSION, theirs=version))
         else:
             self.refuse(ProtocolError("the server on this port is not a NoKV node"))

@@ -51,8 +51,8 @@ _ENDS: Final = {
     zmq.Event.CLOSED: REFUSED,
     zmq.Event.CLOSE_FAILED: REFUSED,
     zmq.Event.HANDSHAKE_FAILED_NO_DETAIL: "handshake failed",
-    zmq.Event.HANDSHAKE_FAILED_PROTOCOL: "handshake failed: not the same security on both sides",
-    zmq.Event.HANDSHAKE_FAILED_AUTH: "the node does not accept our key",
+    zmq.Event.HANDSHAKE_FAILED_PROTOCOL: "handshake failed: only one side uses CURVE; check the URL's scheme",
+    zmq.Event.HANDSHAKE_FAILED_AUTH: "the node does not accept the client's key",
 }
 _FOUND: Final = (zmq.Event.CONNECT_DELAYED, zmq.Event.CONNECTED)
 """These events show that the host name was resolved. libzmq reports no event if the lookup fails."""

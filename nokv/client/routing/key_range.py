@@ -48,7 +48,7 @@ def range_of(start: BytesLike, end: BytesLike | None, prefix: BytesLike | None) 
     """
     if prefix is not None:
         if start or end is not None:
-            raise UsageError("give either prefix or start and end, not both")
+            raise UsageError("prefix was given together with start or end: pass either a prefix or bounds")
         low = checked_bound("prefix", prefix)
         return KeyRange(low, prefix_end(low))
     low = checked_bound("start", start)
@@ -56,7 +56,7 @@ def range_of(start: BytesLike, end: BytesLike | None, prefix: BytesLike | None) 
         return KeyRange(low, b"")
     high = checked_bound("end", end)
     if not high:
-        raise UsageError("an empty end would end before the first key; pass None for no bound")
+        raise UsageError("end is empty, so the range has no keys: pass None for no bound")
     return KeyRange(low, high)
 
 

@@ -70,7 +70,7 @@ def codec_error_handler(errors: OnCodecError) -> Callable[[CodecError], object]:
     if callable(errors):
         return errors
     if errors not in _HANDLERS:
-        raise UsageError(f'errors must be "strict", "ignore" or a function, not {errors!r}')
+        raise UsageError(f'errors must be "strict", "ignore" or a function, not {errors!r:.80}')
     return _HANDLERS[errors]
 
 
@@ -135,7 +135,7 @@ class Int:
     def decode(self, data: bytes) -> int:
         """The number."""
         if len(data) != self.width:
-            raise CodecError(f"an Int has {self.width} bytes, not {len(data)}")
+            raise CodecError(f"the stored Int has {len(data)} bytes instead of {self.width}")
         number: int = _U64.unpack(data)[0]
         return number - _SIGN
 
@@ -181,20 +181,20 @@ class Tuple(Generic[T]):
     ) -> None: ...
     def __init__(self, *elements: Codec[Any]) -> None:
         if not elements:
-            raise TypeError("a Tuple needs at least one element")
+            raise TypeError("the Tuple has no elements: pass at least one codec")
         self._elements = elements
 
     def encode(self, value: T) -> bytes:
         """The encoded elements, one after the other."""
         given = cast("tuple[object, ...]", value)
         if not isinstance(value, tuple) or len(given) != len(self._elements):
-            raise TypeError(f"this Tuple takes tuples of {len(self._elements)}, not {value!r}")
+            raise TypeError(f"this Tuple takes tuples of {len(self._elements)} elements, not {value!r:.80}")
         return self._joined(given)
 
     def prefix(self, *first: object) -> bytes:
         """The common prefix of all encoded tuples that begin with these elements. No other tuple has it."""
         if len(first) > len(self._elements):
-            raise TypeError(f"this Tuple has {len(self._elements)} elements")
+            raise TypeError(f"the prefix has {len(first)} elements, but the Tuple has only {len(self._elements)}")
         return self._joined(first)
 
     def decode(self, data: bytes) -> T:
@@ -204,20 +204,20 @@ class Tuple(Generic[T]):
         for codec in self._elements:
             width: int = getattr(codec, "width", 0)
             if width:
-                piece, at = data[at : at + width], at + width
+                part, at = data[at : at + width], at + width
             else:
-                piece, at = _unescaped(data, at)
-            values.append(codec.decode(piece))
+                part, at = _unescaped(data, at)
+            values.append(codec.decode(part))
         if at != len(data):
-            raise CodecError("there are bytes after the last element")
+            raise CodecError(f"the stored tuple has {len(data)} bytes, but its elements have {at}")
         return cast("T", tuple(values))
 
     def _joined(self, values: Sequence[object]) -> bytes:
-        pieces = []
+        parts = []
         for codec, value in zip(self._elements, values, strict=False):
-            piece = codec.encode(value)
-            pieces.append(piece if getattr(codec, "width", 0) else piece.replace(b"\x00", b"\x00\xff") + _END)
-        return b"".join(pieces)
+            part = codec.encode(value)
+            parts.append(part if getattr(codec, "width", 0) else part.replace(b"\x00", b"\x00\xff") + _END)
+        return b"".join(parts)
 
 
 def _unescaped(data: bytes, start: int) -> tuple[bytes, int]:
@@ -229,7 +229,7 @@ def _unescaped(data: bytes, start: int) -> tuple[bytes, int]:
         if data[at + 1 : at + 2] != b"\xff":
             break
         at += 2
-    raise CodecError("an element of a tuple has no end")
+    raise CodecError("an element of the stored tuple lacks its terminator")
 
 
 _UNREADABLE: Final = (msgspec.MsgspecError, RecursionError)

@@ -151,7 +151,7 @@ else:
 
 def _refuse_descriptors(body: object) -> None:
     if isinstance(body, classmethod | staticmethod):
-        raise UsageError(f"write @{type(body).__name__} above the decorator for transactions, not below it")
+        raise UsageError(f"@{type(body).__name__} is below the decorator for transactions: swap the decorators")
 
 
 def _find_target(args: Sequence[Any], txn: type[Any], space: type[Any], decorator: str) -> tuple[int, Any]:

@@ -20,7 +20,7 @@ def check_blocking(function: Callable[..., object]) -> None:
     flags = _flags(function)
     _refuse_generators(flags)
     if flags & inspect.CO_COROUTINE:
-        raise UsageError("an async function needs an AsyncClient (or @transactional_async)")
+        raise UsageError("the function is async: use an AsyncClient or @transactional_async")
 
 
 def check_async(function: Callable[..., object]) -> None:
@@ -32,7 +32,7 @@ def check_async_def(function: Callable[..., object]) -> None:
     """Raise UsageError unless the function was written with `async def`."""
     check_async(function)
     if type(function) is FunctionType and not _flags(function) & inspect.CO_COROUTINE:
-        raise UsageError("@transactional_async is for async functions: write `async def`")
+        raise UsageError("the function with @transactional_async is not async: write `async def`")
 
 
 def _flags(function: Callable[..., object]) -> int:
@@ -45,4 +45,4 @@ def _flags(function: Callable[..., object]) -> int:
 
 def _refuse_generators(flags: int) -> None:
     if flags & _GENERATORS:
-        raise UsageError("a generator runs after its transaction has ended: return a list instead")
+        raise UsageError("the function is a generator, which would run after the transaction: return a list instead")

@@ -25,7 +25,7 @@ from nokv.proto.ids import Ts
 
 PROGRESS_S: Final = 1.0
 """How often a watch with `progress` returns if nothing changes."""
-NO_CHANGE: Final = "watch: there was no change within the time; the watch can be used further"
+NO_CHANGE: Final = "watch: no change arrived within the timeout; the watch stays usable"
 
 T = TypeVar("T")
 
@@ -182,7 +182,7 @@ class AsyncWatch(AsyncIterator[T]):
             UsageError: the watch has not begun.
         """
         if not self._source.position:
-            raise UsageError("the watch begins when its with block is entered, or with the first change")
+            raise UsageError("the watch has not begun: enter its with block, or read a change first")
         return self._delivery.position(self._source.position)
 
     async def __aenter__(self) -> Self:

@@ -67,7 +67,7 @@ class Watch(Iterator[T]):
             UsageError: the watch has not begun.
         """
         if self._source is None or not self._source.has_begun:
-            raise UsageError("the watch begins when its with block is entered, or with the first change")
+            raise UsageError("the watch has not begun: enter its with block, or read a change first")
         source = self._begun()
         return self._delivery.position(source.position() if self._delivery.is_empty else 0)  # asks the other thread
 
@@ -125,7 +125,7 @@ class Watch(Iterator[T]):
             self._source = self._make_source(self._background)
         elif self._background is not self._watches.background:
             self._watches.check()
-            raise WrongThreadError("a watch belongs to the process that began it")
+            raise WrongThreadError("another process began this watch: begin a new watch")
         return self._source
 
 

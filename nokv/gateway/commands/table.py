@@ -1,6 +1,6 @@
 """The table of commands, and their execution with an AsyncClient.
 
-Each command is one operation of the SDK, or one transaction. The store itself evaluates commands such as INCR and SET
+Each command is one call of the NoKV client, or one transaction. The store evaluates commands such as INCR and SET
 NX. So these commands take one round trip and never lose an update. A refused command has no effect.
 """
 
@@ -224,7 +224,7 @@ class Commands:
         *,
         patience_s: float | None = None,
     ) -> Reply:
-        """Execute requests in a transaction of the SDK, and retry after a conflict.
+        """Execute requests in a transaction of the NoKV client, and retry after a conflict.
 
         `patience_s`: give up if other transactions use the keys for longer, and after the second conflict.
 
@@ -290,7 +290,7 @@ class Commands:
             if time_slice.is_over:
                 await time_slice.pause()
                 if not session.timer.left_s():
-                    raise nokv.TimeoutError(f"the time was over after {len(replies)} of {len(requests)} commands")
+                    raise nokv.TimeoutError(f"the deadline passed after {len(replies)} of {len(requests)} commands")
             replies.append(await _run(Call(store, session, database, self._cursors, now_ms), request, metrics))
             reply_bytes += size_of(replies[-1])
             if reply_bytes > reply_bytes_max:
@@ -424,7 +424,7 @@ async def _run(call: Call, request: Request, metrics: GatewayMetrics) -> Reply:
 
 
 async def _reply_after(db: AsyncClient, request: Request, error: nokv.NokvError) -> Reply:
-    """The reply to a command that raised an error of the SDK."""
+    """The reply to a command that raised an error of the NoKV client."""
     repeatable = can_repeat(request)
     if error.outcome == "unknown" and not repeatable:
         try:
@@ -484,7 +484,7 @@ def with_prefix(request: Request, database: Database) -> Request:
 
 
 def error_reply(error: nokv.NokvError, *, can_repeat: bool = False) -> ErrorReply:
-    """The reply for an error of the SDK, with an error code that client libraries know.
+    """The reply for an error of the NoKV client, with an error code that client libraries know.
 
     Client libraries may repeat a command after TRYAGAIN and CLUSTERDOWN. So a command that may have been applied gets
     ERR, unless repeating it has the same result (`can_repeat`).

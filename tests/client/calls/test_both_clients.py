@@ -132,7 +132,7 @@ def test_snapshots_do_not_see_later_writes(db: AnyClient) -> None:
     ts, *found = db.snapshot_reads(None, *reads)
     assert ts > before
     assert found == [b"2", {b"a": b"2"}, [(b"a", b"2")], b"-"]
-    with pytest.raises(nokv.UsageError, match="enter the with block"):
+    with pytest.raises(nokv.UsageError, match="enter its with block"):
         db.client.snapshot().ts  # noqa: B018
     for wrong in (0, -5, 1 << 64):
         with pytest.raises(nokv.UsageError):

@@ -19,8 +19,8 @@ def test_the_nodes_are_never_allowed_more_than_the_program_allows(seconds: float
 @pytest.mark.parametrize(
     ("arguments", "error", "words"),
     [
-        ({"max_staleness": 1, "read_mode": "lease"}, nokv.UsageError, "needs read_mode='follower'.*not 'lease'"),
-        ({"max_staleness": 0, "read_mode": "read-index"}, nokv.UsageError, "needs read_mode='follower'"),
+        ({"max_staleness": 1, "read_mode": "lease"}, nokv.UsageError, "read_mode='lease': omit read_mode"),
+        ({"max_staleness": 0, "read_mode": "read-index"}, nokv.UsageError, "omit read_mode"),
         ({"max_staleness": 1, "read_mode": "stale"}, nokv.UsageError, "read_mode must be one of"),
         ({"max_staleness": -1}, nokv.UsageError, "0 seconds or more, not -1"),
         ({"max_staleness": float("nan")}, nokv.UsageError, "0 seconds or more, not nan"),

@@ -59,7 +59,7 @@ def test_a_call_after_the_deadline_of_its_block_has_no_negative_time(kind: str, 
 
     db = AnyClient(kind, nodes.url)
     for call in (lambda: db.get(b"a"), lambda: db.put(b"a", b"1"), lambda: db.get_many([b"a"])):
-        with nokv.deadline(0), pytest.raises(nokv.TimeoutError, match="the deadline had passed before") as caught:
+        with nokv.deadline(0), pytest.raises(nokv.TimeoutError, match="the deadline had already passed") as caught:
             call()
         assert caught.value.outcome == "not_applied"
     db.end()

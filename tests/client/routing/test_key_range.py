@@ -88,9 +88,9 @@ def test_scan_arguments_define_a_range() -> None:
     assert range_of(b"a", b"b", None) == KeyRange(b"a", b"b")
     assert range_of(b"", None, b"ab") == KeyRange(b"ab", b"ac")
     assert range_of(bytearray(b"a"), memoryview(b"b"), None) == KeyRange(b"a", b"b")
-    with pytest.raises(nokv.UsageError, match="not both"):
+    with pytest.raises(nokv.UsageError, match="either a prefix or bounds"):
         range_of(b"a", None, b"p")
-    with pytest.raises(nokv.UsageError, match="empty end"):
+    with pytest.raises(nokv.UsageError, match="end is empty"):
         range_of(b"a", b"", None)
     with pytest.raises(TypeError, match="encode"):
         range_of("a", None, None)  # type: ignore[arg-type]

@@ -150,7 +150,7 @@ def test_bytes_that_no_codec_has_written_are_refused(codec: Any, foreign: bytes)
 def test_invalid_tuples_are_refused() -> None:
     with pytest.raises(TypeError, match="at least one"):
         Tuple()  # type: ignore[call-overload]
-    with pytest.raises(TypeError, match="1 elements"):
+    with pytest.raises(TypeError, match="the Tuple has only 1"):
         Tuple(Raw()).prefix(b"a", b"b")
 
 

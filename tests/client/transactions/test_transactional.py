@@ -169,7 +169,7 @@ async def test_async_methods_and_spaces_can_be_transactions() -> None:
 def test_calls_without_a_client_get_an_error_that_says_what_to_pass() -> None:
     with pytest.raises(nokv.UsageError, match="a Client, Txn or Space as its first argument"):
         move(b"a", b"z", 5)  # type: ignore[call-arg,arg-type]
-    with pytest.raises(nokv.UsageError, match="@classmethod above"):
+    with pytest.raises(nokv.UsageError, match="@classmethod is below"):
         nokv.transactional(classmethod(lambda cls, tx: None))  # type: ignore[call-overload]
 
 

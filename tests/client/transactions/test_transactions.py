@@ -921,9 +921,9 @@ def test_a_transaction_belongs_to_its_task_and_ends_once() -> None:
     async def scenario() -> None:
         async with sim.client() as db:
             tx = db.begin()
-            with pytest.raises(nokv.UsageError, match="enter the with block"):
+            with pytest.raises(nokv.UsageError, match="enter its with block"):
                 tx.start_ts  # noqa: B018
-            with pytest.raises(nokv.UsageError, match="enter the with block"):
+            with pytest.raises(nokv.UsageError, match="enter its with block"):
                 await tx.get(b"a")
             async with tx:
                 assert physical_ms(Ts(tx.start_ts)) > 0
@@ -938,7 +938,7 @@ def test_a_transaction_belongs_to_its_task_and_ends_once() -> None:
             for call in (tx.get(b"a"), tx.put(b"a", b"v"), tx.delete(b"a"), tx.commit(), tx.rollback(), tx.lock(b"a")):
                 with pytest.raises(nokv.TxnClosedError):
                     await call
-            with pytest.raises(nokv.UsageError, match="once"):
+            with pytest.raises(nokv.UsageError, match="already entered"):
                 await tx.__aenter__()
             async with db.begin() as tx:
                 await tx.put(b"a", b"never")

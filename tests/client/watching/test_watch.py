@@ -228,7 +228,7 @@ def test_invalid_ranges_and_timestamps_are_refused() -> None:
             db.watch("key")  # type: ignore[call-overload]
         with pytest.raises(nokv.UsageError, match="in the future"), db.watch(since=db.now() + (1 << 40)):
             pass
-        with pytest.raises(nokv.UsageError, match="begins when"):
+        with pytest.raises(nokv.UsageError, match="has not begun"):
             db.watch(since=db.now()).position  # noqa: B018
 
 

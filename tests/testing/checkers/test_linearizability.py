@@ -262,7 +262,7 @@ def test_a_history_that_is_too_complex_raises_an_error() -> None:
     """Forty unknown additions of forty different amounts can result in any sum."""
     calls = [call(Add("k", 1 << bit), bit) for bit in range(40)]
     calls.append(call(Get("k", (1 << 40) + 1), 40, 41))
-    with pytest.raises(TooManyConfigurations, match="k: more than"):
+    with pytest.raises(TooManyConfigurations, match="key k has more than"):
         check_registers(calls)
 
 

@@ -15,7 +15,8 @@ The manifest sends the summary to the other nodes in its heartbeats, so that eve
     health.py          HEALTHY, DEGRADED or UNAVAILABLE, and why; problems.py: problems that a node reports
     events.py          events such as a new leader or a node that is down
     history.py         the last six minutes, for the charts of the status page
-    metrics.py         the metrics for Prometheus
+    registry.py        the metrics of workers and the manifest, and how to add one
+    metrics.py         the text for Prometheus
 
 - The request paths of the processes only increment integers. Text is formatted on the status thread, never on the
   manifest's Raft loop.

@@ -1,4 +1,4 @@
-"""The registry of metrics: every counter, gauge and histogram of a worker or manifest process is declared here, once.
+"""The registry of metrics: each counter, gauge and histogram of a worker or manifest process is declared here, once.
 
 A new metric takes one line in `Registry`::
 
@@ -7,16 +7,17 @@ A new metric takes one line in `Registry`::
 Count it with `host.meter.late_ticks += 1`. The value then appears in the status file, in `nokv-node stats` and at
 /metrics, and `python ops/docs/reference.py` adds the metric to docs/reference/metrics.md. Nothing else is edited.
 
-- A counter never decreases. A gauge is assigned, where its value changes or in `WorkerReporter._sample`. A histogram
-  gets durations through `add(us)`.
+- A counter never decreases. A gauge is assigned, where its value changes or, for workers, in `WorkerReporter._sample`.
+  A histogram gets durations through `add(us)`.
 - A field with a plain default appears in the status file and in `nokv-node stats`, but not at /metrics.
 - Keyword arguments are labels. Several fields can share a Prometheus name; the first field has the description.
 - Prometheus gets base units: a field that ends in `_ms` or `_us` is converted to seconds. Counters get `_total`.
 - Prometheus gets the value of each worker, and with `manifest=True` also the value of the manifest process.
-- Scripts use the names of the fields. If a record of process_status.py, or WorkerStats in heartbeats, has a field of
-  the same name, the value is stored there. All other values are stored in `ProcessStatus.meter`.
+- Scripts use the names of the fields. Choose a name that WorkerStats and the records of process_status.py do not have:
+  their fields hold the released metrics. `nokv-node stats` shows the other values for nodes on its own machine.
 
-A metric that is not a value of one of these processes (router, supervisor, cluster) is one `yield` in metrics.py.
+A metric of the router, the supervisor, the oracle or the cluster is one `yield` in metrics.py instead. Counts by kind
+of request and by outcome of transaction are tables in nokv/workers/metrics/meter.py.
 """
 
 # ruff: noqa: RUF009 (the calls in defaults return dataclass fields)

@@ -1,25 +1,29 @@
 """The phases of a checkpoint, and what may run in each phase.
 
 Applied entries change one open transaction of the engine. A checkpoint commits this transaction on a helper thread, so
-the loop continues meanwhile. Raft, proposals and the log run in every phase. The rest depends on the phase:
+the loop continues meanwhile. Raft and the log run in every phase, and writes are proposed until too many entries wait.
+The rest depends on the phase:
 
     phase       the engine                  the phase ends when
     IDLE        is usable                   the transaction is large or old, or a part of the process wants a checkpoint
-    WRITING     is blocked                  the data is written or durable, or the disk is full
+    WRITING     is blocked                  the data is written (see below), or the disk is full
     SYNCING     is usable (1)               the data is durable
     POSTPONED   is usable (2)               the loop tries again, after a second
     RETRYING    is blocked                  as WRITING
 
     (1) It is blocked again as soon as the next transaction is full.
-    (2) No range is deleted, because a deletion needs space. A full transaction accepts no further entries.
+    (2) No range is deleted, because a deletion needs space. A full transaction accepts no further entries. Snapshots
+        and moves are not received either while the disk is full.
 
 While the engine is blocked, nothing reads or writes it: no entry is applied, no read is answered, no snapshot begins
-or is installed, no replica starts, moves or ends, and garbage collection and wait queues pause. Snapshots and moves
-that have begun continue to send, because they read an earlier checkpoint. Requests are still admitted.
+or is installed, no replica starts, moves or ends, no merge is decided, and garbage collection and wait queues pause.
+Snapshots and moves that have begun continue to send, because they read an earlier checkpoint. Requests are still
+admitted.
 
-Usually a checkpoint passes through SYNCING, so that the engine is blocked only briefly. It goes from WRITING directly
-to IDLE if a part of the process needs a checkpoint with everything that was applied, for example a new replica
-(`Core.checkpoint_blocks_engine`). Only such a checkpoint is *complete*.
+A worker's checkpoint usually passes through SYNCING, so that the engine is blocked only briefly. Entries that are
+applied during the sync belong to the next checkpoint. Some work needs a *complete* checkpoint, which contains all
+applied entries when it ends: a new replica, a snapshot, a move, a drain (`Core.checkpoint_blocks_engine`). A complete
+checkpoint stays in WRITING until it is durable. All checkpoints of the manifest are complete.
 """
 
 from enum import IntEnum

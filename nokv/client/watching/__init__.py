@@ -12,19 +12,19 @@ T. These are the ways in which a change could commit at or below T, and the rule
 
 1. One-phase writes (puts, atomic operations, range deletes, the deciding request of a transaction). The leader chooses
    their commit timestamps when it proposes them, above the highest timestamp at which it has accepted a read. Writes
-   that it proposed earlier may have lower timestamps, so the read waits until they are applied
-   (nokv.workers.replica.proposals).
+   that it proposed earlier may have lower timestamps, so the read waits until all proposed entries are applied,
+   including prewrites (nokv.workers.replica.proposals).
 2. Open locks. The transaction of a lock may already have a commit timestamp at or below T. So the region refuses the
-   read, unless the lock's start_ts or min_commit_ts is above T (nokv.mvcc.reader). The client repeats the read when the
-   lock is committed or rolled back, or its min_commit_ts was raised above T.
+   read, unless the lock's start_ts or min_commit_ts is above T, or the lock changes no value (nokv.mvcc.reader). The
+   client repeats the read when the lock is committed or rolled back, or its min_commit_ts was raised above T.
 3. Locks that are written after the read. Their transaction chooses its commit timestamp after its last prewrite. This
-   timestamp comes either from the oracle, which has already issued T, or from the primary's region, which respects the
-   minimum that each prewrite has returned. By rule 1 the minimum of this region is above T.
+   timestamp comes either from the oracle, which has already issued T, or from the primary's region. In the second case,
+   each prewrite returns a minimum, chosen as in rule 1, and the commit is at or above the highest minimum.
 4. A new leader does not know the reads of earlier leaders. It proposes no write until the oracle has issued a new
    timestamp to it, which is above T (nokv.workers.replica.timestamp_floor). It answers no read until it has applied the
    entries of earlier terms. A deposed leader cannot answer, because a read needs a lease or a ReadIndex round.
-5. A split. The first leader of a new region inherits the highest read timestamp from the parent's leader on the same
-   store; any other leader follows rule 4. A request with the old epoch is refused, and the client asks the new regions.
+5. A split. The first leader of a new region can inherit the highest read timestamp from the parent's leader on the same
+   store; otherwise it follows rule 4. A request with the old epoch is refused, and the client asks the new regions.
 6. A merge. The source region is frozen and refuses reads before the target gets its keys. The target's leader then
    waits for a new timestamp as in rule 4 (nokv.workers.region_changes.merges).
 
@@ -32,8 +32,8 @@ The first position needs a *fence*. A timestamp alone does not bind a region: a 
 below the timestamp until the region is read there. So a watch begins with an empty read of all its regions at a new
 timestamp, to which the rules above apply. If `since` is older, the watch also returns the commits above `since`; the
 program must have read the state up to `since` itself (nokv.client.fences). The fence waits only for locks on primaries.
-A lock on another key may still commit below the first position, but this lock blocks every get and scan of its key, so
-each later read sees the change.
+A lock on another key may still commit below the first position, and the watch does not return that change. But this
+lock blocks every get and scan of its key, so each later read sees the change.
 
 A watch raises an error instead of skipping changes if garbage collection has passed its position, or if the cluster was
 founded again (nokv.client.timestamps).

@@ -81,7 +81,7 @@ class GarbageCollector:
         self._config = self.lock_cleanup.config = config
 
     def tick(self, effects: Effects, now_ms: int) -> None:
-        """Let regions that this worker leads take their next step, if it is due. REQUIRES: no checkpoint is running.
+        """Let regions that this worker leads take their next step, if it is due. REQUIRES: the engine is not blocked.
 
         A hibernating replica is visited only after it was used, while it needs steps, or when it is far behind.
         """

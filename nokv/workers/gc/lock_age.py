@@ -33,7 +33,7 @@ class LockWatch:
         """Physical time of the oldest start_ts, in milliseconds since the epoch. 0 if there is no lock."""
 
     def update(self) -> None:
-        """Continue the scan, and drop locks that no longer exist. REQUIRES: no checkpoint is running."""
+        """Continue the scan, and drop locks that no longer exist. REQUIRES: the engine is not blocked."""
         continued = self._cursor
         self._scan()
         while self._oldest and not self._exists(*self._oldest[0]):

@@ -237,7 +237,7 @@ class LoadWatch:
     # ---- bytes -------------------------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int) -> None:
-        """Continue counting. The engine must not be in use by a checkpoint."""
+        """Continue counting. REQUIRES: the engine is not blocked."""
         room = RECORDS_PER_TICK
         while room > 0:
             if self._count is None:

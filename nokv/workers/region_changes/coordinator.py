@@ -1,17 +1,22 @@
 """Decides which changes of a region exclude each other, and runs the changes of one worker in each pass.
 
-A region has at most one request of each kind at a time. Between the kinds, WAITS_FOR is the whole rule of a worker:
+A region has at most one request of each kind at a time. WAITS_FOR says which other changes hold a request back:
 
 - A change of members waits for a split, whose ids are counted for the present members; for a merge, which needs both
   regions on the same stores; and for a move, which copies the present members.
-- A move waits for the three other changes, because their requests exist only in the memory of this worker. The
-  exception is a move that brings the two regions of a merge together, which waits for nothing.
-- Splits and merges wait for no other change. A move fails if its region changes.
-- A region with one of the three replicated changes does not hibernate, because these changes advance with ticks.
+- A move neither begins nor stops its replica during a split, a merge or a change of members, because their requests
+  exist only in the memory of this worker. The move fails with a temporary reason, and can be repeated. The exception
+  is a move that brings the two regions of a merge together.
+- A region does not hibernate during a split, a merge or a change of members, because these advance with ticks.
+- Splits and merges are not held back by other requests. A move fails if one of them changes its region.
+
+A merge lasts from the first question to the other stores until the source's replica has stopped, also if a snapshot
+stops it. A change of members lasts until the joint configuration is left and a majority knows of a removal.
 
 The table only avoids useless work. The log keeps concurrent changes safe: each entry names the epoch that it was made
-for, and each change raises the epoch, so the second of two concurrent entries has no effect. Besides, a frozen region
-accepts no split and no change of members, and a region in a joint configuration is not split or merged (nokv.region).
+for, and each change raises the epoch, so the second of two concurrent entries has no effect. Besides, some states
+refuse a change: a region that is frozen for a merge accepts no other change, a region in a joint configuration is not
+merged, and a replica that is LEAVING or REMOVED (replica/states.py) accepts no split.
 """
 
 from enum import IntEnum
@@ -59,7 +64,13 @@ class StartRegion(Protocol):
     """See RegionHost.start_region."""
 
     def __call__(
-        self, region_id: RegionId, now_ms: int, *, fresh: bool = ..., first_leader: bool = ..., activity: Activity = ...
+        self,
+        region_id: RegionId,
+        now_ms: int,
+        *,
+        fresh: bool = False,
+        first_leader: bool = False,
+        activity: Activity = Activity.AWAKE,
     ) -> Replica: ...
 
 

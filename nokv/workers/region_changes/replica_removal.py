@@ -83,8 +83,10 @@ class ReplicaRemovals:
         return True
 
     def step(self) -> bool:
-        """End the replicas for which notices were received. Returns whether the log has new records. REQUIRES: no
-        checkpoint is running."""
+        """End the replicas for which notices were received. Returns whether the log has new records.
+
+        REQUIRES: the engine is not blocked.
+        """
         if not self._notices:
             return False
         notices, self._notices = self._notices, {}

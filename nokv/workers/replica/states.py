@@ -5,13 +5,16 @@
     state           new requests    entries     the state ends when
     RUNNING         accepted (1)    applied     one of the other states begins
     LEAVING         refused         applied     the requests have ended and the replica stops, or the move fails
-    AWAITING_MERGE  accepted (1)    wait        the source's replica in this worker has applied all its entries
+    AWAITING_MERGE  accepted (1)    wait        the source's replica in this worker has applied its last entry
     RESTORING       accepted (1)    wait        the data of the snapshot is installed
-    REMOVED         refused         wait        a majority durably knows of the removal, and the replica stops
+    REMOVED         refused         wait        a notice proves that a majority knows of the removal
     STOPPED         none arrive     none        never; a replica that returns is a new object
 
     (1) Unless the region is frozen for a merge. That is a replicated state of the region (RegionState.MERGING), which
         ends when the merge is committed or rolled back.
+
+A replica can stop in every state. A snapshot also ends AWAITING_MERGE, and a snapshot or an entry that must wait also
+ends LEAVING.
 
 - LEAVING: the only voter of a region is about to move to another worker. A replica with other voters transfers its
   leadership instead, and stays RUNNING until it stops (region_changes/moves).
@@ -21,12 +24,13 @@
   votes, and transfers its leadership (region_changes/replica_removal.py).
 - STOPPED: the replica has moved to another worker, was removed, or its region was merged into another one.
 
-`Activity` says whether a replica gets ticks. It is independent of the state, as is the role in Raft:
+`Activity` says whether a replica gets ticks. A replica in any state passes through these activities, but one that
+waits for a merge, a snapshot or its removal has work and stays awake:
 
     activity        ticks   the activity ends when
-    NEW             yes     a complete checkpoint contains the replica; only then may the manifest rely on it
+    NEW             yes     a checkpoint contains the replica; only then may the manifest rely on it
     AWAKE           yes     the replica has no work, and the other replicas agree (hibernation/hibernation.py)
-    HIBERNATING     no      the replica has work, or a worker on which it relies is silent or has restarted
+    HIBERNATING     no      the replica has work, or the worker of its leader or follower is silent or has restarted
 
 A replica is NEW if a split has created it, or if it was created empty to receive a snapshot. Others start AWAKE.
 """

@@ -374,7 +374,7 @@ class WaitQueues:
         return None
 
     def step(self, effects: Effects, now_ms: int) -> None:
-        """Answer the requests that need not wait any longer. REQUIRES: no checkpoint uses the engine."""
+        """Answer the requests that need not wait any longer. REQUIRES: the engine is not blocked."""
         for region_id, queues in tuple(self.regions.items()):
             is_current = queues.is_current(self._replicas.get(region_id))
             if is_current:

@@ -13,7 +13,7 @@ nokv.storage.snapshot describes how a crash at any step leaves the old state or 
 - The receiver acknowledges the last chunk and offers the snapshot to Raft only after a checkpoint contains the complete
   snapshot. The last chunk is not even staged while a replica that the snapshot replaces or ends can still apply
   entries. So the checkpoint with the complete snapshot also contains the regions that these entries have split off.
-- While a checkpoint is running, chunks wait in memory: at most SNAPSHOT_WINDOW for each region.
+- While the engine is blocked, chunks wait in memory: at most SNAPSHOT_WINDOW for each region.
 - After a restart, the transfer continues after the staged chunks, if the sender still exists.
 """
 
@@ -255,7 +255,7 @@ class SnapshotReceiver:
     # ---- staging and installing ------------------------------------------------------------------------------------
 
     def step(self, effects: Effects, now_ms: int) -> None:
-        """Stage received chunks, and continue installations. REQUIRES: no checkpoint is running."""
+        """Stage received chunks, and continue installations. REQUIRES: the engine is not blocked."""
         if now_ms < self.due_ms:
             return
         for region_id, staged in self._obsolete:

@@ -126,7 +126,7 @@ class SnapshotSender:
         """Begin to send the snapshot of a Raft message. Returns False if the transfer cannot begin now, so that Raft
         asks again.
 
-        REQUIRES: no checkpoint is running.
+        REQUIRES: the engine is not blocked.
         """
         assert message.snapshot is not None
         key = (replica.region_id, message.to)

@@ -38,7 +38,7 @@ class Snapshots:
         self.sender.rate_limit.bytes_per_s = self.receiver.rate_limit.bytes_per_s = raft.snapshot_bytes_per_s
 
     def due_ms(self, *, writable: bool) -> int:
-        """Time at which the next pass has work, or 0 for at once. `writable`: no checkpoint is running."""
+        """Time at which the next pass has work, or 0 for at once. `writable`: the engine is not blocked."""
         return min(self.sender.due_ms, self.receiver.due_ms) if writable else self.sender.due_ms
 
     @property
@@ -74,7 +74,7 @@ class Snapshots:
         self.sender.send(effects, now_ms)
 
     def step(self, effects: Effects, now_ms: int) -> None:
-        """Stage and install chunks. Called in the second half of a pass. REQUIRES: no checkpoint is running."""
+        """Stage and install chunks. Called in the second half of a pass. REQUIRES: the engine is not blocked."""
         self.receiver.step(effects, now_ms)
 
     def checkpointed(self) -> None:

@@ -137,7 +137,7 @@ class OutgoingCopy:
     # ---- copying ---------------------------------------------------------------------------------------------------
 
     def open(self) -> None:
-        """Open the last checkpoint, if it contains the region as it is now. REQUIRES: no checkpoint is running.
+        """Open the last checkpoint, if it contains the region as it is now. REQUIRES: the engine is not blocked.
 
         Waits until the replica has applied the entries that were committed when the move began. These entries may
         include a split that a crash has undone. The log of the new region is in this worker, so no other worker can

@@ -90,7 +90,7 @@ class IncomingCopy:
         return self._durable and bool(self._tail_position) and self._synced >= self._tail_position
 
     def write(self, chunk: CopyChunk) -> bool:
-        """Write the next chunk. Returns whether the log has new records. REQUIRES: no checkpoint is running."""
+        """Write the next chunk. Returns whether the log has new records. REQUIRES: the engine is not blocked."""
         assert chunk.number == self.next_chunk and not self._tail_position
         self.next_chunk += 1
         put_records(self._engine, chunk.data)

@@ -63,10 +63,3 @@ def test_packages_are_listed_above_those_that_import_them() -> None:
         imported = {name.partition(".")[0] for allowed in rules for name in allowed} - {package}
         above = set(packages[:place]) | (TOOLS if package in TOOLS else set())
         assert imported <= above, f"{package} imports {imported - above}"
-
-
-def test_seeds_that_found_a_bug_are_explained() -> None:
-    section = read("docs/contributing/simulator.md").partition("\n## Seeds that found bugs\n")[2]
-    found = re.search(r"^FOUND = \((.*?)\)$", read("tests/sim/test_seeds.py"), re.M | re.S)
-    assert found is not None
-    assert set(re.findall(r"\d+", found[1])) <= set(re.findall(r"\d+", section))

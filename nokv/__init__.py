@@ -79,7 +79,7 @@ if TYPE_CHECKING:
     from nokv.client.watching.async_watch import AsyncWatch as AsyncWatch
     from nokv.client.watching.blocking_watch import Watch as Watch
 
-__version__ = "0.1.0"
+__version__ = "0.3.0.dev0"
 
 _HOMES: Final = {
     "nokv.client._async.client": ("AsyncClient",),

@@ -100,7 +100,7 @@ def build(folder: Path, *, level: int = 6) -> Path:
     add_service(stage)
     add_documents(stage)
     add_control(stage)
-    package = folder / f"nokv_{nokv.__version__}_{architecture()}.deb"
+    package = folder / f"nokv_{debian_version(nokv.__version__)}_{architecture()}.deb"
     command = ["dpkg-deb", "--root-owner-group", "-Zgzip", f"-z{level}", "--build", str(stage), str(package)]
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     shutil.rmtree(stage)
@@ -167,11 +167,20 @@ def add_documents(stage: Path) -> None:
     (stage / "usr/share/bash-completion/completions/nokv").symlink_to("nokv-node")
 
 
+def debian_version(version: str) -> str:
+    """A Python version in Debian's notation. dpkg sorts 0.3.0~dev0 before the release 0.3.0, and 0.3.0.dev0 later."""
+    return version.replace(".dev", "~dev")
+
+
 def add_control(stage: Path) -> None:
     """Add the control files of the package."""
     size = sum(file.lstat().st_size for file in stage.rglob("*") if file.is_file() and not file.is_symlink())
     control = CONTROL.format(
-        version=nokv.__version__, architecture=architecture(), major=PYTHON[0], minor=PYTHON[1], kib=size // 1024
+        version=debian_version(nokv.__version__),
+        architecture=architecture(),
+        major=PYTHON[0],
+        minor=PYTHON[1],
+        kib=size // 1024,
     )
     folder = stage / "DEBIAN"
     write(folder / "control", control)

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import click
 import pytest
+from packaging.version import Version
 
+import nokv
 from nokv.runtime import exit_codes
 from nokv.testing.ports import PortLease
 
@@ -97,6 +99,9 @@ def test_the_debian_package_is_complete_and_runs(tmp_path: Path) -> None:
     assert listed["./usr/bin/nokv-node"].startswith("-rwxr-xr-x")
     control = run("dpkg-deb", "-f", package)
     assert f"Depends: python{sys.version_info.major}.{sys.version_info.minor}\n" in control
+    version = run("dpkg-deb", "-f", package, "Version").strip()
+    run("dpkg", "--compare-versions", version, "le", Version(nokv.__version__).base_version)
+    assert package.name.startswith(f"nokv_{version}_")
     run("dpkg-deb", "-e", package, tmp_path / "control")
     assert (tmp_path / "control/conffiles").read_text() == "/etc/nokv/nokv.toml\n"
     for name in ("postinst", "prerm", "postrm"):

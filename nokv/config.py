@@ -168,8 +168,8 @@ class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Bytes that the log of a region keeps for a follower that is behind or down. This is enough for the restart of a
     node, and bounds the log if a node is gone for good."""
     snapshot_piece_bytes: int = 128 * KIB
-    """Size of the chunks in which a snapshot is sent. Reading one takes 1 to 2 ms, in which the worker's other requests
-    wait."""
+    """Size of the chunks in which a snapshot is sent. Reading a chunk takes 1 to 2 ms, in which the worker's other
+    requests wait."""
     snapshot_bytes_per_s: int = 16 * MIB
     """Rate at which a worker sends snapshots, all together, and at which it applies received ones. The default is a
     third of what two cores can do, so that writes continue."""
@@ -193,7 +193,7 @@ class StorageSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Longest time between checkpoints while there are unsaved changes. It bounds the time for recovery after a
     crash."""
     collect_bytes: int = 4 * MIB
-    """Log records that are copied in one step to free an old log file."""
+    """Log records that are copied in one step to reclaim an old log segment."""
     map_bytes_initial: int = 256 * MIB
     """Initial size of each LMDB map. It takes address space, not disk space."""
     map_bytes_step: int = 256 * MIB
@@ -354,8 +354,8 @@ class ManifestSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Ids in one answer."""
     voters_max: int = 5
     """Most nodes that get a vote in the control plane, always an odd number; further nodes follow it without one. Nodes
-    that found a cluster together all vote. Five voters survive two losses; each more costs a copy of all that the
-    control plane writes."""
+    that found a cluster together all vote. Five voters survive two losses; each further voter stores everything that
+    the control plane writes."""
 
 
 class GcSection(Struct, frozen=True, forbid_unknown_fields=True):
@@ -565,11 +565,11 @@ def parse_address(path: str, text: str) -> tuple[str, int]:
     if not colon or not host:
         raise ConfigError(path, f"{text!r} is not host:port")
     if ":" in host or "/" in host:
-        raise ConfigError(path, f"{text!r}: only IPv4 addresses and host names are supported")
+        raise ConfigError(path, f"{text!r} looks like a URL or IPv6: give host:port with a host name or IPv4 address")
     if not _HOST.fullmatch(host):
         raise ConfigError(path, f"{text!r}: {host!r} is neither an IPv4 address nor a host name")
     if not (port.isascii() and port.isdigit()) or not 0 < int(port) < 65536:
-        raise ConfigError(path, f"{text!r}: the port must be 1 to 65535")
+        raise ConfigError(path, f"{text!r} has an invalid port: use 1 to 65535")
     return host, int(port)
 
 
@@ -671,22 +671,20 @@ def _check_positive(config: NodeConfig) -> None:
             path = f"{section_name}.{name}"
             low = 0 if path in _ZERO_ALLOWED else 1e-9
             if value < low:
-                raise ConfigError(path, f"must be {'at least' if not low else 'above'} 0, not {value}")
+                raise ConfigError(path, f"{value} is too low: set {'more than' if low else 'at least'} 0")
             if value > 1 << 53:
-                raise ConfigError(path, f"{value} is too large")
+                raise ConfigError(path, f"{value} is too high: set at most 2**53")
 
 
 def _check_node(node: NodeSection) -> None:
-    _require(node.workers <= WORKERS_MAX, "node.workers", f"at most {WORKERS_MAX}")
-    _require(bool(node.data_dir), "node.data_dir", "must not be empty")
-    _require(
-        not (node.join and node.topology), "node.join", "a topology file founds a cluster: set only one of the two"
-    )
+    _at_most("node.workers", node.workers, WORKERS_MAX, "the limit of a node")
+    _require(bool(node.data_dir), "node.data_dir", "the path is empty: name a directory")
+    _require(not (node.join and node.topology), "node.join", "node.topology is set too: set only one of the two")
     link_bytes = len(f"{node.run_dir}/{LINK_NAME}".encode(errors="surrogateescape"))
     _require(
         link_bytes <= IPC_PATH_BYTES_MAX,
         "node.run_dir",
-        f"socket path of {link_bytes} bytes, the system allows {IPC_PATH_BYTES_MAX}: choose a shorter folder",
+        f"the socket path has {link_bytes} bytes, the system allows {IPC_PATH_BYTES_MAX}: choose a shorter path",
     )
     if node.pin not in ("auto", "none"):
         parse_cpu_list("node.pin", node.pin)
@@ -695,7 +693,7 @@ def _check_node(node: NodeSection) -> None:
 def _check_listen(listen: ListenSection) -> None:
     client = parse_address("listen.client", listen.client)
     peer = parse_address("listen.peer", listen.peer)
-    _require(client != peer, "listen.peer", f"clients and nodes need different ports, both are {listen.peer}")
+    _require(client != peer, "listen.peer", f"{listen.peer} is also listen.client: choose another port")
     if listen.http not in (HTTP_AUTO, HTTP_OFF):
         http = parse_address("listen.http", listen.http)
         _require(http not in (client, peer), "listen.http", f"{listen.http} is already used for clients or nodes")
@@ -703,43 +701,22 @@ def _check_listen(listen: ListenSection) -> None:
         bound: str = getattr(listen, name)
         path = f"listen.advertise_{name}"
         told: str = getattr(listen, f"advertise_{name}") or bound
-        reason = f"others cannot connect to {told}: set it to the host:port by which they reach listen.{name}"
+        reason = f"others cannot connect to {told}: give the host:port at which they reach listen.{name}"
         _require(parse_address(path, told)[0] != _EVERYWHERE, path, reason)
 
 
 def _check_raft(raft: RaftSection) -> None:
-    _require(
-        raft.election_ticks > raft.heartbeat_ticks,
-        "raft.election_ticks",
-        f"{raft.election_ticks} must be above heartbeat_ticks {raft.heartbeat_ticks}, or all followers campaign",
-    )
+    why = "above raft.heartbeat_ticks, or all followers campaign"
+    _at_least("raft.election_ticks", raft.election_ticks, raft.heartbeat_ticks + 1, why)
     if raft.leases:
         _check_lease(raft)
-    _require(
-        raft.max_message_bytes + ENVELOPE_BYTES <= FRAME_BYTES_MAX,
-        "raft.max_message_bytes",
-        f"with headers it must fit into a frame of {FRAME_BYTES_MAX} bytes",
-    )
-    _require(
-        raft.max_message_bytes + HEADER_BYTES <= raft.peer_message_bytes_max,
-        "raft.peer_message_bytes_max",
-        "below max_message_bytes plus a header: no entries could be sent",
-    )
-    _require(
-        raft.max_message_bytes <= raft.max_inflight_bytes,
-        "raft.max_inflight_bytes",
-        f"below max_message_bytes {raft.max_message_bytes}: no entries could be sent",
-    )
-    _require(
-        raft.log_lag_bytes_max >= raft.log_retain_bytes,
-        "raft.log_lag_bytes_max",
-        f"below log_retain_bytes {raft.log_retain_bytes}, which are always kept",
-    )
-    _require(
-        raft.log_lag_entries_max >= raft.log_retain_entries,
-        "raft.log_lag_entries_max",
-        f"below log_retain_entries {raft.log_retain_entries}, which are always kept",
-    )
+    message_bytes = raft.max_message_bytes
+    _at_most("raft.max_message_bytes", message_bytes, FRAME_BYTES_MAX - ENVELOPE_BYTES, "a frame without headers")
+    why = "raft.max_message_bytes plus a header"
+    _at_least("raft.peer_message_bytes_max", raft.peer_message_bytes_max, message_bytes + HEADER_BYTES, why)
+    _at_least("raft.max_inflight_bytes", raft.max_inflight_bytes, message_bytes, "raft.max_message_bytes")
+    _at_least("raft.log_lag_bytes_max", raft.log_lag_bytes_max, raft.log_retain_bytes, "raft.log_retain_bytes")
+    _at_least("raft.log_lag_entries_max", raft.log_lag_entries_max, raft.log_retain_entries, "raft.log_retain_entries")
 
 
 def _check_lease(raft: RaftSection) -> None:
@@ -748,137 +725,98 @@ def _check_lease(raft: RaftSection) -> None:
     _require(
         lease > heartbeat,
         "raft.lease_drift_ms",
-        f"leaves a lease of {lease} ms, which must outlast a heartbeat of {heartbeat} ms",
+        f"{raft.lease_drift_ms} leaves a lease of {lease} ms, which is too short for heartbeats every {heartbeat} ms: "
+        "set less, or raise raft.election_ticks",
     )
-    _require(lease_ms(raft) > 0, "raft.lease_drift_ms", f"{raft.lease_drift_ms} ms leave no lease")
+    _require(lease_ms(raft) > 0, "raft.lease_drift_ms", f"{raft.lease_drift_ms} leaves no lease: set less")
 
 
 def _check_storage(storage: StorageSection) -> None:
-    _require(storage.segment_bytes >= 64 * KIB, "storage.segment_bytes", "below 64 KiB")
-    _require(
-        storage.segment_bytes <= SEGMENT_BYTES_MAX,
-        "storage.segment_bytes",
-        f"above {SEGMENT_BYTES_MAX // MIB} MiB: positions in a segment have 32 bits",
-    )
+    _at_least("storage.segment_bytes", storage.segment_bytes, 64 * KIB, "64 KiB")
+    _at_most("storage.segment_bytes", storage.segment_bytes, SEGMENT_BYTES_MAX, "positions in a segment have 32 bits")
     for name in ("map_bytes_initial", "map_bytes_step"):
-        map_bytes: int = getattr(storage, name)
-        _require(map_bytes >= MAP_BYTES_MIN, f"storage.{name}", f"below {MAP_BYTES_MIN // MIB} MiB")
+        _at_least(f"storage.{name}", getattr(storage, name), MAP_BYTES_MIN, f"{MAP_BYTES_MIN // MIB} MiB")
     for name in ("map_bytes_initial", "map_bytes_step", "preallocate_bytes"):
         value: int = getattr(storage, name)
-        _require(
-            value >= 64 * KIB and value % 4096 == 0, f"storage.{name}", "must be whole pages of 4096, at least 64 KiB"
-        )
-    _require(
-        storage.free_bytes_resume >= storage.free_bytes_min,
-        "storage.free_bytes_resume",
-        "below free_bytes_min: the state would alternate",
-    )
-    _require(
-        2 * storage.checkpoint_bytes <= storage.map_bytes_initial,
-        "storage.checkpoint_bytes",
-        "above half of map_bytes_initial: the map must have room for two checkpoints",
-    )
+        _at_least(f"storage.{name}", value, 64 * KIB, "64 KiB")
+        _require(value % 4096 == 0, f"storage.{name}", f"{value} is not a multiple of the page size, 4096")
+    _at_least("storage.free_bytes_resume", storage.free_bytes_resume, storage.free_bytes_min, "storage.free_bytes_min")
+    why = "half of storage.map_bytes_initial, because the map must hold two checkpoints"
+    _at_most("storage.checkpoint_bytes", storage.checkpoint_bytes, storage.map_bytes_initial // 2, why)
 
 
 def _check_limits(config: NodeConfig) -> None:
-    limits = config.limits
-    _require(
-        limits.key_bytes_max <= KEY_BYTES_MAX,
-        "limits.key_bytes_max",
-        f"the record format allows {KEY_BYTES_MAX} bytes",
-    )
+    limits, raft, router = config.limits, config.raft, config.router
+    _at_most("limits.key_bytes_max", limits.key_bytes_max, KEY_BYTES_MAX, "the limit of the record format")
     pair_bytes = KEY_BYTES_MAX + limits.value_bytes_max  # longer keys, written with another limit, may exist
     for name in ("txn_bytes_max", "scan_page_bytes"):
-        size_bytes: int = getattr(limits, name)
-        reason = f"{size_bytes} is below one key with a value of limits.value_bytes_max: set at least {pair_bytes}"
-        _require(pair_bytes <= size_bytes, f"limits.{name}", reason)
+        _at_least(f"limits.{name}", getattr(limits, name), pair_bytes, "one key with a value of limits.value_bytes_max")
+    reply_bytes = limits.scan_page_bytes + pair_bytes + ENVELOPE_BYTES
     _require(
-        limits.scan_page_bytes + pair_bytes + ENVELOPE_BYTES <= config.router.client_queue_bytes_max,
+        reply_bytes <= router.client_queue_bytes_max,
         "limits.scan_page_bytes",
-        "a page must fit router.client_queue_bytes_max",
+        f"{limits.scan_page_bytes} is too high: set less, or raise router.client_queue_bytes_max to {reply_bytes}",
     )
-    _require(
-        config.raft.snapshot_piece_bytes + pair_bytes + ENVELOPE_BYTES <= config.raft.peer_message_bytes_max,
+    _at_least(
         "raft.peer_message_bytes_max",
-        "a piece of a snapshot (raft.snapshot_piece_bytes) with the largest key and value must fit",
+        raft.peer_message_bytes_max,
+        raft.snapshot_piece_bytes + pair_bytes + ENVELOPE_BYTES,
+        "a chunk of raft.snapshot_piece_bytes plus the largest key and value",
     )
-    batch_overhead_bytes = ENTRY_BYTES_PER_KEY * limits.txn_keys_max
+    entry_bytes = limits.entry_bytes_max
+    txn_entry_bytes = limits.txn_bytes_max + ENTRY_BYTES_PER_KEY * limits.txn_keys_max + ENVELOPE_BYTES
     _require(
-        limits.txn_bytes_max + batch_overhead_bytes + 2 * ENVELOPE_BYTES <= FRAME_BYTES_MAX,
+        txn_entry_bytes + ENVELOPE_BYTES <= FRAME_BYTES_MAX,
         "limits.txn_bytes_max",
         f"{limits.txn_bytes_max} bytes in {limits.txn_keys_max} keys (limits.txn_keys_max) do not fit into a frame of "
         f"{FRAME_BYTES_MAX} bytes with their headers",
     )
+    _at_least("limits.entry_bytes_max", entry_bytes, txn_entry_bytes, "the largest transaction with its headers")
+    _at_most("limits.entry_bytes_max", entry_bytes, FRAME_BYTES_MAX - ENVELOPE_BYTES, "a frame without headers")
     _require(
-        limits.txn_bytes_max + batch_overhead_bytes + ENVELOPE_BYTES <= limits.entry_bytes_max,
+        entry_bytes + ENVELOPE_BYTES <= router.message_bytes_max,
         "limits.entry_bytes_max",
-        "one full transaction, with 32 bytes more for each key, must fit into an entry",
+        f"{entry_bytes} is too high: set less, or raise router.message_bytes_max to {entry_bytes + ENVELOPE_BYTES}",
     )
-    _require(
-        limits.entry_bytes_max + ENVELOPE_BYTES <= min(FRAME_BYTES_MAX, config.router.message_bytes_max),
-        "limits.entry_bytes_max",
-        "an entry must fit into one frame and one message",
-    )
-    _require(limits.entry_batch_bytes <= limits.entry_bytes_max, "limits.entry_batch_bytes", "above entry_bytes_max")
-    _require(
-        limits.entry_bytes_max <= config.raft.uncommitted_bytes,
-        "raft.uncommitted_bytes",
-        "below limits.entry_bytes_max: the largest write could not be proposed",
-    )
-    _require(
-        limits.proposals_max <= limits.requests_waiting_max,
-        "limits.proposals_max",
-        "above requests_waiting_max, the limit of the whole worker",
-    )
+    _at_most("limits.entry_batch_bytes", limits.entry_batch_bytes, entry_bytes, "limits.entry_bytes_max")
+    _at_least("raft.uncommitted_bytes", raft.uncommitted_bytes, entry_bytes, "limits.entry_bytes_max")
+    _at_most("limits.proposals_max", limits.proposals_max, limits.requests_waiting_max, "limits.requests_waiting_max")
 
 
 def _check_router(router: RouterSection) -> None:
-    _require(
-        router.message_bytes_max <= FRAME_BYTES_MAX,
-        "router.message_bytes_max",
-        f"above the size of a frame, {FRAME_BYTES_MAX} bytes",
-    )
-    _require(
-        router.heartbeat_timeout_ms > router.heartbeat_ms, "router.heartbeat_timeout_ms", "must be above heartbeat_ms"
-    )
-    _require(
-        router.client_queue_bytes_max <= router.clients_queue_bytes_max,
-        "router.clients_queue_bytes_max",
-        "below one client's client_queue_bytes_max",
-    )
-    _require(router.reconnect_ms <= router.reconnect_ms_max, "router.reconnect_ms_max", "below reconnect_ms")
-    _require(router.slow_retry_ms <= router.slow_retry_ms_max, "router.slow_retry_ms_max", "below slow_retry_ms")
+    _at_most("router.message_bytes_max", router.message_bytes_max, FRAME_BYTES_MAX, "the size of a frame")
+    why = "above router.heartbeat_ms"
+    _at_least("router.heartbeat_timeout_ms", router.heartbeat_timeout_ms, router.heartbeat_ms + 1, why)
+    why = "router.client_queue_bytes_max, the limit of one client"
+    _at_least("router.clients_queue_bytes_max", router.clients_queue_bytes_max, router.client_queue_bytes_max, why)
+    _at_least("router.reconnect_ms_max", router.reconnect_ms_max, router.reconnect_ms, "router.reconnect_ms")
+    _at_least("router.slow_retry_ms_max", router.slow_retry_ms_max, router.slow_retry_ms, "router.slow_retry_ms")
 
 
 def _check_manifest(manifest: ManifestSection) -> None:
-    _require(
-        manifest.down_after_ms > manifest.heartbeat_ms,
-        "manifest.down_after_ms",
-        "must be above heartbeat_ms, or all processes are shown as down",
-    )
+    why = "above manifest.heartbeat_ms, or all processes are shown as down"
+    _at_least("manifest.down_after_ms", manifest.down_after_ms, manifest.heartbeat_ms + 1, why)
 
 
 def _check_schedule(schedule: ScheduleSection) -> None:
-    _require(
-        schedule.replicas <= REPLICAS_MAX,
-        "schedule.replicas",
-        f"at most {REPLICAS_MAX}: each stores every write",
-    )
-    _require(
-        schedule.merge_bytes * 2 <= schedule.split_bytes,
-        "schedule.merge_bytes",
-        "must be at most half of split_bytes, or merges and splits undo each other",
-    )
-    _require(
-        schedule.merge_requests_per_s * 2 <= schedule.split_requests_per_s,
-        "schedule.merge_requests_per_s",
-        "must be at most half of split_requests_per_s, or merges and splits undo each other",
-    )
+    _at_most("schedule.replicas", schedule.replicas, REPLICAS_MAX, "each replica stores every write")
+    why = "half of schedule.split_bytes, or merges and splits undo each other"
+    _at_most("schedule.merge_bytes", schedule.merge_bytes, schedule.split_bytes // 2, why)
+    why = "half of schedule.split_requests_per_s, or merges and splits undo each other"
+    _at_most("schedule.merge_requests_per_s", schedule.merge_requests_per_s, schedule.split_requests_per_s / 2, why)
 
 
 def _check_log(log: LogSection) -> None:
     _require(log.level in LOG_LEVELS, "log.level", f"{log.level!r} is none of {', '.join(LOG_LEVELS)}")
     _require(log.format in LOG_FORMATS, "log.format", f"{log.format!r} is none of {', '.join(LOG_FORMATS)}")
+
+
+def _at_least(path: str, value: float, least: float, why: str) -> None:
+    _require(value >= least, path, f"{value} is too low: set at least {least} ({why})")
+
+
+def _at_most(path: str, value: float, most: float, why: str) -> None:
+    _require(value <= most, path, f"{value} is too high: set at most {most} ({why})")
 
 
 def _require(holds: bool, path: str, reason: str) -> None:

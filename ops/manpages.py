@@ -1,6 +1,6 @@
 """Generates the manual pages of nokv and nokv-node from the help texts of their commands.
 
-    python ops/manpages.py FOLDER      writes nokv.1 and nokv-node.1
+    python ops/manpages.py DIRECTORY      writes nokv.1 and nokv-node.1
 
 Packages generate them when they are built, so they always match the commands. The output contains no date and does not
 depend on the terminal, so it is reproducible.
@@ -90,17 +90,17 @@ def _line(text: str) -> str:
     return "\\&" + escaped if escaped.startswith((".", "'")) else escaped
 
 
-def write(folder: Path) -> list[Path]:
-    """Write both pages into `folder`, which is created if it is missing. Returns the files."""
-    folder.mkdir(parents=True, exist_ok=True)
+def write(directory: Path) -> list[Path]:
+    """Write both pages into `directory`, which is created if it is missing. Returns the files."""
+    directory.mkdir(parents=True, exist_ok=True)
     files = []
     for name, group, what, other in PROGRAMS:
-        files.append(folder / f"{name}.1")
+        files.append(directory / f"{name}.1")
         files[-1].write_text(page(name, group, what, other), encoding="utf-8")
     return files
 
 
 if __name__ == "__main__":
     if len(sys.argv) != 2:
-        sys.exit("usage: manpages.py FOLDER")
+        sys.exit("usage: manpages.py DIRECTORY")
     write(Path(sys.argv[1]))

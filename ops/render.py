@@ -75,7 +75,7 @@ def _compose_usage(stores: Sequence[StoreInfo]) -> str:
     """Comments on how to start the cluster, and how to replace a store, with the last one as an example."""
     first, hosts = stores[0], " ".join(dict.fromkeys(host_of(store.client_addr) for store in stores))
     begin = f"""\
-# To be used in this folder: docker compose up --build
+# To be used in this directory: docker compose up --build
 # `docker compose stop NAME` stops a node. A node that ends by itself is started again.
 #
 # Nodes tell clients their names, which this machine does not know. So that programs here can use the cluster at
@@ -176,7 +176,9 @@ def kubernetes(topology: Topology) -> str:
         SystemExit: the ids of the stores are not 1, 2, 3, ...
     """
     if [store.id for store in topology.stores] != list(range(1, len(topology.stores) + 1)):
-        raise SystemExit("error: pods are numbered from 0, so stores must be 1, 2, 3, ...")
+        raise SystemExit(
+            "error: the store ids are not 1, 2, 3, ...: renumber the stores, because pod N runs store N + 1"
+        )
     topology = _in_pods(topology)
     indented = "".join(f"    {line}\n" for line in encode(topology).decode().splitlines())
     config = f"""\
@@ -260,7 +262,7 @@ def _way_back(stores: Sequence[StoreInfo], client_port: int) -> str:
 def _keys(stores: Sequence[StoreInfo]) -> tuple[str, str, str]:
     """Environment variables, mount and volume for CURVE keys; empty if the topology has no keys.
 
-    One Secret has the keys of all nodes. Each pod sees only its own folder.
+    One Secret has the keys of all nodes. Each pod sees only its own directory.
     """
     if not any(store.server_key for store in stores):
         return "", "", ""

@@ -126,14 +126,14 @@ def main(arguments: list[str]) -> int:
     """Write the files, or compare them with --check. Returns the exit code."""
     wanted = generated()
     stale = [path for path, text in wanted.items() if not path.exists() or path.read_text() != text]
-    folders = {path.parent for path in wanted}
-    stale += [path for folder in folders for path in folder.glob("*.py") if path not in wanted]
+    directories = {path.parent for path in wanted}
+    stale += [path for directory in directories for path in directory.glob("*.py") if path not in wanted]
     if "--check" in arguments:
         for path in stale:
             print(f"{path} differs from the code in _async: run python ops/unasync.py", file=sys.stderr)
         return 1 if stale else 0
-    for folder in folders:
-        folder.mkdir(exist_ok=True)
+    for directory in directories:
+        directory.mkdir(exist_ok=True)
     for path in stale:
         if path in wanted:
             path.write_text(wanted[path])

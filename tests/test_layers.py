@@ -236,7 +236,7 @@ PURE = [
     "storage.memory_engine",
     "storage.snapshot",
     "storage.wal.log",
-    "storage.wal.collector",
+    "storage.wal.reclaimer",
     "storage.wal.groups",
     "storage.wal.records",
     "storage.wal.segments",

@@ -8,8 +8,8 @@ and the decisions, and does the I/O.
 Vocabulary
 ----------
 group 0     The Raft group of the control plane. The log of group 0 contains only `ControlCommand`s.
-directory   The list of all regions with id, range, epoch and peers. The leaders in the directory are hints, and are not
-            replicated.
+directory   The list of all regions with id, range, epoch and replicas. The leaders in the directory are hints, and are
+            not replicated.
 registry    The list of all stores with their addresses and states.
 oracle      Issues timestamps. Only the leader of group 0 runs the oracle.
 window      The timestamps that the oracle may still issue. The window ends at `until` of the newest committed
@@ -24,10 +24,10 @@ stores exist and in which state (RegisterStore, ChangeStore), where they are rea
 region is the newest one (PutRegion), who still reads old versions (HoldSafePoint), the safe point (AdvanceSafePoint),
 and up to where old versions may be collected (AdvanceCollection).
 
-The log of a region decides about its leader, its entries, its range, its peers and its transactions. The leader of the
-region reports the result, and group 0 records it if the epoch is newer. Group 0 may therefore be out of date, but this
-never makes a region wrong: a replica checks requests against the epoch that it has applied itself. While group 0 has no
-leader, regions continue to serve every request that needs no new timestamp.
+The log of a region decides about its leader, its entries, its range, its replicas and its transactions. The leader of
+the region reports the result, and group 0 records it if the epoch is newer. Group 0 may therefore be out of date, but
+this never makes a region wrong: a replica checks requests against the epoch that it has applied itself. While group 0
+has no leader, regions continue to serve every request that needs no new timestamp.
 
 Invariants
 ----------

@@ -1,4 +1,4 @@
-"""Allocates ids of regions, peers and stores. No id is ever issued twice.
+"""Allocates ids of regions, replicas and stores. No id is ever issued twice.
 
 If a peer id were used again, messages for a removed replica could reach its successor. So `next_id` only rises, and an
 id whose reply is lost stays unused. `ControlState` makes the allocator durable and replicated.
@@ -37,7 +37,7 @@ class IdAllocator:
         """The reason for refusing a request for `count` ids, or None if the request is valid. Requests for ids are
         checked before a command is proposed, and when it is applied."""
         if count < 1:
-            return InvalidArgument("count", "must be at least 1")
+            return InvalidArgument("count", f"{count} is below 1")
         if count > IDS_COUNT_MAX:
             return LimitExceeded("ids_count_max", IDS_COUNT_MAX, count)
         return None

@@ -4,7 +4,7 @@ Schedulers are pure functions of this view. So the result does not depend on the
 can run schedulers on any cluster.
 
 - Stores are ordered by id, regions by key.
-- Ranges and peers come from the directory. Measurements come from heartbeats. Measurements can be missing or
+- Ranges and replicas come from the directory. Measurements come from heartbeats. Measurements can be missing or
   old, so the view contains their age.
 """
 
@@ -83,8 +83,8 @@ class RegionView(Struct, frozen=True):
 
     @property
     def pending_stores(self) -> tuple[StoreId, ...]:
-        """The stores on which pending operations create replicas. In `OperationQueue.expected_view`, the peers of these
-        replicas have no id yet."""
+        """The stores on which pending operations create replicas. In `OperationQueue.expected_view`, the replicas of
+        these replicas have no id yet."""
         return tuple(peer.store_id for peer in self.description.peers if not peer.id)
 
     @property
@@ -183,7 +183,7 @@ REPLICA_BYTES: Final = 1 << 20
 
 
 def after_copy(store: StoreView, region: RegionView) -> StoreView:
-    """The view of a store after it has received a copy of a region. During the copy, the region needs
+    """The view of a store after it has received a replica of a region. During the transfer, the region needs
     twice the space."""
     if store.free_bytes < 0:
         return store

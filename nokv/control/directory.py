@@ -19,11 +19,11 @@ from typing import Final, NamedTuple
 from nokv.control.allocator import ID_MAX
 from nokv.proto.control import RegionRoute
 from nokv.proto.ids import RegionId, StoreId, Term
-from nokv.proto.region import Region, RegionState
+from nokv.proto.region import Region, RegionState, printable
 from nokv.region.route_table import RouteTable, tiling_fault
 
 ROUTES_PAGE_MAX: Final = 4_096
-"""Maximum number of regions in one page of routes. A page has about 1 MiB with three peers and long keys, which is
+"""Maximum number of regions in one page of routes. A page has about 1 MiB with three replicas and long keys, which is
 much less than the limit of a frame."""
 
 EARLY_LEADERS_MAX: Final = 1024
@@ -38,17 +38,17 @@ def region_fault(region: Region) -> str | None:
     if region.state is not RegionState.RUNNING:
         return f"the region is {region.state.name}, but the directory only has regions that are RUNNING"
     if region.end and region.end <= region.start:
-        return "the range is empty"
+        return f"the range from {printable(region.start)} to {printable(region.end)} is empty"
     if region.epoch.version < 1 or region.epoch.conf_ver < 1:
-        return "epochs begin at 1"
+        return f"version {region.epoch.version} or conf_ver {region.epoch.conf_ver} is below 1"
     if not region.peers:
-        return "the region has no peer"
+        return "the region has no replica"
     if any(not 0 < peer.id < ID_MAX or peer.store_id < 1 for peer in region.peers):
-        return "a peer's ids are out of range"
+        return "a peer id or store id is out of range"
     if len({peer.id for peer in region.peers}) < len(region.peers):
         return "a peer id occurs twice"
     if len({peer.store_id for peer in region.peers}) < len(region.peers):
-        return "a store has two peers of the region"
+        return "a store has two replicas of the region"
     return None
 
 

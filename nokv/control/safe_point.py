@@ -75,7 +75,7 @@ class SafePoint(Struct, array_like=True, frozen=True):
         """The reason why decoded bytes are not a valid safe point, or None if they are."""
         names = [holder.name for holder in self.holders]
         if not 0 <= self.collect_ts <= self.ts:
-            return "the collection is ahead of the safe point"
+            return f"garbage collection at {self.collect_ts} is not between 0 and the safe point {self.ts}"
         if names != sorted(set(names)):
             return "the holders are out of order"
         return "a holder is below the safe point" if any(holder.ts < self.ts for holder in self.holders) else None
@@ -115,7 +115,7 @@ class SafePoint(Struct, array_like=True, frozen=True):
 def hold_refusal(name: str) -> InvalidArgument | None:
     """The reason why the name of a holder is refused, or None if it is valid."""
     if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
-        return InvalidArgument("name", f"must have 1 to {NAME_BYTES_MAX} bytes")
+        return InvalidArgument("name", f"the name has {len(name.encode())} bytes: use 1 to {NAME_BYTES_MAX}")
     return None
 
 

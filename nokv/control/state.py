@@ -270,15 +270,15 @@ class ControlState:
 
     def _apply_advance(self, command: AdvanceSafePoint) -> InvalidArgument | None:
         if not 0 <= command.target <= TS_MAX:
-            return InvalidArgument("target", f"must be 0 to {TS_MAX}")
+            return InvalidArgument("target", f"{command.target} is outside 0 to {TS_MAX}")
         self._put_safe_point(self._safe_point.advanced(command))
         return None
 
     def _apply_tso_ahead(self, command: ExtendTsoWindow) -> InvalidArgument | None:
         if not 0 < command.until <= TS_MAX:
-            return InvalidArgument("until", f"must be above 0 and at most {TS_MAX}")
+            return InvalidArgument("until", f"{command.until} is outside 1 to {TS_MAX}")
         if not 0 <= command.unused_from <= command.until:
-            return InvalidArgument("unused_from", f"must be 0 to {command.until}, not {command.unused_from}")
+            return InvalidArgument("unused_from", f"{command.unused_from} is outside 0 to {command.until}")
         if self._tso_ahead < command.origin < command.until:
             self._tso_origin = command.origin
             self._put_int(CONTROL_TSO_ORIGIN_KEY, command.origin)
@@ -327,7 +327,7 @@ class ControlState:
         known = store_with_nonce(command.nonce, self._records)
         if known is not None:
             left = StoreRefused(
-                known, int(StoreRefusalReason.WRONG_STATE), f"this store was {known}, and has left the cluster"
+                known, int(StoreRefusalReason.WRONG_STATE), f"this node was store {known}, which has left the cluster"
             )
             return self._stores.get(known, left)
         fault = _store_fault(msgspec.structs.replace(command.store, id=command.store.id or FIRST_ID))
@@ -478,9 +478,9 @@ def _decode(decoder: "msgspec.msgpack.Decoder[T]", key: bytes, value: bytes) -> 
 
 def _store_fault(store: StoreInfo) -> str | None:
     if store.id < 1:
-        return "store ids begin at 1"
+        return f"store id {store.id} is below 1"
     if not store.client_addr or not store.peer_addr:
-        return f"store {store.id} needs a client and a peer address"
+        return f"store {store.id} lacks its client address or its peer address"
     return None
 
 
@@ -488,7 +488,7 @@ def _seed_fault(stores: Sequence[StoreInfo], regions: Sequence[Region]) -> str |
     """The reason why these stores and regions cannot found a cluster, or None if they can."""
     ids = [store.id for store in stores]
     if not ids or len(set(ids)) < len(ids):
-        return "there is no store, or a store id occurs twice"
+        return "a store id occurs twice" if ids else "no store is listed"
     for store in stores:
         fault = _store_fault(store)
         if fault is not None:
@@ -499,7 +499,7 @@ def _seed_fault(stores: Sequence[StoreInfo], regions: Sequence[Region]) -> str |
             return f"region {region.id}: {fault}"
         strangers = [peer.store_id for peer in region.peers if peer.store_id not in ids]
         if strangers:
-            return f"region {region.id} has a peer on store {strangers[0]}, which is not listed"
+            return f"region {region.id} has a replica on store {strangers[0]}, which is not listed"
     peer_ids = [peer.id for region in regions for peer in region.peers]
     if len(set(peer_ids)) < len(peer_ids):
         return "a peer id occurs twice"

@@ -133,7 +133,7 @@ def step_fault(step: Step, region_id: RegionId, view: ClusterView) -> str:
                 if peer is None:
                     return f"the replica on store {store_id} is gone"
                 if peer.role is PeerRole.LEARNER and _leaves(store_id, view):
-                    return f"store {store_id} is leaving and accepts no votes"
+                    return f"store {store_id} is leaving, so its replica cannot become a voter"
         case RemovePeer():
             pass
         case MergeInto():

@@ -29,7 +29,7 @@ from nokv.proto.stores import StoreEvent, StoreInfo, StoreRecord, StoreRefusalRe
 from nokv.region.membership import conf_state_of
 
 STORE_ID_MAX: Final = 1 << 53
-"""Highest id of a store, as in the configuration. The limit leaves room for new ids of peers and regions, which are
+"""Highest id of a store, as in the configuration. The limit leaves room for new ids of replicas and regions, which are
 above all ids in use."""
 STORES_MAX: Final = 256
 """Maximum number of stores that have not left. Every manifest sends a heartbeat to every other manifest each second."""
@@ -63,8 +63,9 @@ def address_fault(store: StoreInfo) -> str:
     """
     for name, text in (("client", store.client_addr), ("peer", store.peer_addr), ("status", store.http_addr)):
         if not _ADDRESS.fullmatch(text) and (text or name != "status"):
-            return f"its {name} address is not host:port"
-    return "" if not store.server_key or _KEY.fullmatch(store.server_key) else "its key does not have 40 characters"
+            return f"the {name} address {text!r:.80} is not host:port"
+    key = store.server_key
+    return "" if not key or _KEY.fullmatch(key) else f"the key ({len(key)} characters) is not 40 characters of Z85"
 
 
 def join_fault(
@@ -73,9 +74,10 @@ def join_fault(
     """The reason why a store may not join, or None if it may. `stores` contains the stores that have not left. Store
     id 0 asks for a new id."""
     if not 0 < len(nonce) <= NONCE_BYTES_MAX:
-        return _refused(store.id, StoreRefusalReason.WRONG_STATE, f"a nonce has 1 to {NONCE_BYTES_MAX} bytes")
+        text = f"the nonce has {len(nonce)} bytes instead of 1 to {NONCE_BYTES_MAX}"
+        return _refused(store.id, StoreRefusalReason.WRONG_STATE, text)
     if store.id and (store.id in stores or store.id in records):
-        return _refused(store.id, StoreRefusalReason.ID_TAKEN, f"there is, or was, another store {store.id}")
+        return _refused(store.id, StoreRefusalReason.ID_TAKEN, f"store id {store.id} is taken, or was used before")
     for other in stores.values():
         shared = {store.client_addr, store.peer_addr} & {other.client_addr, other.peer_addr}
         if shared:
@@ -134,12 +136,13 @@ def decommission_fault(
         voters = [other.store_id for other in region.peers if other.role is PeerRole.VOTER]
         alive = sum(other in around.alive for other in voters)
         if len(voters) > 1 and alive < (len(voters) // 2 + 1 if len(voters) > 2 else 1):
-            return _refused(store_id, StoreRefusalReason.NO_QUORUM, f"{_name(region)} has no majority without it")
+            text = f"{_name(region)} has no majority without store {store_id}"
+            return _refused(store_id, StoreRefusalReason.NO_QUORUM, text)
     for leaver in (store_id, *sorted(around.leaving)):
         needed = max((_votes(region) for region in directory if region.peer_on(leaver)), default=0)
         if needed > len(around.receivers):
-            whose = "its regions" if leaver == store_id else f"regions of store {leaver}, which leaves too,"
-            text = f"{whose} have {needed} replicas, and {len(around.receivers)} other stores can take one"
+            whose = f"regions of store {leaver}" + ("" if leaver == store_id else ", which leaves too,")
+            text = f"{whose} have {needed} replicas, but only {len(around.receivers)} other stores can take a replica"
             return _refused(store_id, StoreRefusalReason.TOO_FEW_STORES, text)
     return None
 

@@ -236,8 +236,8 @@ class Oracle:
     def refusal(self, count: int, above: int = 0) -> InvalidArgument | None:
         """The reason for refusing a TsoRequest with these fields, or None if the request is valid."""
         if not 0 <= above < ts_of(PHYSICAL_MS_MAX):
-            return InvalidArgument("above", f"must be at least 0 and below {ts_of(PHYSICAL_MS_MAX)}, not {above}")
-        return InvalidArgument("count", "must be at least 1") if count < 1 else None
+            return InvalidArgument("above", f"{above} is outside 0 to {ts_of(PHYSICAL_MS_MAX) - 1}")
+        return InvalidArgument("count", f"{count} is below 1") if count < 1 else None
 
     def advance(self, above: Ts) -> None:
         """Move the clock forward if necessary, so that all further timestamps are higher than `above`."""

@@ -42,7 +42,7 @@ class GroupZeroMembers(Struct, frozen=True):
     """The leader's information about the members of group 0.
 
     `silent_ms`: time since a store's last heartbeat, or since this process began to listen. `matches`: the last log
-    index that each peer has stored. `last_index`: the last log index of the leader.
+    index that each replica has stored. `last_index`: the last log index of the leader.
     """
 
     own: StoreId

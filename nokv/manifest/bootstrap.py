@@ -271,7 +271,7 @@ def differences(founding: Founding, control: ControlState) -> tuple[str, ...]:
         for it in sorted(members - listed)
     ]
     ahead = [
-        f"the topology has {region.describe()}, which the cluster does not: ignored"
+        f"the topology has {region.describe()}, which is not in the cluster: ignored"
         for region in founding.regions
         if not _is_known(region, control.directory.get(region.id))
     ]

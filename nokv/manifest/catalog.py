@@ -156,20 +156,20 @@ class Catalog:
         A tombstone is replaced only by a newer epoch, when the store has got a new replica with another peer id.
 
         Raises:
-            CatalogError: the region has no peer on this store, or another worker has the replica, or there is a
+            CatalogError: the region has no replica on this store, or another worker has the replica, or there is a
             tombstone with
                 this epoch or a newer one.
         """
         assert worker_id >= 0
         if region.peer_on(self._store_id) is None:
-            raise CatalogError(f"store {self._store_id} has no peer in {region.describe()}")
+            raise CatalogError(f"store {self._store_id} has no replica in {region.describe()}")
         known = self._entries.get(region.id)
         if known is not None and known.exists:
             if known.worker_id != worker_id:
-                raise CatalogError(f"region {region.id} is with worker {known.worker_id}, not {worker_id}")
+                raise CatalogError(f"region {region.id} is on worker {known.worker_id}, not on worker {worker_id}")
             return False
         if known is not None and region.epoch <= known.region.epoch:
-            raise CatalogError(f"region {region.id} was destroyed on this store and does not come back")
+            raise CatalogError(f"region {region.id} was removed from this store at the same or a later epoch")
         self._put(CatalogEntry(region, worker_id, first_leader=first_leader, by_split=by_split))
         return True
 

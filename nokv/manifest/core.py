@@ -396,7 +396,7 @@ class ManifestCore:
     def _routes(self, request: control.RoutesRequest) -> control.RoutesReply | errors.ErrorDetail:
         """A page of the directory, with the leaders that this node knows."""
         if request.limit < 1:
-            return errors.InvalidArgument("limit", "must be at least 1")
+            return errors.InvalidArgument("limit", f"{request.limit} is below 1")
         limit = min(request.limit, self._config.limits.routes_page_max)
         routes, more = self.machine.state.directory.routes(request.start, limit)
         return control.RoutesReply(self.cluster_id, self.processes.stores, routes, more)
@@ -412,8 +412,10 @@ class ManifestCore:
         if not self._config.chaos.enabled:
             return errors.InvalidArgument("chaos", "this node was not started with chaos.enabled")
         known = {info.id for info in self.processes.stores}
-        if not set(request.blocked_stores) <= known:
-            return errors.InvalidArgument("blocked_stores", f"the cluster has stores {sorted(known)}")
+        if unknown := set(request.blocked_stores) - known:
+            return errors.InvalidArgument(
+                "blocked_stores", f"store {min(unknown)} is none of the stores {sorted(known)}"
+            )
         self.processes.block(tuple(sorted(set(request.blocked_stores))), self.host.effects)
         return control.ChaosReply(self.processes.blocked)
 
@@ -455,7 +457,8 @@ class ManifestCore:
         if not self._replica.leads:
             self._answer(address, frame, self._replica.not_leader())
         elif not 0 < request.count <= self._config.manifest.ids_count_max:
-            self._answer(address, frame, errors.InvalidArgument("count", "must be 1 to manifest.ids_count_max"))
+            reason = f"{request.count} is outside 1 to {self._config.manifest.ids_count_max} (manifest.ids_count_max)"
+            self._answer(address, frame, errors.InvalidArgument("count", reason))
         else:
             self._propose_for(address, frame, control.AllocIds(request.count), now_ms)
 
@@ -553,7 +556,7 @@ class ManifestCore:
 
     def _log_positions(self, node: NodeStatus) -> tuple[stores.LogExtent, ...]:
         """The ends of the logs of this process and of the workers. Other stores compare these log positions to detect
-        a disk that was set back to an older state."""
+        a disk that was restored from an older image."""
         own = stores.LogExtent(self._log_opened, self.wal.durable_position)
         reported = {worker.worker_id: worker.stats.wal_position for worker in node.workers}
         opened = enumerate(self.processes.logs_opened)
@@ -568,7 +571,7 @@ class ManifestCore:
 
     def _store_heartbeat(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> None:
         if self.heartbeats.is_outdated(heartbeat):
-            return  # the shorter logs of an outdated heartbeat would look like a disk that was set back
+            return  # the shorter logs of an outdated heartbeat would look like a disk that was rolled back
         status = self._observe_run(heartbeat, now_ms)
         registered = self.machine.state.store(heartbeat.store.id)
         if status is RunStatus.REFUSED:
@@ -594,7 +597,7 @@ class ManifestCore:
         store = next((at.store for at in heartbeat.locations if at.store.id == heartbeat.store.id), heartbeat.store)
         is_registered = store == self.machine.state.store(heartbeat.store.id)
         record = self.machine.state.store_record(heartbeat.store.id)
-        # If the store's disk is already known to be set back, its replicas are being removed.
+        # If the store's disk is already known to be rolled back, its replicas are being removed.
         logs = () if record is not None and record.disk_reverted else heartbeat.logs
         status = self._runs.observe(
             store, heartbeat.start, now_ms, echoed_ms=echoed_ms, is_registered=is_registered, logs=logs

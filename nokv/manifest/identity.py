@@ -49,7 +49,7 @@ class UnknownFormatError(IdentityError):
     def __init__(self, *, found: int) -> None:
         super().__init__(
             f"the manifest's records have format {found}, this version reads {IDENTITY_FORMAT}: "
-            + ("use the version of nokv that wrote them" if found > IDENTITY_FORMAT else "they need an upgrade first")
+            + ("install a newer nokv" if found > IDENTITY_FORMAT else "upgrade through an older nokv")
         )
         self.found = found
 
@@ -59,9 +59,9 @@ class OtherStoreError(IdentityError):
 
     def __init__(self, *, stored: StoreId, wanted: StoreId) -> None:
         super().__init__(
-            f"the data directory belongs to store {stored}, but this node was started as store {wanted}: give it its "
-            f"own data directory, or start it with --store-id {stored} (one that has joined knows its id by the file "
-            "JOIN in its data directory)"
+            f"the data directory belongs to store {stored}, but this node was started as store {wanted}: use the "
+            f"data directory of store {wanted}, or give --store-id {stored} (a node that has joined reads its id from "
+            "the file JOIN in its data directory)"
         )
         self.stored = stored
         self.wanted = wanted
@@ -73,8 +73,8 @@ class RetiredError(IdentityError):
     def __init__(self, stored: StoreIdentity) -> None:
         super().__init__(
             f"store {stored.store_id} has left cluster {stored.cluster_id} for good: this data directory is not "
-            "needed any more. To use this node again, empty the directory and start with --join, and without "
-            "--topology and --store-id"
+            "needed any more. To use this node again, empty the directory and start the node with --join, "
+            "without --topology and --store-id"
         )
         self.stored = stored
 
@@ -98,10 +98,12 @@ class OutdatedDataError(IdentityError):
     """The cluster has seen a later state of this store than its data directory has."""
 
     def __init__(self, store_id: StoreId) -> None:
+        # Scripts search logs for the words "set back".
         super().__init__(
-            f"the cluster knows newer data of store {store_id} than this data directory has: the disk was set back to "
-            "an older state, or this is a copy. Votes and writes that other stores rely on are missing, so this node "
-            "takes no part until its replicas are removed. To keep them, stop this node and bring the newer data back"
+            f"the cluster knows newer data of store {store_id} than this data directory has: the disk was restored "
+            "from an older image (set back), or cloned. Votes and writes that other stores rely on are missing, so "
+            "this node waits until its replicas are removed. To keep the replicas, stop this node and restore the "
+            "newer data"
         )
 
 
@@ -111,7 +113,7 @@ class OtherClusterError(IdentityError):
     def __init__(self, *, stored: ClusterId, wanted: ClusterId) -> None:
         super().__init__(
             f"the data directory belongs to cluster {stored}, but the topology names cluster {wanted}: "
-            "use the topology file of its cluster, or an empty data directory"
+            f"use the topology file of cluster {stored}, or an empty data directory"
         )
         self.stored = stored
         self.wanted = wanted
@@ -123,7 +125,7 @@ class OtherWorkersError(IdentityError):
     def __init__(self, *, stored: int, wanted: int) -> None:
         super().__init__(
             f"the data directory was laid out for {stored} workers, but this node was started with {wanted}: "
-            "start it with nokv-node start, which moves its regions first"
+            "start the node with nokv-node start, which first moves the regions"
         )
         self.stored = stored
         self.wanted = wanted

@@ -326,6 +326,6 @@ def _without_worker(status: RegionStatus) -> RegionStatus:
 
 
 def _store_of(region: Region, peer_id: PeerId) -> StoreId:
-    """The store of a peer, 0 if the region has no such peer."""
+    """The store of a replica, 0 if the region has no such replica."""
     peer = region.peer(peer_id)
     return StoreId(0) if peer is None else peer.store_id

@@ -217,7 +217,7 @@ def _resolve(request: ResolveLockRequest, limits: Limits) -> Refusal | None:
         or _decided("", request.keys, request.start_ts, request.commit_ts)
     )
     if refusal is None and request.others and not request.keys:
-        return InvalidArgument("others", "only allowed with keys")
+        return InvalidArgument("others", "others is given, but keys is empty")
     for at, other in enumerate(request.others if refusal is None else ()):
         refusal = _at_least(f"others[{at}].keys", len(other.keys), 1)
         refusal = refusal or _decided(f"others[{at}].", other.keys, other.start_ts, other.commit_ts)
@@ -239,16 +239,16 @@ def _atomic(request: AtomicRequest, limits: Limits) -> Refusal | None:
         return bytes_refusal or _value_ttl("ttl_ms", request.ttl_ms, limits)
     if request.op is AtomicOp.TOUCH:
         if request.operand is not None or request.expect is not None:
-            return InvalidArgument("operand", "TOUCH has no operand")
+            return InvalidArgument("operand", "TOUCH was given an operand or an expected value, but takes neither")
         return _value_ttl("ttl_ms", request.ttl_ms, limits)
     if request.ttl_ms:
-        return InvalidArgument("ttl_ms", f"{request.op.name} keeps the existing expiry")
+        return InvalidArgument("ttl_ms", f"{request.ttl_ms} was given, but {request.op.name} cannot set an expiry")
     if request.operand is None:
-        return InvalidArgument("operand", f"{request.op.name} needs an operand")
+        return InvalidArgument("operand", f"the operand of {request.op.name} is missing")
     if request.expect is not None:
-        return InvalidArgument("expect", f"{request.op.name} has no expected value")
+        return InvalidArgument("expect", f"an expected value was given, but {request.op.name} takes none")
     if request.op in INTEGER_OPS and integer_of(request.operand) is None:
-        return InvalidArgument("operand", "not a canonical decimal integer of 64 bits")
+        return InvalidArgument("operand", "the operand is not a canonical decimal integer of 64 bits")
     return _value(request.operand, limits)
 
 
@@ -280,7 +280,7 @@ def _mutation(field: str, mutation: Mutation, limits: Limits, *, twice: bool) ->
     refusal = _key(f"{field}.key", mutation.key, key_bytes_max) or _value(mutation.value, limits)
     if refusal is None and mutation.ttl_ms:
         refusal = _mutation_ttl(f"{field}.ttl_ms", mutation, limits)
-    return refusal or (InvalidArgument(f"{field}.key", "named twice") if twice else None)
+    return refusal or (InvalidArgument(f"{field}.key", "the key occurs twice in the request") if twice else None)
 
 
 def _read_keys(keys: Sequence[bytes], limits: Limits) -> Refusal | None:
@@ -304,7 +304,7 @@ def _keys(keys: Sequence[bytes]) -> Refusal | None:
 
 def _key(field: str, key: bytes, bytes_max: int = KEY_BYTES_MAX) -> Refusal | None:
     if not key:
-        return InvalidArgument(field, "empty")
+        return InvalidArgument(field, "the key is empty")
     if len(key) > bytes_max:
         return LimitExceeded("key_bytes_max", bytes_max, len(key))
     return None
@@ -327,13 +327,13 @@ def bounds_fault(start: bytes, end: bytes) -> Refusal | None:
 
 def _ts(field: str, ts: Ts, *, least: int = 1, most: int = LATEST - 1) -> Refusal | None:
     if not least <= ts <= most:
-        return InvalidArgument(field, f"timestamp out of range {least} to {most}")
+        return InvalidArgument(field, f"timestamp {ts} is outside {least} to {most}")
     return None
 
 
 def _read_ts(ts: Ts, *, snapshot: bool = False) -> Refusal | None:
     if snapshot and ts == LATEST:
-        return InvalidArgument("ts", "LATEST reads single keys; a range needs the timestamp of a snapshot")
+        return InvalidArgument("ts", "a range cannot be read at LATEST: give the timestamp of a snapshot")
     return _ts("ts", ts, least=0, most=LATEST)
 
 

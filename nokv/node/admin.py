@@ -192,5 +192,5 @@ def _answer(message: bytes, request_id: int, reply_type: type[Reply]) -> Reply |
                 detail = decode_error(part.body)
                 return AdminError(f"refused: {detail}", detail)
     except (frame.FrameError, msgspec.DecodeError) as error:
-        return AdminError(f"not our protocol: {error}")
+        return AdminError(f"the reply is not in the NoKV protocol: {error}")
     return None

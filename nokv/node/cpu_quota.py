@@ -14,8 +14,8 @@ _ESCAPED: Final = re.compile(r"\\([0-7]{3})")
 
 
 def read_quota(process: Path = PROC_SELF) -> float | None:
-    """The quota of a process, in CPUs; None: no limit, or it cannot be read. `process`: its folder in /proc."""
-    found = [quota for folder in _cgroup_folders(process) if (quota := _quota_of(folder)) is not None]
+    """The quota of a process, in CPUs; None: no limit, or it cannot be read. `process`: its directory in /proc."""
+    found = [quota for directory in _cgroup_directories(process) if (quota := _quota_of(directory)) is not None]
     return min(found, default=None)
 
 
@@ -27,21 +27,21 @@ def parse_quota(text: str) -> float | None:
     return int(quota) / int(period)
 
 
-def _quota_of(folder: Path) -> float | None:
+def _quota_of(directory: Path) -> float | None:
     """The quota of one cgroup: the file of version 2, or the two of version 1."""
     try:
-        return parse_quota((folder / "cpu.max").read_text())
+        return parse_quota((directory / "cpu.max").read_text())
     except OSError:
         pass
     try:
-        quota, period = ((folder / name).read_text().strip() for name in ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
+        quota, period = ((directory / name).read_text().strip() for name in ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
     except OSError:
         return None
     return parse_quota(f"{quota} {period}")
 
 
-def _cgroup_folders(process: Path) -> Iterator[Path]:
-    """The folders of the process's cgroup and of all parents that can be seen, for each version."""
+def _cgroup_directories(process: Path) -> Iterator[Path]:
+    """The directories of the process's cgroup and of all parents that can be seen, for each version."""
     try:
         memberships = (process / "cgroup").read_text().splitlines()
         mounts = (process / "mountinfo").read_text().splitlines()
@@ -63,7 +63,7 @@ def _cgroup_folders(process: Path) -> Iterator[Path]:
 
 
 def _upwards(root: PurePosixPath, point: Path, path: PurePosixPath) -> Iterator[Path]:
-    """The folders from `path` up to the mount point, which shows the part of the hierarchy below `root`."""
+    """The directories from `path` up to the mount point, which shows the part of the hierarchy below `root`."""
     inside = path.relative_to(root) if path.is_relative_to(root) else PurePosixPath()
     if ".." in inside.parts:  # the process is in another cgroup namespace than the mount
         inside = PurePosixPath()

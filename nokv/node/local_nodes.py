@@ -86,7 +86,7 @@ def _router_of(supervisor: psutil.Process) -> psutil.Process | None:
 
 
 def run_dir_of(router: psutil.Process) -> Path | None:
-    """The run directory of a node: the folder of its router's Unix socket. None if it cannot be determined."""
+    """The run directory of a node: the directory of its router's Unix socket. None if it cannot be determined."""
     try:
         sockets = {str(connection.laddr) for connection in router.net_connections(kind="unix") if connection.laddr}
     except psutil.Error:

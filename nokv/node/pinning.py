@@ -80,7 +80,7 @@ def plan(pin: str, workers: int, cpus: Cpus) -> PinPlan:
     listed = parse_cpu_list("node.pin", pin)
     foreign = [cpu for cpu in listed if cpu not in cpus.numbers]
     if foreign:
-        raise ConfigError("node.pin", f"CPU {_cpu_list(foreign)} may not be used here, only {_cpu_list(cpus.numbers)}")
+        raise ConfigError("node.pin", f"CPU {_cpu_list(foreign)} is not available: use {_cpu_list(cpus.numbers)}")
     dealt = tuple(listed[worker % len(listed)] for worker in range(workers))
     shared = workers > len(listed)
     note = f"{seen}: pinned to {_cpu_list(listed)}{', several on one CPU' if shared else ''}"
@@ -245,9 +245,9 @@ def read_cpus(pid: int = 0) -> Cpus:
 def read_cpu_infos(cpus: Sequence[int], sysfs: Path = SYSFS) -> tuple[CpuInfo, ...]:
     """Read the topology of these CPUs from sysfs, in order of their numbers."""
     nodes: dict[int, int] = {}
-    for folder in sorted((sysfs / "node").glob("node[0-9]*")):
-        for cpu in _read_cpu_list(folder / "cpulist"):
-            nodes[cpu] = int(folder.name.removeprefix("node"))
+    for directory in sorted((sysfs / "node").glob("node[0-9]*")):
+        for cpu in _read_cpu_list(directory / "cpulist"):
+            nodes[cpu] = int(directory.name.removeprefix("node"))
     found = []
     for cpu in sorted(cpus):
         base = sysfs / "cpu" / f"cpu{cpu}"

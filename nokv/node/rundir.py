@@ -25,7 +25,7 @@ PID_NAME: Final = "pid"
 
 
 def choose(run_dir: str, data_dir: Path, environ: Mapping[str, str]) -> Path:
-    """The path of the run directory: as configured, else below $RUNTIME_DIRECTORY or the temporary folder.
+    """The path of the run directory: as configured, else below $RUNTIME_DIRECTORY or the temporary directory.
 
     The default name is derived from the data directory, so that a second node on the same data finds the directory in
     use.
@@ -36,9 +36,8 @@ def choose(run_dir: str, data_dir: Path, environ: Mapping[str, str]) -> Path:
     if run_dir:
         path = Path(run_dir).absolute()
         if not _fits(path):
-            raise ConfigError(
-                "node.run_dir", f"{path} is too long for a socket, {IPC_PATH_BYTES_MAX} bytes is the limit"
-            )
+            reason = f"{path} is too long for a socket, whose limit is {IPC_PATH_BYTES_MAX} bytes: set a shorter path"
+            raise ConfigError("node.run_dir", reason)
         return path
     name = hashlib.blake2b(os.fsencode(data_dir.absolute()), digest_size=5).hexdigest()
     runtime = environ.get("RUNTIME_DIRECTORY", "").partition(":")[0]
@@ -46,7 +45,7 @@ def choose(run_dir: str, data_dir: Path, environ: Mapping[str, str]) -> Path:
     for path in candidates:
         if _fits(path) and is_utf8(str(path)):
             return path
-    raise ConfigError("node.run_dir", "no folder with a path short enough for a socket was found: set one")
+    raise ConfigError("node.run_dir", "no temporary directory has a path short enough for a socket: set a short path")
 
 
 def make(path: Path) -> int:
@@ -64,14 +63,14 @@ def make(path: Path) -> int:
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
         raise ConfigError("node.run_dir", f"{path} is not a directory of user {os.geteuid()}")
     if stat.S_IMODE(found.st_mode) & 0o077:
-        raise ConfigError("node.run_dir", f"{path} is open to others: chmod 700 {path}")
+        raise ConfigError("node.run_dir", f"{path} is accessible to other users: chmod 700 {path}")
     handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         # The lock also stops cleaners of temporary files from deleting the directory.
         fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         os.close(handle)
-        raise ConfigError("node.run_dir", f"{path} belongs to another node that runs: {error.strerror}") from error
+        raise ConfigError("node.run_dir", f"{path} is in use by another node: {error.strerror}") from error
     for name in (runtime_settings.FILE_NAME, FOUND_FILE, JOIN_FILE):
         (path / name).unlink(missing_ok=True)  # left by a run that was killed
     return handle

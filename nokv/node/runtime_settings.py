@@ -66,4 +66,4 @@ def refuse_fixed(values: Mapping[str, str]) -> None:
     for path in sorted(values):
         if path not in CHANGEABLE:
             changeable = ", ".join([*(one for one in sorted(CHANGEABLE) if "schedule." not in one), "schedule.*"])
-            raise ConfigError(path, f"is read when a node starts: restart it; while it runs only {changeable} changes")
+            raise ConfigError(path, f"a change needs a restart of the node; only {changeable} change at run time")

@@ -179,7 +179,7 @@ def file_layer(text: str, name: str) -> Layer:
     values: dict[str, object] = {}
     for section, content in document.items():
         if not isinstance(content, dict):
-            raise ConfigError(section, f"{name}: a setting outside of any section{_hint(section)}")
+            raise ConfigError(section, f"{name} has this setting outside of any section{_hint(section)}")
         for key, value in content.items():
             values[f"{section}.{key}"] = value.strip() if isinstance(value, str) else value
     literal_data_dir = _literal(values, document.get("node", {}).get("data_dir"))
@@ -207,7 +207,7 @@ def env_layer(environ: Mapping[str, str]) -> Layer:
             begins_like_setting = section.partition("_")[0] in NodeConfig.__struct_fields__ and not mark
             if name.startswith(ENV_PREFIX) and (mark or begins_like_setting):
                 if text or not mark:
-                    raise ConfigError("", text or f"{name}: two underscores stand between section and setting")
+                    raise ConfigError("", text or f"{name} lacks the two underscores between section and setting")
             else:  # for example NOKV_VERSION, set by an image or an orchestrator
                 misnamed += [text] if text else []
                 continue
@@ -280,7 +280,7 @@ def flag_layer(flags: Mapping[str, object], sets: Iterable[str]) -> Layer:
     for text in sets:
         path, mark, value = text.partition("=")
         if not mark:
-            raise ConfigError("", f"--set {text!r}: write section.key=value")
+            raise ConfigError("", f"--set {text!r} has no '=': write section.key=value")
         values[path.strip()] = value.strip()
         origins[path.strip()] = "--set"
     return Layer(values, origins)

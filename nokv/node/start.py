@@ -95,7 +95,7 @@ def resolve(config: NodeConfig, cpus: pinning.Cpus, environ: Mapping[str, str]) 
     resolved = msgspec.structs.replace(config, node=node, curve=curve, log=_resolve_log(config))
     for name, value in (*flatten(resolved).items(), ("node.data_dir", os.path.realpath(data_dir))):
         if isinstance(value, str) and not is_utf8(value):  # settings and paths are sent in JSON and in messages
-            raise ConfigError(name, f"{os.fsencode(value)!r} is not UTF-8: rename it, or choose another one")
+            raise ConfigError(name, f"{os.fsencode(value)!r} is not UTF-8: rename the path, or give another value")
     return resolved
 
 
@@ -156,8 +156,8 @@ class _Node:
             self._move_regions(data)
             data.make_parts(self._config.node.workers)
             children = node_children(str(self._effective), self._plan.cpu_of)
-            folders = [data.path, *(data.path / child.part for child in children)]
-            for warning in (*self._settings.warnings, *preflight.warn_of_network_file_systems(folders)):
+            directories = [data.path, *(data.path / child.part for child in children)]
+            for warning in (*self._settings.warnings, *preflight.warn_of_network_file_systems(directories)):
                 self._log("warning", warning)
             above: int | None = 0
             while above is not None:
@@ -326,7 +326,7 @@ class _Node:
             config = with_changes(with_changes(self._config, changes), runtime_settings.read(self._run_dir))
             check(config)
         except ConfigError as error:
-            self._log("error", f"settings not read again: {error}")
+            self._log("error", f"settings not reloaded: {error}")
             return
         try:
             self._write_effective(config)
@@ -373,7 +373,7 @@ class _Node:
         self._console.write(self._line(level, message))
 
     def _dropped_lines(self, lines: int) -> str:
-        return self._line("warning", f"{lines} log lines were dropped because nobody read them")
+        return self._line("warning", f"{lines} log lines were dropped because the output was not read in time")
 
     def _line(self, level: str, message: str) -> str:
         return f"[node] {level}: {message}\n" if self._as_text else _json_line(level, message)

@@ -6,10 +6,10 @@ log. This package imports msgspec, but no other package of the project.
 - `errors`            the typed errors of nodes, each with its remedy
 - `kv`                requests and replies for keys and transactions
 - `command`           how client requests are stored in a Raft log entry
-- `region`            a region's range, epoch, peers and state
+- `region`            a region's range, epoch, replicas and state
 - `key_text`          keys as text, with `hex:` for other bytes
 - `region_changes`    splits, merges and membership changes
-- `raft`              messages and entries of the Raft core, and pieces of snapshots
+- `raft`              messages and entries of the Raft core, and chunks of snapshots
 - `group_heartbeats`  heartbeats between two workers for all Raft groups they share
 - `control`           the control plane: routes, timestamps, ids, safe point, heartbeats, and messages within a
   node

@@ -83,7 +83,7 @@ def compact_index_of(data: bytes) -> LogIndex:
         EntryError: the entry has a wrong length.
     """
     if len(data) != ORIGIN_BYTES + COMMIT_TS.size:
-        raise EntryError("compact entry of a wrong length")
+        raise EntryError(f"the COMPACT entry has {len(data)} bytes instead of {ORIGIN_BYTES + COMMIT_TS.size}")
     return LogIndex(COMMIT_TS.unpack_from(data, ORIGIN_BYTES)[0])
 
 
@@ -94,7 +94,7 @@ def decode_origin(data: bytes) -> Origin:
         EntryError: the entry is too short, or its marker is unknown.
     """
     if len(data) < ORIGIN_BYTES:
-        raise EntryError(f"{len(data)} bytes are no entry")
+        raise EntryError(f"the entry has {len(data)} bytes, but its origin needs {ORIGIN_BYTES}")
     marker, incarnation, sequence, version, conf_ver, ts_limit = ORIGIN.unpack_from(data)
     if marker not in (COMMANDS, COMPACT, CONTROL, ADMIN):
         raise EntryError(f"unknown marker {marker:#x}")
@@ -112,10 +112,10 @@ def commands_of(data: bytes) -> Iterator[tuple[Ts, Frame]]:
     while at < size:
         start = at + COMMAND_OVERHEAD_BYTES
         if size - start < HEADER_BYTES:
-            raise EntryError("command cut short")
+            raise EntryError(f"the command at offset {at} is cut short")
         (commit_ts,) = COMMIT_TS.unpack_from(data, at)
         _magic, _version, kind, trace, body_bytes, deadline_ms, request_id, region_id = unpack(data, start)
         at = start + HEADER_BYTES + body_bytes
         if at > size:
-            raise EntryError("command body cut short")
+            raise EntryError(f"the command's body of {body_bytes} bytes is cut short")
         yield commit_ts, Frame(data, start, at, kind, deadline_ms, request_id, region_id, trace)

@@ -454,7 +454,7 @@ class Assign(Struct, array_like=True, frozen=True):
     stores: tuple[StoreInfo, ...]
     obsolete_copies: tuple[RegionId, ...] = ()
     """Regions whose replica belongs to another worker, or belonged to it until the replica was removed. This worker's
-    copies of these regions are obsolete."""
+    replicas of these regions are obsolete."""
     nonce: bytes = b""
     """The store's nonce, for PeerHello."""
     start: StoreStart = StoreStart()

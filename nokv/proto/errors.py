@@ -253,7 +253,7 @@ class TxnNotFound(Struct, array_like=True, frozen=True, tag=39):
 
 
 class SnapshotTooOld(Struct, array_like=True, frozen=True, tag=40):
-    """The read timestamp is below the garbage collector's safe point."""
+    """The read timestamp is below the safe point of garbage collection."""
 
     ts: Ts
     safe_point: Ts

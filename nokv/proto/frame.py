@@ -175,7 +175,8 @@ class FrameError(ValueError):
 
 
 def plane_allows(plane: Plane, kind: int) -> bool:
-    """Whether `kind` is allowed on `plane`. A client can never send Raft messages, and a peer can never read data."""
+    """Whether `kind` is allowed on `plane`. A client can never send Raft messages, and another store can never read
+    data."""
     if plane is Plane.CLIENT:
         return kind == Kind.HELLO or kind == Kind.PING or 16 <= kind < 80
     if plane is Plane.PEER:
@@ -240,15 +241,15 @@ def split(message: bytes) -> Iterator[Frame]:
     unpack = HEADER.unpack_from
     while at < size:
         if size - at < HEADER_BYTES:
-            raise FrameError(f"{size - at} bytes left, a header has {HEADER_BYTES}")
+            raise FrameError(f"the frame header is cut short: {size - at} of {HEADER_BYTES} bytes")
         magic, version, kind, trace, body_bytes, deadline_ms, request_id, region_id = unpack(message, at)
         if magic != MAGIC:
-            raise FrameError("bad magic")
+            raise FrameError(f"bad magic {magic!r}: this is not a NoKV frame")
         if version != VERSION:
-            raise FrameError("protocol version", theirs=version)
+            raise FrameError(f"the frame has protocol version {version} instead of {VERSION}", theirs=version)
         end = at + HEADER_BYTES + body_bytes
         if end > size:
-            raise FrameError(f"body of {body_bytes} bytes is cut short")
+            raise FrameError(f"the frame body is cut short: {size - at - HEADER_BYTES} of {body_bytes} bytes")
         yield Frame(message, at, end, kind, deadline_ms, request_id, region_id, trace)
         at = end
 

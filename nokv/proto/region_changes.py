@@ -41,7 +41,7 @@ class SplitReply(Struct, array_like=True, frozen=True):
 
 
 class Split(Struct, array_like=True, frozen=True, tag=1):
-    """Split the region at `keys`. The new regions and their peers get the ids from `first_id` on."""
+    """Split the region at `keys`. The new regions and their replicas get the ids from `first_id` on."""
 
     keys: tuple[bytes, ...]
     first_id: int

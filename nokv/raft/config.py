@@ -97,23 +97,21 @@ class Config:
         Raises:
             ConfigError: a setting or a combination is impossible.
         """
-        for holds, problem in (
-            (0 < self.id <= NUMBER_MAX, "id must be positive and below 2**63"),
-            (self.heartbeat_tick > 0, "heartbeat_tick must be positive"),
-            (self.election_tick > self.heartbeat_tick, "election_tick must be greater than heartbeat_tick"),
-            (self.applied >= 0, "applied must not be negative"),
-            (self.max_size_per_msg >= 0, "max_size_per_msg must not be negative"),
-            (self.max_committed_size_per_ready >= 0, "max_committed_size_per_ready must not be negative"),
-            (self.max_uncommitted_entries_size >= 0, "max_uncommitted_entries_size must not be negative"),
-            (self.max_inflight_msgs > 0, "max_inflight_msgs must be positive"),
+        for name, holds, allowed in (
+            ("id", 0 < self.id <= NUMBER_MAX, "1 to 2**63 - 1"),
+            ("heartbeat_tick", self.heartbeat_tick > 0, "at least 1"),
+            ("election_tick", self.election_tick > self.heartbeat_tick, "more than heartbeat_tick"),
+            ("applied", self.applied >= 0, "at least 0"),
+            ("max_size_per_msg", self.max_size_per_msg >= 0, "at least 0"),
+            ("max_committed_size_per_ready", self.max_committed_size_per_ready >= 0, "at least 0"),
+            ("max_uncommitted_entries_size", self.max_uncommitted_entries_size >= 0, "at least 0"),
+            ("max_inflight_msgs", self.max_inflight_msgs > 0, "at least 1"),
             (
+                "max_inflight_bytes",
                 self.max_inflight_bytes == 0 or self.max_inflight_bytes >= self.max_size_per_msg,
-                "max_inflight_bytes must hold at least one message of max_size_per_msg",
+                "0, or at least max_size_per_msg",
             ),
-            (
-                self.check_quorum or self.read_only is ReadOnly.SAFE,
-                "check_quorum must be enabled when read_only is LEASE_BASED",
-            ),
+            ("check_quorum", self.check_quorum or self.read_only is ReadOnly.SAFE, "True with LEASE_BASED reads"),
         ):
             if not holds:
-                raise ConfigError(problem)
+                raise ConfigError(f"{name} is {getattr(self, name)}: use {allowed}")

@@ -258,7 +258,7 @@ class Log:
         return stored + rest
 
     def pages(self, lo: int, hi: int, page_bytes: int) -> Iterator[list[Entry]]:
-        """Entries lo <= index < hi, piece by piece. Raises Compacted."""
+        """Entries lo <= index < hi, in batches. Raises Compacted."""
         while lo < hi:
             page = self.slice(lo, hi, page_bytes)
             yield page

@@ -71,7 +71,7 @@ def check_storage_response(raft: "Raft", message: Message) -> None:
         raise StepLocalMessage
     entries, snapshot, log = message.entries, message.snapshot, raft.log
     if message.term > raft.term:
-        raise StepMalformed("stored in the future")
+        raise StepMalformed(f"the storage response has term {message.term}, above the current term {raft.term}")
     if entries and entries[-1].index > log.applying:
         raise StepMalformed(f"applied up to {entries[-1].index}, but {log.applying} was handed out last")
     if snapshot is not None and snapshot.metadata.index > log.committed:
@@ -90,15 +90,17 @@ def check(raft: "Raft", message: Message) -> None:
     if kind in RESPONSE_TYPES and sender not in raft.tracker.progress:
         raise StepPeerNotFound
     if not (0 < sender <= NUMBER_MAX and 0 <= term <= NUMBER_MAX and 0 <= message.index <= NUMBER_MAX):
-        raise StepMalformed("a number is out of range")
+        raise StepMalformed(f"sender {sender}, term {term} or index {message.index} is out of range")
     if not (message.commit >= 0 and 0 <= message.log_term <= NUMBER_MAX and 0 <= message.reject_hint <= NUMBER_MAX):
-        raise StepMalformed("a number is out of range")
+        raise StepMalformed(
+            f"commit {message.commit}, log_term {message.log_term} or reject_hint {message.reject_hint} is out of range"
+        )
     if sender == raft.id and (kind not in FROM_SELF_TYPES or message.reject):
-        raise StepMalformed("a message that nobody sends to itself")
+        raise StepMalformed(f"the {kind.name} message names this node as its sender")
     if term > raft.term + TERM_LEAD_MAX:
-        raise StepMalformed("a term of the far future")
+        raise StepMalformed(f"term {term} is more than {TERM_LEAD_MAX} ahead of the current term {raft.term}")
     if (term == 0) != (kind in TERMLESS_TYPES):
-        raise StepMalformed("a term is missing, or is there without need")
+        raise StepMalformed(f"term {term} is invalid in a {kind.name} message")
     details = _DETAILS.get(kind)
     if details is not None and (term >= raft.term or term == 0):
         details(raft, message)
@@ -111,55 +113,55 @@ def _check_append(raft: "Raft", message: Message) -> None:
     for entry in message.entries:
         index += 1
         if entry.index != index or entry.term < term or entry.term == 0:
-            raise StepMalformed("entries that do not follow each other")
+            raise StepMalformed(f"entry {entry.index} of term {entry.term} follows entry {index - 1} of term {term}")
         term = entry.term
     if index > NUMBER_MAX or term > message.term:
-        raise StepMalformed("entries of the future")
+        raise StepMalformed(f"entry {index} of term {term} is out of range for a message of term {message.term}")
 
 
 def _check_heartbeat(raft: "Raft", message: Message) -> None:
     _check_no_rival(raft, message)
     if message.commit >= NUMBER_MAX:
-        raise StepMalformed("a number is out of range")
+        raise StepMalformed(f"commit {message.commit} is out of range")
 
 
 def _check_snapshot(raft: "Raft", message: Message) -> None:
     _check_no_rival(raft, message)
     snapshot = message.snapshot
     if snapshot is None or not 0 < snapshot.metadata.index <= SNAPSHOT_INDEX_MAX:
-        raise StepMalformed("no snapshot")
+        raise StepMalformed("the SNAP message has no snapshot, or the snapshot's index is out of range")
     if not 0 < snapshot.metadata.term <= message.term:
-        raise StepMalformed("a snapshot of the future")
+        raise StepMalformed(f"snapshot term {snapshot.metadata.term} is outside 1 to {message.term}")
     if not is_possible(snapshot.metadata.conf_state):
-        raise StepMalformed("an impossible configuration")
+        raise StepMalformed("the snapshot has an invalid configuration")
 
 
 def _check_no_rival(raft: "Raft", message: Message) -> None:
     if message.term == raft.term and raft.role is Role.LEADER:
-        raise StepMalformed("two leaders in one term")
+        raise StepMalformed(f"{message.sender:x} claims to lead term {raft.term}, which this node leads")
 
 
 def _check_append_response(raft: "Raft", message: Message) -> None:
     if not message.reject and raft.role is Role.LEADER and message.term == raft.term:
         last = raft.log.last_index()
         if message.index > last:
-            raise StepMalformed(f"ack of entry {message.index}, but {last} is the last one")
+            raise StepMalformed(f"entry {message.index} is acknowledged, but the log ends at {last}")
 
 
 def _check_proposal(_raft: "Raft", message: Message) -> None:
     if not message.entries:
-        raise StepMalformed("a proposal without entries")
+        raise StepMalformed("the proposal has no entries")
     for entry in message.entries:
         if entry.type is not EntryType.NORMAL:
             try:
                 decode_conf_change(entry.type, entry.data)
             except DecodeError as error:
-                raise StepMalformed("a configuration change that cannot be read") from error
+                raise StepMalformed("the proposed configuration change cannot be decoded") from error
 
 
 def _check_read(_raft: "Raft", message: Message) -> None:
     if len(message.entries) != 1 or not message.entries[0].data:
-        raise StepMalformed("a read without its context")
+        raise StepMalformed("the ReadIndex message has no context, or more than one")
 
 
 _DETAILS: Final[dict[MessageType, "Callable[[Raft, Message], None]"]] = {

@@ -10,7 +10,7 @@ region      A range `start <= key < end` with an id, replicated by a Raft group 
 peer        A member of a region's Raft group, on one store. Its id is never used again: a replica that is removed and
             added again is another peer, and gets no messages that were meant for the first one.
 epoch       (version, conf_ver). `version` rises with every change of the range, `conf_ver` with every change of the
-            peers. Epochs are compared by `version` first. A request names the epoch that its sender knows, and the
+            replicas. Epochs are compared by `version` first. A request names the epoch that its sender knows, and the
             region refuses any other epoch with EpochNotMatch.
 route       A region and the store that probably leads it. A wrong route costs a round trip and is never an error.
 directory   Group 0's list of all regions. A `RouteTable` is a partial copy of it, in clients for example.
@@ -60,6 +60,6 @@ Design decisions
 - This package does not decide when a region is split. `presplit` cuts an empty key space, and `split` cuts at the keys
   that it is given. The schedulers in `nokv.control.schedulers` choose regions and keys.
 
-Modules: `route_table` (finds the region of a key), `lifecycle` (states of a replica), `membership` (changes of peers),
-`split`, `merge`, and `presplit` (first regions of a new cluster).
+Modules: `route_table` (finds the region of a key), `lifecycle` (states of a replica), `membership` (changes of
+replicas), `split`, `merge`, and `presplit` (first regions of a new cluster).
 """

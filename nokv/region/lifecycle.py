@@ -26,9 +26,9 @@ class RegionEvent(Enum):
     """The data of the replica is complete (bootstrapped, split off or restored from a snapshot), and the replica
     serves requests."""
     CHANGED = "changed"
-    """The range or the peers of the region changed, and this store still has a replica."""
+    """The range or the replicas of the region changed, and this store still has a replica."""
     REMOVED = "removed"
-    """The peer of the replica was removed from the region. The replica accepts no new requests and completes the
+    """The replica was removed from the region. The replica accepts no new requests and completes the
     current ones."""
     FROZEN = "frozen"
     """The log of the replica contains a PrepareMerge for a merge into the adjacent region. The data of the replica is

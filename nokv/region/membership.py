@@ -16,6 +16,7 @@ section 4.3). For example, a replica is replaced in one joint step.
 nokv.workers.region_changes proposes and applies membership changes; nokv.raft.peers.confchange has Raft's own rules.
 """
 
+from collections import Counter
 from collections.abc import Sequence, Set
 from typing import Final
 
@@ -76,42 +77,42 @@ def change_fault(region: Region, changes: Sequence[PeerChange], *, peers_max: in
         return Fault(ChangeRefusalReason.IMPOSSIBLE, "the request contains no change")
     stores = [change.store_id for change in changes]
     if len(set(stores)) < len(stores):
-        return Fault(ChangeRefusalReason.IMPOSSIBLE, "a store is named twice")
+        return Fault(ChangeRefusalReason.IMPOSSIBLE, f"store {Counter(stores).most_common(1)[0][0]} is named twice")
     for change in changes:
         text = _fault_of(region.peer_on(change.store_id), change)
         if text:
             return Fault(ChangeRefusalReason.IMPOSSIBLE, text)
     added = sum(change.kind is _ADD for change in changes)
     if added and len(changes) > 1:
-        return Fault(ChangeRefusalReason.IMPOSSIBLE, "a request that adds a learner must contain no other change")
+        return Fault(ChangeRefusalReason.IMPOSSIBLE, "the request also adds a learner: send that change alone")
     if added and len(region.peers) >= peers_max:
-        return Fault(ChangeRefusalReason.IMPOSSIBLE, f"a region has at most {peers_max} replicas")
+        return Fault(ChangeRefusalReason.IMPOSSIBLE, f"the region has reached the limit of {peers_max} replicas")
     after = with_changes(region, changes)
     if not any(peer.role in _NEW_VOTERS for peer in after.peers):
         return Fault(ChangeRefusalReason.IMPOSSIBLE, "no voter would be left")
     if len(changes) > 1 and not after.joint:
-        return Fault(ChangeRefusalReason.IMPOSSIBLE, "a request with several changes must change a voter")
+        return Fault(ChangeRefusalReason.IMPOSSIBLE, "none of the changes affects a voter: send each change alone")
     return None
 
 
 def _fault_of(peer: Peer | None, change: PeerChange) -> str:
     store = f"store {change.store_id}"
     if change.store_id < 1:
-        return "store ids begin at 1"
+        return f"store id {change.store_id} is below 1"
     if change.kind is _ADD:
         return f"{store} has a replica already" if peer is not None else ""
     if peer is None:
         return f"{store} has no replica"
     if change.kind is _PROMOTE and peer.role is not PeerRole.LEARNER:
-        return f"the replica on {store} is no learner"
+        return f"the replica on {store} is not a learner"
     if change.kind is _DEMOTE and peer.role is not PeerRole.VOTER:
-        return f"the replica on {store} is no voter"
+        return f"the replica on {store} is not a voter"
     return ""
 
 
 def quorum_fault(after: Region, answering: Set[PeerId]) -> Fault | None:
-    """The reason why the peers in `answering` are no quorum of `after`, or None if they are. A joint region needs both
-    majorities."""
+    """The reason why the replicas in `answering` are no quorum of `after`, or None if they are. A joint region needs
+    both majorities."""
     for roles in (_NEW_VOTERS, _OLD_VOTERS):
         voters = [peer for peer in after.peers if peer.role in roles]
         there = sum(peer.id in answering for peer in voters)
@@ -123,7 +124,7 @@ def quorum_fault(after: Region, answering: Set[PeerId]) -> Fault | None:
 
 
 def takes_vote_of(peer_id: PeerId, after: Region) -> bool:
-    """Whether a peer has no vote in `after`, or loses it when the joint configuration ends."""
+    """Whether a replica has no vote in `after`, or loses it when the joint configuration ends."""
     peer = after.peer(peer_id)
     return peer is None or peer.role not in _NEW_VOTERS
 
@@ -134,7 +135,7 @@ def takes_vote_of(peer_id: PeerId, after: Region) -> bool:
 def with_changes(region: Region, changes: Sequence[PeerChange]) -> Region:
     """The region after one step, joint if the step has several changes. REQUIRES: `change_fault` returned None.
 
-    Existing peers keep their order, and new peers are last.
+    Existing replicas keep their order, and new replicas are last.
     """
     assert not region.joint
     by_store = {change.store_id: change for change in changes}
@@ -186,7 +187,7 @@ def raft_changes(changes: Sequence[PeerChange]) -> tuple[ConfChangeSingle, ...]:
 
 
 def conf_state_of(region: Region) -> ConfState:
-    """The Raft configuration that corresponds to the peers of a region."""
+    """The Raft configuration that corresponds to the replicas of a region."""
 
     def ids(*roles: PeerRole) -> tuple[PeerId, ...]:
         return tuple(sorted(peer.id for peer in region.peers if peer.role in roles))
@@ -206,7 +207,7 @@ def conf_state_of(region: Region) -> ConfState:
 
 
 def was_removed(peer_id: PeerId, known: Region, newer: Region) -> bool:
-    """Whether `newer` proves that the peer was removed. `known` is the peer's own description of the region."""
+    """Whether `newer` proves that the replica was removed. `known` is the replica's own description of the region."""
     return newer.id == known.id and newer.epoch > known.epoch and newer.peer(peer_id) is None
 
 

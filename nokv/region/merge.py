@@ -5,7 +5,7 @@ Each region costs a Raft group on all of its stores, so small neighbours are mer
 - The source ends where the target begins, or the target ends where the source begins.
 - Both regions have replicas on the same stores with the same roles, and neither is in a joint configuration.
 - PrepareMerge freezes the source: its data is final until the target takes it or the merge is rolled back.
-- The target keeps its id, peers and log. The new version of the target is higher than both versions before, so
+- The target keeps its id, replicas and log. The new version of the target is higher than both versions before, so
   the merged region is known to be newer than either region.
 - PrepareMerge names one epoch of the target, and the merge is valid only for that epoch. If the target has changed
   after the source was frozen, the merge has no effect, and the source can serve again.
@@ -44,14 +44,14 @@ class Merging(Struct, array_like=True, frozen=True):
 def merge_fault(source: Region, target: Region) -> str:
     """The reason why two regions cannot be merged now, or "" if they can."""
     if source.id == target.id:
-        return "a region cannot be merged into itself"
+        return f"region {source.id} cannot be merged into itself"
     for region in (source, target):
         if region.state is not RegionState.RUNNING:
             return f"region {region.id} is {region.state.name.lower()}"
         if region.joint:
             return f"the replicas of region {region.id} are being changed"
     if not touches(source, target):
-        return f"the regions are no neighbours: {_range_of(source)} and {_range_of(target)}"
+        return f"the regions are not neighbours: {_range_of(source)} and {_range_of(target)}"
     ours = {peer.store_id: peer.role for peer in source.peers}
     theirs = {peer.store_id: peer.role for peer in target.peers}
     if ours.keys() != theirs.keys():
@@ -83,7 +83,7 @@ def _range_of(region: Region) -> str:
 
 def frozen(source: Region) -> Region:
     """The source after PrepareMerge. Both numbers of the source's epoch rise, so that pending changes of its range or
-    its peers are no longer valid."""
+    its replicas are no longer valid."""
     state = next_state(source.state, RegionEvent.FROZEN)
     epoch = RegionEpoch(source.epoch.version + 1, source.epoch.conf_ver + 1)
     return msgspec.structs.replace(source, epoch=epoch, state=state)

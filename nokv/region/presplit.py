@@ -42,7 +42,7 @@ def split_keys(regions: int) -> tuple[bytes, ...]:
         ValueError: `regions` is not between 1 and REGIONS_MAX.
     """
     if not 1 <= regions <= REGIONS_MAX:
-        raise ValueError(f"cannot start with {regions} regions: between 1 and {REGIONS_MAX}")
+        raise ValueError(f"cannot start with {regions} regions: use 1 to {REGIONS_MAX}")
     slack = SLACK / regions
     keys = tuple(_quantile(Fraction(at, regions), slack) for at in range(1, regions))
     assert all(left < right for left, right in pairwise((b"", *keys)))

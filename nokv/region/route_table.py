@@ -179,7 +179,7 @@ class RouteTable:
         `leader_store`.
 
         An EpochNotMatch without regions changes nothing. It only says that the node has no replica of the region. The
-        caller tries another peer, or calls `forget` and asks the directory.
+        caller tries another replica, or calls `forget` and asks the directory.
         """
         return self.learn_regions(detail.regions, leader_store) > 0
 
@@ -299,6 +299,6 @@ def tiling_fault(regions: Sequence[Region]) -> str | None:
             word = "gap" if expected < region.start else "overlap"
             return f"{word} between {printable(expected)} and {printable(region.start)}, before region {region.id}"
         if not region.end and at + 1 < len(ordered):
-            return f"overlap: region {region.id} has no upper bound, region {ordered[at + 1].id} begins inside it"
+            return f"overlap: region {region.id} has no upper bound, region {ordered[at + 1].id} begins after its start"
         expected = region.end
     return f"gap: no region from {printable(expected)} on" if expected else None

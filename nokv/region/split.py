@@ -3,7 +3,7 @@
 A region is one Raft group, which uses one core. A region with many or busy keys is split, so that several cores and
 stores can serve it.
 
-- The first part keeps the region's id, peers and log.
+- The first part keeps the region's id, replicas and log.
 - Each part gets the old version plus the number of split keys, so every part is known to be newer than the
   undivided region.
 - The parts cover exactly the range of the region.
@@ -33,14 +33,14 @@ FIRST_TERM: Final = Term(5)
 def split_fault(region: Region, keys: Sequence[bytes], *, key_bytes_max: int) -> str:
     """The reason why a region cannot be split at these keys, or "" if it can."""
     if not keys:
-        return "at least one is needed"
+        return "no split key is given"
     if len(keys) > SPLIT_KEYS_MAX:
-        return f"at most {SPLIT_KEYS_MAX} in one request"
+        return f"{len(keys)} split keys are too many: give at most {SPLIT_KEYS_MAX} in one request"
     if any(left >= right for left, right in pairwise(keys)):
-        return "must ascend"
+        return "the split keys are not in ascending order, or a key occurs twice"
     for key in keys:
         if not 0 < len(key) <= key_bytes_max:
-            return f"must have 1 to {key_bytes_max} bytes"
+            return f"a split key has {len(key)} bytes: use 1 to {key_bytes_max}"
         if key <= region.start or not region.covers(key):
             start = printable(region.start) if region.start else "-inf"
             end = printable(region.end) if region.end else "+inf"
@@ -49,7 +49,7 @@ def split_fault(region: Region, keys: Sequence[bytes], *, key_bytes_max: int) ->
 
 
 def ids_needed(region: Region, cuts: int) -> int:
-    """The number of ids that the new regions and their peers need."""
+    """The number of ids that the new regions and their replicas need."""
     return cuts * (1 + len(region.peers))
 
 

@@ -10,7 +10,7 @@ region to the node's workers and its manifest, without decoding their bodies.
 - `dispatch`      decides for each frame: forward it, answer it, or drop and count it (pure)
 - `frames`        finds the receivers of the frames in a message (pure)
 - `queues`        bounded queues for receivers that do not read fast enough (pure)
-- `client_hello`  checks the first frame of clients and peers: protocol, cluster and store ids (pure)
+- `client_hello`  checks the first frame of clients and stores: protocol, cluster and store ids (pure)
 - `auth`          decides which CURVE keys may connect (pure)
 - `curve`         key files and key pairs
 - `allow_lists`   follows changes of the lists of allowed keys

@@ -16,7 +16,7 @@ log = logging.getLogger("nokv.router")
 
 
 class AllowLists:
-    """The valid entries of both allow files in a node's folder."""
+    """The valid entries of both allow files in a node's directory."""
 
     def __init__(self, directory: str) -> None:
         self._directory: Final = directory

@@ -58,7 +58,7 @@ def decode_key(text: str) -> bytes:
         ValueError: the text is not a key. The error omits the text, which may be a secret.
     """
     if len(text) != KEY_CHARS:
-        raise ValueError(f"has {len(text)} characters, a key has {KEY_CHARS}")
+        raise ValueError(f"has {len(text)} characters instead of {KEY_CHARS}")
     try:
         return z85.decode(text)
     except (KeyError, ValueError, struct.error):

@@ -3,7 +3,7 @@ learns at once if it has connected to the wrong cluster. Other stores begin ever
 peer messages are one-way. So a message of another cluster, store or protocol never reaches a Raft group.
 
 Before the first ROUTING message of the manifest, the router serves no client and no store, because it does not know its
-own ids. The result for a peer depends only on the bytes of its HELLO frame and on the routing. So the check of a HELLO
+own ids. The result for a store depends only on the bytes of its HELLO frame and on the routing. So the check of a HELLO
 frame is cached until the routing changes.
 """
 
@@ -20,16 +20,16 @@ RESULTS_MAX: Final = 1024
 """Maximum number of cached results. Each store of the cluster needs one result, so only invalid messages reach this
 limit."""
 ACCEPTED: Final = ""
-"""Messages of the peer are accepted."""
+"""Messages of the store are accepted."""
 BLOCKED: Final = "blocked by fault injection"
 """Fault injection has cut off this store. Messages of the store are dropped and counted, but not logged."""
 NO_ROUTING: Final = "this node is still starting"
 """The manifest has sent no ROUTING yet. Messages that are dropped before the first ROUTING are not logged, because
-peers repeat them."""
+their senders repeat them."""
 LOST_VOTES: Final = "the store has lost its data and its votes, and was founded again with an empty data directory"
 """A store that has lost its data has forgotten its votes. The router accepts only heartbeats from such a store, and the
 store is told to stop."""
-DUPLICATE_STORE: Final = "the process runs on a copy of the store's data, or on an older state of the store's disk"
+DUPLICATE_STORE: Final = "the process runs on a copy of the store's data, or on an older image of the store's disk"
 """The message comes from a second process with the identity of a store. The router accepts only heartbeats from such a
 process."""
 WRONG_STORE: Final = "the message is for store "
@@ -59,12 +59,12 @@ def answer_hello(
 
 
 class PeerChecks:
-    """Cached results for peers, by the bytes of their HELLO frames."""
+    """Cached results for other stores, by the bytes of their HELLO frames."""
 
     __slots__ = ("_results", "_routing")
 
     def __init__(self) -> None:
-        """Create the checks. Every peer is refused until there is a routing."""
+        """Create the checks. Every store is refused until there is a routing."""
         self._routing: Routing | None = None
         self._results: dict[bytes, str] = {}
 
@@ -90,13 +90,13 @@ class PeerChecks:
         try:
             hello = _peer_hello.decode(memoryview(hello_frame)[HEADER_BYTES:])
         except DECODE_ERRORS:
-            return "the peer's hello is malformed"
+            return "the sender's hello is malformed"
         if hello.protocol != VERSION:
-            return f"the peer speaks protocol {hello.protocol}, this node speaks {VERSION}"
+            return f"the sender speaks protocol {hello.protocol}, this node speaks {VERSION}"
         if hello.cluster_id != routing.cluster_id:
-            return f"the peer belongs to cluster {hello.cluster_id}, this node to {routing.cluster_id}"
+            return f"the sender belongs to cluster {hello.cluster_id}, this node to {routing.cluster_id}"
         if hello.store_id == routing.store_id:
-            return f"the peer claims to be store {hello.store_id}, which is this node"
+            return f"the sender claims to be store {hello.store_id}, which is this node"
         if hello.store_id in routing.blocked:
             return BLOCKED
         known = dict(routing.nonces).get(hello.store_id, b"")

@@ -1,6 +1,6 @@
 """CURVE key files: a key pair for each node or client, and a list of allowed public keys for each plane.
 
-A node's folder (mode 0700)::
+A node's directory (mode 0700)::
 
     node.key        the node's key pair, mode 0600
     clients.allow   public keys that may use the client plane
@@ -76,10 +76,10 @@ def new_pair() -> KeyPair:
 
 
 def make_node_dir(directory: Path) -> KeyPair:
-    """Create a node's folder with a new key pair and two empty allow files.
+    """Create a node's directory with a new key pair and two empty allow files.
 
     Raises:
-        KeyFileError: the folder already has a key, which is never overwritten.
+        KeyFileError: the directory already has a key, which is never overwritten.
         OSError: it cannot be written.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -117,9 +117,9 @@ def allow(path: Path, public: str, *, until: date | None = None, note: str = "")
 
     line = line_with(note)
     if len(line.splitlines()) != 1:
-        raise KeyFileError(f"{path}: an entry has one line")
+        raise KeyFileError(f"{path}: the note or the key contains a line break; use a single line")
     if public.startswith("#"):
-        raise KeyFileError(f"{path}: a key that begins with # would be read as a comment: make another pair")
+        raise KeyFileError(f"{path}: the key begins with # and would be read as a comment: make another key pair")
     _, entry, fault = _parse_entry(line)
     if entry is None:
         raise KeyFileError(f"{path}: {fault}")
@@ -139,7 +139,7 @@ def allow(path: Path, public: str, *, until: date | None = None, note: str = "")
 
 
 def node_keys(directory: str) -> KeyPair | None:
-    """The key pair in a node's folder (config `curve.dir`); None if that is "", which means no encryption.
+    """The key pair in a node's directory (config `curve.dir`); None if that is "", which means no encryption.
 
     Raises:
         KeyFileError: the file is missing, damaged, or readable by others.
@@ -164,7 +164,7 @@ def read_key_file(path: Path) -> KeyPair:
         raise KeyFileError(f"{path}: has no {'public' if 'secret' in fields else 'secret'} key")
     pair = KeyPair(fields["public"].encode(), fields["secret"].encode())
     if zmq.curve_public(pair.secret) != pair.public:
-        raise KeyFileError(f"{path}: the two keys do not belong together")
+        raise KeyFileError(f"{path}: the public key does not match the secret key")
     return pair
 
 
@@ -188,7 +188,7 @@ def read_allow_list(path: Path, before: Iterable[Allowed] = ()) -> AllowList:
         return AllowList()
     data, mode_fault = _read(path, ALLOW_FILE_BYTES_MAX, forbidden_mode=0o022)
     if b"\0" in data:
-        raise KeyFileError(f"{path}: is not text in UTF-8")
+        raise KeyFileError(f"{path}: the file is not UTF-8 text")
     entries: dict[bytes, Allowed] = {}
     faults = [mode_fault] if mode_fault else []
     any_key = False
@@ -225,7 +225,7 @@ def read_allow_file(path: Path) -> tuple[Allowed, ...]:
 
 
 def check_allow_files(directory: str) -> None:
-    """Check both allow files of a node's folder ("": it has none), for an operator who has edited them.
+    """Check both allow files of a node's directory ("": it has none), for an operator who has edited them.
 
     Raises:
         KeyFileError: see `read_allow_file`.
@@ -247,8 +247,8 @@ def lists_peer(directory: str, public: str) -> bool:
 
 
 def allow_stamp(directory: str) -> tuple[tuple[int, int, int], ...]:
-    """A value that changes when an allow file of a node's folder does: (inode, time of the last change in ns, size) of
-    each.
+    """A value that changes when an allow file of a node's directory does: (inode, time of the last change in ns, size)
+    of each.
 
     The value also changes with a file's mode, because a file that others can write is refused until its mode is
     corrected.
@@ -270,7 +270,7 @@ def _write_new(path: Path, data: bytes) -> None:
     try:
         fd = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_NOFOLLOW, 0o600)
     except FileExistsError:
-        raise KeyFileError(f"{path} exists: keys are never overwritten, remove it yourself") from None
+        raise KeyFileError(f"{path} already exists: remove the file first, or choose another path") from None
     with open(fd, "wb") as file:
         os.fchmod(fd, 0o600)  # whatever the umask is
         file.write(data)
@@ -300,7 +300,7 @@ def _lines(path: Path, bytes_max: int, *, forbidden_mode: int) -> Iterator[tuple
     try:
         yield from _numbered(data.decode())
     except UnicodeDecodeError:
-        raise KeyFileError(f"{path}: is not text") from None
+        raise KeyFileError(f"{path}: the file is not text") from None
 
 
 def _access_fault(path: Path, found: os.stat_result, forbidden_mode: int) -> str:
@@ -312,12 +312,12 @@ def _access_fault(path: Path, found: os.stat_result, forbidden_mode: int) -> str
         return ""  # Windows has a different permission model
     mode, is_ours = stat.S_IMODE(found.st_mode), found.st_uid == os.geteuid()
     if not is_ours and found.st_uid != 0:
-        return f"{path}: belongs to user {found.st_uid}, not to us or root"
+        return f"{path}: belongs to user {found.st_uid}, not to user {os.geteuid()} or root: change the owner"
     if not is_ours or not mode & 0o222:
         forbidden_mode &= ~stat.S_IRGRP
     if mode & forbidden_mode:
         volume = "" if is_ours else " (in a volume of Kubernetes: defaultMode: 0400)"
-        return f"{path}: mode {mode:04o} lets others in: chmod {mode & ~forbidden_mode:04o}{volume}"
+        return f"{path}: mode {mode:04o} gives other users access: chmod {mode & ~forbidden_mode:04o}{volume}"
     return ""
 
 
@@ -358,7 +358,7 @@ def _parse_entry(line: str) -> tuple[bytes | None, Allowed | None, str]:
         try:
             end = datetime.combine(date.fromisoformat(day) + timedelta(days=1), datetime.min.time(), UTC)
         except (ValueError, OverflowError):
-            return key, None, f"{day!r} is not a day like 2030-12-31"
+            return key, None, f"{day!r} is not a date like 2030-12-31"
         until_s, note = int(end.timestamp()) - 1, note.strip()
     if note.startswith("#"):
         return key, Allowed(key, until_s, note[1:].strip()), ""
@@ -366,7 +366,7 @@ def _parse_entry(line: str) -> tuple[bytes | None, Allowed | None, str]:
         return key, None, f"{note!r} looks like an expiry date: write until=2030-12-31 directly after the key"
     fault = ""
     if re.match(r"[\w-]+\s*=", note):
-        fault = f"{note!r} is not known and has no effect: only until= has. Put # before a note"
+        fault = f"{note!r} has no effect, because until= is the only option: put # before a note"
     return key, Allowed(key, until_s, note), fault
 
 

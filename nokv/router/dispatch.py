@@ -131,7 +131,7 @@ class Dispatcher:
         self.counters: Final = Counters()
 
         # region id -> queue of the process that serves the region. The routing table of the manifest determines these
-        # tables. Peers may also send to all workers at once.
+        # tables. Other stores may also send to all workers at once.
         self._manifest: Final = self._queue(MANIFEST)
         self._routes: dict[int, LinkQueue] = {GROUP_ZERO: self._manifest}
         self._peer_routes: dict[int, LinkQueue] = self._routes
@@ -165,7 +165,7 @@ class Dispatcher:
         self.counters.client_messages += 1
         self.counters.malformed += 1
         if len(identity) <= IDENTITY_BYTES_MAX:
-            body = encode_error(MalformedFrame("a message is one part of frames"))
+            body = encode_error(MalformedFrame("the ZeroMQ message has several parts: send all frames in one part"))
             self._reply(identity, encode(Kind.ERROR, 0, GROUP_ZERO, body))
 
     def from_peer(self, message: bytes, *, former: bool = False, key: bytes = b"") -> str:
@@ -180,7 +180,7 @@ class Dispatcher:
         end = hello_end(message)
         if not end:
             counters.malformed += 1
-            return "the peer's message does not begin with a hello"
+            return "the sender's message does not begin with a hello"
         result = self._peer_checks.of(message[:end])
         if result == ACCEPTED:
             return self._route_one_way(message, end, FORMER_STORE if former else TO_OWN_STORE, b"" if former else key)
@@ -248,11 +248,11 @@ class Dispatcher:
         """(client identity, message) pairs to send now. Each client gets one message, unless it becomes too long."""
         taken = self._slow.take_due(now_ms) if self._slow else []
         replies, self._replies = self._replies, {}
-        for identity, pieces in replies.items():
-            if len(pieces) == 1:
-                taken.append((identity, pieces[0]))
+        for identity, chunks in replies.items():
+            if len(chunks) == 1:
+                taken.append((identity, chunks[0]))
             else:
-                taken += [(identity, message) for message in join(pieces, self._limits.flush_bytes)]
+                taken += [(identity, message) for message in join(chunks, self._limits.flush_bytes)]
         return taken
 
     def client_full(self, identity: bytes, message: bytes, now_ms: int) -> None:
@@ -316,8 +316,8 @@ class Dispatcher:
             self._answer_malformed(identity, message, found.end, too_many=too_many)
 
     def _route_one_way(self, message: bytes, at: int, address: bytes, key: bytes = b"") -> str:
-        """Forward the peers' frames from `at` on. Returns a description of the error in these frames, or "" if they are
-        valid.
+        """Forward another store's frames from `at` on. Returns a description of the error in these frames, or "" if
+        they are valid.
 
         `address`: the origin of the frames, which the receiver gets. Unless `address` is TO_OWN_STORE, only heartbeats
         are accepted. The manifest also gets the sender's key.
@@ -341,7 +341,7 @@ class Dispatcher:
                 counters.refused_plane += 1
         if found.end < len(message):
             counters.malformed += 1
-            return "the peer's message is malformed"
+            return "the sender's message is malformed"
         return ""
 
     # ---- answers ----------------------------------------------------------------------------------------------------
@@ -377,20 +377,20 @@ class Dispatcher:
         request_id = region_id = 0
         detail: ErrorDetail
         if left < HEADER_BYTES:
-            detail = MalformedFrame(f"{left} bytes, a header has {HEADER_BYTES}")
+            detail = MalformedFrame(f"the frame header is cut short: {left} of {HEADER_BYTES} bytes")
         else:
             header = HEADER.unpack_from(message, at)
             magic, version, _kind, _trace, body_bytes, _deadline_ms, request_id, region_id = header
             if magic != MAGIC:
                 request_id = region_id = 0
-                detail = MalformedFrame("bad magic")
+                detail = MalformedFrame(f"bad magic {magic!r}: this is not a NoKV frame")
             elif version != VERSION:
                 detail = ProtocolMismatch(ours=VERSION, theirs=version)
             elif too_many:
                 frames_max = self._limits.message_frames_max
                 detail = LimitExceeded("message_frames_max", frames_max, frames_max + 1)
             else:
-                detail = MalformedFrame(f"{left - HEADER_BYTES} bytes of a body of {body_bytes}")
+                detail = MalformedFrame(f"the frame body is cut short: {left - HEADER_BYTES} of {body_bytes} bytes")
         self._reply(identity, encode(Kind.ERROR, request_id, region_id, encode_error(detail)))
 
     def _refuse(self, identity: bytes, frames: bytes, reason: str) -> None:
@@ -420,11 +420,11 @@ class Dispatcher:
             if not slow.add(identity, frames):
                 self.counters.dropped_reply += count_frames(frames)
             return
-        pieces = self._replies.get(identity)
-        if pieces is None:
+        chunks = self._replies.get(identity)
+        if chunks is None:
             self._replies[identity] = [frames]
         else:
-            pieces.append(frames)
+            chunks.append(frames)
 
     # ---- inside the node --------------------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ MANIFEST: Final = b"m"
 """Name of the manifest for the router. The name of worker i is b"w<i>"."""
 
 HELLO_BYTES_MAX: Final = 1024
-"""Longest HELLO frame of a peer. The frame must be small, because it is used as a dictionary key."""
+"""Longest HELLO frame of another store. The frame must be small, because it is used as a dictionary key."""
 
 PREFIX: Final = MAGIC + bytes((VERSION,))
 FIELDS: Final = Struct(">3sB4xI4xQQ")
@@ -30,7 +30,7 @@ _ANSWERED_HERE: Final = frozenset({Kind.HELLO, Kind.PING})
 
 FROM_CLIENTS: Final = bytes(plane_allows(Plane.CLIENT, k) and k not in _ANSWERED_HERE for k in range(256))
 FROM_PEERS: Final = bytes(plane_allows(Plane.PEER, k) and k not in _ANSWERED_HERE for k in range(256))
-"""Table by kind: 1 means that the kind is forwarded. A second HELLO within a peer's message is not forwarded."""
+"""Table by kind: 1 means that the kind is forwarded. A second HELLO within a store's message is not forwarded."""
 FROM_REMOVED_STORES: Final = bytes(k == Kind.STORE_HEARTBEAT for k in range(256))
 """Replaces FROM_PEERS for stores that have left or have lost their data. Only their heartbeats are forwarded,
 so that the manifest can tell the store to stop."""
@@ -95,22 +95,22 @@ def gather(message: bytes, runs: Sequence[Run]) -> list[tuple[LinkQueue, bytes, 
     if len(runs) == 1:
         queue, start, end, count = runs[0]
         return [(queue, message if end - start == len(message) else message[start:end], count)]
-    pieces: dict[LinkQueue, list[bytes]] = {}
+    chunks: dict[LinkQueue, list[bytes]] = {}
     counts: dict[LinkQueue, int] = {}
     for queue, start, end, count in runs:
-        pieces.setdefault(queue, []).append(message[start:end])
+        chunks.setdefault(queue, []).append(message[start:end])
         counts[queue] = counts.get(queue, 0) + count
-    return [(queue, b"".join(found), counts[queue]) for queue, found in pieces.items()]
+    return [(queue, b"".join(found), counts[queue]) for queue, found in chunks.items()]
 
 
-def join(pieces: Sequence[bytes], flush_bytes: int) -> list[bytes]:
-    """Join the pieces into messages of about `flush_bytes`."""
+def join(chunks: Sequence[bytes], flush_bytes: int) -> list[bytes]:
+    """Join the chunks into messages of about `flush_bytes`."""
     messages: list[bytes] = []
     first = size = 0
-    for at, piece in enumerate(pieces):
-        size += len(piece)
-        if size >= flush_bytes or at + 1 == len(pieces):
-            messages.append(b"".join(pieces[first : at + 1]))
+    for at, chunk in enumerate(chunks):
+        size += len(chunk)
+        if size >= flush_bytes or at + 1 == len(chunks):
+            messages.append(b"".join(chunks[first : at + 1]))
             first, size = at + 1, 0
     return messages
 
@@ -126,7 +126,7 @@ def count_frames(frames: bytes) -> int:
 
 
 def hello_end(message: bytes) -> int:
-    """End of the HELLO frame at the beginning of a peer's message, or 0 if there is no such frame."""
+    """End of the HELLO frame at the beginning of a store's message, or 0 if there is no such frame."""
     if len(message) < HEADER_BYTES:
         return 0
     prefix, kind, body_bytes, _request_id, _region_id = FIELDS.unpack_from(message, 0)

@@ -1,6 +1,6 @@
 """The link between a node's router and its other processes: one Unix socket for each process. Every request passes
 through a link, mostly in a separate message. A ZeroMQ socket would wake two more threads for each message and cost
-four to five times as much processor time.
+four to five times as much CPU time.
 
 - No call blocks.
 - Messages arrive complete, in order and at most once.
@@ -172,14 +172,14 @@ def _measure(data: bytes, at: int) -> tuple[int, tuple[int, ...]]:
         return at + _COUNT.size, ()
     count: int = _COUNT.unpack_from(data, at)[0]
     if count > PARTS_MAX:
-        raise LinkClosedError(f"a message of {count} parts")
+        raise LinkClosedError(f"the message has {count} parts, and the limit is {PARTS_MAX}")
     begin = at + _COUNT.size * (count + 1)
     if begin > len(data):
         return begin, ()
     sizes: tuple[int, ...] = _header(count).unpack_from(data, at)[1:]
     size = sum(sizes)
     if size > MESSAGE_BYTES_MAX:
-        raise LinkClosedError(f"a message of {size} bytes")
+        raise LinkClosedError(f"the message has {size} bytes, and the limit is {MESSAGE_BYTES_MAX}")
     return begin + size, sizes
 
 

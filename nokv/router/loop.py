@@ -49,8 +49,8 @@ STATM_BYTES_MAX: Final = 256
 """Maximum size of /proc/self/statm, which has seven numbers."""
 
 _CONNECTION_FAULTS: Final[dict[int, str]] = {
-    zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH: "no encryption, or another mechanism than CURVE",
-    zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC: "keys do not fit: it does not know our public key",
+    zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH: "only one side uses CURVE encryption",
+    zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC: "the sender uses a wrong public key for this node",
 }
 """Handshake errors that concern keys. libzmq refuses such handshakes without asking the ZAP handler."""
 
@@ -156,7 +156,7 @@ class Loop:
         for _ in range(self._limits.messages_per_turn_max):
             if not has_message(socket):
                 return False
-            recv(NOBLOCK)  # the routing id, which is not needed because peers get no replies
+            recv(NOBLOCK)  # the routing id, which is not needed because other stores get no replies
             part = recv(NOBLOCK, copy=False)
             source = part
             if part.more:
@@ -217,12 +217,14 @@ class Loop:
                 change -= 1
             elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL and value in _CONNECTION_FAULTS:
                 counters.auth_refused += 1
-                self._log_refusal(plane, "somebody", _CONNECTION_FAULTS[value], now_ms)
+                self._log_refusal(plane, "a connection", _CONNECTION_FAULTS[value], now_ms)
             elif event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value == errno.ECONNRESET:
                 continue  # no refusal: `doctor` and load balancers check a port in this way
             elif event != zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # the ZAP handler has already counted this event
                 counters.handshakes_failed += 1
-                self._log_refusal(plane, "somebody", "not a ZeroMQ handshake, or not in time", now_ms, logging.INFO)
+                self._log_refusal(
+                    plane, "a connection", "the ZeroMQ handshake is invalid or late", now_ms, logging.INFO
+                )
         return change
 
     # ---- sending ----------------------------------------------------------------------------------------------------

@@ -237,14 +237,14 @@ class SlowClients:
         return self._due[0][0] if self._due else None
 
     def _next_message(self, slow: _Slow) -> bytes:
-        pieces: list[bytes] = []
+        chunks: list[bytes] = []
         size = 0
-        while slow.messages and (not pieces or size + len(slow.messages[0]) <= self._flush_bytes):
-            pieces.append(slow.messages.popleft())
-            size += len(pieces[-1])
+        while slow.messages and (not chunks or size + len(slow.messages[0]) <= self._flush_bytes):
+            chunks.append(slow.messages.popleft())
+            size += len(chunks[-1])
         slow.bytes -= size
         self.bytes -= size
-        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+        return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
     def _schedule(self, identity: bytes, slow: _Slow, due_ms: int) -> None:
         slow.due_ms = due_ms

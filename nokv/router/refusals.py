@@ -1,5 +1,5 @@
-"""Limits the log lines about refused connections and messages. A broken or hostile peer can try thousands of times a
-second. The log must name a peer that is refused, but must not grow with the number of its attempts.
+"""Limits the log lines about refused connections and messages. A broken or hostile sender can try thousands of times a
+second. The log must name a sender that is refused, but must not grow with the number of its attempts.
 
 At most SOURCES_MAX sources are remembered, and the oldest one is forgotten first. The dispatcher counts every refusal.
 """

@@ -4,7 +4,7 @@ connection. A test reads the options back from the open sockets.
 
 - Sends and receives never block.
 - A new connection never replaces an existing one with the same routing id (ROUTER_HANDOVER is off).
-- Only this user can access the folder of the links to other processes.
+- Only this user can access the directory of the links to other processes.
 - No socket of NoKV uses ZMTP heartbeats; TCP keepalive finds dead connections. libzmq 4.3.5 aborts the process if it
   sends or answers a heartbeat on a connection that broke while its receive queue was full (zeromq/libzmq#4364).
   Answers cannot be turned off, so `receive_hwm` has room for all requests of an older client, which sends heartbeats.
@@ -99,9 +99,9 @@ def _check_run_dir(config: NodeConfig) -> None:
         raise ConfigError("node.run_dir", f"{directory}: {error.strerror}") from error
     mode = stat.S_IMODE(found.st_mode)
     if mode & 0o077:
-        raise ConfigError("node.run_dir", f"{directory}: mode {mode:04o} lets other users in, chmod 0700")
+        raise ConfigError("node.run_dir", f"{directory}: mode {mode:04o} gives other users access: chmod 0700")
     if found.st_uid != os.geteuid():
-        raise ConfigError("node.run_dir", f"{directory}: belongs to user {found.st_uid}")
+        raise ConfigError("node.run_dir", f"{directory}: belongs to user {found.st_uid}, not to user {os.geteuid()}")
 
 
 def _open_plane(context: Context, limits: RouterSection, keys: KeyPair | None, domain: bytes) -> Socket:

@@ -70,14 +70,14 @@ SITES: Final[dict[str, str]] = {
     "rehome.decided": "the catalog names the new worker; the copy is not a replica yet",
     "rehome.left": "the log of the region is removed from the old worker; its records still exist",
     "rehome.moved": "all regions are moved; the identity has the old number of workers",
-    "rehome.numbered": "the identity has the new number; the folders of removed workers still exist",
-    "rehome.renamed": "these folders are renamed and about to be removed",
-    "snapshot.staged": "a piece of a snapshot is in the open transaction",
-    "snapshot.durable": "all pieces are durable, and Raft is about to get the snapshot",
+    "rehome.numbered": "the identity has the new number; the directories of removed workers still exist",
+    "rehome.renamed": "these directories are renamed and about to be removed",
+    "snapshot.staged": "a chunk of a snapshot is in the open transaction",
+    "snapshot.durable": "all chunks are durable, and Raft is about to get the snapshot",
     "snapshot.begin": "Raft has accepted the snapshot, and the old state is about to be deleted",
     "snapshot.cleared": "the old state is deleted",
-    "snapshot.taken": "a piece is part of the data and removed from the staging area",
-    "snapshot.finished": "all pieces are part of the data; description and applied index are about to be written",
+    "snapshot.taken": "a chunk is part of the data and removed from the staging area",
+    "snapshot.finished": "all chunks are part of the data; description and applied index are about to be written",
     "identity.write": "the identity of a new store is about to be written",
     "identity.written": "the identity is in the open transaction",
     "identity.durable": "the identity is durable, but nothing was served yet",
@@ -135,7 +135,7 @@ def parse(text: str) -> Fault:
         raise ValueError(f"there is no fault site named {name!r}")
     kills, stalls = action == "kill" and not amount, action == "stall" and amount.isdecimal() and int(amount) > 0
     if not count.isdecimal() or int(count) < 1 or not (kills or stalls):
-        raise ValueError(f"{text!r}: SITE:COUNT:kill or SITE:COUNT:stall=MILLISECONDS is wanted")
+        raise ValueError(f"{text!r} is neither SITE:COUNT:kill nor SITE:COUNT:stall=MILLISECONDS")
     return Fault(name, int(count), int(amount) if stalls else 0)
 
 

@@ -132,7 +132,7 @@ def check_interpreter() -> None:
         ProcessRefused: assertions are disabled, or libzmq is too old.
     """
     if sys.flags.optimize:
-        raise ProcessRefused("python -O disables assertions, which NoKV needs: start it without -O")
+        raise ProcessRefused("python -O disables assertions, which NoKV needs: start Python without -O")
     if zmq.zmq_version_info() < LIBZMQ_MIN:
         wanted = ".".join(map(str, LIBZMQ_MIN))
         raise ProcessRefused(f"libzmq {zmq.zmq_version()} is too old, {wanted} or later is required")

@@ -65,7 +65,7 @@ class Topology(Struct, frozen=True):
         return None
 
     def next_id(self) -> int:
-        """The first id above all ids of stores, regions and peers. Group 0 assigns ids from there on."""
+        """The first id above all ids of stores, regions and replicas. Group 0 assigns ids from there on."""
         ids: list[int] = [store.id for store in self.stores]
         ids += [region.id for region in self.regions]
         ids += [peer.id for region in self.regions for peer in region.peers]
@@ -133,10 +133,10 @@ def parse(data: bytes | str) -> Topology:
         raise TopologyError(where.rstrip("`").lstrip("."), reason or text) from error
     except msgspec.DecodeError as error:
         raise TopologyError("", f"not JSON: {error}") from error
-    _require(0 < document.cluster_id < 1 << 63, "cluster_id", "must be above 0 and below 2**63")
+    _require(0 < document.cluster_id < 1 << 63, "cluster_id", f"{document.cluster_id} is outside 1 to 2**63 - 1")
     stores = _stores(document.stores)
     if document.presplit is not None:
-        _require(document.regions is None, "presplit", "give either regions or presplit, not both")
+        _require(document.regions is None, "presplit", "regions is given too: give only one of the two")
         return _from_presplit(ClusterId(document.cluster_id), stores, document.presplit)
     _require(document.regions is not None, "regions", "missing; give regions or presplit")
     return _from_regions(ClusterId(document.cluster_id), stores, document.regions or [])
@@ -195,10 +195,12 @@ def parse_key(where: str, text: str) -> bytes:
         try:
             key = bytes.fromhex(text.removeprefix(HEX))
         except ValueError:
-            raise TopologyError(where, f"{text!r} is not hex: and an even number of hexadecimal digits") from None
+            raise TopologyError(
+                where, f"{text!r:.80} is invalid: write pairs of hexadecimal digits after hex:"
+            ) from None
     else:
         key = text.encode()
-    _require(len(key) <= KEY_BYTES_MAX, where, f"{len(key)} bytes, a key has at most {KEY_BYTES_MAX}")
+    _require(len(key) <= KEY_BYTES_MAX, where, f"the key has {len(key)} bytes, and the limit is {KEY_BYTES_MAX}")
     return key
 
 
@@ -211,26 +213,26 @@ def _require(holds: bool, where: str, reason: str) -> None:
 
 
 def _stores(listed: list[_Store]) -> tuple[StoreInfo, ...]:
-    _require(bool(listed), "stores", "at least one store is needed")
+    _require(bool(listed), "stores", "the list is empty: add a store")
     ids: dict[int, str] = {}
     addresses: dict[str, str] = {}
     stores = []
     for at, store in enumerate(listed):
         where = f"stores[{at}]"
-        _require(store.id > 0, f"{where}.id", f"must be above 0, not {store.id}")
-        _require(store.id not in ids, f"{where}.id", f"store {store.id} is already {ids.get(store.id)}")
+        _require(store.id > 0, f"{where}.id", f"{store.id} is below 1")
+        _require(store.id not in ids, f"{where}.id", f"id {store.id} is already used by {ids.get(store.id)}")
         ids[store.id] = where
         for name, address in (("client", store.client), ("peer", store.peer), ("http", store.http)):
             place = f"{where}.{name}"
             if not address and name == "http":
                 continue
             _check_address(place, address)
-            _require(address not in addresses, place, f"{address} is already {addresses.get(address)}")
+            _require(address not in addresses, place, f"{address} is already used by {addresses.get(address)}")
             addresses[address] = place
         _require(
             len(store.server_key) in (0, SERVER_KEY_CHARS),
             f"{where}.server_key",
-            f"a public key has {SERVER_KEY_CHARS} characters, not {len(store.server_key)}",
+            f"the public key has {len(store.server_key)} characters instead of {SERVER_KEY_CHARS}",
         )
         stores.append(StoreInfo(StoreId(store.id), store.client, store.peer, store.http, store.server_key))
     return tuple(sorted(stores, key=lambda store: store.id))
@@ -240,12 +242,12 @@ def _check_address(where: str, address: str) -> None:
     host, _, port = address.rpartition(":")
     _require(bool(host) and ":" not in host, where, f"{address!r} is not host:port")
     valid = port.isascii() and port.isdigit() and 0 < int(port) < 65536
-    _require(valid, where, f"{address!r}: the port must be 1 to 65535")
+    _require(valid, where, f"{address!r} has an invalid port: use 1 to 65535")
 
 
 def _from_presplit(cluster_id: ClusterId, stores: tuple[StoreInfo, ...], wanted: _Presplit) -> Topology:
-    _require(0 < wanted.regions <= PRESPLIT_MAX, "presplit.regions", f"must be 1 to {PRESPLIT_MAX}")
-    _require(wanted.replicas >= 0, "presplit.replicas", "must not be negative")
+    _require(0 < wanted.regions <= PRESPLIT_MAX, "presplit.regions", f"{wanted.regions} is outside 1 to {PRESPLIT_MAX}")
+    _require(wanted.replicas >= 0, "presplit.replicas", f"{wanted.replicas} is negative")
     _require(
         wanted.replicas <= len(stores),
         "presplit.replicas",
@@ -255,8 +257,8 @@ def _from_presplit(cluster_id: ClusterId, stores: tuple[StoreInfo, ...], wanted:
 
 
 def _from_regions(cluster_id: ClusterId, stores: tuple[StoreInfo, ...], listed: list[_Region]) -> Topology:
-    _require(bool(listed), "regions", "at least one region is needed")
-    _require(len(listed) <= REGIONS_MAX, "regions", f"more than {REGIONS_MAX}")
+    _require(bool(listed), "regions", "the list is empty: add a region")
+    _require(len(listed) <= REGIONS_MAX, "regions", f"{len(listed)} regions are listed, and the limit is {REGIONS_MAX}")
     store_ids = {store.id for store in stores}
     region_ids: dict[int, str] = {}
     peer_ids: dict[int, str] = {}
@@ -264,8 +266,9 @@ def _from_regions(cluster_id: ClusterId, stores: tuple[StoreInfo, ...], listed: 
     leaders: dict[RegionId, StoreId] = {}
     for at, entry in enumerate(listed):
         where = f"regions[{at}]"
-        _require(entry.id > 0, f"{where}.id", f"must be above 0, not {entry.id}")
-        _require(entry.id not in region_ids, f"{where}.id", f"region {entry.id} is already {region_ids.get(entry.id)}")
+        _require(entry.id > 0, f"{where}.id", f"{entry.id} is below 1")
+        used_by = region_ids.get(entry.id)
+        _require(used_by is None, f"{where}.id", f"id {entry.id} is already used by {used_by}")
         region_ids[entry.id] = where
         region = Region(
             RegionId(entry.id),
@@ -275,7 +278,7 @@ def _from_regions(cluster_id: ClusterId, stores: tuple[StoreInfo, ...], listed: 
             _peers(where, entry.peers, store_ids, peer_ids),
         )
         empty = bool(region.end) and region.end <= region.start
-        _require(not empty, f"{where}.end", 'the range is empty: end must be above start, or "" for no bound')
+        _require(not empty, f"{where}.end", 'the range is empty: set end above start, or to "" for no bound')
         if entry.leader:
             leaders[region.id] = _leader(f"{where}.leader", StoreId(entry.leader), region, store_ids)
         regions.append((region, where))
@@ -283,27 +286,27 @@ def _from_regions(cluster_id: ClusterId, stores: tuple[StoreInfo, ...], listed: 
 
 
 def _epoch(where: str, epoch: _Epoch) -> RegionEpoch:
-    _require(epoch.version > 0 and epoch.conf_ver > 0, where, "version and conf_ver must be above 0")
+    reason = f"version {epoch.version} or conf_ver {epoch.conf_ver} is below 1"
+    _require(epoch.version > 0 and epoch.conf_ver > 0, where, reason)
     return RegionEpoch(epoch.version, epoch.conf_ver)
 
 
 def _peers(where: str, listed: list[_Peer], store_ids: set[StoreId], peer_ids: dict[int, str]) -> tuple[Peer, ...]:
-    _require(bool(listed), f"{where}.peers", "at least one peer is needed")
+    _require(bool(listed), f"{where}.peers", "the list is empty: add a replica")
     peers: list[Peer] = []
     for at, entry in enumerate(listed):
         place = f"{where}.peers[{at}]"
-        _require(entry.store > 0 and entry.peer > 0, place, "store and peer must both be above 0")
+        _require(entry.store > 0 and entry.peer > 0, place, f"store {entry.store} or peer {entry.peer} is below 1")
         _require(entry.store in store_ids, f"{place}.store", f"store {entry.store} is not listed under stores")
-        _require(
-            entry.peer not in peer_ids, f"{place}.peer", f"peer {entry.peer} is already {peer_ids.get(entry.peer)}"
-        )
+        used_by = peer_ids.get(entry.peer)
+        _require(used_by is None, f"{place}.peer", f"id {entry.peer} is already used by {used_by}")
         twice = any(entry.store == peer.store_id for peer in peers)
         _require(not twice, f"{place}.store", f"store {entry.store} has a replica of this region already")
         _require(entry.role in ("voter", "learner"), f"{place}.role", f"{entry.role!r} is neither voter nor learner")
         peer_ids[entry.peer] = place
         role = PeerRole.VOTER if entry.role == "voter" else PeerRole.LEARNER
         peers.append(Peer(PeerId(entry.peer), StoreId(entry.store), role))
-    _require(any(peer.role is PeerRole.VOTER for peer in peers), f"{where}.peers", "no voter among them")
+    _require(any(peer.role is PeerRole.VOTER for peer in peers), f"{where}.peers", "no replica is a voter")
     return tuple(peers)
 
 
@@ -319,14 +322,14 @@ def _tiling(regions: list[tuple[Region, str]]) -> tuple[Region, ...]:
     """The regions in key order. Each must begin where the one before ends."""
     ordered = sorted(regions, key=lambda pair: pair[0].start)
     first, first_where = ordered[0]
-    _require(not first.start, f"{first_where}.start", f"nothing covers the keys below {key_text(first.start)!r}")
+    _require(not first.start, f"{first_where}.start", f"no region covers the keys below {key_text(first.start)!r}")
     for (left, left_where), (right, right_where) in pairwise(ordered):
         overlaps = not left.end or left.end > right.start
         _require(not overlaps, f"{right_where}.start", f"region {right.id} overlaps region {left.id} ({left_where})")
         gap = f"no region between {key_text(left.end)!r} and {key_text(right.start)!r}"
         _require(left.end == right.start, f"{right_where}.start", gap)
     last, last_where = ordered[-1]
-    _require(not last.end, f"{last_where}.end", f"nothing covers the keys from {key_text(last.end)!r} on")
+    _require(not last.end, f"{last_where}.end", f"no region covers the keys from {key_text(last.end)!r} on")
     return tuple(region for region, _ in ordered)
 
 

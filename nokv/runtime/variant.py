@@ -1,6 +1,6 @@
 """Tells which variant of NoKV is installed: with compiled modules, as `./run wheel` builds it, or pure Python.
 
-Both have the same features. The compiled one needs less processor time.
+Both have the same features. The compiled one needs less CPU time.
 """
 
 from importlib.util import find_spec

@@ -36,8 +36,8 @@ _REFUSALS: Final = {
     "handshakes_failed": "connections that do not speak ZeroMQ",
     "malformed": "malformed messages",
     "refused_plane": "messages of unknown senders, or of a kind that this port does not accept",
-    "dropped_reply": "replies dropped, clients do not read",
-    "dropped_peer": "peer messages dropped, a worker was busy or down",
+    "dropped_reply": "replies dropped because clients do not read them",
+    "dropped_peer": "messages of other nodes dropped, a worker was busy or down",
 }
 
 

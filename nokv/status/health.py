@@ -282,17 +282,17 @@ def _reports(stores: Sequence[StoreInfo], answers: Mapping[str, StatusReply | st
 def _node_down(row: NodeRow) -> ProblemRow:
     name = f"node {row.store_id}" if row.store_id else "the node"
     cause = f"{name} at {row.address} does not answer: {row.error}"
-    remedy = "start it: nokv-node start, with its --data-dir"
+    remedy = "start the node: nokv-node start, with its --data-dir"
     if row.store_id:
-        remedy += f"; if it is lost for good: nokv-node decommission {row.store_id}"
+        remedy += f"; if the node is lost for good: nokv-node decommission {row.store_id}"
     return ProblemRow(NODE_DOWN, cause, remedy, row.store_id)
 
 
 def _damaged_node(row: NodeRow) -> ProblemRow:
-    cause = f"node {row.store_id}: the data of {', '.join(row.damaged)} are damaged, so it is stopped"
+    cause = f"node {row.store_id}: the data of {', '.join(row.damaged)} are damaged, so the process is stopped"
     remedy = (
         f"the node's log names the damage; replace the node: nokv-node decommission {row.store_id} --force, then start "
-        "it with --join and an empty data directory; where too few nodes are left for that, restore a backup"
+        "the node with --join and an empty data directory; if too few nodes are left, restore a backup"
     )
     return ProblemRow("damaged-data", cause, remedy, row.store_id)
 
@@ -306,7 +306,7 @@ def _degraded_node(row: NodeRow) -> ProblemRow:
 
 
 def _disk_full(store_id: int) -> ProblemRow:
-    remedy = "enlarge its disk or remove other files there; deleting data frees none"
+    remedy = "enlarge the disk or remove other files from it; deleting keys frees no disk space"
     return ProblemRow("disk-full", f"the disk of node {store_id} is full", remedy, store_id)
 
 

@@ -103,13 +103,13 @@ class ProblemDetector:
 # ---- messages -------------------------------------------------------------------------------------------------------
 
 
-_ADDRESS: Final = "restart store {id} with the --peer-advertise HOST:PORT at which the others reach it"
+_ADDRESS: Final = "restart store {id} with the --peer-advertise HOST:PORT at which other nodes reach it"
 _REMEDIES: Final = {
     DialFault.BAD_ADDRESS: _ADDRESS,
     DialFault.NO_NAME: f"have the other nodes look the name up (DNS, /etc/hosts), or {_ADDRESS}",
     DialFault.NO_ANSWER: f"open the port in firewalls, or {_ADDRESS}",
     DialFault.NO_HANDSHAKE: f"{_ADDRESS}; if its key is new, put it into the topology file of all nodes",
-    DialFault.ONE_SIDED_CURVE: "start all nodes with --curve-dir and a topology file with their keys, or none",
+    DialFault.ONE_SIDED_CURVE: "start all nodes with --curve-dir and a topology file with their keys, or without keys",
     DialFault.KEY_REFUSED: "list the keys of all nodes in the file peers.allow of store {id}",
 }
 
@@ -122,15 +122,15 @@ def _unreachable(store: StoreInfo, fault: DialFault) -> Problem:
 
 def _unheard(own: StoreInfo, silent: Sequence[StoreId]) -> Problem:
     others = ", ".join(map(str, silent))
-    cause = f"nothing arrives at store {own.id} from store {others}, though a connection to it is open"
-    remedy = f"if store {others} runs, have it reach {own.peer_addr}, or {_ADDRESS.format(id=own.id)}"
+    cause = f"nothing arrives at store {own.id} from store {others}, though the connection is open"
+    remedy = f"if store {others} runs, allow its connections to {own.peer_addr}, or {_ADDRESS.format(id=own.id)}"
     return Problem(UNHEARD, cause, remedy, own.id, tuple(silent))
 
 
 def _lagging(store_id: StoreId, replicas: int, entries: int) -> Problem:
     regions = f"{replicas} region{'s' if replicas > 1 else ''}"
     cause = f"store {store_id} has not kept up with the writes of {regions}: up to {entries:,} log entries are missing"
-    remedy = f"they catch up by themselves if store {store_id} can be reached and its disk keeps up: nokv-node top"
+    remedy = f"the replicas catch up if store {store_id} can be reached and its disk keeps up: nokv-node top"
     return Problem(LAGGING, cause, remedy, store_id)
 
 
@@ -141,4 +141,6 @@ def _missing(missing: Sequence[MissingReplicas]) -> Problem:
         reasons.append("nokv-node ctl operations lists further reasons")
     cause = f"{regions} region{'s lack' if regions > 1 else ' lacks'} replicas ({'; '.join(reasons)})"
     remedy = "; ".join(dict.fromkeys(one.remedy for one in missing if one.remedy))
-    return Problem(MISSING, cause, remedy or "the cluster adds them by itself; nokv-node ctl operations shows how far")
+    return Problem(
+        MISSING, cause, remedy or "the cluster adds the replicas; nokv-node ctl operations shows the progress"
+    )

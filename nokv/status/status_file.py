@@ -29,8 +29,8 @@ import msgspec
 
 from nokv.status.process_status import ProcessStatus
 
-FOLDER: Final = "beats"
-"""Folder of the status files, below the run directory."""
+DIRECTORY: Final = "beats"
+"""Directory of the status files, below the run directory."""
 SUFFIX: Final = ".beat"
 
 _MAGIC: Final = b"NKVBEAT"
@@ -51,9 +51,9 @@ class StatusFileError(Exception):
     """A status file cannot be created."""
 
 
-def folder_of(run_dir: str | Path) -> Path:
-    """The folder of a node's status files."""
-    return Path(run_dir) / FOLDER
+def directory_of(run_dir: str | Path) -> Path:
+    """The directory of a node's status files."""
+    return Path(run_dir) / DIRECTORY
 
 
 class StatusFileWriter:
@@ -65,12 +65,12 @@ class StatusFileWriter:
         Raises:
             StatusFileError: the file system refuses.
         """
-        folder = folder_of(run_dir)
+        directory = directory_of(run_dir)
         try:
-            folder.mkdir(mode=0o700, exist_ok=True)
-            self._map = _map(folder / f"{name}{SUFFIX}", write=True)
+            directory.mkdir(mode=0o700, exist_ok=True)
+            self._map = _map(directory / f"{name}{SUFFIX}", write=True)
         except OSError as error:
-            raise StatusFileError(f"{folder / name}: {error.strerror}") from error
+            raise StatusFileError(f"{directory / name}: {error.strerror}") from error
         self._map[: len(_MAGIC) + 1] = _MAGIC + bytes([FORMAT])
         self._sequence = max(_SLOT.unpack_from(self._map, _start(slot))[0] for slot in (0, 1))
 
@@ -95,7 +95,7 @@ class StatusFileReader:
 
     def __init__(self, run_dir: str | Path, name: str) -> None:
         """The file need not exist yet."""
-        self._path: Final = folder_of(run_dir) / f"{name}{SUFFIX}"
+        self._path: Final = directory_of(run_dir) / f"{name}{SUFFIX}"
         self._map: mmap.mmap | None = None
         self._sequence = 0
         self._status: ProcessStatus | None = None
@@ -144,19 +144,19 @@ class StatusFileReader:
 def names(run_dir: str | Path) -> list[str]:
     """The names of a node's status files, sorted."""
     try:
-        found = sorted(os.listdir(folder_of(run_dir)))
+        found = sorted(os.listdir(directory_of(run_dir)))
     except OSError:
         return []
     return [name.removesuffix(SUFFIX) for name in found if name.endswith(SUFFIX)]
 
 
 def clear(run_dir: str | Path) -> None:
-    """Remove all status files and their folder. The supervisor calls this before and after a run."""
-    folder = folder_of(run_dir)
+    """Remove all status files and their directory. The supervisor calls this before and after a run."""
+    directory = directory_of(run_dir)
     for name in names(run_dir):
-        (folder / f"{name}{SUFFIX}").unlink(missing_ok=True)
-    with suppress(OSError):  # the folder does not exist or contains other files
-        folder.rmdir()
+        (directory / f"{name}{SUFFIX}").unlink(missing_ok=True)
+    with suppress(OSError):  # the directory does not exist or contains other files
+        directory.rmdir()
 
 
 def _start(slot: int) -> int:
@@ -176,7 +176,7 @@ def _map(path: Path, *, write: bool) -> mmap.mmap:
             # If the file had holes and the disk were full, a write to the map would kill the process with SIGBUS.
             os.posix_fallocate(fd, 0, FILE_BYTES)
         elif os.fstat(fd).st_size != FILE_BYTES:
-            raise ValueError("not its full length yet")
+            raise ValueError("the status file does not have its full length yet")
         return mmap.mmap(fd, FILE_BYTES, access=mmap.ACCESS_WRITE if write else mmap.ACCESS_READ)
     finally:
         os.close(fd)

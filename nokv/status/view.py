@@ -97,7 +97,7 @@ def view_of(
     nodes = tuple(_node(info, cluster, own, now_ms) for info in cluster.stores)
     answers: dict[str, StatusReply | str] = {}
     for node in nodes:
-        heard = "never heard of" if node.age_ms == NEVER_MS else f"silent for {node.age_ms / 1000:.0f} s"
+        heard = "no heartbeat so far" if node.age_ms == NEVER_MS else f"silent for {node.age_ms / 1000:.0f} s"
         answers[node.info.client_addr] = StatusReply(node.node) if node.alive and node.node is not None else heard
     return ClusterView(own.wall_ms, cluster, nodes, assess_health(cluster.stores, answers, cluster.routes, count))
 

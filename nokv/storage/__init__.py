@@ -8,7 +8,7 @@ only when a checkpoint contains it.
 
     proposals ──► RaftLog.append ─► Wal buffer ─► flush ─► sync ──► acknowledgements
                                                                        │
-    committed entries ──► Engine.put/delete ─► ... ─► checkpoint ──► RaftLog.compact ──► Collector.step
+    committed entries ──► Engine.put/delete ─► ... ─► checkpoint ──► RaftLog.compact ──► LogReclaimer.step
 
 Files:
 

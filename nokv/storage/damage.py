@@ -21,32 +21,32 @@ ENDS_MAX: Final = 3
 memory or a bus can be transient."""
 
 
-def record_damage(folder: Path, text: str) -> None:
+def record_damage(directory: Path, text: str) -> None:
     """Record that damage ends this process. Only the first record of a process counts."""
-    ends, pid, known = _read(folder)
+    ends, pid, known = _read(directory)
     if pid != os.getpid():
         ends = ends + 1 if known == text else 1
         with suppress(OSError):
-            (folder / DAMAGE_FILE).write_text(f"{ends}\n{os.getpid()}\n{text}\n")
+            (directory / DAMAGE_FILE).write_text(f"{ends}\n{os.getpid()}\n{text}\n")
 
 
-def lasting_damage(folder: Path) -> str:
+def lasting_damage(directory: Path) -> str:
     """A description of the damage that prevents a restart of the process, or "" if there is none."""
-    ends, _pid, text = _read(folder)
+    ends, _pid, text = _read(directory)
     if ends < ENDS_MAX:
         return ""
-    return f"its data are damaged, which has ended it {ends} times; it is tried again when the node starts: {text}"
+    return f"damaged data have ended the process {ends} times, so it stays down until the node restarts: {text}"
 
 
-def forget_damage(folder: Path) -> None:
+def forget_damage(directory: Path) -> None:
     """Delete the record. Called when the node starts."""
     with suppress(OSError):
-        (folder / DAMAGE_FILE).unlink(missing_ok=True)
+        (directory / DAMAGE_FILE).unlink(missing_ok=True)
 
 
-def _read(folder: Path) -> tuple[int, int, str]:
+def _read(directory: Path) -> tuple[int, int, str]:
     try:
-        ends, pid, text = (folder / DAMAGE_FILE).read_text().split("\n", 2)
+        ends, pid, text = (directory / DAMAGE_FILE).read_text().split("\n", 2)
         return int(ends), int(pid), text.rstrip("\n")
     except (OSError, ValueError):
         return 0, 0, ""

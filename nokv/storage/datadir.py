@@ -74,7 +74,7 @@ STAMP_BYTES_MAX: Final = 4096
 ENDING_S: Final = 5.0
 """How long a killed process, or one that only inspects the directory, may still hold its lock."""
 LOCK_AGAIN_S: Final = 0.05
-BRING_BACK: Final = "mount its volume, or restore it; a node that is restarted without its data may begin a new store"
+BRING_BACK: Final = "mount or restore its volume; a node that is restarted without its data may found a new store"
 _WORTHLESS: Final = frozenset({LOCK_FILE, STAMP_FILE_NEW, "lost+found"})
 """Names that an unused directory may contain. They are left by a crash before the stamp was written, or exist at the
 root of a new file system."""
@@ -114,7 +114,7 @@ class DataDirLockedError(DataDirRefusedError):
 
     def __init__(self, path: Path, pid: int) -> None:
         who = f"process {pid}" if pid else "another process"
-        super().__init__(path, f"in use by {who}; stop it first or choose another directory")
+        super().__init__(path, f"in use by {who}; stop that process or choose another directory")
         self.pid = pid
 
 
@@ -284,7 +284,7 @@ class DataDir:
             return f"data directory {self.path} cannot be reached: {error.strerror}"
         return (
             f"another directory has taken the place of data directory {self.path}: restore the previous directory, or "
-            "restart the node so that it uses this one"
+            "restart the node to use the new directory"
         )
 
     def owner(self) -> Stamp | None:
@@ -333,9 +333,9 @@ def missing_files(part: Path) -> str:
 def database_fault(part: Path) -> str:
     """Why the database of a part cannot be opened, as far as its first pages and its size show; "" if nothing is wrong
     or it does not exist."""
-    folder = part / "lmdb"
+    directory = part / "lmdb"
     try:
-        check_file(folder / DATA_FILE, head_to_restore(folder, folder / DATA_FILE))
+        check_file(directory / DATA_FILE, head_to_restore(directory, directory / DATA_FILE))
     except StorageError as error:
         return str(error)
     return ""
@@ -421,7 +421,7 @@ def format_stamp(stamp: Stamp) -> bytes:
 def parse_stamp(path: Path, text: bytes) -> Stamp:
     """The stamp in the content of VERSION. Raises FormatTooNewError, FormatTooOldError, ForeignDirectoryError."""
     foreign = ForeignDirectoryError(
-        path, f"{STAMP_FILE} is damaged or not ours; restore it or choose another directory"
+        path, f"{STAMP_FILE} is damaged or not from nokv; restore the file or choose another directory"
     )
     lines = text.decode("ascii", "replace").splitlines()
     fields = dict(line.partition(" ")[::2] for line in lines[1:])
@@ -517,8 +517,8 @@ def _read_start(path: Path) -> _StartRecord:
         raise_os_error(error, f"reading {path}")
     except msgspec.DecodeError as error:
         reason = (
-            f"{START_FILE} is damaged ({error}); remove that file and start the node: its cluster then treats it like "
-            "a node whose disk was set back"
+            f"{START_FILE} is damaged ({error}); remove that file and start the node: the cluster then treats the "
+            "node as if its disk was rolled back"
         )
         raise DamagedDataError(path.parent, reason) from error
 
@@ -608,7 +608,7 @@ def read_join_record(data_dir: str | os.PathLike[str]) -> JoinRecord | None:
     try:
         return msgspec.json.decode(data, type=JoinRecord)
     except msgspec.DecodeError as error:
-        reason = f"{JOIN_FILE} is damaged ({error}); restore it; if you cannot, {REJOIN_REMEDY}"
+        reason = f"{JOIN_FILE} is damaged ({error}); restore the file; if you cannot, {REJOIN_REMEDY}"
         raise DamagedDataError(path.parent, reason) from error
 
 

@@ -321,7 +321,7 @@ def _read_fully(handle: int, offset: int, length: int) -> bytes:
 
 class OverlayDisk:
     """`Disk` for tools that must not change a log. Opening a log normally repairs it, which removes a torn tail and
-    finishes an interrupted collection. Here such changes stay in memory, and reads see them. The files are never
+    finishes an interrupted reclamation. Here such changes stay in memory, and reads see them. The files are never
     written.
 
     The caller holds the lock of the data directory, so no other process writes the log.

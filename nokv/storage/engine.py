@@ -50,9 +50,9 @@ class UnfinishedError(StorageError):
 
 
 REJOIN_REMEDY: Final = (
-    "have the store come back as a new one: nokv-node decommission STORE --force on another node, then start this "
-    "node with --join, another, empty data directory, no --topology and no --store-id, at other ports until the old "
-    "store has left; where too few stores are left to agree on that, restore a backup"
+    "replace the store: run nokv-node decommission STORE --force on another node, then start this node with --join "
+    "and a new, empty data directory, without --topology and --store-id (use other ports until the old store has "
+    "left); if the remaining stores have no majority, restore a backup"
 )
 """The remedy for a store whose data are lost or damaged, while other stores have replicas. Such a store has forgotten
 votes and entries. If it started empty with its old id, it could help to elect a leader that lacks acknowledged

@@ -89,7 +89,7 @@ def decode_key(encoded: bytes) -> bytes:
         CorruptionError: no encoder wrote these bytes.
     """
     if not encoded or len(encoded) % (_GROUP + 1):
-        raise CorruptionError(f"stored key {encoded.hex()} has a length that no encoded key has")
+        raise CorruptionError(f"stored key {encoded.hex()} has an invalid length, {len(encoded)} bytes")
     ending = _ENDINGS.get(encoded[-1:])
     if ending is None or encoded[_GROUP : -1 : _GROUP + 1].strip(_MORE):
         raise CorruptionError(f"stored key {encoded.hex()} has a wrong marker")

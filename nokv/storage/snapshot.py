@@ -129,10 +129,10 @@ def record_keys(region_id: RegionId) -> tuple[bytes, ...]:
 
 
 def records_fault(records: tuple[tuple[bytes, bytes], ...], region_id: RegionId) -> str:
-    """Why records from a peer are invalid, "" if they are valid."""
+    """Why records from another store are invalid, "" if they are valid."""
     own = record_keys(region_id)
     strange = [key for key, _value in records if key not in own]
-    return f"record {strange[0].hex()} is none of the region's" if strange else ""
+    return f"record {strange[0][:64].hex()} does not belong to region {region_id}" if strange else ""
 
 
 def read_staged(reader: Reader, region_id: RegionId) -> Staged | None:
@@ -214,7 +214,7 @@ class SnapshotInstaller:
         if staged.installed < staged.chunks:
             installed = staged.installed
             while installed < staged.chunks and self.step_bytes < STEP_BYTES:
-                self._put_piece(installed)
+                self._put_chunk(installed)
                 installed += 1
             self._note(installed=installed)
             site("snapshot.taken")
@@ -227,7 +227,7 @@ class SnapshotInstaller:
         site("snapshot.finished")
         return True
 
-    def _put_piece(self, number: int) -> None:
+    def _put_chunk(self, number: int) -> None:
         key = keys.staged_chunk_key(self._region_id, number)
         data = self._engine.get(_META, key)
         if data is None:
@@ -250,15 +250,15 @@ class SnapshotInstaller:
 
 
 def chunk_fault(data: bytes, extent: Extent) -> str:
-    """Why bytes from a peer are not a valid chunk for this extent, "" if they are."""
+    """Why bytes from another store are not a valid chunk for this extent, "" if they are."""
     bounds = {family: (low, high) for family, low, high in extent}
     try:
         for family, key, _value in records_of(data):
             if family not in bounds:
-                return f"column family {family}"
+                return f"column family {family} is not part of the snapshot"
             low, high = bounds[ColumnFamily(family)]
             if not 0 < len(key) <= keys.ENGINE_KEY_BYTES_MAX or key < low or (high and key >= high):
-                return f"key {key.hex()} lies outside"
+                return f"key {key[:64].hex()} lies outside the snapshot's range"
     except ValueError as error:
         return str(error)
     return ""
@@ -287,11 +287,11 @@ def records_of(data: bytes) -> Iterator[tuple[int, bytes, bytes]]:
     unpack, head_bytes = RECORD.unpack_from, RECORD.size
     while at < size:
         if size - at < head_bytes:
-            raise ValueError("it ends in the middle of a record")
+            raise ValueError("the chunk ends in the middle of a record")
         family, key_bytes, value_bytes = unpack(data, at)
         at += head_bytes
         end = at + key_bytes + value_bytes
         if end > size:
-            raise ValueError("it ends in the middle of a record")
+            raise ValueError("the chunk ends in the middle of a record")
         yield family, data[at : at + key_bytes], data[at + key_bytes : end]
         at = end

@@ -189,7 +189,7 @@ class Admission:
         self, address: bytes, frame: Frame, request: KvRequest, replica: Replica, effects: Effects, now_ms: int
     ) -> errors.ErrorDetail | None:
         if isinstance(request, GcRequest) and not self._config.gc.by_clients:
-            return errors.InvalidArgument("kind", "the cluster collects garbage by itself; gc.by_clients is off")
+            return errors.InvalidArgument("kind", "gc.by_clients is off, so clients cannot request garbage collection")
         if self.disk_full and not frees_space(request):
             if not replica.leads:
                 return replica.not_leader()
@@ -230,7 +230,7 @@ class Admission:
         if replica.timestamp_floor.future_check.is_refuted(ts, now_ms):
             return errors.InvalidArgument(field, f"{ts} lies more than {ahead_ms_max} ms ahead of the oracle")
         replica.timestamp_floor.ask(replica.term, replica.region, effects)
-        return errors.ServerIsBusy("a timestamp ahead of this node's clock: asking the oracle", ORACLE_WAIT_MS)
+        return errors.ServerIsBusy(f"timestamp {ts} is ahead of this node's clock: asking the oracle", ORACLE_WAIT_MS)
 
     def transfer_leader(self, address: bytes, frame: Frame, effects: Effects) -> Replica | None:
         """Begin to transfer a region's leadership. Returns the replica, or None if the request was refused."""
@@ -249,7 +249,7 @@ class Admission:
         if request.to_store in self.degraded_disks and self._store_id not in self.degraded_disks:
             reason = (
                 f"the disk of store {request.to_store} is nearly full or slow, or its network loses packets, so "
-                "leadership would return"
+                "the leadership would move away again"
             )
             detail = errors.InvalidArgument("to_store", reason)
         else:

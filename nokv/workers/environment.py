@@ -153,7 +153,7 @@ class Environment(Protocol):
     def syncer(self, wal: Wal, *, sync: bool) -> Syncer: ...
 
     def used(self) -> tuple[int, int]:
-        """Processor time in microseconds and resident memory in bytes of this process."""
+        """CPU time in microseconds and resident memory in bytes of this process."""
         ...
 
 

@@ -25,8 +25,8 @@ from nokv.proto.link import TO_OWN_STORE
 from nokv.runtime.fault_sites import site
 from nokv.status.process_status import OUTCOMES
 from nokv.storage.engine import Engine, OutOfSpaceError
-from nokv.storage.wal.collector import Collector
 from nokv.storage.wal.log import Wal
+from nokv.storage.wal.reclaimer import LogReclaimer
 from nokv.workers.checkpoint import TRANSACTION_BYTES_MAX, Phase
 from nokv.workers.effects import NO_EFFECTS, Effects
 from nokv.workers.environment import Environment, Link, RealEnvironment
@@ -191,7 +191,7 @@ class Loop:
         self._link: Final = link
         self._transport: Final = transport
         self._free_bytes: Final = free_bytes
-        self._collector: Final = Collector(core.wal)
+        self._reclaimer: Final = LogReclaimer(core.wal)
         environment = RealEnvironment() if environment is None else environment
         self._environment: Final = environment
         self._publish: Final = publish
@@ -331,7 +331,7 @@ class Loop:
         if now_ms >= self._next_disk_check_ms:
             self._check_disk(now_ms)
             self._publish_usage()
-        if self._collector.unfinished and not core.host.log_full and now_ms >= self._next_collect_ms:
+        if self._reclaimer.unfinished and not core.host.log_full and now_ms >= self._next_collect_ms:
             self._collect()
             ended_ms = self._boot_ms()
             self._next_collect_ms = ended_ms + COLLECT_PAUSE_FACTOR * (ended_ms - now_ms)
@@ -348,7 +348,7 @@ class Loop:
             core.host.log_full = True
             self._set_disk(free_bytes=0, full=True)
             # deleting old segments may free the space that the next attempt needs
-            self._note_freed(self._collector.drop_collected())
+            self._note_freed(self._reclaimer.drop_reclaimed())
             return
         core.host.log_full = False
         core.host.flushed(position)
@@ -419,7 +419,7 @@ class Loop:
 
     def _collect(self) -> None:
         """Remove log segments that are no longer needed, or copy live records to free one."""
-        self._note_freed(self._collector.step(copy_bytes=self._config.storage.collect_bytes))
+        self._note_freed(self._reclaimer.step(copy_bytes=self._config.storage.collect_bytes))
         self._flush()
 
     def _note_freed(self, freed_bytes: int) -> None:
@@ -468,7 +468,7 @@ class Loop:
                 core.end_checkpoint(committed=True)
             core.wal.flush()
             core.wal.sync()
-            self._collector.drop_collected()
+            self._reclaimer.drop_reclaimed()
             core.host.begin_checkpoint()
             core.engine.checkpoint()
         except OutOfSpaceError as error:

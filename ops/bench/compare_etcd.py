@@ -33,7 +33,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl+C: `timeout` sends it
     generator = find_generator()
     if generator is None or not is_installed():
-        print("error: etcd or its load generator is not on the PATH: run ops/bench/build_etcd FOLDER", file=sys.stderr)
+        print(
+            "error: etcd or its load generator is not on the PATH: run ops/bench/build_etcd DIRECTORY", file=sys.stderr
+        )
         return EXIT_USAGE
     peers: list[Peer] = [etcd_peer.EtcdPeer(generator), *map(NokvPeer, options.versions)]
     samples = measure_rounds(

@@ -157,7 +157,7 @@ def one_case(name: str) -> Case:
     """
     found = choose([name])
     if len(found) > 1:
-        raise ValueError(f"{name!r} means {len(found)} cases")
+        raise ValueError(f"{name!r} matches {len(found)} cases: name a single case")
     return found[0]
 
 

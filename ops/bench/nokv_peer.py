@@ -49,7 +49,7 @@ def parse_version(text: str) -> Version:
     path = Path(place).expanduser().absolute()  # not resolved: the interpreter of an environment is a link
     name = name or path.name or place
     if "/" in name:
-        raise ValueError(f"{name!r} cannot be a name: it contains a slash")
+        raise ValueError(f"the name {name!r} contains a slash: choose another name")
     if (path / "nokv" / "__init__.py").is_file():
         return Version(name, environ={"PYTHONPATH": str(path)})
     if (path / "bin" / "python").is_file():

@@ -1,4 +1,4 @@
-"""Measures processor time and memory of a cluster that nobody uses.
+"""Measures CPU time and memory of a cluster that nobody uses.
 
 A cluster often has many regions before all of them are used. Each is a Raft group, and its idle cost is paid all the
 time. The program writes one key into each region, waits until all regions have hibernated for --settle seconds, and
@@ -93,7 +93,7 @@ def processes_of(node: LocalNode) -> list[tuple[str, psutil.Process]]:
 
 
 def cpu_s(process: psutil.Process) -> float:
-    """The processor time of a process in seconds."""
+    """The CPU time of a process in seconds."""
     times = process.cpu_times()
     return times.user + times.system
 

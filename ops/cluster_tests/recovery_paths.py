@@ -6,7 +6,7 @@
     slow_follower    a store is down for longer than logs are kept, and recovers by a snapshot
     export           a backup is restored into another cluster with the same keys and values
 
-Each scenario logs a line such as `recovery scenario=NAME passed=0|1 seconds=… FIGURE=…`.
+Each scenario logs a line such as `recovery scenario=NAME passed=0|1 seconds=… RESULT=…`.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ SETTINGS: Final = {
 }
 """The shortest possible logs, so that a small load causes what a node usually meets after days."""
 FAULTS: Final = ("lost", "unequal", "stale")
-"""Figures that must be 0: keys, regions and files."""
+"""Results that must be 0: keys, regions and files."""
 WAIT_S: Final = 60.0
 POLL_S: Final = 0.05
 
@@ -121,7 +121,7 @@ def _log_replay(target: _Target) -> dict[str, int]:
 
 def _stale_files(target: _Target) -> dict[str, int]:
     node = target.cluster.nodes[-1]
-    folder = target.cluster.data_root / f"node-{node.store_id}" / "worker-00" / "wal"
+    directory = target.cluster.data_root / f"node-{node.store_id}" / "worker-00" / "wal"
     node.kill()
     start_doomed(node, "wal.drop")
     pairs = target.write()
@@ -133,9 +133,9 @@ def _stale_files(target: _Target) -> dict[str, int]:
         "unequal": len(unequal_regions(target.cluster)),
     }
     node.stop()
-    log, _ = open_log(folder)
+    log, _ = open_log(directory)
     needed = {segment_name(segment) for segment in log.table.uses}
-    figures["stale"] = len({file.name for file in folder.iterdir()} - needed)
+    figures["stale"] = len({file.name for file in directory.iterdir()} - needed)
     node.start()
     return figures
 
@@ -169,21 +169,21 @@ def _slow_follower(target: _Target) -> dict[str, int]:
 
 def _export(target: _Target) -> dict[str, int]:
     target.write()
-    with tempfile.TemporaryDirectory(prefix="nokv-export-") as folder:
-        ts, restored = asyncio.run(_copy_by_backup(target.cluster.url, Path(folder) / "backup"))
+    with tempfile.TemporaryDirectory(prefix="nokv-export-") as directory:
+        ts, restored = asyncio.run(_copy_by_backup(target.cluster.url, Path(directory) / "backup"))
     with target.db.snapshot(at=ts) as snapshot:
         exported = {pair.key: pair.value for pair in snapshot.scan()}
     assert exported
     return {"keys": len(exported), "lost": len({key for key, _ in exported.items() ^ restored.items()})}
 
 
-async def _copy_by_backup(url: str, folder: Path) -> tuple[int, dict[bytes, bytes]]:
+async def _copy_by_backup(url: str, directory: Path) -> tuple[int, dict[bytes, bytes]]:
     """Restore a backup into a new cluster. Returns its timestamp and the content of the new cluster."""
     async with nokv.AsyncClient(url, timeout=WAIT_S) as source:
-        book = await back_up(source, folder)
+        book = await back_up(source, directory)
     with LocalCluster(1, 1, regions=1) as other:
         async with nokv.AsyncClient(other.url, timeout=WAIT_S) as copy:
-            await restore(copy, Directory(folder))
+            await restore(copy, Directory(directory))
             async with copy.snapshot() as snapshot:
                 return book.ts, {pair.key: pair.value async for pair in snapshot.scan()}
 

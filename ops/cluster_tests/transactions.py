@@ -146,8 +146,8 @@ def run(options: Options, *, log: Log) -> Report | Sum:
         return add_up(counter, say=log)
     data_dir = Path(options.data_dir) if options.data_dir else None
     with LocalCluster(options.nodes, options.workers, data_dir=data_dir) as cluster:
-        with tempfile.TemporaryDirectory(prefix="nokv-histories-") as folder:
-            histories = cluster.data_root / "histories" if data_dir is not None else Path(folder)
+        with tempfile.TemporaryDirectory(prefix="nokv-histories-") as directory:
+            histories = cluster.data_root / "histories" if data_dir is not None else Path(directory)
             histories.mkdir(exist_ok=True)
             report = _Run(cluster, options, histories, log).play()
         if not report.passed:
@@ -159,7 +159,7 @@ def run(options: Options, *, log: Log) -> Report | Sum:
 class _Run:
     """One run on a cluster that is ready."""
 
-    def __init__(self, cluster: LocalCluster, options: Options, folder: Path, log: Log) -> None:
+    def __init__(self, cluster: LocalCluster, options: Options, directory: Path, log: Log) -> None:
         self._cluster = cluster
         self._options = options
         self._log = log
@@ -167,7 +167,7 @@ class _Run:
         names = list(WORKLOADS) if options.workload == MIXED else [options.workload]
         self._workloads: dict[str, Workload] = {name: WORKLOADS[name]() for name in names}
 
-        self._settings = ClientSettings(cluster.url, folder, options.clients, options.timeout_s, options.seed)
+        self._settings = ClientSettings(cluster.url, directory, options.clients, options.timeout_s, options.seed)
 
         self._clients: list[ClientProcess] = []
         self._began = time.monotonic()

@@ -1,6 +1,6 @@
 """Builds a Debian package of NoKV with all its dependencies, except the interpreter. Needs dpkg-deb and no network.
 
-    python ops/debian/build.py FOLDER      writes nokv_VERSION_ARCH.deb
+    python ops/debian/build.py DIRECTORY      writes nokv_VERSION_ARCH.deb
 
 Contents: /usr/bin/{nokv,nokv-node}; /usr/lib/nokv/site with NoKV and its dependencies as installed in this environment;
 a systemd unit, which is disabled; /etc/nokv/nokv.toml as a conffile; manual pages and completions. The unit creates
@@ -86,21 +86,21 @@ fi
 """
 
 
-def build(folder: Path, *, level: int = 6) -> Path:
-    """Build the package in `folder` and return its path. `level`: compression level, 0 to 9.
+def build(directory: Path, *, level: int = 6) -> Path:
+    """Build the package in `directory` and return its path. `level`: compression level, 0 to 9.
 
     Raises:
         subprocess.CalledProcessError: dpkg-deb failed.
         metadata.PackageNotFoundError: a dependency is not installed.
     """
-    stage = folder / "stage"
+    stage = directory / "stage"
     stage.mkdir(parents=True)
     add_code(stage)
     add_programs(stage)
     add_service(stage)
     add_documents(stage)
     add_control(stage)
-    package = folder / f"nokv_{debian_version(nokv.__version__)}_{architecture()}.deb"
+    package = directory / f"nokv_{debian_version(nokv.__version__)}_{architecture()}.deb"
     command = ["dpkg-deb", "--root-owner-group", "-Zgzip", f"-z{level}", "--build", str(stage), str(package)]
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     shutil.rmtree(stage)
@@ -153,9 +153,9 @@ def add_service(stage: Path) -> None:
 
 def add_documents(stage: Path) -> None:
     """Add manual pages, license, changelog and completions."""
-    folder = stage / "usr/share/man/man1"
-    subprocess.run([sys.executable, str(ROOT / "ops/manpages.py"), str(folder)], check=True)
-    for page in sorted(folder.iterdir()):
+    directory = stage / "usr/share/man/man1"
+    subprocess.run([sys.executable, str(ROOT / "ops/manpages.py"), str(directory)], check=True)
+    for page in sorted(directory.iterdir()):
         zipped(page)
     documents = stage / "usr/share/doc/nokv"
     write(documents / "copyright", (ROOT / "LICENSE").read_text())
@@ -182,11 +182,11 @@ def add_control(stage: Path) -> None:
         minor=PYTHON[1],
         kib=size // 1024,
     )
-    folder = stage / "DEBIAN"
-    write(folder / "control", control)
-    write(folder / "conffiles", "/etc/nokv/nokv.toml\n")
+    directory = stage / "DEBIAN"
+    write(directory / "control", control)
+    write(directory / "conffiles", "/etc/nokv/nokv.toml\n")
     for name, script in (("postinst", POSTINST), ("prerm", PRERM), ("postrm", POSTRM)):
-        write(folder / name, script, mode=0o755)
+        write(directory / name, script, mode=0o755)
     for path in (stage, *(found for found in stage.rglob("*") if found.is_dir() and not found.is_symlink())):
         path.chmod(0o755)
 
@@ -197,7 +197,7 @@ def architecture() -> str:
 
 
 def write(path: Path, text: str, *, mode: int = 0o644) -> None:
-    """Write a file with the given mode, whatever the umask is, and create its folders."""
+    """Write a file with the given mode, whatever the umask is, and create its directories."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text, encoding="utf-8")
     path.chmod(mode)
@@ -213,6 +213,6 @@ def zipped(path: Path) -> None:
 
 if __name__ == "__main__":
     if len(sys.argv) != 2:
-        sys.exit("usage: build.py FOLDER")
+        sys.exit("usage: build.py DIRECTORY")
     os.umask(0o022)
     print(build(Path(sys.argv[1])))

@@ -54,7 +54,9 @@ def load(db: nokv.Client, path: Path, table: str, *, key: str | None = None, bat
             written += len(valid)
             print(f"{written} of {total} rows", file=sys.stderr)
             if rows[-1].fault:
-                raise ValueError(f"{path}, line {rows[-1].line}: {rows[-1].fault}. Correct it and run this again")
+                raise ValueError(
+                    f"{path}, line {rows[-1].line}: {rows[-1].fault}. Correct the line and run the import again"
+                )
     return written - done
 
 
@@ -100,8 +102,8 @@ def _patiently(write: Callable[[], None]) -> None:
 def run(db: nokv.Client, *, rows: int = 1_200) -> int:
     """Create a file, import a part of it, stop, and import the rest. Returns the number of rows in the store."""
     db.delete_range(prefix=b"cities:")
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "cities.csv"
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory) / "cities.csv"
         with path.open("w", newline="") as file:
             writer = csv.writer(file)
             writer.writerow(["name", "people"])

@@ -1,6 +1,7 @@
-"""`./run wheel [FOLDER]`: builds a wheel of NoKV whose inner modules are compiled for this machine and Python version.
+"""`./run wheel [DIRECTORY]`: builds a wheel of NoKV whose inner modules are compiled for this machine and Python
+version.
 
-mypyc compiles the modules from their type annotations. They behave as before and need less processor time.
+mypyc compiles the modules from their type annotations. They behave as before and need less CPU time.
 `pip install .` installs the same modules as pure Python, which needs no compiler. `nokv-node version` shows which
 variant is installed.
 """
@@ -28,11 +29,13 @@ def main() -> int:
         description="Build a wheel of NoKV whose inner modules are compiled for this machine and Python version. "
         "It takes about 6 minutes.",
     )
-    parser.add_argument("folder", nargs="?", type=Path, default=ROOT / "dist", help="where to write it [default: dist]")
+    parser.add_argument(
+        "directory", nargs="?", type=Path, default=ROOT / "dist", help="where to write it [default: dist]"
+    )
     parser.add_argument("--packages", nargs="+", default=[], help="compile only these, e.g. raft: for tests")
     options = parser.parse_args()
     if shutil.which(os.environ.get("CC", "cc")) is None:
-        print("error: a C compiler is needed: apt install gcc python3-dev", file=sys.stderr)
+        print("error: no C compiler was found: apt install gcc python3-dev", file=sys.stderr)
         return 2
     with tempfile.TemporaryDirectory(prefix="nokv-wheel-") as name:
         new = Path(name) / "new"
@@ -45,22 +48,22 @@ def main() -> int:
         if lost:
             print("error: these classes have changed; keep their modules Python:", *lost, sep="\n", file=sys.stderr)
             return 1
-        options.folder.mkdir(parents=True, exist_ok=True)
-        print(shutil.move(wheel, options.folder / wheel.name))
+        options.directory.mkdir(parents=True, exist_ok=True)
+        print(shutil.move(wheel, options.directory / wheel.name))
     return 0
 
 
-def differences(wheel: Path, folder: Path) -> Iterator[str]:
+def differences(wheel: Path, directory: Path) -> Iterator[str]:
     """Differences between the classes of the compiled modules and those of their sources. Unpacks the wheel."""
     with ZipFile(wheel) as archive:
-        archive.extractall(folder)
+        archive.extractall(directory)
     suffix = EXTENSION_SUFFIXES[0]
     modules = [
-        str(file.relative_to(folder)).removesuffix(suffix).replace("/", ".")
-        for file in sorted(folder.rglob(f"*{suffix}"))
-        if file.parent != folder  # the library with the code of all
+        str(file.relative_to(directory)).removesuffix(suffix).replace("/", ".")
+        for file in sorted(directory.rglob(f"*{suffix}"))
+        if file.parent != directory  # the library with the code of all
     ]
-    compiled, sources = described(modules, folder), described(modules, ROOT)
+    compiled, sources = described(modules, directory), described(modules, ROOT)
     for module in modules:
         if not compiled["files"][module].endswith(suffix):
             yield f"{module} was not compiled"
@@ -71,11 +74,11 @@ def differences(wheel: Path, folder: Path) -> Iterator[str]:
                     yield f"{module}.{name}: {what} {found.get(what)} instead of {value}"
 
 
-def described(modules: list[str], folder: Path) -> Any:
-    """The output of describe.py for the package nokv in `folder`."""
+def described(modules: list[str], directory: Path) -> Any:
+    """The output of describe.py for the package nokv in `directory`."""
     command = [sys.executable, str(Path(__file__).with_name("describe.py")), *modules]
-    environ = {**os.environ, "PYTHONPATH": str(folder)}
-    return json.loads(subprocess.run(command, env=environ, check=True, stdout=subprocess.PIPE, cwd=folder).stdout)
+    environ = {**os.environ, "PYTHONPATH": str(directory)}
+    return json.loads(subprocess.run(command, env=environ, check=True, stdout=subprocess.PIPE, cwd=directory).stdout)
 
 
 if __name__ == "__main__":

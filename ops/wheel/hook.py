@@ -18,16 +18,16 @@ class CompiledModules(BuildHookInterface):
         """Add the libraries to the files of the wheel, which is then for this machine and Python version only."""
         if version == "editable":  # changed sources would have no effect
             return
-        self._folder = tempfile.TemporaryDirectory(prefix="nokv-wheel-")
+        self._directory = tempfile.TemporaryDirectory(prefix="nokv-wheel-")
         packages = os.environ.get("NOKV_WHEEL_PACKAGES", "").split()
-        command = [sys.executable, str(Path(__file__).with_name("modules.py")), self._folder.name, *packages]
+        command = [sys.executable, str(Path(__file__).with_name("modules.py")), self._directory.name, *packages]
         subprocess.run(command, cwd=self.root, check=True)
-        libraries = Path(self._folder.name).rglob("*.*")
-        build_data["force_include"] |= {str(path): str(path.relative_to(self._folder.name)) for path in libraries}
+        libraries = Path(self._directory.name).rglob("*.*")
+        build_data["force_include"] |= {str(path): str(path.relative_to(self._directory.name)) for path in libraries}
         build_data["pure_python"] = False
         build_data["infer_tag"] = True
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         """Remove the temporary files."""
         if version != "editable":
-            self._folder.cleanup()
+            self._directory.cleanup()

@@ -49,7 +49,7 @@ TEST_BASES: Final = frozenset({"nokv.raft.storage", "nokv.storage.disk", "nokv.s
 
 
 def compiled_modules(root: Path, packages: tuple[str, ...] = PACKAGES) -> list[str]:
-    """The files of the modules to compile, relative to `root`, which contains the folder nokv."""
+    """The files of the modules to compile, relative to `root`, which contains the directory nokv."""
     files = {
         path.relative_to(root).with_suffix("").as_posix().replace("/", ".").removesuffix(".__init__"): path
         for path in root.glob("nokv/**/*.py")
@@ -117,8 +117,8 @@ def _origin(names: Mapping[str, Mapping[str, str]], module: str, expression: str
     return _origin(names, owner, last) if owner != module and last in names.get(owner, ()) else name
 
 
-def compile_modules(files: list[str], folder: Path) -> None:
-    """Compile modules to libraries in `folder`. The current directory must be the root of the project."""
+def compile_modules(files: list[str], directory: Path) -> None:
+    """Compile modules to libraries in `directory`. The current directory must be the root of the project."""
     from mypyc.build import mypycify
     from setuptools import Distribution
 
@@ -133,7 +133,7 @@ def compile_modules(files: list[str], folder: Path) -> None:
             group_name=LIBRARY,
         )
         command = Distribution({"name": "nokv", "ext_modules": extensions}).get_command_obj("build_ext")
-        command.build_lib, command.build_temp, command.parallel = str(folder), f"{build}/objects", True
+        command.build_lib, command.build_temp, command.parallel = str(directory), f"{build}/objects", True
         command.ensure_finalized()
         command.run()
 

@@ -1,11 +1,11 @@
 """Builds the two wheels of a release: one for every system, and one for the client on Windows and macOS.
 
-    python ops/wheel/release.py [FOLDER]      writes both to FOLDER (default: dist)
+    python ops/wheel/release.py [DIRECTORY]      writes both to DIRECTORY (default: dist)
 
 Both contain the same modules. The wheel for Windows and macOS does not require the packages that only nodes need.
 `pip download --platform` needs this wheel: pip evaluates conditions such as `sys_platform == 'linux'` for the system on
 which it runs, and some packages of nodes do not exist for Windows. pip prefers a wheel that names the system. Publish
-both wheels in the same package index or folder.
+both wheels in the same package index or directory.
 """
 
 import base64
@@ -25,14 +25,14 @@ ONLY_LINUX: Final = re.compile(rb"Requires-Dist: .*sys_platform == ['\"]linux['\
 
 def main() -> int:
     """Build both wheels with pip."""
-    folder = Path(sys.argv[1] if len(sys.argv) > 1 else "dist")
+    directory = Path(sys.argv[1] if len(sys.argv) > 1 else "dist")
     with tempfile.TemporaryDirectory(prefix="nokv-wheel-") as name:
         command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", name, str(ROOT)]
         if code := subprocess.run(command, check=False).returncode:
             return code
         (built,) = Path(name).iterdir()
-        folder.mkdir(parents=True, exist_ok=True)
-        wheel = folder / built.name
+        directory.mkdir(parents=True, exist_ok=True)
+        wheel = directory / built.name
         wheel.write_bytes(built.read_bytes())
     print(wheel)
     print(client_wheel(wheel))

@@ -247,7 +247,7 @@ def test_an_answer_in_another_protocol_raises_an_error(nodes: list[FakeNode]) ->
     with AdminClient() as admin:
         for raw in (b"garbage" * 10, b"NK\x09" + bytes(29), b"NK"):
             nodes[0].raw = raw
-            with pytest.raises(AdminError, match="not our protocol"):
+            with pytest.raises(AdminError, match="not in the NoKV protocol"):
                 admin.status(Address(nodes[0].address))
 
 

@@ -318,7 +318,7 @@ def test_the_log_level_of_a_running_node_can_be_changed_until_it_ends() -> None:
         assert (done.returncode, done.stdout) == (0, "node 1: log.level is debug\n"), done.stderr
         assert json.loads((run_dir / "effective.json").read_text())["log"]["level"] == "debug"
         wait_until(lambda: "log.level is debug" in cluster.nodes[0].log_tail(), "the node to say so")
-        for path, value, reason in (("log.level", "loud", "log.level"), ("raft.tick_ms", "20", "restart it")):
+        for path, value, reason in (("log.level", "loud", "log.level"), ("raft.tick_ms", "20", "needs a restart")):
             refused = nokv_node("config", "set", path, value, "--url", cluster.url)
             assert refused.returncode == 5 and reason in refused.stderr
         done = nokv_node("config", "set", "log.slow_ms", "1", "--url", cluster.url)
@@ -352,7 +352,7 @@ def test_disk_thresholds_and_schedulers_of_a_running_node_can_be_changed() -> No
     with LocalCluster(nodes=1, workers=1) as cluster, nokv.Client(cluster.url) as db:
         assert change("storage.free_bytes_resume", MUCH // 2).returncode == 0
         refused = change("storage.free_bytes_min", MUCH)
-        assert refused.returncode == 5 and "below free_bytes_min" in refused.stderr
+        assert refused.returncode == 5 and "(storage.free_bytes_min)" in refused.stderr
         for name in ("resume", "min"):
             assert change(f"storage.free_bytes_{name}", MUCH).returncode == 0
         wait_until(lambda: "bytes free" in refusal(db), "writes to be refused below the new mark")

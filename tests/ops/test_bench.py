@@ -173,8 +173,8 @@ def test_a_version_is_a_checkout_an_environment_or_an_interpreter(tmp_path: Path
         (["old=/nowhere"], "/nowhere: neither an interpreter, nor an environment, nor a checkout"),
         ([f"a={ROOT}", f"a={ROOT}"], "two versions have the same name"),
         ([str(ROOT), "--cases", "unknown"], "no case is called 'unknown'"),
-        ([str(ROOT), "--rounds", "0"], "must be above 0"),
-        ([str(ROOT), "--dir", "/nowhere"], "there is no such folder"),
+        ([str(ROOT), "--rounds", "0"], "--rounds 0 is too low"),
+        ([str(ROOT), "--dir", "/nowhere"], "there is no such directory"),
     ],
 )
 def test_wrong_arguments_are_explained(arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:

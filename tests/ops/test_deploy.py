@@ -162,7 +162,7 @@ def test_the_number_of_a_host_can_begin_with_zeros(tmp_path: Path, node_command:
 
 def test_kubernetes_needs_ids_from_one() -> None:
     topology = read_topology(OPS / "deploy" / "topology.json")
-    with pytest.raises(SystemExit, match="numbered from 0"):
+    with pytest.raises(SystemExit, match="renumber the stores"):
         kubernetes(presplit(topology.cluster_id, topology.stores[1:], regions=1))
 
 

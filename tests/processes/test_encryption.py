@@ -157,7 +157,7 @@ def test_logs_and_status_contain_no_secret_key(cluster: LocalCluster) -> None:
     for folder in cluster.keys.node_dirs:
         for file in folder.iterdir():
             if file.name not in (CLIENTS_ALLOW, PEERS_ALLOW):
-                assert file.stat().st_mode & 0o077 == 0, f"{file} is open to others"
+                assert file.stat().st_mode & 0o077 == 0, f"{file} is accessible to other users"
                 secrets += [word for word in file.read_text().split() if len(word) == 40]
     public = {*cluster.keys.public, cluster.keys.client.public.decode()}
     hidden = [secret for secret in secrets if secret not in public]

@@ -91,7 +91,7 @@ def _obstacle(
         return _lack_of_stores(region, stores, vacated)
     if not vacated and has_just_changed(region, settings):
         return _Reason(f"replicas are added {COOLDOWNS * settings.cooldown_ms / 1000:g} s after the last change")
-    return _Reason(f"other regions come first: at most {COPIES_MAX} replicas are copied at a time")
+    return _Reason(f"other regions come first: at most {COPIES_MAX} replicas are created at a time")
 
 
 def _lack_of_stores(region: RegionView, stores: Mapping[StoreId, StoreView], vacated: list[StoreId]) -> _Reason:
@@ -100,7 +100,7 @@ def _lack_of_stores(region: RegionView, stores: Mapping[StoreId, StoreView], vac
     if refusals:
         return _Reason(" and ".join(refusals), "repair these nodes or free disk space there, or add a node with --join")
     lost = f"store {vacated[0]} is gone or leaving, and " if vacated else ""
-    return _Reason(f"{lost}too few stores are without a replica", "add a node with --join")
+    return _Reason(f"{lost}no further store can take a replica", "add a node with --join")
 
 
 def _refusal(store: StoreView, region: RegionView) -> str:

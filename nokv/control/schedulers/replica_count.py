@@ -59,7 +59,7 @@ def add_replicas(view: ClusterView, settings: ScheduleSection) -> list[Operation
             stores[store_id] = after_copy(stores[store_id], region)
         steps: list[Step] = [AddLearner(store_id) for store_id in added]
         steps.append(GiveVotes(tuple(new)))
-        why = f"{len(region.voters)} of {settings.replicas} copies"
+        why = f"{len(region.voters)} of {settings.replicas} replicas"
         plans.append(OperationPlan(OperationKind.ADD_PEER, region.id, tuple(steps), "add-replicas", why))
     return plans
 

@@ -1,4 +1,4 @@
-"""Serves region leaders that need something from group 0's leader: a timestamp, or ids for new regions and peers.
+"""Serves region leaders that need something from group 0's leader: a timestamp, or ids for new regions and replicas.
 
 A region leader in a worker does not know who leads group 0. It asks the manifest process of its own node, which answers
 if its replica leads, and forwards the request otherwise. The answer goes directly to the region that asked.

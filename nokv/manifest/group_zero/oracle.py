@@ -115,7 +115,8 @@ class OracleDriver:
             "such a cluster was restored: values and locks live twice as long as their ttl"
         )
         remedy = (
-            f"if the clocks are behind, set them; else wait {_span(2 * ahead_ms)}, or restore a backup into a new "
+            f"if the clocks are behind, correct them; otherwise wait {_span(2 * ahead_ms)}, or restore a backup into a "
+            "new "
             "cluster with nokv-node restore --reset-clock (fencing tokens then go back)"
         )
         return [Problem(ORACLE_CLOCK, cause, remedy)]

@@ -80,11 +80,11 @@ class SafePointDriver:
         if not request.ts:
             return control.HoldSafePoint(request.name, request.ts, 0)
         if request.ttl_ms < 1:
-            return errors.InvalidArgument("ttl_ms", "must be at least 1")
+            return errors.InvalidArgument("ttl_ms", f"{request.ttl_ms} is below 1")
         if request.ttl_ms > self._config.hold_ttl_ms_max:
             return errors.LimitExceeded("hold_ttl_ms_max", self._config.hold_ttl_ms_max, request.ttl_ms)
         if not 0 < request.ts <= self._state.tso_ahead:
-            return errors.InvalidArgument("ts", "the oracle has not issued it")
+            return errors.InvalidArgument("ts", f"the oracle has not issued timestamp {request.ts}")
         if not self._oracle.leading:
             return errors.ServerIsBusy("the oracle is starting")
         return control.HoldSafePoint(request.name, request.ts, self._oracle.clock_ms + request.ttl_ms)

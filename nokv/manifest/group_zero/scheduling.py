@@ -351,7 +351,7 @@ class SchedulerDriver:
             operations = queue.statuses(now_ms, history=request.history)
             return OperationsReply(operations, queue.queue_status(now_ms), self.missing)
         if request.name and request.name not in SCHEDULERS:
-            return errors.InvalidArgument("name", f"the schedulers are {', '.join(SCHEDULERS)}")
+            return errors.InvalidArgument("name", f"{request.name!r:.80} is none of {', '.join(SCHEDULERS)}")
         if request.name:
             self._switch(queue, request.name, now_ms, on=request.on)
         settings = self._applied_settings

@@ -153,7 +153,8 @@ class Rehoming:
             entry = self._catalog.get(region_id)
             if entry is not None and entry.confirmed:
                 raise CorruptionError(
-                    f"region {region_id} was served by worker {worker_id}, but its data directory does not have it: "
+                    f"region {region_id} was served by worker {worker_id}, but is missing in that worker's data "
+                    "directory: "
                     f"restore the directory; if that is impossible, {REJOIN_REMEDY}"
                 )
 

@@ -122,7 +122,8 @@ class WorkerMoves:
         if entry is None or not entry.exists:
             return errors.EpochNotMatch(request.region_id)
         if not 0 <= request.worker_id < self._workers:
-            return errors.InvalidArgument("worker_id", f"this node has {self._workers} workers")
+            reason = f"there is no worker {request.worker_id}: this node has workers 0 to {self._workers - 1}"
+            return errors.InvalidArgument("worker_id", reason)
         move, region_id = self._current, request.region_id
         if region_id in self._busy:
             self._busy[region_id] = self._busy[region_id][0], now_ms + BUSY_RETRY_MS

@@ -49,7 +49,7 @@ from nokv.workers.replica.replica import Replica
 
 NO_MEMBER: Final = "none"
 KEY_NOT_LISTED: Final = (
-    "its key is not listed as a node's; on every node that is there, with the folder of its --curve-dir: "
+    "the key of this node is not in peers.allow; run on every node of the cluster, with its --curve-dir as DIR: "
     "nokv-node keygen allow DIR '{key}' --plane peer"
 )
 """The key of a member gives permanent access to the peer plane, so a client must not be able to add it."""
@@ -84,7 +84,7 @@ class StoreLifecycle:
         self._may_join: Final = may_join
         self._next_step_ms = 0
         self._reverted_stores: set[StoreId] = set()
-        """Stores that have reported that their disk was set back. The next `tick` proposes to record this."""
+        """Stores that have reported that their disk was rolled back. The next `tick` proposes to record this."""
 
     # ---- what is asked ---------------------------------------------------------------------------------------------
 
@@ -99,7 +99,7 @@ class StoreLifecycle:
         if request.cluster_id not in (0, self._cluster_id):
             return errors.ClusterMismatch(ours=self._cluster_id, theirs=request.cluster_id)
         if request.store.id > STORE_ID_MAX:
-            return errors.InvalidArgument("store", f"store ids end at {STORE_ID_MAX}")
+            return errors.InvalidArgument("store", f"store id {request.store.id} is above {STORE_ID_MAX}")
         wrong, key = address_fault(request.store), request.store.server_key
         if wrong:
             return errors.InvalidArgument("store", wrong)
@@ -134,8 +134,8 @@ class StoreLifecycle:
     def readmit(
         self, request: ReadmitRequest, runs: Runs, now_ms: int
     ) -> ReadmitReply | errors.NotLeader | errors.StoreRefused:
-        """Whether a store whose disk was set back may start again: only when no Raft group relies on its old votes any
-        more."""
+        """Whether a store whose disk was rolled back may start again: only when no Raft group relies on its old votes
+        any more."""
         store_id, record = request.store_id, self._state.store_record(request.store_id)
         if not self._replica.leads:
             return self._replica.not_leader()
@@ -153,7 +153,7 @@ class StoreLifecycle:
             return errors.StoreRefused(store_id, StoreRefusalReason.COPIED, text)
         if not record.disk_reverted:
             self._reverted_stores.add(store_id)
-            return ReadmitReply(record.start.count, "the control plane records that its disk was set back")
+            return ReadmitReply(record.start.count, "the control plane is recording that the disk was rolled back")
         return ReadmitReply(record.start.count, self._replicas_in_use(store_id))
 
     def _replicas_in_use(self, store_id: StoreId) -> str:
@@ -161,9 +161,10 @@ class StoreLifecycle:
         region is left out."""
         shared = [region for region in self._state.directory if region.peer_on(store_id) and not _is_lone(region)]
         if shared:
-            text = f"{len(shared)} of its replicas must be removed from their regions"
-            return text if self.settings.repair else f"{text}; schedule.repair is off, so do it by hand"
-        return "its replica of the control plane must be removed" if self._replica.region.peer_on(store_id) else ""
+            text = f"{len(shared)} replicas of the store must be removed from their regions"
+            return text if self.settings.repair else f"{text}; schedule.repair is off, so remove the replicas by hand"
+        in_group_zero = self._replica.region.peer_on(store_id)
+        return "the store's replica of the control plane must be removed" if in_group_zero else ""
 
     def list_stores(self, request: StoresRequest, now_ms: int) -> StoresReply | errors.ErrorDetail:
         """List all stores as this leader sees them. A follower answers only if the request allows it."""
@@ -207,17 +208,17 @@ class StoreLifecycle:
         """What a leaving store waits for, "" for other stores."""
         state, record = self._state_of(store_id), self._state.store_record(store_id)
         if record is not None and record.disk_reverted:
-            return f"its disk was set back: {self._replicas_in_use(store_id) or 'it may start again'}"
+            return f"the disk was rolled back: {self._replicas_in_use(store_id) or 'the node may start again'}"
         if state not in (StoreState.LEAVING, StoreState.OFFLINE):
             return ""
         if not here and state is StoreState.LEAVING:
-            return "the control plane records that it is empty"
+            return "the control plane is recording that the store is empty"
         if not here:
-            return "the end of its process" if self._is_alive(store_id, now_ms) else "removal from the registry"
+            return "the end of the node's process" if self._is_alive(store_id, now_ms) else "removal from the registry"
         regions = ", ".join(str(region.id) for region in here[:3]) + (", ..." if len(here) > 3 else "")
         text = f"{len(here)} replicas must be moved (regions {regions})"
         if not self.settings.repair:
-            return f"{text}; schedule.repair is off, so move them by hand"
+            return f"{text}; schedule.repair is off, so move the replicas by hand"
         receivers = [other.id for other in self._state.stores() if self._state_of(other.id) is StoreState.UP]
         if receivers and all(0 <= self._free_bytes(receiver) < ROOM_BYTES for receiver in receivers):
             return f"{text}, and no other store has {ROOM_BYTES >> 20:,} MiB of free disk space"

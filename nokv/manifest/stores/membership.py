@@ -177,14 +177,14 @@ def _problem(run: RefusedRun) -> Problem:
     if run.is_copy:
         return Problem(
             "cloned-store",
-            f"the node at {store.client_addr} has a copy of the data of store {store.id} and was told to end",
-            "delete the data directory of this node, and start it with --join",
+            f"the node at {store.client_addr} has a copy of the data of store {store.id} and was told to stop",
+            "delete the data directory of that node, and start the node with --join",
             store.id,
         )
     return Problem(
         "disk-set-back",
-        f"store {store.id} at {store.client_addr} has older data than before: its disk was set back",
-        "wait until its replicas are replaced; to keep them, stop the node and bring the newer data back. If the other "
-        "stores have no majority, only the newer data or a backup helps",
+        f"store {store.id} at {store.client_addr} has older data than before: its disk was rolled back",
+        "wait until its replicas are replaced; to keep the replicas, stop the node and restore the newer data. If the "
+        "other stores have no majority, only the newer data or a backup helps",
         store.id,
     )

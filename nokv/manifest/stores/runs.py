@@ -7,7 +7,7 @@ Every run of a node has a number, which is counted on its disk, and a random tok
 heartbeat comes from a run other than the accepted run of its store, that run is
 
 - *outdated*, if its number is not higher than that in the registry, or if one of its logs is shorter than before. Its
-  disk was set back to an older state, or is a copy.
+  disk was restored from an older image, or is a copy.
 - a *copy*, if the accepted run receives messages that were sent after the other run had appeared. So both runs are
   alive.
 - the *next run*, if the accepted one is silent or is known to have ended. The node has restarted.

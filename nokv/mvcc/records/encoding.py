@@ -71,14 +71,14 @@ def decode_lock(raw: bytes) -> LockRecord:
         CorruptionError: no encoder wrote these bytes.
     """
     if len(raw) < _LOCK.size:
-        raise CorruptionError(f"lock record {raw.hex()} is cut short")
+        raise CorruptionError(f"lock record {raw[:64].hex()} is cut short")
     kind, flags, start_ts, ttl_ms, min_commit_ts, txn_size, primary_bytes = _LOCK.unpack_from(raw)
     primary_end = _LOCK.size + primary_bytes
     inline, expires = flags & _INLINE, flags & _EXPIRES
     value_at = primary_end + (_U64.size if expires else 0)
     known = kind < len(_KINDS) and not flags & ~(_INLINE | _EXPIRES) and not (flags and kind != _PUT)
     if not known or len(raw) < value_at or (not inline and len(raw) > value_at):
-        raise CorruptionError(f"lock record {raw[:64].hex()} has an unknown shape")
+        raise CorruptionError(f"lock record {raw[:64].hex()} has an unknown format")
     value_ttl_ms = int.from_bytes(raw[primary_end:value_at]) if expires else 0
     if expires and not value_ttl_ms:
         raise CorruptionError(f"lock record {raw[:64].hex()} lacks the lifetime of its value")
@@ -116,13 +116,13 @@ def decode_commit(raw: bytes) -> CommitRecord:
         CorruptionError: no encoder wrote these bytes.
     """
     if len(raw) < _COMMIT.size:
-        raise CorruptionError(f"commit record {raw.hex()} is cut short")
+        raise CorruptionError(f"commit record {raw[:64].hex()} is cut short")
     head, start_ts = _COMMIT.unpack_from(raw)
     kind, inline, raised = head & _KIND_MASK, head & _INLINE, bool(head & _RAISED)
     expires = head & _EXPIRES
     tail = raw[_COMMIT.size :]
     if head & ~_HEAD_BITS or kind >= len(_KINDS) or ((inline or expires) and kind != WriteKind.PUT):
-        raise CorruptionError(f"commit record {raw[:64].hex()} has an unknown head")
+        raise CorruptionError(f"commit record {raw[:64].hex()} has an unknown header")
     expire_ms = 0
     if expires:
         expire_ms, tail = int.from_bytes(tail[: _U64.size]), tail[_U64.size :]
@@ -192,4 +192,4 @@ def decode_txn_record(raw: bytes) -> TxnRecord:
         return TxnRecord(TxnRecordTag.REFUSED, Ts(_U64.unpack_from(raw, 1)[0]))
     if tag == TxnRecordTag.RAISED and size >= _RAISED_HEAD_BYTES:
         return TxnRecord(TxnRecordTag.RAISED, Ts(_U64.unpack_from(raw, 1)[0]), raw[_RAISED_HEAD_BYTES:])
-    raise CorruptionError(f"transaction record {raw[:64].hex()} has an unknown shape")
+    raise CorruptionError(f"transaction record {raw[:64].hex()} has an unknown format")

@@ -74,7 +74,7 @@ def must_join(config: NodeConfig, data: DataDir, admin: AdminClient) -> bool:
         return False
     if not config.node.join:
         if record is not None and not config.node.topology:
-            text = "this store has begun to join a cluster; give --join again, or use an empty directory"
+            text = "this store has begun to join a cluster; give --join again, or use an empty data directory"
             raise ProcessRefused(f"data directory {data.path}: {text}", EXIT_CONFIG)
         return False
     stamp = inspect(data.path / MANIFEST_PART, DirectoryKind.MANIFEST)
@@ -82,8 +82,11 @@ def must_join(config: NodeConfig, data: DataDir, admin: AdminClient) -> bool:
         return True
     if record is None and not _is_another_cluster(config.node.join, stamp.cluster_id, admin):
         return False
-    text = f"it is store {stamp.store_id} of cluster {stamp.cluster_id}: a store cannot join another cluster"
-    raise ProcessRefused(f"data directory {data.path}: {text}; use an empty one, or another node.join", EXIT_DATA_DIR)
+    raise ProcessRefused(
+        f"data directory {data.path} belongs to store {stamp.store_id} of cluster {stamp.cluster_id}, which cannot "
+        "join another cluster: use an empty data directory, or correct node.join",
+        EXIT_DATA_DIR,
+    )
 
 
 def _is_another_cluster(join: str, own: ClusterId, admin: AdminClient) -> bool:
@@ -119,8 +122,8 @@ def refuse_lost_store(config: NodeConfig, data: DataDir, admin: AdminClient, sto
     }
     for store_id, answer in admin.request_all(requests, StoresReply, timeout_ms=CHECK_TIMEOUT_MS).items():
         if isinstance(answer, StoresReply) and any(view.info.id == own and view.had_data for view in answer.stores):
-            text = f"it has no data of store {own}, but store {store_id} knows that it had data; {REJOIN_REMEDY}"
-            raise ProcessRefused(f"data directory {data.path}: {text}", EXIT_DATA_DIR)
+            text = f"has no data of store {own}, but store {store_id} knows that store {own} had data; {REJOIN_REMEDY}"
+            raise ProcessRefused(f"data directory {data.path} {text}", EXIT_DATA_DIR)
 
 
 def with_assigned_id(config: NodeConfig, origins: Mapping[str, str], record: JoinRecord | None) -> NodeConfig:
@@ -235,14 +238,14 @@ def _raise_if_permanent(detail: errors.ErrorDetail | None) -> None:
     """Raise ProcessRefused if the error is permanent."""
     if isinstance(detail, errors.StoreRefused) and detail.code == StoreRefusalReason.COPIED:
         text = f"{detail.reason}; two nodes must not vote as one store, so remove this data directory"
-        raise ProcessRefused(f"{text}; to add a store, start with an empty one and --join", EXIT_RETIRED)
+        raise ProcessRefused(f"{text}; to add a node, start it with an empty data directory and --join", EXIT_RETIRED)
     if isinstance(detail, errors.StoreRefused):
         text = f"the cluster does not let this node join: {detail.reason}"
         if detail.code in (StoreRefusalReason.ID_TAKEN, StoreRefusalReason.ADDRESS_TAKEN):
             text += "; if this node is that store, its data directory is empty: is a disk not mounted?"
         raise ProcessRefused(text, EXIT_CONFIG)
     if isinstance(detail, errors.ClusterMismatch):
-        text = f"this is cluster {detail.ours}, not {detail.theirs}"
+        text = f"node.join leads to cluster {detail.ours}, but cluster {detail.theirs} is expected"
         raise ProcessRefused(f"the cluster does not let this node join: {text}", EXIT_CONFIG)
     if isinstance(detail, errors.InvalidArgument | errors.ProtocolMismatch | errors.UnknownKind):
         raise ProcessRefused(f"the cluster does not let this node join: {detail}", EXIT_CONFIG)

@@ -97,7 +97,7 @@ def wait_for_ports(config: NodeConfig, *, log: Callable[[str], None], on_wait: C
             if refused.exit_code == EXIT_PORT or time.monotonic() >= give_up_s:
                 raise
             if not logged:
-                log(f"{refused}: waiting for it, at most {ADDRESS_TIMEOUT_S:.0f} s")
+                log(f"{refused}: waiting for the address, at most {ADDRESS_TIMEOUT_S:.0f} s")
                 logged = True
         on_wait(clocks.monotonic_ms())
         time.sleep(RETRY_S)
@@ -126,22 +126,25 @@ def check_ports(config: NodeConfig) -> None:
                 raise ProcessRefused(f"listen.{name} {address} cannot be used: {why}", code) from error
 
 
-def warn_of_network_file_systems(folders: Iterable[Path], mounts: Iterable[tuple[str, str]] | None = None) -> list[str]:
-    """A warning for each network file system that contains some of the folders. `mounts`: mount point and type of the
-    mounted file systems; by default those of this machine."""
+def warn_of_network_file_systems(
+    directories: Iterable[Path], mounts: Iterable[tuple[str, str]] | None = None
+) -> list[str]:
+    """A warning for each network file system that contains some of the directories. `mounts`: mount point and type of
+    the mounted file systems; by default those of this machine."""
     if mounts is None:
         mounts = [(mount.mountpoint, mount.fstype) for mount in psutil.disk_partitions(all=True)]
     kinds = {Path(point): kind for point, kind in mounts}  # the last mount at a mount point is the visible one
     found: dict[Path, Path] = {}
-    for folder in folders:
-        real = folder.resolve()
+    for directory in directories:
+        real = directory.resolve()
         point = next((parent for parent in (real, *real.parents) if parent in kinds), None)
         if point is not None and kinds[point] in NETWORK_FILE_SYSTEMS:
-            found.setdefault(point, folder)
+            found.setdefault(point, directory)
     return [
-        f"{folder} is on a network file system ({kinds[point]} at {point}): every write waits for its server, the node "
-        "hangs while the server does not answer, and locks or memory maps may not protect the data. Use a local disk"
-        for point, folder in found.items()
+        f"{directory} is on a network file system ({kinds[point]} at {point}): every write waits for its server, the "
+        "node hangs while the server does not answer, and locks or memory maps may not protect the data. Use a local "
+        "disk"
+        for point, directory in found.items()
     ]
 
 

@@ -28,8 +28,8 @@ from nokv.storage.datadir import read_join_record
 RETRY_S: Final = 1.0
 """Time between two requests to the control plane."""
 NO_LEADER: Final = (
-    "the control plane has no leader; if other stores were set back, too, restore the newest copies of their data and "
-    "restart their nodes; if there are none, restore a backup"
+    "the control plane has no leader; if the disks of other stores were rolled back too, restore their newest images "
+    "and restart their nodes; without newer images, restore a backup"
 )
 LOG_AGAIN_S: Final = 30.0
 """Time after which the same reason is logged again."""

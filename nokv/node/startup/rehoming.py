@@ -112,7 +112,7 @@ def run(
             "interrupted while regions were moved; the next start continues", EXIT_INTERRUPTED
         ) from None
     if code:
-        reason = f"regions could not be moved to {config.node.workers} workers; what was moved stays moved"
+        reason = f"regions could not be moved to {config.node.workers} workers; the next start continues the move"
         # A killed process has not refused anything: with this exit code a service manager starts the node again.
         raise ProcessRefused(reason, code if code > 0 else EXIT_UNEXPECTED)
     return Rehomed(before, config.node.workers, last, int((time.monotonic() - began) * 1000))

@@ -37,7 +37,7 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class ChildSpec(Struct, frozen=True):
-    """How to start a child. `name` is for messages ("worker 3"); `cpu` None: not pinned; `part`: its folder in the
+    """How to start a child. `name` is for messages ("worker 3"); `cpu` None: not pinned; `part`: its directory in the
     data directory, "" if it has none."""
 
     kind: str

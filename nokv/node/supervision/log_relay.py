@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 LINE_BYTES_MAX: Final = 64 << 10
-"""A longer line is forwarded in pieces. This bounds the supervisor's memory."""
+"""A longer line is forwarded in chunks. This bounds the supervisor's memory."""
 
 
 class LineRelay:

@@ -177,7 +177,7 @@ class Supervisor:
         if slot.spec.name in self._waiting:
             self._waiting.remove(slot.spec.name)
             self._last_reports.clear()
-            self._log("info", f"the data of {slot.spec.name} are there again")
+            self._log("info", f"the data of {slot.spec.name} are available again")
         try:
             warning = self._children.start(slot, now_ms)
         except OSError as error:
@@ -241,7 +241,7 @@ class Supervisor:
                 text = "this store has left its cluster for good, or its data are lost or outdated: the node stops"
                 self._log("warning", text)
             elif code == CHILD_OUTDATED:
-                self._log("warning", "the data of this store are older than its cluster knows: all processes stop")
+                self._log("warning", "the cluster knows newer data of this store than its disk has: all processes stop")
             else:
                 self._log("error", f"{slot.spec.name} cannot start ({how}): the node stops")
             self._stop_children(give_up.exit_code, now_ms + STOP_MS)

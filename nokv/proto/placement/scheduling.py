@@ -21,7 +21,7 @@ UNKNOWN_BYTES: Final = -1
 class RegionLoad(Struct, array_like=True, frozen=True):
     """The load of one replica, which its worker measures and averages over a few seconds.
 
-    `cost_us_per_s`: processor time of the worker for this replica. Only leaders fill the fields after `leads`.
+    `cost_us_per_s`: CPU time of the worker for this replica. Only leaders fill the fields after `leads`.
     """
 
     region_id: RegionId

@@ -105,7 +105,7 @@ def restore(tracker: Tracker, last_index: int, state: ConfState) -> Changed:
         removals = [ConfChangeSingle(ConfChangeType.REMOVE, peer) for peer in state.voters_outgoing]
         scratch.switch(*enter_joint(scratch, last_index, removals + additions, auto_leave=state.auto_leave))
     if not same_conf_state(scratch.config.conf_state(), state):
-        raise ConfChangeError(f"no configuration looks like {state}")
+        raise ConfChangeError(f"invalid configuration: {state}")
     return scratch.config, scratch.progress
 
 

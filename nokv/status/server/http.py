@@ -170,7 +170,7 @@ class HttpServer:
 
     def _respond(self, request: h11.Request, method: str, path: str, query: str) -> Response:
         if not self._host_is_allowed(request):
-            return Response(421, _TEXT, f"unknown Host header: see {self._hosts_setting}\n".encode())
+            return Response(421, _TEXT, f"unknown Host header: add the host to {self._hosts_setting}\n".encode())
         if method not in ("GET", "HEAD"):
             return Response(405, _TEXT, b"GET only\n")
         response = self._get(path, query)
@@ -272,7 +272,7 @@ async def _next_request(connection: h11.Connection, reader: asyncio.StreamReader
         elif isinstance(event, h11.Data):
             body_bytes += len(event.data)
             if body_bytes > BODY_BYTES_MAX:
-                raise h11.RemoteProtocolError("the body is too long", error_status_hint=413)
+                raise h11.RemoteProtocolError(f"the body is longer than {BODY_BYTES_MAX} bytes", error_status_hint=413)
         elif isinstance(event, h11.EndOfMessage):
             return request
         else:

@@ -1,6 +1,6 @@
 // The status page. It loads the history once and then gets a message each second (/api/v1/stream).
 // All texts are inserted as text nodes, never as HTML, because keys and messages may contain anything.
-import { bytes, clock, count, figure, h, int, nodeColour, percent, replace, span, switcher, us } from "./format.js";
+import { bytes, clock, count, metric, h, int, nodeColour, percent, replace, span, switcher, us } from "./format.js";
 import { lines, stacked } from "./charts.js";
 import * as heat from "./heat.js";
 
@@ -34,7 +34,7 @@ function drawHealth(status) {
       h("b", {}, problem.cause + (others.length ? ` (reported by store ${others.join(", ")})` : "")), h("span", {}, problem.remedy));
   }));
   document.title = `${status.state === "HEALTHY" ? "" : "! "}NoKV ${status.state.toLowerCase()}`;
-  const total = (id, value, text, unit) => h("span", {}, figure(id, text, value, "b"), " " + unit);
+  const total = (id, value, text, unit) => h("span", {}, metric(id, text, value, "b"), " " + unit);
   replace("totals",
     total("reads-per-s", status.reads_per_s, count(status.reads_per_s), "reads/s"),
     total("writes-per-s", status.writes_per_s, count(status.writes_per_s), "writes/s"),
@@ -47,7 +47,7 @@ function nodeCard(node) {
   const id = `node-${node.store_id}`;
   const down = node.state === "DOWN";
   const unlessDown = (text) => (down ? "–" : text);
-  const entry = (name, text, value, key) => h("div", {}, h("dt", {}, name), figure(`${id}-${key}`, text, value, "dd"));
+  const entry = (name, text, value, key) => h("div", {}, h("dt", {}, name), metric(`${id}-${key}`, text, value, "dd"));
   const ended = node.children.filter((child) => child.state !== "running").map((child) => `${child.name} is ${child.state}, ended with ${child.last_end}`);
   const restarts = node.children.reduce((sum, child) => sum + child.restarts, 0);
   const why = [node.note, ...ended].filter(Boolean).join("; ");
@@ -76,11 +76,11 @@ function nodeCard(node) {
 
 function workerRows(worker) {
   const id = `worker-${worker.store_id}-${worker.worker_id}`;
-  const cell = (key, text, value) => h("td", {}, figure(`${id}-${key}`, text, value));
+  const cell = (key, text, value) => h("td", {}, metric(`${id}-${key}`, text, value));
   const bar = (key, share, text) => {
     const fill = h("i");
     fill.style.width = `${Math.min(100, 100 * share)}%`;
-    return h("td", { class: "wide" }, h("div", { class: "bar" }, fill, figure(`${id}-${key}`, text, share)));
+    return h("td", { class: "wide" }, h("div", { class: "bar" }, fill, metric(`${id}-${key}`, text, share)));
   };
   const map = worker.map_bytes ? worker.map_used_bytes / worker.map_bytes : 0;
   const row = h("tr", { colour: nodeColour(worker.store_id), "data-testid": id },
@@ -134,7 +134,7 @@ function drawRoundTrips(nodes) {
   const row = (from) => h("tr", {}, h("th", {}, `node ${from.store_id}`), ...ids.map((to) => {
     if (to === from.store_id) return h("td", { class: "self" }, "·");
     const value = from.rtt_us[String(to)];
-    return h("td", {}, figure(`rtt-${from.store_id}-${to}`, value === undefined ? "–" : us(Math.max(1, value)), value ?? ""));
+    return h("td", {}, metric(`rtt-${from.store_id}-${to}`, value === undefined ? "–" : us(Math.max(1, value)), value ?? ""));
   }));
   replace("rtt", h("tr", {}, h("th", {}, "from \\ to"), ...ids.map((id) => h("th", {}, `node ${id}`))), ...nodes.map(row));
 }
@@ -143,7 +143,7 @@ function drawRoundTrips(nodes) {
 
 const column = (name) => points.map((point) => point[name]);
 const legend = (id, entries) => replace(id, ...entries.map(({ name, colour, text, key, value }) =>
-  h("span", { colour }, h("i", { class: "swatch" }), `${name} `, figure(key, text, value, "b"))));
+  h("span", { colour }, h("i", { class: "swatch" }), `${name} `, metric(key, text, value, "b"))));
 
 function drawCharts() {
   const last = points[points.length - 1];
@@ -165,8 +165,8 @@ function drawCharts() {
     return { ...one, text: int(txns.outcomes[key]), key: `txn-${key}`, value: txns.outcomes[key] };
   }));
   const lag = txns.gc_lag_ms === null ? "no safe point yet" : `garbage collection is ${span(txns.gc_lag_ms)} behind`;
-  replace("txn-locks", figure("locks", `${int(txns.locks)} locks`, txns.locks), ", oldest ",
-    figure("oldest-lock", txns.locks ? span(txns.oldest_lock_age_ms) : "–", txns.oldest_lock_age_ms), `; ${lag}`);
+  replace("txn-locks", metric("locks", `${int(txns.locks)} locks`, txns.locks), ", oldest ",
+    metric("oldest-lock", txns.locks ? span(txns.oldest_lock_age_ms) : "–", txns.oldest_lock_age_ms), `; ${lag}`);
 }
 
 // ---- events ----------------------------------------------------------------------------------------------------

@@ -46,7 +46,7 @@ export function h(tag, attributes = {}, ...children) {
 }
 
 // An element with a formatted value. The exact value is in its attribute data-value.
-export const figure = (id, text, value = text, tag = "span") => h(tag, { "data-testid": id, "data-value": String(value) }, text);
+export const metric = (id, text, value = text, tag = "span") => h(tag, { "data-testid": id, "data-value": String(value) }, text);
 
 export function replace(id, ...children) {
   document.getElementById(id).replaceChildren(...children);

@@ -80,13 +80,17 @@ class LmdbSnapshot(LmdbReads):
 
     def _expire(self) -> None:
         self._expired = True
-        self._end(SnapshotExpiredError("the map has grown"))
+        self._end(SnapshotExpiredError("the LMDB map has grown, which ends all snapshots"))
 
     def _end(self, error: Exception) -> None:
         self._take(error).abort()
 
     def _failed(self, error: lmdb.Error | CorruptionError) -> Exception:
-        return SnapshotExpiredError("the map has grown") if self._expired else self._engine._failed(error)
+        return (
+            SnapshotExpiredError("the LMDB map has grown, which ends all snapshots")
+            if self._expired
+            else self._engine._failed(error)
+        )
 
 
 class _Registry:

@@ -46,7 +46,7 @@ def check_file(data_file: Path, head: bytes = b"") -> None:
     if not file_bytes:
         raise CorruptionError(f"{data_file} is empty: its data are lost; {REJOIN_REMEDY}")
     if not needed_bytes:
-        raise CorruptionError(f"{data_file} is no database: it was overwritten or damaged; {REJOIN_REMEDY}")
+        raise CorruptionError(f"{data_file} is not a database: the file was overwritten or damaged; {REJOIN_REMEDY}")
     if file_bytes < needed_bytes:
         text = f"{data_file} was cut off: it has {file_bytes:,} bytes, and its data need {needed_bytes:,}"
         raise CorruptionError(f"{text}; {REJOIN_REMEDY}")

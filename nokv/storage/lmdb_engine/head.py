@@ -33,22 +33,22 @@ PAGES: Final = 2
 _CHECKSUM_BYTES: Final = 4
 
 
-def keep_head(folder: Path, data_fd: int, page_bytes: int) -> None:
+def keep_head(directory: Path, data_fd: int, page_bytes: int) -> None:
     """Save a copy of the data file's head. The whole data file must be durable. Raises StorageError."""
     try:
         head = os.pread(data_fd, PAGES * page_bytes, 0)
     except OSError as error:
-        raise StorageError(f"reading the head of {folder}: {error.strerror}") from error
-    _write(folder, extend(0, head).to_bytes(_CHECKSUM_BYTES) + head, page_bytes)
+        raise StorageError(f"reading the head of {directory}: {error.strerror}") from error
+    _write(directory, extend(0, head).to_bytes(_CHECKSUM_BYTES) + head, page_bytes)
 
 
-def forget_head(folder: Path, page_bytes: int) -> None:
+def forget_head(directory: Path, page_bytes: int) -> None:
     """Discard the kept head, so that other programs may write to the data file. All commits must be durable, and this
     process must not write any more. Raises StorageError."""
-    _write(folder, b"", page_bytes)
+    _write(directory, b"", page_bytes)
 
 
-def restore_head(folder: Path, data_file: Path) -> None:
+def restore_head(directory: Path, data_file: Path) -> None:
     """Undo the newest commit of the data file, unless that commit is known to be durable.
 
     REQUIRES: no process writes to the environment.
@@ -57,7 +57,7 @@ def restore_head(folder: Path, data_file: Path) -> None:
         CorruptionError: both copies of the kept head are damaged, or the data file is.
         StorageError: the disk failed, or cannot be written.
     """
-    head, lock_file = head_to_restore(folder, data_file), folder / LOCK_FILE
+    head, lock_file = head_to_restore(directory, data_file), directory / LOCK_FILE
     check_file(data_file, head)
     if not head:
         return
@@ -73,17 +73,17 @@ def restore_head(folder: Path, data_file: Path) -> None:
         raise StorageError(f"returning {data_file} to its last durable state: {error.strerror}") from error
 
 
-def head_to_restore(folder: Path, data_file: Path) -> bytes:
+def head_to_restore(directory: Path, data_file: Path) -> bytes:
     """The head that `restore_head` writes back; b"": none, because the newest commit is durable. Raises as
     `restore_head`."""
     try:
-        kept = (folder / HEAD_FILE).read_bytes()
+        kept = (directory / HEAD_FILE).read_bytes()
         copies = kept[: len(kept) // 2], kept[len(kept) // 2 :]
         head = _whole(copies[0]) or _whole(copies[1])
         if not head:
             if not all(map(any, copies)):
                 return b""  # also if a crash has torn the first copy of the first kept head
-            raise CorruptionError(f"{folder / HEAD_FILE} fails its checksums; {REJOIN_REMEDY}")
+            raise CorruptionError(f"{directory / HEAD_FILE} fails its checksums; {REJOIN_REMEDY}")
         with open(data_file, "rb") as file:
             found = file.read(len(head))
     except FileNotFoundError:
@@ -104,8 +104,8 @@ def _whole(copy: bytes) -> bytes:
     return head if head and extend(0, head).to_bytes(_CHECKSUM_BYTES) == copy[:_CHECKSUM_BYTES] else b""
 
 
-def _write(folder: Path, copy: bytes, page_bytes: int) -> None:
-    path, copy = folder / HEAD_FILE, copy.ljust((PAGES + 1) * page_bytes, b"\0")
+def _write(directory: Path, copy: bytes, page_bytes: int) -> None:
+    path, copy = directory / HEAD_FILE, copy.ljust((PAGES + 1) * page_bytes, b"\0")
     if not path.exists():
         replace_file(path, copy + copy)
         return
@@ -114,7 +114,7 @@ def _write(folder: Path, copy: bytes, page_bytes: int) -> None:
             for at in (0, len(copy)):
                 written = os.pwrite(file.fileno(), copy, at)
                 if written != len(copy):
-                    raise StorageError(f"writing {path}: only {written} bytes were taken")
+                    raise StorageError(f"writing {path}: only {written} of {len(copy)} bytes were written")
                 os.fdatasync(file.fileno())
     except OSError as error:
         raise_os_error(error, f"writing {path}")

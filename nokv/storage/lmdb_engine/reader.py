@@ -59,7 +59,7 @@ class LmdbReader(LmdbReads):
         head = head_to_restore(where, where / DATA_FILE)
         if head and _older_than_the_machine(where / DATA_FILE):
             raise UnfinishedError(
-                f"{where}: the machine went down in the middle of a commit: start the node, which undoes it"
+                f"{where}: the machine went down during a commit: start the node, which rolls the commit back"
             )
         check_file(where / DATA_FILE)
         try:
@@ -82,7 +82,7 @@ class LmdbReader(LmdbReads):
             self._use(self._env.begin(write=False, buffers=False))
         except lmdb.NotFoundError as error:
             self._env.close()
-            raise StorageError(f"{where} has no column families: it was never used") from error
+            raise StorageError(f"{where} has no column families: the database was never used") from error
         except lmdb.Error as error:
             self._env.close()
             raise translate(error, f"opening {where}") from error

@@ -5,6 +5,6 @@ sync.
 - `records`      the binary format of records
 - `segments`     the files of the log, and how a torn tail is distinguished from damage
 - `groups`       the positions of each group's live records
-- `collector`    removes old segments
+- `reclaimer`    removes old segments
 - `entry_cache`  keeps recent entries in memory
 """

@@ -1,12 +1,12 @@
 """The positions of each Raft group's live records in the log, and the segments that these records need. The log has the
-records of all groups in the order of time; a group needs them by index, and the collector needs to know which are
+records of all groups in the order of time; a group needs them by index, and the reclaimer needs to know which are
 live. Replaying the log must rebuild the same index that the running process had.
 
 - A group's live entries are contiguous, from base + 1 to the last one.
 - Each live record counts as one pin of its group in its segment, with the record's bytes. The records with the
   group's latest hard state, conf state and base also count as live, so they have pins too.
 
-Replay: collection removes segments only from the old end, so the log is a suffix of all records. A record is made
+Replay: reclamation removes segments only from the old end, so the log is a suffix of all records. A record is made
 obsolete only by a newer one. So if the suffix has the obsolete record, it also has the one that made it obsolete. A
 live record that was moved may appear with or without its original. So a group's entries may have gaps during replay,
 but not after replay has finished.
@@ -198,7 +198,7 @@ class GroupIndex:
             self._table.unpin(self.region_id, old.segment, old.length)
         return new
 
-    # ---- collection ----
+    # ---- reclamation ----
 
     def entries_in(self, segment: int) -> Iterator[LogIndex]:
         """Live entries in a segment, in order. The caller may move the current one."""

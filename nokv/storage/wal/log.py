@@ -51,7 +51,7 @@ HARD_STATE: Final = int(RecordKind.HARD_STATE)
 KIB: Final = 1 << 10
 MIB: Final = 1 << 20
 SEGMENT_BYTES: Final = 64 * MIB
-"""Size of a segment: what collection frees at a time, and what replay holds in memory."""
+"""Size of a segment: what reclamation frees at a time, and what replay holds in memory."""
 SEGMENT_BYTES_MIN: Final = 64 * KIB
 """With smaller segments, directory syncs would take most of the time."""
 SEGMENT_BYTES_MAX: Final = 1 << 30
@@ -111,10 +111,10 @@ class Wal:
         "_tail_end",
         "_unflushed",
         "cache",
-        "collected",
         "cut_bytes",
         "file_segment",
         "groups",
+        "reclaimed",
         "table",
     )
 
@@ -123,10 +123,10 @@ class Wal:
         # Constant.
         self._disk = disk
         self._segment_bytes = segment_bytes
-        # In-memory view of the durable records, for the collector and the groups.
+        # In-memory view of the durable records, for the reclaimer and the groups.
         self.groups: dict[RegionId, GroupIndex] = {}
         self.table = SegmentTable()
-        self.collected = 0
+        self.reclaimed = 0
         # Bytes of a torn tail that opening has cut off.
         self.cut_bytes = 0
         # The first of _unflushed may be for the current segment; all others need new files.
@@ -245,7 +245,7 @@ class Wal:
         """Make durable what was flushed before this call. Blocks, and returns the durable position.
 
         With `to_disk` False (`storage.sync` is off), the data count as durable although they are only in the file
-        system's cache. The durable position must still advance, because the collector and other callers wait for it.
+        system's cache. The durable position must still advance, because the reclaimer and other callers wait for it.
 
         Raises:
             StorageError: the disk failed. Data flushed since the last sync may be lost; the log refuses further work.
@@ -353,8 +353,8 @@ class Wal:
                 raise damage(before + 1, 0, f"the file is missing between segments {before} and {after}")
         replays: dict[RegionId, GroupReplay] = {}
         scan = self._replay(segments, replays)
-        if segments and segments[0] > self.collected + 1:
-            raise damage(self.collected + 1, 0, "the file is missing, although it may have live records")
+        if segments and segments[0] > self.reclaimed + 1:
+            raise damage(self.reclaimed + 1, 0, "the file is missing, although it may have live records")
         self.groups = {region_id: replays[region_id].finish(self.table) for region_id in sorted(replays)}
         self._repair(scan)
         self._flushed = self._durable = self._synced = self._sequence
@@ -370,8 +370,8 @@ class Wal:
             scan = SegmentScan(segment, data, last=segment == segments[-1])
             use = self.table.add(segment)
             if not scan.headless and segment != segments[0] and scan.sequence != self._sequence + 1:
-                reason = f"it begins with record {scan.sequence} instead of {self._sequence + 1}"
-                raise damage(segment, 0, f"records are missing before it: {reason}")
+                reason = f"the segment begins with record {scan.sequence} instead of {self._sequence + 1}"
+                raise damage(segment, 0, f"records are missing: {reason}")
             for head, payload, offset, length in scan:
                 self._replay_record(replays, head, payload, Place(segment, offset, length))
             use.size_bytes = scan.end
@@ -391,8 +391,8 @@ class Wal:
             return
         if kind == RecordKind.SYNCED:
             return
-        if kind == RecordKind.COLLECTED:
-            self.collected = decode_segment_number(payload)
+        if kind == RecordKind.RECLAIMED:
+            self.reclaimed = decode_segment_number(payload)
             return
         if kind == RecordKind.DESTROYED:
             replays.pop(head.region_id, None)
@@ -416,11 +416,11 @@ class Wal:
         else:
             raise OtherVersionError(
                 f"log segment {segment_name(place.segment)} offset {place.offset}: record of kind {kind}, which this "
-                "program does not know; use the nokv that wrote it"
+                "program does not know; use the nokv that wrote the log"
             )
 
     def _repair(self, scan: SegmentScan | None) -> None:
-        """Cut off a torn tail, finish an interrupted collection, and find the end of the log."""
+        """Cut off a torn tail, finish an interrupted reclamation, and find the end of the log."""
         disk = self._disk
         self.cut_bytes = 0 if scan is None else scan.torn_bytes
         if scan is not None and scan.headless:
@@ -430,11 +430,11 @@ class Wal:
         elif scan is not None and scan.torn_bytes:
             disk.truncate(segment_name(scan.segment), scan.end)
         for segment in sorted(self.table.uses):
-            if segment <= self.collected:
+            if segment <= self.reclaimed:
                 self.drop_segment(segment)
         last = max(self.table.uses, default=0)
         if last == 0:
-            self._begin_segment(self.collected + 1)
+            self._begin_segment(self.reclaimed + 1)
             self._write()
             return
         # The previous run may not have synced what was just read, and from now on it counts as durable.

@@ -13,7 +13,7 @@ Grammar (integers little-endian):
       COMPACTED     = u64(index) u64(term)
       SNAPSHOT      = u64(index) u64(term) msgpack(proto.raft.ConfState)
       DESTROYED     = nothing
-      COLLECTED     = u64(segment)          (the region id is unused)
+      RECLAIMED     = u64(segment)          (the region id is unused)
       SYNCED        = nothing               (the region id is unused; the sequence is that of another record)
 
 Each entry has its own record, so that it can be read, checked and moved alone. The head has its own checksum, so that
@@ -76,7 +76,7 @@ class RecordKind(IntEnum):
     """All entries are removed. The log continues after this index, with this membership."""
     DESTROYED = 7
     """The group is removed with all its records."""
-    COLLECTED = 8
+    RECLAIMED = 8
     """This segment and all earlier ones have no live records."""
     SYNCED = 9
     """When this record was written, all records up to this sequence number were synced."""
@@ -219,7 +219,7 @@ def decode_snapshot(payload: bytes) -> tuple[LogIndex, Term, ConfState]:
 
 
 def encode_segment_number(segment: int) -> bytes:
-    """Payload of COLLECTED."""
+    """Payload of RECLAIMED."""
     return _U64.pack(segment)
 
 
@@ -228,7 +228,7 @@ def decode_segment_number(payload: bytes) -> int:
     try:
         (segment,) = _U64.unpack(payload)
     except _MALFORMED as error:
-        raise _malformed("COLLECTED", payload) from error
+        raise _malformed("RECLAIMED", payload) from error
     return int(segment)
 
 

@@ -136,7 +136,9 @@ class SegmentScan:
         if _U32.unpack_from(data, _HEADER.size)[0] != extend(0, data[: _HEADER.size]):
             raise damage(self.segment, 0, "the header fails its checksum")
         if magic != MAGIC or segment != self.segment or sequence == 0:
-            raise damage(self.segment, 0, f"the header is that of {magic!r} segment {segment}")
+            raise damage(
+                self.segment, 0, f"the header is wrong: magic {magic!r}, segment {segment}, first record {sequence}"
+            )
         if version not in (SILENT_FORMAT, LOG_FORMAT):
             read = f"this program reads {SILENT_FORMAT} and {LOG_FORMAT}; use a matching nokv"
             raise OtherVersionError(f"{segment_name(self.segment)} has log format {version}, {read}")
@@ -168,7 +170,9 @@ class SegmentScan:
             raise damage(self.segment, self.end, "a record fails its checksum, and later segments exist")
         if not is_torn(self.data, self.end) and not self._was_never_synced():
             found = find_record(self.data, self.end + 1)
-            behind = "a crash cannot explain it" if found is None else f"a valid one follows at offset {found}"
+            behind = (
+                "a crash cannot explain the damage" if found is None else f"a valid record follows at offset {found}"
+            )
             raise damage(self.segment, self.end, f"a record fails its checksum, and {behind}")
         self.torn_bytes = len(self.data) - self.end
 

@@ -1,6 +1,6 @@
 """LoadWatch measures the load and size of each region for the schedulers, which split, merge and move regions.
 
-Processor time limits what a worker can do. So the load of a region is the region's share of the worker's processor
+CPU time limits what a worker can do. So the load of a region is the region's share of the worker's CPU
 time. LoadWatch also finds a key that halves a region by size or by load, and the keys with the most requests.
 
 - Only one in about SAMPLE_EVERY requests is examined. For all other requests, a counter is decremented.

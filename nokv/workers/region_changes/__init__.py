@@ -13,7 +13,7 @@ A split (`splits`)
 ::
 
     client                leader of the region                       group 0
-    SplitRequest  ----->  checks the keys; PeerIdsRequest  ------->  allocates ids for the new regions and their peers
+    SplitRequest  ----->  checks the keys; PeerIdsRequest  ------->  allocates ids for the new regions and replicas
                           proposes Split(keys, first id)  <--------  PeerIdsGrant
                           every replica applies it: writes the descriptions of all parts, and starts its replicas of the
                           new regions; on the leader's store, these replicas campaign at once

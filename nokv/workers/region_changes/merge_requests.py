@@ -171,14 +171,14 @@ class MergeRequests:
         target = self._replicas.get(request.target)
         if target is None:
             return errors.InvalidArgument(
-                DIFFERENT_WORKERS, f"merge: {self._different_workers()}, or it has no such region"
+                DIFFERENT_WORKERS, f"merge: {self._different_workers()}, or the store has no region {request.target}"
             )
         if request.target_epoch != target.region.epoch:
             return errors.EpochNotMatch(source.region_id, (source.region, target.region))
         return refusal_of(source.region, target.region)
 
     def _different_workers(self) -> str:
-        return f"worker differs on store {self._store_id}"
+        return f"the regions are on different workers of store {self._store_id}"
 
     # ---- the source is frozen --------------------------------------------------------------------------------------
 
@@ -216,7 +216,7 @@ class MergeRequests:
             return f"merge: {faults[0]}"
         lowest = lowest_match(source)
         if not lowest or lowest < source.log.first_index() - 1 or source.log.bytes_behind(lowest) > LAG_BYTES_MAX:
-            return "merge: a replica lags"
+            return f"merge: a replica of region {source.region_id} lags"
         return ""
 
     def _other_stores(self, region: Region) -> list[StoreId]:

@@ -7,7 +7,7 @@ A replica ends when it gets a newer description of its region that does not cont
 PeerRemoved comes from the leader that has removed the replica, or from this store's manifest when it finds the removal
 in the directory. The leader and the manifest wait until a majority of the remaining voters durably knows of the removal
 (membership.py). If the region was merged into another one and the store has missed the merge, the description has no
-peers at all.
+replicas at all.
 
 The steps, each in one transaction with its effect::
 

@@ -146,7 +146,7 @@ class Splits:
         else:
             body = encode_body(Split(pending.request.keys, grant.first))
             if not replica.proposals.propose_admin(body, replica.region.epoch, pending.waiter):
-                detail = errors.ServerIsBusy("raft takes no proposals now")
+                detail = errors.ServerIsBusy("Raft accepts no proposals now")
         if detail is not None:
             self._answer(region_id, pending.waiter, detail, effects)
 

@@ -129,7 +129,7 @@ class ChangeWaits:
         if not replica.accepts_requests:
             return PAUSED
         if len(self._waiting) >= WAITING_MAX:
-            return errors.ServerIsBusy("requests that wait for changes", 1000)
+            return errors.ServerIsBusy(f"{WAITING_MAX} requests already wait for changes", 1000)
         return bounds_fault(start, end)
 
     def _watched(self, replica: Replica, effects: Effects) -> _WatchedRegion:

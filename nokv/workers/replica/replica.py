@@ -371,7 +371,7 @@ class Replica:
             return errors.InvalidArgument("to_store", f"region {self.region_id} has no voter on store {to_store}")
         if target.id != self.peer_id:
             if not self.node.hears(target.id):  # while Raft waits for the successor, the region accepts no writes
-                reason = f"store {to_store} has not answered lately, so it cannot become leader of {self.region_id}"
+                reason = f"store {to_store} has not answered lately and cannot become leader of region {self.region_id}"
                 return errors.ServerIsBusy(reason, SILENT_RETRY_MS)
             self.hand_over()
             self.lease.void(self.term)

@@ -134,7 +134,7 @@ def prepare_assigned(engine: Engine, wal: Wal, assign: Assign, checkpoint_bytes:
     missing = [seed for seed in assign.regions if stored_region(engine, seed.region.id) is None]
     if lost := [seed.region.id for seed in missing if not seed.fresh]:
         raise CorruptionError(
-            f"regions {lost} were served here before, but this worker's data directory does not have them: "
+            f"regions {lost} were served here before, but are missing in this worker's data directory: "
             f"restore the directory; if you cannot, {REJOIN_REMEDY}"
         )
     for seed in missing:

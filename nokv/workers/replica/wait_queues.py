@@ -358,7 +358,7 @@ class WaitQueues:
             return replica.not_leader()
         queues = self.regions.get(region_id)
         if keys and queues is not None and (len(queues) >= WAITING_MAX or queues.reserved_keys >= KEYS_MAX):
-            return errors.ServerIsBusy("requests that wait for keys")
+            return errors.ServerIsBusy("too many requests already wait for keys")
         return None
 
     def admit(self, address: bytes, frame: Frame, write: KvRequest, now_ms: int) -> errors.ServerIsBusy | None:

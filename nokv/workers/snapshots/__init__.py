@@ -1,7 +1,7 @@
 """Snapshots: the state of a region, sent to a replica that lacks entries which are no longer in the leader's log.
 
 A replica that needs a snapshot is new, or was unreachable for a long time. A snapshot may be larger than memory, so it
-is sent and installed in pieces, while both stores serve their other regions::
+is sent and installed in chunks, while both stores serve their other regions::
 
     leader                                              lagging replica
     Raft requests a snapshot at index N; opens the

@@ -8,15 +8,15 @@ from typing import Final
 NOTHING_DUE_MS: Final = 1 << 62
 """Due time if there is no work."""
 CATCH_UP_MS: Final = 20
-"""Maximum delay for which the limiter compensates. Timers and other work delay each piece a little. Without a
+"""Maximum delay for which the limiter compensates. Timers and other work delay each chunk a little. Without a
 correction for these delays, the average rate would be lower than configured."""
 
 
 class RateLimit:
-    """Determines when the next piece of background work may be done. Times are monotonic milliseconds."""
+    """Determines when the next chunk of background work may be done. Times are monotonic milliseconds."""
 
     def __init__(self, bytes_per_s: int, *, pause_ms_max: int) -> None:
-        """`pause_ms_max` is the longest pause after one piece. This cap ensures progress even at the lowest
+        """`pause_ms_max` is the longest pause after one chunk. This cap ensures progress even at the lowest
         rate."""
         self.bytes_per_s = bytes_per_s
         """The allowed rate, which may be changed at any time."""
@@ -25,10 +25,10 @@ class RateLimit:
 
     @property
     def due_ms(self) -> int:
-        """Time at which the next piece may be done."""
+        """Time at which the next chunk may be done."""
         return -(-self._next_us // 1000)
 
     def spend(self, size_bytes: int, now_ms: int) -> None:
-        """Record that a piece of this size was done."""
+        """Record that a chunk of this size was done."""
         pause_us = min(size_bytes * 1_000_000 // self.bytes_per_s, self._pause_us_max)
         self._next_us = max(self._next_us, (now_ms - CATCH_UP_MS) * 1000) + pause_us

@@ -68,7 +68,7 @@ def _page(replica: Replica, reader: Reader, request: ReplicaHashRequest) -> Repl
         return hash_page(reader, replica.region, replica.applied, request)
     if isinstance(replica.machine, RegionStateMachine) and request.ts >= replica.machine.gc_state.safe_point:
         return visible_page(reader, replica.region, replica.applied, request)
-    return InvalidArgument("ts", "versions that a read at it sees may have been collected")
+    return InvalidArgument("ts", f"versions at timestamp {request.ts} may have been collected: use a newer timestamp")
 
 
 def hash_page(reader: Reader, region: Region, applied: LogIndex, request: ReplicaHashRequest) -> ReplicaHashReply:

@@ -92,7 +92,7 @@ class SnapshotSender:
     """All outgoing transfers of one worker."""
 
     def __init__(self, config: NodeConfig, engine: Engine, incarnation: Incarnation, meter: Meter) -> None:
-        self._piece_bytes: Final = config.raft.snapshot_piece_bytes
+        self._chunk_bytes: Final = config.raft.snapshot_piece_bytes
         self.rate_limit: Final = RateLimit(config.raft.snapshot_bytes_per_s, pause_ms_max=config.raft.tick_ms)
         self._engine: Final = engine
         self._incarnation: Final = incarnation
@@ -223,7 +223,7 @@ class SnapshotSender:
         """Read the next chunk."""
         number = transfer.next
         begin, checksum_before = transfer.begins[number]
-        data, end = read_chunk(transfer.view, transfer.extent, begin, self._piece_bytes)
+        data, end = read_chunk(transfer.view, transfer.extent, begin, self._chunk_bytes)
         checksum = checksum_of(data, checksum_before)
         if number + 1 == len(transfer.begins):
             transfer.begins.append((end, checksum))

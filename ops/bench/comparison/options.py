@@ -49,7 +49,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "value": "bytes of each value",
     }.items():
         parser.add_argument(f"--{name}", type=int, metavar="N", help=f"{what}, instead of the number of each case")
-    parser.add_argument("--dir", type=Path, default=Path.cwd(), help="all data are below this folder until the end")
+    parser.add_argument("--dir", type=Path, default=Path.cwd(), help="all data are below this directory until the end")
     parser.add_argument("--json", dest="as_json", action="store_true", help="print one JSON object with all rounds")
 
 
@@ -58,13 +58,14 @@ def finish(parser: argparse.ArgumentParser, options: argparse.Namespace) -> argp
     for name, value in (QUICK_DEFAULTS if options.quick else DEFAULTS).items():
         if getattr(options, name) is None:
             setattr(options, name, value)
-    if options.rounds < 1 or options.seconds <= 0 or options.warmup < 0:
-        parser.error("--rounds and --seconds must be above 0, and --warmup not below")
-    if min(value for value in (options.in_flight, options.procs, options.keys, 1) if value is not None) < 1:
-        parser.error("--in-flight, --procs and --keys must be above 0")
+    for name in ("rounds", "seconds", "in_flight", "procs", "keys"):
+        if (value := getattr(options, name)) is not None and value <= 0:
+            parser.error(f"--{name.replace('_', '-')} {value} is too low: give more than 0")
+    if options.warmup < 0:
+        parser.error(f"--warmup {options.warmup} is negative: give at least 0")
     options.cases = tuple(changed(case, options) for case in options.cases)
     if not options.dir.is_dir():
-        parser.error(f"--dir {options.dir}: there is no such folder")
+        parser.error(f"--dir {options.dir}: there is no such directory")
     return options
 
 

@@ -1,7 +1,7 @@
 """Measures how soon changes reach watchers, and what watchers cost. `--parts` chooses among:
 
 puts     `--writers` writers put 100 bytes. Each round measures them without a watcher, with one of all keys, and with
-         `--stalled` more that do not read. Figures are medians of the rounds, and so are the ratios within a round.
+         `--stalled` more that do not read. Results are medians of the rounds, and so are the ratios within a round.
 fan-out  One change reaches `--watchers` watchers of a key: in one client, and in `--clients` clients.
 memory   A client keeps changes for `--stalled` watchers that do not read.
 
@@ -50,7 +50,7 @@ class Options(Struct, frozen=True):
 
 
 class Sample(Struct, frozen=True):
-    """Puts during one period. Processor times are for one put. Delays count from the acknowledgement of a put."""
+    """Puts during one period. CPU times are for one put. Delays count from the acknowledgement of a put."""
 
     puts_per_s: float
     nodes_us: float
@@ -88,7 +88,7 @@ def measure_period(cluster: LocalCluster, pool: Executor, options: Options, stal
     if len(puts) < 2:
         raise ClusterError(f"{len(puts)} puts were acknowledged in {options.seconds:g} s: too few to measure")
     us = 1e6 / len(puts)
-    writers_s = sum(times.processor_s for times in written)
+    writers_s = sum(times.cpu_s for times in written)
     sample = Sample(len(puts) / options.seconds, meter.seconds["nodes"] * us, writers_s * us)
     if watching is None:
         return sample
@@ -97,7 +97,7 @@ def measure_period(cluster: LocalCluster, pool: Executor, options: Options, stal
         raise ClusterError(f"the watcher has missed {missed} of {len(puts)} puts")
     delays_ms = quantiles([(arrived.at_s[name] - at_s) * 1000 for name, at_s in puts.items()], n=100)
     return structs.replace(
-        sample, watcher_us=arrived.processor_s * us, delay_p50_ms=delays_ms[49], delay_p99_ms=delays_ms[98]
+        sample, watcher_us=arrived.cpu_s * us, delay_p50_ms=delays_ms[49], delay_p99_ms=delays_ms[98]
     )
 
 

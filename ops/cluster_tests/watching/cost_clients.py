@@ -1,4 +1,4 @@
-"""The clients of `watch-cost`. Each function runs in its own process, whose processor time is measured separately.
+"""The clients of `watch-cost`. Each function runs in its own process, whose CPU time is measured separately.
 
 Times are seconds of the monotonic clock, which all processes of a machine share.
 """
@@ -39,10 +39,10 @@ class Period(NamedTuple):
 
 
 class Times(NamedTuple):
-    """When a client has learned of each put, by the name in its value, and the client's processor time."""
+    """When a client has learned of each put, by the name in its value, and the client's CPU time."""
 
     at_s: dict[bytes, float]
-    processor_s: float
+    cpu_s: float
 
 
 def wait_for_others(barrier: Barrier) -> None:
@@ -56,7 +56,7 @@ def in_loop(work: Callable[..., Coroutine[Any, Any, R]], *arguments: object) -> 
         return runner.run(work(*arguments))
 
 
-async def _processor_time(period: Period) -> float:
+async def _cpu_time(period: Period) -> float:
     await asyncio.sleep(period.begin_s - time.monotonic())
     before = time.process_time()
     await asyncio.sleep(period.end_s - time.monotonic())
@@ -79,7 +79,7 @@ async def write(period: Period, numbers: range, writers: int) -> Times:
                 acknowledged[name] = time.monotonic()
 
     async with nokv.AsyncClient(period.url) as db, asyncio.TaskGroup() as tasks:
-        measured = tasks.create_task(_processor_time(period))
+        measured = tasks.create_task(_cpu_time(period))
         for number in numbers:
             tasks.create_task(writer(db, KEYS[number::writers]))
     return Times(acknowledged, measured.result())
@@ -89,7 +89,7 @@ async def watch(period: Period, since: int, stalled: int) -> Times:
     """Watch all keys until HOT_KEY is written, beside `stalled` watches that read one change and no more."""
     arrived: dict[bytes, float] = {}
     async with nokv.AsyncClient(period.url) as db, AsyncExitStack() as others, db.watch(since=since) as changes:
-        measured = asyncio.create_task(_processor_time(period))
+        measured = asyncio.create_task(_cpu_time(period))
         async with asyncio.timeout(period.end_s + CATCH_UP_S - time.monotonic()):
             stopping = [db.watch(since=since) for _ in range(stalled)]
             for other in stopping:

@@ -40,7 +40,7 @@ def test_a_node_that_lost_power_during_a_commit_only_has_to_be_started(node: Pat
     lose_power_in_a_commit(node / part)
     (found,) = complaints(node)
     assert found.level is Level.UNKNOWN
-    assert found.text.endswith("start the node, which undoes it")
+    assert found.text.endswith("start the node, which rolls the commit back")
     assert found.fix == ()
 
 
@@ -66,7 +66,7 @@ def test_a_database_that_was_cut_off_is_named(node: Path) -> None:
     os.truncate(node / "worker-00" / "lmdb" / "data.mdb", 3 * 4096)
     (found,) = complaints(node)
     assert "data.mdb was cut off" in found.text
-    assert found.fix[0].startswith("have the store come back as a new one: nokv-node decommission 1 --force")
+    assert found.fix[0].startswith("replace the store: run nokv-node decommission 1 --force")
 
 
 def test_a_damaged_record_of_starts_is_named_with_its_remedy(node: Path) -> None:

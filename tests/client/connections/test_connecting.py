@@ -233,9 +233,9 @@ def test_a_wrong_server_key_is_an_auth_error(kind: str, secure: tuple[FakeNodes,
 @pytest.mark.parametrize(
     ("mode", "text", "reason"),
     [
-        (0o644, None, "lets others in"),
+        (0o644, None, "gives other users access"),
         (0o600, "public x\n", "1 characters"),
-        (0o600, "public " + "0" * 40 + "\nsecret " + "0" * 40 + "\n", "do not belong"),
+        (0o600, "public " + "0" * 40 + "\nsecret " + "0" * 40 + "\n", "does not match the secret key"),
         (0o600, "public " + '"' * 40 + "\nsecret " + '"' * 40 + "\n", "Z85"),
     ],
 )

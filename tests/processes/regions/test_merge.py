@@ -141,7 +141,7 @@ def check_the_command(cluster: LocalCluster) -> None:
         return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
     far = run(first.id, others[1].id)
-    assert far.returncode == 2 and "no neighbours" in far.stderr, far
+    assert far.returncode == 2 and "not neighbours" in far.stderr, far
     assert run(first.id, 999_999).returncode == 2
     for region in others:
         done = run(first.id, region.id)

@@ -219,14 +219,14 @@ def test_a_node_that_may_not_join_reports_the_reason_and_starts_no_process(
     seed = cluster.nodes[0].client_addr
     taken = start_and_wait("--join", seed, "--store-id", "2", *place)
     assert taken.returncode == EXIT_CONFIG
-    assert "there is, or was, another store 2" in taken.stderr
+    assert "store id 2 is taken, or was used before" in taken.stderr
     address = cluster.topology.stores[1].peer_addr
     double = start_and_wait("--join", seed, "--peer-advertise", address, *place)
     assert double.returncode == EXIT_CONFIG
     assert f"store 2 already has the address {address}" in double.stderr
     strange = start_and_wait("--join", f"nokv://{seed}?cluster_id=12345", *place)
     assert strange.returncode == EXIT_CONFIG
-    assert f"this is cluster {cluster.topology.cluster_id}, not 12345" in strange.stderr
+    assert f"node.join leads to cluster {cluster.topology.cluster_id}, but cluster 12345" in strange.stderr
     both = start_and_wait("--join", seed, "--topology", str(cluster.topology_path), *place)
     assert both.returncode == EXIT_CONFIG
     record = read_join_record(tmp_path / "data")
@@ -240,6 +240,6 @@ def test_a_founded_store_cannot_join_another_cluster(cluster: LocalCluster, plac
     place[place.index("--data-dir") + 1] = str(founder)
     refused = start_and_wait("--join", f"nokv://{cluster.nodes[1].client_addr}?cluster_id=12345", *place)
     assert refused.returncode == EXIT_DATA_DIR
-    assert "a store cannot join another cluster" in refused.stderr
+    assert "which cannot join another cluster" in refused.stderr
     cluster.nodes[0].start()
     cluster.wait_ready(timeout_s=150.0)

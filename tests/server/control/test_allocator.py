@@ -26,7 +26,7 @@ def test_reserved_and_lower_ids_are_never_allocated() -> None:
 
 @pytest.mark.parametrize("count", [0, -1])
 def test_a_request_for_no_ids_is_refused(count: int) -> None:
-    assert IdAllocator.refusal(count) == InvalidArgument("count", "must be at least 1")
+    assert IdAllocator.refusal(count) == InvalidArgument("count", f"{count} is below 1")
 
 
 def test_a_request_may_have_exactly_the_maximum() -> None:

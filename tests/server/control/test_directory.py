@@ -101,12 +101,12 @@ def test_a_region_can_grow_in_both_directions() -> None:
         (region(1, state=RegionState.TOMBSTONE), "TOMBSTONE"),
         (region(1, b"m", b"m"), "empty"),
         (region(1, b"m", b"a"), "empty"),
-        (region(1, version=0), "epochs"),
-        (region(1, conf_ver=0), "epochs"),
-        (region(1, stores=()), "no peer"),
-        (region(1, stores=(0,)), "ids"),
+        (region(1, version=0), "is below 1"),
+        (region(1, conf_ver=0), "is below 1"),
+        (region(1, stores=()), "no replica"),
+        (region(1, stores=(0,)), "id is out of range"),
         (region(1, stores=(2, 2)), "twice"),
-        (msgspec.structs.replace(region(1), peers=(Peer(7, S1), Peer(8, S1))), "two peers"),  # type: ignore[arg-type]
+        (msgspec.structs.replace(region(1), peers=(Peer(7, S1), Peer(8, S1))), "two replicas"),  # type: ignore[arg-type]
     ],
 )
 def test_an_invalid_description_is_ignored(bad: Region, reason: str) -> None:

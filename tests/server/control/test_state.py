@@ -67,7 +67,7 @@ def test_all_founding_stores_derive_the_same_state_in_any_order() -> None:
     [
         ([], [region(1)], "no store"),
         ([store(1), store(1)], [region(1, stores=(1,))], "twice"),
-        ([store(0)], [region(1, stores=(1,))], "begin at 1"),
+        ([store(0)], [region(1, stores=(1,))], "is below 1"),
         ([StoreInfo(StoreId(1), "", "x:1")], [region(1, stores=(1,))], "address"),
         ([store(1)], [], "no region"),
         ([store(1)], [region(1, stores=(1, 2))], "store 2"),
@@ -127,7 +127,7 @@ def test_no_id_is_allocated_twice() -> None:
 def test_an_allocation_out_of_range_is_refused_without_effect() -> None:
     state = founded()
     before = state.snapshot()
-    assert state.apply(AllocIds(0)) == InvalidArgument("count", "must be at least 1")
+    assert state.apply(AllocIds(0)) == InvalidArgument("count", "0 is below 1")
     assert state.apply(AllocIds(IDS_COUNT_MAX + 1)) == LimitExceeded("ids_count_max", IDS_COUNT_MAX, IDS_COUNT_MAX + 1)
     assert state.snapshot() == before
 

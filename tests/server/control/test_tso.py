@@ -221,7 +221,7 @@ def test_timestamps_continue_in_the_next_millisecond() -> None:
 
 def test_a_request_for_too_many_timestamps_gets_the_maximum() -> None:
     oracle = leader(count_max=10)
-    assert oracle.refusal(0) == InvalidArgument("count", "must be at least 1")
+    assert oracle.refusal(0) == InvalidArgument("count", "0 is below 1")
     assert oracle.refusal(11) is None
     assert oracle.grant(NOW_MS, 11) == TsoReply(ts_of(NOW_MS), 10, TS_STEP)
     assert issue_timestamps(oracle, NOW_MS)[0] == ts_of(NOW_MS) + 10 * TS_STEP

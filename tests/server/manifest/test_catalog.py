@@ -49,12 +49,12 @@ def test_replicas_have_the_same_workers_after_a_restart() -> None:
 def test_a_replica_cannot_be_added_for_a_second_worker() -> None:
     made = catalog()
     assert not made.place(three_regions()[0], W0)
-    with pytest.raises(CatalogError, match="with worker 0, not 1"):
+    with pytest.raises(CatalogError, match="on worker 0, not on worker 1"):
         made.place(three_regions()[0], W1)
 
 
 def test_a_region_without_a_peer_on_this_store_is_refused() -> None:
-    with pytest.raises(CatalogError, match="no peer"):
+    with pytest.raises(CatalogError, match="no replica"):
         Catalog(MemoryEngine(), S1).place(region(1, stores=(2, 3)), W0)
 
 
@@ -190,7 +190,7 @@ def test_only_a_newer_membership_replaces_a_tombstone() -> None:
     made.confirm(R1)
     made.update(region(1, b"", b"h", conf_ver=2, state=RegionState.TOMBSTONE))
     for stale in (region(1, b"", b"h"), region(1, b"", b"h", conf_ver=2)):
-        with pytest.raises(CatalogError, match="does not come back"):
+        with pytest.raises(CatalogError, match="was removed from this store"):
             made.place(stale, W0)
     assert made.place(region(1, b"", b"h", conf_ver=3), W1)
     entry = made.get(R1)

@@ -130,7 +130,7 @@ def test_values_up_to_the_limit_are_stored_in_the_lock(store: Store, size: int, 
 
 
 def test_an_empty_key_is_refused(store: Store) -> None:
-    assert store.ask(prewrite(10, put(b"a"), put(b""))) == InvalidArgument("mutations[1].key", "empty")
+    assert store.ask(prewrite(10, put(b"a"), put(b""))) == InvalidArgument("mutations[1].key", "the key is empty")
     assert store.dump() == []
 
 

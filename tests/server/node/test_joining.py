@@ -109,7 +109,7 @@ def test_the_nonce_survives_a_crash(join: Callable[..., JoinRecord], data: DataD
             StoreRefused(StoreId(0), StoreRefusalReason.ADDRESS_TAKEN, "store 2 is there"),
             "store 2 is there; .* disk not mounted",
         ),
-        (ClusterMismatch(77, 78), "this is cluster 77, not 78"),
+        (ClusterMismatch(77, 78), "leads to cluster 77, but cluster 78 is expected"),
     ],
 )
 def test_a_permanent_refusal_ends_the_start_at_once(

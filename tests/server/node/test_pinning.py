@@ -83,7 +83,7 @@ def test_a_list_is_used_in_its_order_and_a_short_one_causes_a_warning() -> None:
 
 
 def test_a_list_with_an_unusable_cpu_is_refused() -> None:
-    with pytest.raises(ConfigError, match="CPU 8-9 may not be used here, only 0-7"):
+    with pytest.raises(ConfigError, match="CPU 8-9 is not available: use 0-7"):
         plan("0,8,9", 2, EIGHT)
 
 

@@ -37,7 +37,7 @@ def test_the_run_directory_is_private_and_removed_after_the_run(tmp_path: Path) 
     path = tmp_path / "run"
     held = rundir.make(path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o700
-    with pytest.raises(ConfigError, match="belongs to another node"):
+    with pytest.raises(ConfigError, match="in use by another node"):
         rundir.make(path)
     os.close(held)
     (path / runtime_settings.FILE_NAME).write_text("{}")

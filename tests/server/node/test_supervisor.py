@@ -196,7 +196,7 @@ def test_a_child_without_its_data_waits_for_them_while_the_node_continues(
     os.kill(first, signal.SIGKILL)
     run.wait_line("worker 0 waits for its data", "data is missing")
     data.touch()
-    run.wait_line("the data of worker 0 are there again")
+    run.wait_line("the data of worker 0 are available again")
     assert pid_in(run.wait_line("up")) != first
     assert not any("began anew" in line for line in run.lines)
 

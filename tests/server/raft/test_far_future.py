@@ -55,7 +55,7 @@ def test_a_message_with_a_term_close_to_the_maximum_is_refused(kind: MessageType
     """The refused message changes nothing, and the node can still campaign."""
     node = make_node()
     before = node.status()
-    with pytest.raises(StepMalformed, match="far future"):
+    with pytest.raises(StepMalformed, match="ahead of the current term"):
         node.step(Message(type=kind, to=PeerId(1), sender=PeerId(2), term=Term(term)))
     assert node.status() == before
     assert not node.has_ready()

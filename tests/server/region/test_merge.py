@@ -83,7 +83,7 @@ def test_each_step_of_a_merge_raises_the_epoch() -> None:
     ("target", "word"),
     [
         (LEFT, "itself"),
-        (REPLACE(RIGHT, start=b"n"), "no neighbours"),
+        (REPLACE(RIGHT, start=b"n"), "not neighbours"),
         (REPLACE(RIGHT, state=RegionState.MERGING), "merging"),
         (REPLACE(RIGHT, state=RegionState.NEW), "new"),
         (region(2, b"m", b"", stores=(1, 2, 4)), "not on the same stores"),

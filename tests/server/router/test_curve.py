@@ -73,7 +73,7 @@ def test_public_keys_need_no_quoting(tmp_path: Path, monkeypatch: pytest.MonkeyP
 def test_keys_are_never_overwritten(tmp_path: Path) -> None:
     pair = make_node_dir(tmp_path / "curve")
     allow(tmp_path / "curve" / CLIENTS_ALLOW, pair.public.decode())
-    with pytest.raises(KeyFileError, match="never overwritten"):
+    with pytest.raises(KeyFileError, match="already exists"):
         make_node_dir(tmp_path / "curve")
     assert node_keys(str(tmp_path / "curve")) == pair
     with pytest.raises(KeyFileError):
@@ -141,7 +141,10 @@ Damage = Callable[[str, str, str], str]
         (lambda head, public, secret: head, "no secret key"),
         (lambda head, public, secret: f"{public}\n{secret[:-1]}", "characters"),
         (lambda head, public, secret: f"{public}\n{secret[:-1]}~", "not Z85"),
-        (lambda head, public, secret: f"{public}\nsecret {new_pair().secret.decode()}", "belong together"),
+        (
+            lambda head, public, secret: f"{public}\nsecret {new_pair().secret.decode()}",
+            "does not match the secret key",
+        ),
         (lambda head, public, secret: f"{public}\n{secret}\n\udcff", "not text"),
         (lambda head, public, secret: f"{public}\n{secret}\n# {'x' * 5000}", "longer than"),
     ],
@@ -253,7 +256,7 @@ def test_an_unknown_setting_is_reported_but_its_key_stays_allowed(tmp_path: Path
     path.write_text(f"{new_pair().public.decode()} owner=ada\n")
     path.chmod(0o600)
     assert len(read_allow_list(path).entries) == 1
-    with pytest.raises(KeyFileError, match="list:1: 'owner=ada' is not known"):
+    with pytest.raises(KeyFileError, match="list:1: 'owner=ada' has no effect"):
         read_allow_file(path)
     path.unlink()
     allow(path, new_pair().public.decode(), note="owner=ada")

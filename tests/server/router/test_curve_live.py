@@ -96,7 +96,7 @@ def test_other_connections_are_refused_counted_and_logged_once(rig: Rig, caplog:
     assert len(caplog.messages) == len(set(caplog.messages)) == 3
     assert rig.stats.auth_refused >= 15
     assert sum("127.0.0.1" in line and "not allowed on the client plane" in line for line in caplog.messages) == 1
-    assert sum("mechanism" in line for line in caplog.messages) == 1
+    assert sum("uses CURVE encryption" in line for line in caplog.messages) == 1
     assert sum("public key" in line for line in caplog.messages) == 1
     for key in (STRANGER.public, STRANGER.secret, CLIENT.secret):
         assert key.decode() not in caplog.text

@@ -187,7 +187,7 @@ def test_invalid_data_close_only_their_connection(path: str, caplog: pytest.LogC
                     return True
 
             wait_until(closed, "the router closes the connection")
-    assert len(caplog.messages) == 5 and "closed: a message of" in caplog.text
+    assert len(caplog.messages) == 5 and "closed: the message has" in caplog.text
     assert good.send([b"fine"]) and collect(links.receive, 1) == [[b"m", b"fine"]]
     good.close()
     links.close()

@@ -85,7 +85,7 @@ def test_requests_with_an_unknown_region_or_invalid_bytes_are_answered(rig: Rig)
     for message, expected in (
         (get(4, 999), (4, 999, EpochNotMatch(RegionId(999)))),
         (bytes(alien), (5, 1, ProtocolMismatch(ours=1, theirs=9))),
-        (b"x" * 40, (0, 0, MalformedFrame("bad magic"))),
+        (b"x" * 40, (0, 0, MalformedFrame("bad magic b'xx': this is not a NoKV frame"))),
     ):
         client.send(message)
         assert list(answers(receive(client))) == [expected]

@@ -67,7 +67,7 @@ wal.synced:1:stall  wal.synced:1:stall=  wal.synced:1:stall=0  wal.synced:1:kill
 
 @pytest.mark.parametrize("text", ["", *UNREADABLE.split()])
 def test_malformed_faults_are_refused(text: str) -> None:
-    with pytest.raises(ValueError, match=r"fault site|is wanted"):
+    with pytest.raises(ValueError, match=r"fault site|is neither"):
         parse(text)
 
 

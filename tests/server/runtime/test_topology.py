@@ -51,17 +51,17 @@ def test_a_valid_file_is_parsed_with_regions_in_key_order() -> None:
 
 
 REFUSALS = [
-    ("stores.1.id", 0, "stores[1].id", "above 0"),
+    ("stores.1.id", 0, "stores[1].id", "is below 1"),
     ("stores.1.id", 1, "stores[1].id", "already"),
     ("stores.1.client", "127.0.0.1", "stores[1].client", "host:port"),
     ("stores.1.client", "127.0.0.1:99999", "stores[1].client", "65535"),
-    ("stores.1.peer", "127.0.0.1:6668", "stores[1].peer", "already stores[0].client"),
+    ("stores.1.peer", "127.0.0.1:6668", "stores[1].peer", "already used by stores[0].client"),
     ("stores.1.server_key", "short", "stores[1].server_key", "40"),
-    ("stores", [], "stores", "at least one"),
-    ("cluster_id", 0, "cluster_id", "above 0"),
+    ("stores", [], "stores", "is empty"),
+    ("cluster_id", 0, "cluster_id", "is outside 1 to"),
     ("cluster_id", "x", "cluster_id", "int"),
-    ("regions", [], "regions", "at least one"),
-    ("regions.1.id", 0, "regions[1].id", "above 0"),
+    ("regions", [], "regions", "is empty"),
+    ("regions.1.id", 0, "regions[1].id", "is below 1"),
     ("regions.1.id", 1, "regions[1].id", "already"),
     ("regions.1.start", "n", "regions[1].start", "no region between 'm' and 'n'"),
     ("regions.1.start", "l", "regions[1].start", "overlaps"),
@@ -70,18 +70,18 @@ REFUSALS = [
     ("regions.1.end", "a", "regions[1].end", "empty"),
     ("regions.1.start", "hex:6", "regions[1].start", "hex"),
     ("regions.1.start", "k" * 401, "regions[1].start", "400"),
-    ("regions.1.peers.0.store", 0, "regions[1].peers[0]", "above 0"),
-    ("regions.1.peers.0.peer", 0, "regions[1].peers[0]", "above 0"),
-    ("regions.1.peers.0.peer", 11, "regions[1].peers[0].peer", "already regions[0].peers[0]"),
+    ("regions.1.peers.0.store", 0, "regions[1].peers[0]", "is below 1"),
+    ("regions.1.peers.0.peer", 0, "regions[1].peers[0]", "is below 1"),
+    ("regions.1.peers.0.peer", 11, "regions[1].peers[0].peer", "already used by regions[0].peers[0]"),
     ("regions.1.peers.0.store", 9, "regions[1].peers[0].store", "not listed"),
     ("regions.1.peers.0.store", 2, "regions[1].peers[1].store", "already"),
     ("regions.1.peers.0.role", "boss", "regions[1].peers[0].role", "neither"),
-    ("regions.1.peers", [], "regions[1].peers", "at least one"),
-    ("regions.1.peers", [{"store": 1, "peer": 5, "role": "learner"}], "regions[1].peers", "no voter"),
+    ("regions.1.peers", [], "regions[1].peers", "is empty"),
+    ("regions.1.peers", [{"store": 1, "peer": 5, "role": "learner"}], "regions[1].peers", "no replica is a voter"),
     ("regions.0.leader", 9, "regions[0].leader", "not listed"),
-    ("regions.0.epoch", {"version": 0, "conf_ver": 1}, "regions[0].epoch", "above 0"),
+    ("regions.0.epoch", {"version": 0, "conf_ver": 1}, "regions[0].epoch", "is below 1"),
     ("regions.0.colour", "red", "regions[0]", "unknown field"),
-    ("presplit", {"regions": 4}, "presplit", "not both"),
+    ("presplit", {"regions": 4}, "presplit", "only one of the two"),
 ]
 
 
@@ -114,7 +114,11 @@ def test_regions_or_presplit_must_be_given() -> None:
 
 @pytest.mark.parametrize(
     ("wanted", "reason"),
-    [({"regions": 0}, "must be 1"), ({"regions": 9_999_999}, "must be 1"), ({"regions": 2, "replicas": 4}, "as many")],
+    [
+        ({"regions": 0}, "is outside 1 to"),
+        ({"regions": 9_999_999}, "is outside 1 to"),
+        ({"regions": 2, "replicas": 4}, "as many"),
+    ],
 )
 def test_an_impossible_presplit_is_refused(wanted: dict[str, int], reason: str) -> None:
     changed = document(presplit=wanted)

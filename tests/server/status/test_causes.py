@@ -115,7 +115,7 @@ def test_a_stopped_node_is_reported_until_it_is_back(cluster: Cluster) -> None:
     cluster.nodes[2].stop()
     address = cluster.nodes[2].client_addr
     wait_until(lambda: not cluster.healthy(), "the report")
-    assert_all_views_say(cluster, f"node 3 at {address} does not answer", "start it: nokv-node start")
+    assert_all_views_say(cluster, f"node 3 at {address} does not answer", "start the node: nokv-node start")
     assert set(cluster.problems()) == {"node-down"}
     cluster.nodes[2].start()
     wait_until(cluster.healthy, "a healthy cluster")

@@ -123,5 +123,5 @@ def test_a_worker_that_stopped_because_of_damaged_data_is_named_with_its_remedy(
     reply = StatusReply(node, summary=NodeSummary(0, children=children))
     found = assess_health(STORES[:1], {STORES[0].client_addr: reply}, ())
     (row,) = found.problems
-    assert row.cause == "node 1: the data of worker 0 are damaged, so it is stopped"
+    assert row.cause == "node 1: the data of worker 0 are damaged, so the process is stopped"
     assert "nokv-node decommission 1 --force" in row.remedy

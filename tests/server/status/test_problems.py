@@ -129,7 +129,7 @@ def test_missing_replicas_are_reported_with_their_reason(remedy: str, settle_ms:
     (problem,) = node.second(missing=missing)
     assert (problem.kind, problem.store_id) == (MISSING, 0)
     assert problem.cause == "2 regions lack replicas (regions 4, 7: the reason)"
-    assert problem.remedy.startswith(remedy or "the cluster adds them")
+    assert problem.remedy.startswith(remedy or "the cluster adds the replicas")
 
 
 def test_the_last_status_of_a_dead_worker_does_not_count() -> None:

@@ -55,7 +55,7 @@ def test_if_the_writer_dies_in_the_middle_the_previous_status_is_read(tmp_path: 
     writer.write(status(1))
     writer.write(status(2))
     rng = random.Random(seed)
-    path = status_file.folder_of(tmp_path) / "manifest.beat"
+    path = status_file.directory_of(tmp_path) / "manifest.beat"
     slot = status_file.HEAD_BYTES + 2 % 2 * status_file.SLOT_BYTES
     with path.open("r+b") as file:
         file.seek(slot + 8 + rng.randrange(40))
@@ -97,7 +97,7 @@ def test_the_status_of_a_worker_with_the_most_regions_fits(tmp_path: Path) -> No
 
 def test_another_format_is_not_read(tmp_path: Path) -> None:
     StatusFileWriter(tmp_path, "router").write(status(1))
-    path = status_file.folder_of(tmp_path) / "router.beat"
+    path = status_file.directory_of(tmp_path) / "router.beat"
     with path.open("r+b") as file:
         file.seek(7)
         file.write(bytes([status_file.FORMAT + 1]))
@@ -112,10 +112,10 @@ def test_if_no_file_can_be_created_there_is_an_error(tmp_path: Path) -> None:
 
 def test_clear_removes_only_status_files(tmp_path: Path) -> None:
     StatusFileWriter(tmp_path, "router")
-    (status_file.folder_of(tmp_path) / "notes").write_text("mine")
+    (status_file.directory_of(tmp_path) / "notes").write_text("mine")
     status_file.clear(tmp_path)
-    assert os.listdir(status_file.folder_of(tmp_path)) == ["notes"]
-    (status_file.folder_of(tmp_path) / "notes").unlink()
+    assert os.listdir(status_file.directory_of(tmp_path)) == ["notes"]
+    (status_file.directory_of(tmp_path) / "notes").unlink()
     status_file.clear(tmp_path)
-    assert not status_file.folder_of(tmp_path).exists()
+    assert not status_file.directory_of(tmp_path).exists()
     status_file.clear(tmp_path)

@@ -69,7 +69,7 @@ def test_a_store_without_any_heartbeat_has_a_row() -> None:
     view = view_of(cluster_state(1000), summary(1), 1000)
     rows = nodes_document(view)["nodes"]
     assert [(row["store_id"], row["state"]) for row in rows] == [(1, "up"), (2, "DOWN"), (3, "DOWN")]
-    assert rows[1]["note"] == "never heard of"
+    assert rows[1]["note"] == "no heartbeat so far"
     assert all(not row["quorum"] for row in regions_document(view)["regions"])
 
 

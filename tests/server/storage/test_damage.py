@@ -59,7 +59,7 @@ def test_a_process_that_the_same_damaged_value_has_ended_three_times_stays_stopp
             with pytest.raises(CorruptionError):
                 engine.get(ColumnFamily.WRITE, b"key")
         engine.close()
-    assert "fails its checksum; have the store come back as a new one" in missing_files(worker)
+    assert "fails its checksum; replace the store" in missing_files(worker)
 
 
 def test_a_start_of_the_node_tries_again(worker: Path, new_process: Iterator[int]) -> None:

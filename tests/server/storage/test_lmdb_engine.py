@@ -213,10 +213,10 @@ def test_a_reader_opens_a_path_that_is_not_utf_8(tmp_path: Path) -> None:
     ("content", "cause"),
     [
         (lambda whole: whole[: 5 * 4096 + 17], "was cut off"),
-        (lambda whole: whole[:4096], "is no database"),
+        (lambda whole: whole[:4096], "is not a database"),
         (lambda _whole: b"", "is empty"),
-        (lambda _whole: b"another file\n" * 1000, "is no database"),
-        (lambda whole: bytes(len(whole)), "is no database"),
+        (lambda _whole: b"another file\n" * 1000, "is not a database"),
+        (lambda whole: bytes(len(whole)), "is not a database"),
     ],
     ids=["cut", "one-page", "empty", "text", "zeros"],
 )

@@ -49,5 +49,5 @@ def test_a_damaged_record_is_refused(tmp_path: Path) -> None:
 
 def test_a_damaged_join_record_is_refused(tmp_path: Path) -> None:
     (tmp_path / "JOIN").write_bytes(b"")
-    with pytest.raises(DamagedDataError, match=r"JOIN is damaged .*restore it"):
+    with pytest.raises(DamagedDataError, match=r"JOIN is damaged .*restore the file"):
         read_join_record(tmp_path)

@@ -15,8 +15,8 @@ from nokv.proto.raft import HardState
 from nokv.status.process_status import DialMetrics
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.raft_log import RaftLog
-from nokv.storage.wal.collector import Collector
 from nokv.storage.wal.log import SEGMENT_BYTES_MIN, Wal
+from nokv.storage.wal.reclaimer import LogReclaimer
 from nokv.workers.environment import LogSyncer
 from nokv.workers.loop import DISK_CHECK_MS, SMALL_CHECKPOINT_DIVISOR, Loop, TickTimer, join_frames
 from tests.server.storage.logs import entries, region, small_wal
@@ -210,16 +210,16 @@ DEADLINE_S = 20.0
 
 @pytest.mark.parametrize("sync", [True, False])
 def test_old_segments_are_removed_whether_the_log_is_synced_or_not(sync: bool) -> None:
-    """With `storage.sync` off, the positions for which the collector waits still advance."""
+    """With `storage.sync` off, the positions for which the reclaimer waits still advance."""
     disk = MemoryDisk()
     wal = small_wal(disk)
-    log, collector, syncer = RaftLog(wal, region(1)), Collector(wal), LogSyncer(wal, sync=sync)
+    log, reclaimer, syncer = RaftLog(wal, region(1)), LogReclaimer(wal), LogSyncer(wal, sync=sync)
     log.append(entries(1, 100, size=3000))
     log.compact(LogIndex(99))
     wal.flush()
     segments, syncs = len(disk.names()), disk.syncs
     for _ in range(segments):
-        collector.step()
+        reclaimer.step()
         position = wal.flush()
         if position > syncer.durable:
             syncer.request(position)

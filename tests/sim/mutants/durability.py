@@ -7,7 +7,7 @@ from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.raft_log import RaftLog
-from nokv.storage.wal.collector import Collector
+from nokv.storage.wal.reclaimer import LogReclaimer
 from nokv.workers.effects import Effects
 from nokv.workers.loop import Loop
 from nokv.workers.replica.replica import Replica
@@ -98,13 +98,13 @@ def written_counts_as_durable() -> Patches:
 def segment_dropped_too_early() -> Patches:
     """A log segment is removed although some of its entries are still needed."""
 
-    def patched(self: Collector, segment: int, _copy_bytes: int) -> None:
+    def patched(self: LogReclaimer, segment: int, _copy_bytes: int) -> None:
         self._wal.table.uses[segment].pins.clear()
 
-    return [patch.object(Collector, "_copy_out", patched), patch.object(Collector, "_worth_emptying", _always)]
+    return [patch.object(LogReclaimer, "_copy_out", patched), patch.object(LogReclaimer, "_worth_emptying", _always)]
 
 
-def _always(self: Collector, _segment: int) -> bool:
+def _always(self: LogReclaimer, _segment: int) -> bool:
     return True
 
 

@@ -189,7 +189,7 @@ class OutgoingCopy:
         if self._next_entry and self._next_entry < replica.log.first_index():
             raise MoveFailed("a snapshot has replaced the region's log during the copy", temporary=True)
         if not self.stopped and replica.log.bytes_behind(replica.log.first_index()) > 2 * raft.log_lag_bytes_max:
-            raise MoveFailed("clients write to the region faster than it is copied")
+            raise MoveFailed("clients write to the region faster than the replica is copied")
 
     def _make_chunk(self) -> CopyChunk:
         number, self._next_number = self._next_number, self._next_number + 1
@@ -271,7 +271,7 @@ class OutgoingCopy:
             raise MoveFailed(
                 "the replica's leadership could not be transferred"
                 if replica.leads
-                else "the replica's requests do not end"
+                else "the replica's pending requests did not finish in time"
             )
         if not replica.leads:
             return True

@@ -296,7 +296,7 @@ def test_schedulers_rarely_run_in_an_idle_cluster() -> None:
     assert len(looks) <= 2
 
 
-@pytest.mark.parametrize("why", ["its disk was set back", "it was down"])
+@pytest.mark.parametrize("why", ["disk was rolled back", "it was down"])
 def test_a_store_gets_replicas_as_soon_as_it_returns(why: str) -> None:
     manifest = SchedulingManifest(stores=(1, 2), max_leaders=0, store_gone_s=10.0)
     if why == "it was down":

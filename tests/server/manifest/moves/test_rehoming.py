@@ -334,7 +334,7 @@ def test_two_power_failures_in_a_row_lose_no_replica() -> None:
 def test_a_missing_replica_is_an_error_and_not_an_empty_one() -> None:
     store = Store(2, 4)
     store.parts[WorkerId(1)] = Part(store.power)
-    with pytest.raises(CorruptionError, match="its data directory does not have it"):
+    with pytest.raises(CorruptionError, match="is missing in that worker's data directory"):
         store.rehome(1)
 
 

@@ -70,7 +70,7 @@ def test_another_node_is_refused_with_the_most_serious_reason(
         verify(OURS, store_id=StoreId(store_id), cluster_id=ClusterId(cluster_id), workers=workers)
 
 
-@pytest.mark.parametrize(("record", "remedy"), [([2, "anything"], "use the version"), ([0], "upgrade")])
+@pytest.mark.parametrize(("record", "remedy"), [([2, "anything"], "install a newer nokv"), ([0], "upgrade")])
 def test_an_unknown_format_is_refused_before_anything_else_is_read(record: list[Any], remedy: str) -> None:
     engine = MemoryEngine()
     engine.put(ColumnFamily.META, STORE_IDENTITY_KEY, msgspec.msgpack.encode(record))

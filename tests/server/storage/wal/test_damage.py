@@ -228,7 +228,7 @@ def test_a_cut_in_an_earlier_segment_is_refused() -> None:
     borders = [offset for segment, offset in ends if segment == 1]
     for cut in [*borders[:-1], borders[-1] - 1, borders[3] + 5, 0, 5, 31]:
         disk = disk_with({**files, first: files[first][:cut]})
-        with pytest.raises(CorruptionError, match="a new one"):
+        with pytest.raises(CorruptionError, match="replace the store"):
             small_wal(disk)
 
 
@@ -267,7 +267,7 @@ def test_a_bad_record_followed_by_valid_ones_is_reported() -> None:
     _segment, start, end = places(files, marks=False)[7]
     data[start + 27] ^= 1
     text = assert_refused({segment_name(1): bytes(data)}, 1, start)
-    assert f"a valid one follows at offset {end}" in text
+    assert f"a valid record follows at offset {end}" in text
 
 
 def test_an_incomplete_new_segment_is_removed() -> None:

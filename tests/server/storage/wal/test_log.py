@@ -11,8 +11,8 @@ from nokv.raft.storage import entries_bytes
 from nokv.storage.disk import Disk, RealDisk
 from nokv.storage.engine import OutOfSpaceError, StorageError
 from nokv.storage.raft_log import RaftLog
-from nokv.storage.wal.collector import Collector
 from nokv.storage.wal.log import Wal
+from nokv.storage.wal.reclaimer import LogReclaimer
 from tests.server.storage.logs import (
     NO_LIMIT,
     State,
@@ -296,7 +296,7 @@ def test_opening_fails_without_space_for_the_first_segment(capacity: int) -> Non
 def test_syncs_run_at_the_same_time_as_flushes_and_rotations(tmp_path: Path) -> None:
     wal = small_wal(RealDisk(tmp_path))
     log = RaftLog(wal, region(1))
-    collector = Collector(wal)
+    reclaimer = LogReclaimer(wal)
     flushed, stop = threading.Event(), threading.Event()
     promised: list[int] = []
 
@@ -316,7 +316,7 @@ def test_syncs_run_at_the_same_time_as_flushes_and_rotations(tmp_path: Path) -> 
             position = wal.flush()
             if index % 50 == 0:
                 log.compact(LogIndex(index - 20))
-                collector.step()
+                reclaimer.step()
             if index % 100 == 0:
                 flushed.clear()
                 assert flushed.wait(10)
@@ -356,7 +356,7 @@ class CrashModel:
 
     def _attach(self) -> None:
         self.logs = {group: RaftLog(self.wal, group) for group in self.groups}
-        self.collector = Collector(self.wal)
+        self.reclaimer = LogReclaimer(self.wal)
 
     def _note(self, position: int) -> None:
         self.states[position] = {group: state_of(twin) for group, twin in self.twins.items()}
@@ -416,7 +416,7 @@ class CrashModel:
         self._note(self.wal.position)
 
     def persist(self, group: RegionId) -> None:
-        """Flush, possibly on a full disk, and then possibly sync and collect."""
+        """Flush, possibly on a full disk, and then possibly sync and reclaim."""
         if self.rng.random() < 0.1:
             used = sum(self.disk.size(name) for name in self.disk.names())
             self.disk.capacity_bytes = used + self.rng.randint(0, 3000)
@@ -431,7 +431,7 @@ class CrashModel:
             self.wal.sync()
         if self.rng.random() < 0.5:
             before = self.wal.position
-            self.collector.step(copy_bytes=self.rng.choice([1, 2000, 1 << 20]))
+            self.reclaimer.step(copy_bytes=self.rng.choice([1, 2000, 1 << 20]))
             for position in range(before, self.wal.position + 1):
                 self._note(position)
 

@@ -108,7 +108,7 @@ def test_invalid_merge_requests_are_refused_before_anything_is_frozen() -> None:
     for region_id in (2, 3):
         cluster.leader(region_id)
     far = cluster.answer(request_merge(cluster, 1, 3)).detail
-    assert isinstance(far, errors.InvalidArgument) and "no neighbours" in far.reason
+    assert isinstance(far, errors.InvalidArgument) and "not neighbours" in far.reason
     itself = cluster.answer(request_merge(cluster, 2, 2)).detail
     assert isinstance(itself, errors.InvalidArgument)
     follower = next(store_id for store_id in (1, 2, 3) if store_id != leader)
@@ -139,7 +139,7 @@ def test_a_refusal_names_the_store_that_serves_the_regions_in_two_workers() -> N
     transfer_leadership(cluster, 1, 1)
     cluster.core(3).host.stop(RIGHT, PAUSED)
     detail = cluster.answer(request_merge(cluster, 1, 2)).detail
-    assert detail == errors.InvalidArgument("workers", "merge: worker differs on store 3")
+    assert detail == errors.InvalidArgument("workers", "merge: the regions are on different workers of store 3")
     assert region_at_leader(cluster, 1).epoch == FIRST_EPOCH
 
 

@@ -457,7 +457,7 @@ def test_a_worker_does_not_start_without_a_replica_that_it_had() -> None:
     store = cluster.stores[StoreId(2)]
     store.engine, store.disk = MemoryEngine(), MemoryDisk()
     cluster.restart(2)
-    with pytest.raises(CorruptionError, match="does not have them"):
+    with pytest.raises(CorruptionError, match="are missing in this worker's data directory"):
         cluster.run(500)
 
 

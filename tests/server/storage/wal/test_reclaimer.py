@@ -1,4 +1,4 @@
-"""The collector of log segments removes segments without live records, keeps all live records, and works in limited
+"""The reclaimer of log segments removes segments without live records, keeps all live records, and works in limited
 steps."""
 
 import pytest
@@ -6,8 +6,8 @@ import pytest
 from nokv.proto.ids import LogIndex
 from nokv.storage.engine import CorruptionError
 from nokv.storage.raft_log import RaftLog
-from nokv.storage.wal.collector import COPY_BYTES, RECORD_COST_BYTES, Collector
 from nokv.storage.wal.log import Wal
+from nokv.storage.wal.reclaimer import COPY_BYTES, RECORD_COST_BYTES, LogReclaimer
 from nokv.storage.wal.segments import segment_name
 from tests.server.storage.logs import (
     NO_LIMIT,
@@ -25,11 +25,11 @@ from tests.server.storage.logs import (
 from tests.sim.environment.memory_disk import MemoryDisk
 
 
-def settle(wal: Wal, collector: Collector, rounds: int = 50) -> int:
-    """Run collector steps and syncs until no more space is freed. Returns the number of freed bytes."""
+def settle(wal: Wal, reclaimer: LogReclaimer, rounds: int = 50) -> int:
+    """Run reclaimer steps and syncs until no more space is freed. Returns the number of freed bytes."""
     freed = 0
     for _ in range(rounds):
-        freed += collector.step()
+        freed += reclaimer.step()
         save(wal)
     return freed
 
@@ -54,7 +54,7 @@ def test_no_live_record_is_removed() -> None:
     disk = MemoryDisk()
     wal, _, _ = busy_log(disk)
     before = contents(disk)
-    assert settle(wal, Collector(wal)) == 0
+    assert settle(wal, LogReclaimer(wal)) == 0
     assert contents(disk) == before
 
 
@@ -64,7 +64,7 @@ def test_compacted_segments_are_removed_and_old_records_of_idle_groups_move() ->
     busy.compact(LogIndex(190))
     states = state_of(busy), state_of(quiet)
     before = wal.statistics()
-    freed = settle(wal, Collector(wal))
+    freed = settle(wal, LogReclaimer(wal))
     after = wal.statistics()
     assert after.segments <= 2 < before.segments
     assert freed > 500_000
@@ -82,12 +82,12 @@ def test_all_segments_without_live_records_are_removed() -> None:
     busy.compact(LogIndex(190))
     save(wal)
     assert wal.statistics().segments >= 10
-    collector = Collector(wal)
-    collector.step()
+    reclaimer = LogReclaimer(wal)
+    reclaimer.step()
     steps = 1
-    while collector.unfinished:
+    while reclaimer.unfinished:
         save(wal)
-        collector.step()
+        reclaimer.step()
         steps += 1
         assert steps < 50
     assert wal.statistics().segments <= 2
@@ -98,12 +98,12 @@ def test_one_step_copies_a_bounded_number_of_bytes() -> None:
     wal, busy, quiet = busy_log(disk)
     busy.compact(LogIndex(190))
     quiet_entries = quiet.entries(LogIndex(6), LogIndex(10), NO_LIMIT)
-    collector = Collector(wal)
+    reclaimer = LogReclaimer(wal)
     steps = 0
     while min(wal.table.uses) == 1:
         position = wal.position
-        collector.step(copy_bytes=1)
-        # A step writes the small state of a group, one entry, and the COLLECTED record.
+        reclaimer.step(copy_bytes=1)
+        # A step writes the small state of a group, one entry, and the RECLAIMED record.
         assert wal.position - position <= 5
         save(wal)
         steps += 1
@@ -122,11 +122,11 @@ def test_many_small_records_are_copied_in_several_steps() -> None:
         wal.flush()
     busy.compact(LogIndex(190))
     save(wal)
-    collector = Collector(wal)
+    reclaimer = LogReclaimer(wal)
     steps = []
-    while not steps or collector.unfinished:
+    while not steps or reclaimer.unfinished:
         position = wal.position
-        collector.step()
+        reclaimer.step()
         steps.append(wal.position - position)
         save(wal)
     assert len(steps) > 1
@@ -138,31 +138,31 @@ def test_a_segment_stays_until_the_copies_are_durable() -> None:
     wal, busy, _ = busy_log(disk)
     busy.compact(LogIndex(190))
     save(wal)
-    collector = Collector(wal)
+    reclaimer = LogReclaimer(wal)
     for _ in range(5):
-        assert collector.step() == 0
+        assert reclaimer.step() == 0
         assert segment_name(1) in disk.names()
     wal.flush()
-    assert collector.step() == 0
+    assert reclaimer.step() == 0
     assert segment_name(1) in disk.names()
     wal.sync()
-    assert collector.step() > 0
+    assert reclaimer.step() > 0
     assert segment_name(1) not in disk.names()
 
 
 def test_a_regular_shutdown_leaves_no_segment_without_live_records() -> None:
-    """The owner of the log syncs the last COLLECTED record, and makes no further step."""
+    """The owner of the log syncs the last RECLAIMED record, and makes no further step."""
     disk = MemoryDisk()
     wal, busy, _ = busy_log(disk)
-    collector = Collector(wal)
+    reclaimer = LogReclaimer(wal)
     busy.compact(LogIndex(190))
     while segment_name(1) in disk.names():
-        assert collector.drop_collected() == 0, "a segment must stay until it has a COLLECTED record"
-        collector.step()
+        assert reclaimer.drop_reclaimed() == 0, "a segment must stay until it has a RECLAIMED record"
+        reclaimer.step()
         wal.flush()
-        assert collector.drop_collected() == 0, "a segment must stay until its COLLECTED record is durable"
+        assert reclaimer.drop_reclaimed() == 0, "a segment must stay until its RECLAIMED record is durable"
         wal.sync()
-        collector.drop_collected()
+        reclaimer.drop_reclaimed()
     assert set(disk.names()) == {segment_name(segment) for segment in wal.table.uses}
 
 
@@ -173,18 +173,18 @@ def test_a_destroyed_group_keeps_no_segment() -> None:
     quiet.destroy()
     assert wal.statistics().live_bytes == 0
     assert wal.statistics().groups == 0
-    settle(wal, Collector(wal))
+    settle(wal, LogReclaimer(wal))
     assert len(disk.names()) == 1
     assert small_wal(disk).statistics().groups == 0
 
 
-def test_the_segment_being_written_is_never_collected() -> None:
+def test_the_segment_being_written_is_never_reclaimed() -> None:
     disk = MemoryDisk()
     wal = small_wal(disk)
     log = RaftLog(wal, region(1))
     log.append(entries(1, 10, size=3000))
     log.compact(LogIndex(10))
-    assert settle(wal, Collector(wal)) == 0
+    assert settle(wal, LogReclaimer(wal)) == 0
     assert disk.names() == [segment_name(1)]
 
 
@@ -193,13 +193,13 @@ def test_a_group_that_is_compacted_late_does_not_hold_an_unbounded_log() -> None
     wal = small_wal(disk, cache_bytes=0)
     late, busy = RaftLog(wal, region(1)), RaftLog(wal, region(2))
     late.append(entries(1, 20, size=3000))
-    collector = Collector(wal)
+    reclaimer = LogReclaimer(wal)
     largest = 0
     for index in range(1, 600):
         busy.append(entries(index, index, size=3000))
         if index % 5 == 0:
             busy.compact(LogIndex(index - 2))
-        collector.step(copy_bytes=5000)
+        reclaimer.step(copy_bytes=5000)
         save(wal)
         largest = max(largest, wal.statistics().log_bytes)
     assert largest < 5 * (64 << 10)
@@ -213,7 +213,7 @@ def test_moved_entries_can_be_overwritten_compacted_and_moved_again() -> None:
     wal = small_wal(disk, cache_bytes=0)
     lagging, busy = RaftLog(wal, region(1)), RaftLog(wal, region(2))
     lagging.append(entries(1, 8, size=100))
-    collector = Collector(wal)
+    reclaimer = LogReclaimer(wal)
     at = 1
 
     def churn() -> None:
@@ -222,7 +222,7 @@ def test_moved_entries_can_be_overwritten_compacted_and_moved_again() -> None:
         busy.compact(LogIndex(at + 39))
         at += 41
         save(wal)
-        settle(wal, collector, rounds=6)
+        settle(wal, reclaimer, rounds=6)
 
     churn()
     lagging.append(entries(9, 12, size=100))
@@ -239,12 +239,12 @@ def test_moved_entries_can_be_overwritten_compacted_and_moved_again() -> None:
     assert again.term(LogIndex(3)) == 1
 
 
-def test_a_collection_that_a_crash_interrupted_is_finished_by_opening() -> None:
+def test_a_reclamation_that_a_crash_interrupted_is_finished_by_opening() -> None:
     disk = MemoryDisk()
     wal, busy, quiet = busy_log(disk)
     busy.compact(LogIndex(190))
-    collector = Collector(wal)
-    collector.step()
+    reclaimer = LogReclaimer(wal)
+    reclaimer.step()
     save(wal)
     states = state_of(busy), state_of(quiet)
     assert segment_name(1) in disk.names()
@@ -253,19 +253,19 @@ def test_a_collection_that_a_crash_interrupted_is_finished_by_opening() -> None:
     assert (state_of(RaftLog(again, region(1))), state_of(RaftLog(again, region(2)))) == states
 
 
-def test_a_missing_segment_is_reported_unless_it_was_collected() -> None:
+def test_a_missing_segment_is_reported_unless_it_was_reclaimed() -> None:
     disk = MemoryDisk()
     wal, busy, _ = busy_log(disk)
     busy.compact(LogIndex(190))
-    collector = Collector(wal)
+    reclaimer = LogReclaimer(wal)
     while segment_name(2) in disk.names():
-        collector.step()
+        reclaimer.step()
         save(wal)
     files = contents(disk)
-    noted = segment_name(wal.collected)
+    noted = segment_name(wal.reclaimed)
     assert noted == min(files)
     small_wal(disk_with({name: data for name, data in files.items() if name > noted}))
-    needed = segment_name(wal.collected + 1)
+    needed = segment_name(wal.reclaimed + 1)
     with pytest.raises(CorruptionError, match=f"{needed} offset 0: the file is missing"):
         small_wal(disk_with({name: data for name, data in files.items() if name > needed}))
 
@@ -277,6 +277,6 @@ def test_a_damaged_live_record_is_reported_with_its_position() -> None:
     place = wal.groups[region(2)].place(LogIndex(7))
     disk.overwrite(segment_name(place.segment), place.offset + 30, b"!")
     with pytest.raises(CorruptionError, match=f"{segment_name(place.segment)} offset {place.offset}"):
-        Collector(wal).step()
+        LogReclaimer(wal).step()
     save(wal)
     assert segment_name(1) in disk.names()

@@ -1,14 +1,14 @@
-"""Removes segments from the old end of the log. Compaction only makes records obsolete; disk space is freed only by
-removing a whole segment. One lagging or idle group must not prevent the removal of segments that all groups share. So
-the few live records in the oldest segment are copied to the end of the log.
+"""Log reclamation removes the oldest segments of the log. Compaction only makes records obsolete; disk space is freed
+only by removing a whole segment. One lagging or idle group must not prevent the removal of segments that all groups
+share. So the few live records in the oldest segment are copied to the end of the log.
 
-- A segment is removed only after the copies of its live records, and a COLLECTED record for it, are durable.
+- A segment is removed only after the copies of its live records, and a RECLAIMED record for it, are durable.
 - Segments are removed in order, one at a time.
 - One call copies a bounded number of bytes. It waits for the disk only to remove one file name.
 - The owner compacts nothing above the applied index of the last checkpoint.
 
 After a crash between two of these steps, the log may have some records twice, and the later copy counts. It may also
-still have a segment that a COLLECTED record marks as unneeded. Opening the log removes such a segment.
+still have a segment that a RECLAIMED record marks as unneeded. Opening the log removes such a segment.
 """
 
 from typing import Final
@@ -30,21 +30,21 @@ RECORD_COST_BYTES: Final = 16 << 10
 """Each copied record counts as at least this many bytes of COPY_BYTES: small records take about 30 µs too, and there
 may be tens of thousands."""
 LIVE_SHARE_MAX: Final = 4
-"""The oldest segment is collected when less than one part in this many is live, so that copying costs little."""
+"""The oldest segment is reclaimed when less than one part in this many is live, so that copying costs little."""
 GARBAGE_SHARE_MIN: Final = 2
-"""The oldest segment is also collected when less than one part in this many of the whole log is live. Otherwise one
+"""The oldest segment is also reclaimed when less than one part in this many of the whole log is live. Otherwise one
 group that is compacted late could make the log grow without bound."""
 
 
-class Collector:
-    """Collects one log. Call `step` regularly, between flushes."""
+class LogReclaimer:
+    """Frees the disk space of one log. Call `step` regularly, between flushes."""
 
-    __slots__ = ("_collected", "_wal", "unfinished")
+    __slots__ = ("_reclaimed", "_wal", "unfinished")
 
     def __init__(self, wal: Wal) -> None:
         self._wal = wal
-        # The oldest segment once it has a COLLECTED record, and the log position at which that record is durable.
-        self._collected: tuple[int, int] | None = None
+        # The oldest segment once it has a RECLAIMED record, and the log position at which that record is durable.
+        self._reclaimed: tuple[int, int] | None = None
         self.unfinished = False
         """Whether there is more to do: call `step` again soon."""
 
@@ -56,30 +56,30 @@ class Collector:
             CorruptionError: a live record in the oldest segment can no longer be read.
             StorageError: the disk failed.
         """
-        freed = self.drop_collected()
-        if self._collected is not None:
-            return 0  # the COLLECTED record is still being synced
+        freed = self.drop_reclaimed()
+        if self._reclaimed is not None:
+            return 0  # the RECLAIMED record is still being synced
         oldest = self._oldest()
         self.unfinished = False
         if oldest is not None and self._worth_emptying(oldest):
             self.unfinished = True
             self._copy_out(oldest, copy_bytes)
             if not self._wal.table.uses[oldest].pins:
-                self._wal.append(RecordKind.COLLECTED, RegionId(0), encode_segment_number(oldest))
-                self._wal.collected = oldest
-                self._collected = (oldest, self._wal.position)
+                self._wal.append(RecordKind.RECLAIMED, RegionId(0), encode_segment_number(oldest))
+                self._wal.reclaimed = oldest
+                self._reclaimed = (oldest, self._wal.position)
         return freed
 
-    def drop_collected(self) -> int:
-        """Remove the segment whose COLLECTED record is durable, if there is one. Returns its size in bytes.
+    def drop_reclaimed(self) -> int:
+        """Remove the segment whose RECLAIMED record is durable, if there is one. Returns its size in bytes.
 
         Raises:
             StorageError: the disk failed.
         """
-        if self._collected is None or self._wal.durable_position < self._collected[1]:
+        if self._reclaimed is None or self._wal.durable_position < self._reclaimed[1]:
             return 0
-        segment, _ = self._collected
-        self._collected = None
+        segment, _ = self._reclaimed
+        self._reclaimed = None
         return self._wal.drop_segment(segment)
 
     def _oldest(self) -> int | None:

@@ -132,4 +132,4 @@ def watch_begins_without_a_fence() -> Patches:
 @mutant(workload="watch", seed=2, seconds=4)
 def get_after_now_without_a_fence() -> Patches:
     """A write in flight can commit after a get, and below the timestamp that `now` has returned before the get."""
-    return [patch.object(Fences, "give_out", lambda _self, ts: ts)]
+    return [patch.object(Fences, "give_out", lambda _self, ts, _origin: ts)]

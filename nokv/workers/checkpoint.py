@@ -79,23 +79,25 @@ class Checkpoint:
         self.transaction_full = False
         """Whether the open transaction had reached TRANSACTION_BYTES_MAX when it was last measured."""
 
+        # These values follow from the two above. They are no properties, because each pass reads them several times.
+        self.is_running = False
+        """Whether the helper thread works on a checkpoint, so that no other checkpoint can begin."""
+        self.blocks_engine = False
+        """Whether the engine must not be used."""
+
     def advance(self, progress: Progress) -> None:
         """Enter the phase that follows."""
         before = self.phase
         assert progress in TRANSITIONS[before], f"a checkpoint in phase {before.name} cannot become {progress.name}"
         self.phase = TRANSITIONS[before][progress]
-        if before in _WRITES and progress is not Progress.DISK_FULL:
-            self.transaction_full = False  # a new transaction begins
+        self.is_running = self.phase in _RUNS
+        begins_transaction = before in _WRITES and progress is not Progress.DISK_FULL
+        self.set_full(full=self.transaction_full and not begins_transaction)
 
-    @property
-    def is_running(self) -> bool:
-        """Whether the helper thread works on a checkpoint, so that no other checkpoint can begin."""
-        return self.phase in _RUNS
-
-    @property
-    def blocks_engine(self) -> bool:
-        """Whether the engine must not be used."""
-        return self.phase in _WRITES or (self.transaction_full and self.phase is Phase.SYNCING)
+    def set_full(self, *, full: bool) -> None:
+        """Record whether the open transaction is full."""
+        self.transaction_full = full
+        self.blocks_engine = self.phase in _WRITES or (full and self.phase is Phase.SYNCING)
 
     @property
     def lacks_space(self) -> bool:

@@ -383,9 +383,11 @@ class Loop:
     def _maybe_checkpoint(self, now_ms: int) -> None:
         core, storage = self._core, self._config.storage
         dirty_bytes = core.engine.dirty_bytes()
-        small = core.host.receives_data or self._disk_full
-        limit_bytes = min(storage.checkpoint_bytes, TRANSACTION_BYTES_MAX) // (SMALL_CHECKPOINT_DIVISOR if small else 1)
-        is_wanted = dirty_bytes >= limit_bytes or core.wants_checkpoint
+        limit_bytes = min(storage.checkpoint_bytes, TRANSACTION_BYTES_MAX)
+        is_large = dirty_bytes >= limit_bytes // SMALL_CHECKPOINT_DIVISOR and (
+            dirty_bytes >= limit_bytes or self._disk_full or core.host.receives_data
+        )
+        is_wanted = is_large or core.wants_checkpoint
         if now_ms >= self._next_checkpoint_ms:
             is_due = is_wanted or dirty_bytes > 0
         else:

@@ -189,7 +189,7 @@ class RegionHost(ReplicaHost):
 
     def take_effects(self) -> Effects:
         """See ReplicaHost."""
-        if self.effects.group_messages or self.hibernation.has_messages:
+        if self.effects.group_messages or self.hibernation.unsent:
             self.hibernation.add_to(self.effects, self._clock_ms)
         return super().take_effects()
 

@@ -179,18 +179,17 @@ class ReplicaHost:
             message = decode_message(frame.body)
             if frame.request_id and replica.region.peer(message.sender) is None:
                 replica.sender.remember_store(message.sender, StoreId(frame.request_id))
-            return not self._declines(message) and self._step(replica, message, now_ms)
+            if message.type is MessageType.TIMEOUT_NOW and self._cannot_lead:
+                return False  # the leader picks another successor after an election timeout
+            return self._step(replica, message, now_ms)
         return self._handle_other(replica, frame, now_ms)
 
     def _handle_other(self, replica: Replica, frame: Frame, now_ms: int) -> bool:
         return self.snapshots.receive(replica, frame, now_ms)
 
-    def _declines(self, message: Message) -> bool:
-        """Whether a message offers a leadership that this store cannot use. The leader picks another successor after an
-        election timeout."""
-        return message.type is MessageType.TIMEOUT_NOW and (
-            self.leader_eviction.unavailable or self.log_full or self.checkpoint.is_stuck
-        )
+    @property
+    def _cannot_lead(self) -> bool:
+        return self.leader_eviction.unavailable or self.log_full or self.checkpoint.is_stuck
 
     def _step(self, replica: Replica, message: Message, now_ms: int) -> bool:
         return replica.step(message, now_ms)
@@ -251,7 +250,8 @@ class ReplicaHost:
         """Run the second half of a pass: apply committed entries and answer reads. Returns whether the log has new
         records."""
         touched, self._touched = self._touched, {}
-        self.events.clear()
+        if self.events:
+            self.events.clear()
         self.tracker.note(Change.VISITED, touched)
         if self.checkpoint.blocks_engine:
             self._deferred.update(touched)
@@ -268,8 +268,10 @@ class ReplicaHost:
         effects, checkpoint = self.effects, self.checkpoint
         self.snapshots.step(effects, now_ms)
         sync_ended, self._sync_ended = self._sync_ended, False
-        logged, checkpoint.transaction_full = False, self._engine.dirty_bytes() >= TRANSACTION_BYTES_MAX
-        reads_until_ms, late = 0, list[Replica]()
+        if checkpoint.transaction_full != (self._engine.dirty_bytes() >= TRANSACTION_BYTES_MAX):
+            checkpoint.set_full(full=not checkpoint.transaction_full)
+        late: list[Replica] = []
+        logged, reads_until_ms = False, 0
         for replica in touched.values():
             if self.replicas.get(replica.region_id) is not replica:
                 continue  # the replica has ended because another replica has just installed a snapshot
@@ -280,7 +282,8 @@ class ReplicaHost:
                 replica.propose(effects, now_ms)  # applying entries has made room for gathered writes
                 logged |= self._collect(replica, effects)
                 self.meter.applied = True
-                checkpoint.transaction_full = self._engine.dirty_bytes() >= TRANSACTION_BYTES_MAX
+                if self._engine.dirty_bytes() >= TRANSACTION_BYTES_MAX:
+                    checkpoint.set_full(full=True)
                 if replica.has_backlog:
                     self._touched[replica.region_id] = replica
                     break

@@ -181,7 +181,8 @@ class Hibernation:
         self._peers: Final[dict[RegionId, tuple[Peer, ...]]] = {}
         self._stores: tuple[StoreId, ...] | None = None
         """The other stores of all regions of this worker. None: the stores must be determined again."""
-        self._messages: list[tuple[StoreId, GroupMessage]] = []
+        self.unsent: list[tuple[StoreId, GroupMessage]] = []
+        """Messages that wait for `add_to`."""
 
         self.woken = 0
 
@@ -546,17 +547,12 @@ class Hibernation:
 
     def _send(self, kind: GroupMessageKind, replica: Replica, other: Peer, commit: LogIndex = NO_INDEX) -> None:
         message = GroupMessage(replica.region_id, kind, other.id, replica.peer_id, replica.term, commit)
-        self._messages.append((other.store_id, message))
-
-    @property
-    def has_messages(self) -> bool:
-        """Whether `add_to` has messages to add."""
-        return bool(self._messages)
+        self.unsent.append((other.store_id, message))
 
     def add_to(self, effects: Effects, clock_ms: Callable[[], int]) -> None:
         """Add all waiting messages and heartbeats to the effects, as the last step in each half of a pass."""
-        if self._messages:
-            messages, self._messages = self._messages, []
+        if self.unsent:
+            messages, self.unsent = self.unsent, []
             for store_id, message in messages:
                 effects.add_group_message(store_id, message)
         self._heartbeats.add_to(effects, clock_ms)

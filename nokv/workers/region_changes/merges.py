@@ -217,6 +217,8 @@ class Merges:
     def propose(self, effects: Effects, now_ms: int) -> None:
         """Propose all steps that are due. Called in the first half of a pass."""
         self.requests.propose(effects)
+        if not self._frozen and not self._waiting:
+            return
         for region_id in tuple(self._frozen):
             self._finish_merge(region_id)
         for region_id in tuple(self._waiting):

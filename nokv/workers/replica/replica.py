@@ -236,7 +236,7 @@ class Replica:
     def frozen(self) -> bool:
         """Whether the region is about to be merged into a neighbour. A frozen region refuses all
         requests (merges.py)."""
-        return self.region.state is RegionState.MERGING
+        return self.machine.region.state is RegionState.MERGING
 
     @property
     def serves_reads(self) -> bool:

@@ -19,13 +19,13 @@ def test_the_engine_is_usable_during_the_sync_until_the_next_transaction_is_full
     checkpoint.advance(Progress.WRITTEN)
     assert checkpoint.is_running and not checkpoint.blocks_engine
 
-    checkpoint.transaction_full = True
+    checkpoint.set_full(full=True)
     assert checkpoint.blocks_engine
 
 
 def test_space_is_lacking_until_a_repeated_checkpoint_is_written() -> None:
     checkpoint = after(Progress.BEGUN)
-    checkpoint.transaction_full = True
+    checkpoint.set_full(full=True)
 
     checkpoint.advance(Progress.DISK_FULL)
     assert checkpoint.is_stuck and not checkpoint.blocks_engine

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from ops.bench.comparison.cases import Case, Layout
-from ops.bench.comparison.processor_time import CLIENT, processor_seconds
+from ops.bench.comparison.cpu_time import CLIENT, cpu_seconds
 from ops.bench.comparison.rounds import Period, Sample
 from ops.bench.etcd_cluster import EtcdCluster
 from ops.bench.etcd_load import Generator
@@ -48,9 +48,9 @@ class EtcdPeer:
         assert self._cluster is not None
         if period.warmup_s:
             self._generator.run(self._cluster.leader, case, period.warmup_s, seed)
-        began = self._processor_times()
+        began = self._cpu_times()
         load = self._generator.run(self._cluster.leader, case, period.seconds, seed)
-        ended = self._processor_times()
+        ended = self._cpu_times()
         count = max(1, load.count)
         cpu_us = {kind: (ended[kind] - began[kind]) * 1e6 / count for kind in ended}
         return Sample(load.per_s, load.p50_ms, load.p99_ms, load.errors, cpu_us)
@@ -64,11 +64,11 @@ class EtcdPeer:
             self._cluster.stop()
             self._cluster = None
 
-    def _processor_times(self) -> dict[str, float]:
+    def _cpu_times(self) -> dict[str, float]:
         """Seconds by kind. The load generators that have ended are the only children that end between two calls."""
         assert self._cluster is not None
         clients = resource.getrusage(resource.RUSAGE_CHILDREN)
         return {
             CLIENT: clients.ru_utime + clients.ru_stime,
-            NAME: sum(map(processor_seconds, self._cluster.pids)),
+            NAME: sum(map(cpu_seconds, self._cluster.pids)),
         }

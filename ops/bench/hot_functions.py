@@ -25,8 +25,8 @@ from msgspec import Struct
 from nokv.cli.common.output import table
 from nokv.runtime.exit_codes import EXIT_FINE, EXIT_USAGE
 from ops.bench.comparison.cases import Case, choose
+from ops.bench.comparison.cpu_time import CLIENT, cpu_seconds
 from ops.bench.comparison.options import argument
-from ops.bench.comparison.processor_time import CLIENT, processor_seconds
 from ops.bench.comparison.rounds import Period
 from ops.bench.nokv_peer import NokvPeer, Version, parse_version
 
@@ -85,9 +85,7 @@ class Profiler:
     def watch(self, clients: Sequence[int], begin_s: float, end_s: float) -> None:
         """Profile from `begin_s` to `end_s` on the monotonic clock."""
         time.sleep(max(0.0, begin_s - time.monotonic()))
-        busiest = {
-            kind: max(pids, key=processor_seconds) for kind, pids in {CLIENT: clients, **self._processes}.items()
-        }
+        busiest = {kind: max(pids, key=cpu_seconds) for kind, pids in {CLIENT: clients, **self._processes}.items()}
         began = {kind: thread_seconds(pid) for kind, pid in busiest.items()}
         profilers = []
         for kind, pid in busiest.items():

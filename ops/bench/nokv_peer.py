@@ -15,7 +15,7 @@ from nokv.cli.bench.command import BenchResult, summarise
 from nokv.cli.bench.load import LoadSpec
 from ops.bench.comparison.cases import Case, Layout
 from ops.bench.comparison.consistency import inconsistencies
-from ops.bench.comparison.processor_time import ProcessorTime
+from ops.bench.comparison.cpu_time import CpuTime
 from ops.bench.comparison.rounds import Period, Sample
 from ops.bench.version_process import ClusterSpec, Serving
 
@@ -100,7 +100,7 @@ class NokvPeer:
 
     def measure(self, case: Case, period: Period, seed: int) -> Sample:
         """Measure one case."""
-        meter = ProcessorTime(self._serving.processes)
+        meter = CpuTime(self._serving.processes)
         result = self.run(case, period, seed, meter.watch)
         per_s = result.keys_per_s if case.batch > 1 else result.ops_per_s
         count = max(1.0, per_s * period.seconds)

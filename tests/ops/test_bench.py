@@ -13,8 +13,8 @@ import nokv
 from nokv.testing.lost_writes.writers import key_of
 from ops.bench import compare_etcd, compare_versions
 from ops.bench.comparison.cases import CASES, Case, Layout, choose
+from ops.bench.comparison.cpu_time import CpuTime, cpu_seconds
 from ops.bench.comparison.plot import plot
-from ops.bench.comparison.processor_time import ProcessorTime, processor_seconds
 from ops.bench.comparison.results import compare, median
 from ops.bench.comparison.rounds import Period, Sample, measure_rounds
 from ops.bench.etcd_load import Load, parse_report
@@ -143,7 +143,7 @@ def test_a_mixed_case_is_compared_with_single_requests_where_the_other_system_la
     assert compare(mixed, {"mixed-1c-1r": samples["mixed-1c-1r"]}, "etcd") == {}, "it was not measured"
 
 
-def test_a_median_has_the_processor_time_of_each_kind_and_all_errors() -> None:
+def test_a_median_has_the_cpu_time_of_each_kind_and_all_errors() -> None:
     middle = median([sample(1, 4.0, errors=1), sample(3, 8.0), sample(2, 40.0, errors=2)])
     assert (middle.per_s, middle.errors) == (2, 3)
     assert middle.cpu_us == {"client": 2.0, "worker": 6.0}
@@ -183,20 +183,20 @@ def test_wrong_arguments_are_explained(arguments: list[str], message: str, capsy
     assert message in capsys.readouterr().err
 
 
-def test_the_processor_time_of_another_process_is_known_while_it_runs() -> None:
+def test_the_cpu_time_of_another_process_is_known_while_it_runs() -> None:
     program = "import time\nwhile time.process_time() < 0.05: pass\nprint(flush=True)\ninput()"
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         process.stdout.readline()
-        assert 0.05 <= processor_seconds(process.pid) < 5
-        meter = ProcessorTime({"worker": [process.pid]})
+        assert 0.05 <= cpu_seconds(process.pid) < 5
+        meter = CpuTime({"worker": [process.pid]})
         now = time.monotonic()
         meter.watch([], now, now + 0.01)
         assert meter.seconds.keys() == {"client", "worker"}
         assert 0 <= meter.seconds["worker"] < 0.05, "it waits for input"
         process.communicate()
     with pytest.raises(OSError, match="Invalid"):
-        processor_seconds(process.pid)
+        cpu_seconds(process.pid)
 
 
 def test_the_report_of_the_load_generator_of_etcd_is_understood() -> None:

@@ -194,7 +194,7 @@ def refused(error: Exception) -> CommandError:
 @reach_options
 @timeout_option(1.0)
 def bundle(file: Path, url: str, topology: str, timeout: float) -> int:
-    """Write status, directory, findings and ends of logs into a .tar.gz for a bug report; it has no data."""
+    """Write status, directory, findings and ends of logs into a .tar.gz for a bug report; it can name keys."""
     with Reach(url, topology) as reach:
         facts = cluster_facts(
             reach.admin,

@@ -13,7 +13,7 @@ from msgspec import Struct, structs
 
 from nokv.cli.common.output import table
 from ops.bench.comparison.cases import Case
-from ops.bench.comparison.processor_time import CLIENT
+from ops.bench.comparison.cpu_time import CLIENT
 from ops.bench.comparison.rounds import Sample, Samples
 
 KINDS: Final = (CLIENT, "router", "worker", "manifest", "etcd")

@@ -23,7 +23,7 @@ from msgspec import Struct, structs
 import nokv
 from nokv.client.watching.feed import BUFFER_BYTES_MAX, TAKEN_BYTES_MAX, WINDOW_BYTES_MAX
 from nokv.testing.cluster import ClusterError, LocalCluster
-from ops.bench.comparison.processor_time import ProcessorTime
+from ops.bench.comparison.cpu_time import CpuTime
 from ops.cluster_tests.program import Log, Program
 from ops.cluster_tests.watching import cost_clients as clients
 from ops.cluster_tests.watching.cost_clients import HOT_KEY, Period, in_loop
@@ -75,7 +75,7 @@ def measure_period(cluster: LocalCluster, pool: Executor, options: Options, stal
     """
     with nokv.Client(cluster.url) as db:
         _end_recording(db)
-        meter = ProcessorTime({"nodes": [process.pid for node in cluster.nodes for process in node.processes()]})
+        meter = CpuTime({"nodes": [process.pid for node in cluster.nodes for process in node.processes()]})
         begin_s = time.monotonic() + WARM_UP_S
         period = Period(cluster.url, begin_s, begin_s + options.seconds)
         watching = None if stalled is None else pool.submit(in_loop, clients.watch, period, db.now(), stalled)

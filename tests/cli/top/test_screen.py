@@ -66,7 +66,7 @@ async def test_the_screen_shows_problems_of_the_cluster_and_their_remedies() -> 
     async with app.run_test(size=(150, 30)):
         await until(app, lambda: "does not answer" in str(app.query_one("#health", Static).render()))
         assert app.query_one("#health").display
-        assert "remedy: start it" in str(app.query_one("#health", Static).render())
+        assert "remedy: start the node" in str(app.query_one("#health", Static).render())
 
 
 @pytest.mark.soak

@@ -46,7 +46,7 @@ def settle(nodes: Iterable[LocalNode]) -> None:
     """Wait until the pages include everything that was done before this call.
 
     A page can be one status and one update behind. So each process must be seen with two new statuses, which show more
-    processor time: the second one was written after the first one was read.
+    CPU time: the second one was written after the first one was read.
     """
     nodes = list(nodes)
 

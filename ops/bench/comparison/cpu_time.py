@@ -10,7 +10,7 @@ from typing import Final
 CLIENT: Final = "client"
 
 
-def processor_seconds(pid: int) -> float:
+def cpu_seconds(pid: int) -> float:
     """The CPU time that all threads of a process have taken, with those that have ended.
 
     Raises:
@@ -19,7 +19,7 @@ def processor_seconds(pid: int) -> float:
     return time.clock_gettime((~pid << 3) | 2)  # clock_getcpuclockid() of glibc
 
 
-class ProcessorTime:
+class CpuTime:
     """The CPU time of the processes of a cluster and of its clients."""
 
     def __init__(self, processes: Mapping[str, Sequence[int]]) -> None:
@@ -41,4 +41,4 @@ class ProcessorTime:
 
     def _read(self, processes: Mapping[str, Sequence[int]], at_s: float) -> dict[str, float]:
         time.sleep(max(0.0, at_s - time.monotonic()))
-        return {kind: sum(map(processor_seconds, pids)) for kind, pids in processes.items()}
+        return {kind: sum(map(cpu_seconds, pids)) for kind, pids in processes.items()}

@@ -1,0 +1,17 @@
+"""The tables of results are those of the recorded run."""
+
+from ops.bench.published.render import MARKED, PAGES, rendered
+from ops.bench.published.run import RESULTS, load
+from ops.bench.published.tables import BLOCKS
+
+
+def test_the_pages_show_the_recorded_run() -> None:
+    run = load(RESULTS)
+    for page in PAGES:
+        text = page.read_text(encoding="utf-8")
+        assert text == rendered(text, run), "run: python -m ops.bench.published.render"
+
+
+def test_each_block_appears_once() -> None:
+    names = [name for page in PAGES for name in MARKED.findall(page.read_text(encoding="utf-8"))]
+    assert sorted(names) == sorted(BLOCKS)

@@ -159,6 +159,10 @@ def summary(report: Report) -> str:
 # ---- the other parts ------------------------------------------------------------------------------------------------
 
 
+FAIR_RATE_MIN: Final = 1.0
+"""Calls per second and process. With fewer, a process may not get its turn in a round of a few seconds."""
+
+
 def contention(report: Report) -> str:
     """Many processes that write the same keys."""
     return table(
@@ -169,7 +173,7 @@ def contention(report: Report) -> str:
                 row["processes"],
                 number(row["per_s"]),
                 f"{row['rate_ratio']:.2f}",
-                f"{row['fairness']:.2f}",
+                f"{row['fairness']:.2f}" if row["per_s"] >= FAIR_RATE_MIN * row["processes"] else "too few calls",
                 f"{number(row['slowest_s'])} s",
                 row["failures"],
             )

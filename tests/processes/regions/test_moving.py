@@ -133,5 +133,5 @@ def test_the_command_reports_the_result_of_a_move(capsys: pytest.CaptureFixture[
         assert f"region {region} is served by worker {1 - worker} of store 1" in capsys.readouterr().out
         wait_until(lambda: placement(cluster).get((1, region)) == 1 - worker, "the worker's report")
         assert run(nokv_node, "nokv-node", ["regions", *url, "move", str(region), "--worker", "7"]) != 0
-        assert "this node has 2 workers" in capsys.readouterr().err
+        assert "this node has workers 0 to 1" in capsys.readouterr().err
         assert run(nokv_node, "nokv-node", ["regions", *url, "move", "99", "--worker", "0"]) != 0

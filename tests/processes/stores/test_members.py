@@ -85,4 +85,4 @@ def check_the_command(cluster: LocalCluster, region_id: int) -> None:
     assert removed.returncode == 0, removed.stderr
     assert {peer["store"] for peer in json.loads(removed.stdout)["peers"]} == {1, 2, 3}
     same = run("replace", "--from", "2", "--to", "2")
-    assert same.returncode == 2 and "itself" in same.stderr
+    assert same.returncode == 2 and "both source and target" in same.stderr

@@ -69,7 +69,7 @@ def test_the_command_lists_running_and_dead_nodes_of_a_real_cluster() -> None:
         cluster.nodes[2].kill()
         wait_until(lambda: told()["stores"][2]["heard_ms"] > 3000, "the silence to grow")
         lines = scheduler(cluster).stdout.splitlines()
-        assert "down" in lines[3] and "its stopped or unreachable" in lines[3]
+        assert "down" in lines[3] and "is stopped or unreachable" in lines[3]
         assert "1 replica down" in lines[6]
         cluster.nodes[1].kill()
 

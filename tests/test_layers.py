@@ -163,6 +163,7 @@ PURE = [
     "workers.metrics.load_watch",
     "workers.metrics.meter",
     "workers.metrics.region_reports",
+    "workers.metrics.size_watch",
     "workers.metrics.status_report",
     "workers.region_changes.moves.move_record",
     "workers.region_changes.moves.moves",

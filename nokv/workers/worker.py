@@ -43,6 +43,7 @@ from nokv.workers.effects import Effects
 from nokv.workers.gc.collector import GarbageCollector
 from nokv.workers.metrics.load_watch import LoadWatch
 from nokv.workers.metrics.region_reports import RegionReports, status_of
+from nokv.workers.metrics.size_watch import SizeWatch
 from nokv.workers.metrics.status_report import ReplicaTotals, WorkerReporter
 from nokv.workers.region_changes.scheduler_steps import request_in, send_outcomes
 from nokv.workers.region_host import RegionHost
@@ -104,7 +105,8 @@ class Worker:
         )
         self.gc: Final = GarbageCollector(config.gc, self.store_id, engine, host)
         self._reports: Final = RegionReports(host)
-        self._loads: Final = LoadWatch(worker_id, host, engine, Random(incarnation))
+        self._sizes: Final = SizeWatch(host, engine)
+        self._loads: Final = LoadWatch(worker_id, host, self._sizes, Random(incarnation))
         totals = ReplicaTotals(worker_id, host)
         self.metrics: Final = WorkerReporter(
             config, worker_id, engine, wal, host, self.admission, self.change_waits, totals, self._loads
@@ -158,7 +160,7 @@ class Worker:
     @property
     def idle_ticks(self) -> int:
         """See Core."""
-        if not self.assigned or self._drain_until_ms or self._changes.moves.under_way or self._loads.counting:
+        if not self.assigned or self._drain_until_ms or self._changes.moves.under_way or self._sizes.counting:
             return 1
         return 1 if self.wait_queues.regions else self.host.hibernation.idle_ticks
 
@@ -234,7 +236,7 @@ class Worker:
             logged |= self._changes.step(now_ms)
             if self._gc_due:
                 self._gc_due = False
-                self._loads.tick(now_ms)
+                self._sizes.tick(now_ms)
                 self.gc.tick(effects, now_ms)
         return self._take_effects(), logged
 

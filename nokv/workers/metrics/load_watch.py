@@ -1,16 +1,14 @@
-"""LoadWatch measures the load and size of each region for the schedulers, which split, merge and move regions.
+"""LoadWatch measures the load of each region for the schedulers, which split, merge and move regions.
 
 CPU time limits what a worker can do. So the load of a region is the region's share of the worker's CPU
-time. LoadWatch also finds a key that halves a region by size or by load, and the keys with the most requests.
+time. LoadWatch also finds a key that halves a region by load, and the keys with the most requests. It reports the
+sizes from SizeWatch together with the loads.
 
 - Only one in about SAMPLE_EVERY requests is examined. For all other requests, a counter is decremented.
-- Sizes are counted by scanning at most RECORDS_PER_TICK records per tick, only in regions that this worker
-  leads and that have changed.
 - Measurements are not stored. After a restart all values are measured again, and are reported as unknown until
   then.
 """
 
-from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from heapq import nlargest
@@ -20,14 +18,13 @@ from typing import Final
 
 from nokv.mvcc.validate import keys_of, range_of
 from nokv.proto.frame import DECODE_ERRORS, Frame
-from nokv.proto.ids import LogIndex, RegionId, WorkerId
+from nokv.proto.ids import RegionId, WorkerId
 from nokv.proto.kv import READ_KINDS, REQUEST_DECODERS
-from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
+from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region, RegionEpoch, printable
 from nokv.proto.stats import HotKey
-from nokv.storage.engine import ColumnFamily, Engine
-from nokv.storage.keys import TS_BYTES, decode_key, encode_bounds
 from nokv.workers.change_tracker import Change
+from nokv.workers.metrics.size_watch import SizeWatch
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
 
@@ -61,87 +58,12 @@ NEGLIGIBLE: Final = 0.1
 WRITE_COSTS: Final = 2.0
 """Cost of a proposed write, in reads. The cost of applying a write is counted separately, on every replica."""
 
-RECORDS_PER_TICK: Final = 256
-"""Number of records that are counted per tick, which takes about 0.5 ms."""
-RECORD_BYTES: Final = 4 << 10
-"""A record costs 1 + len(value) // RECORD_BYTES of the budget RECORDS_PER_TICK. The value of a long record is read and
-checked, which takes about 2 ms per MiB."""
-SCAN_START_COST: Final = 16
-"""Cost of finding the first record of a range, in records."""
-COUNT_INTERVAL_MS: Final = 5_000
-"""Shortest time between two counts of the same region."""
-SEARCH_INTERVAL_MS: Final = 1_000
-"""Time between two searches for regions to count, if the last search found none."""
-MARKS_MAX: Final = 256
-"""Number of keys that are remembered during a count. With this number, the middle of a region is found with an error
-of at most 0.5 %."""
-
-
-class _Scan:
-    """A scan over the records of a region in one column family."""
-
-    __slots__ = ("cursor", "every", "keys", "last", "marks", "size_bytes", "skip")
-
-    def __init__(self, low: bytes) -> None:
-        self.cursor = low
-        self.size_bytes = 0
-        self.keys = 0
-        self.last = b""
-        self.marks: list[tuple[int, bytes]] = []
-        self.every = self.skip = 1
-
-    def take(self, key: bytes, size_bytes: int) -> None:
-        self.size_bytes += size_bytes
-        if key[:-TS_BYTES] != self.last:  # versions of the same key follow each other
-            self.last = key[:-TS_BYTES]
-            self.keys += 1
-        self.skip -= 1
-        if not self.skip:
-            self.marks.append((self.size_bytes, key))
-            if len(self.marks) >= MARKS_MAX:
-                self.marks = self.marks[1::2]
-                self.every *= 2
-            self.skip = self.every
-
-    def middle(self) -> bytes:
-        """The stored key that divides the scanned bytes in half."""
-        at = bisect_left(self.marks, (self.size_bytes // 2, b""))
-        return self.marks[min(at, len(self.marks) - 1)][1] if self.marks else b""
-
-
-class _Count:
-    """A size measurement of one region that is in progress. It scans the write records, then the long values, which are
-    stored separately."""
-
-    __slots__ = ("epoch", "region_id", "values", "writes")
-
-    def __init__(self, region: Region) -> None:
-        low, _high = encode_bounds(region.start, region.end)
-        self.region_id: Final = region.id
-        self.epoch: Final = region.epoch
-        self.writes: Final = _Scan(low)
-        self.values: _Scan | None = None
-
-    @property
-    def size_bytes(self) -> int:
-        return self.writes.size_bytes + (0 if self.values is None else self.values.size_bytes)
-
-    def middle(self) -> bytes:
-        """The middle of the write records or of the long values, whichever have more bytes in total."""
-        values = self.values
-        return (
-            values.middle()
-            if values is not None and values.size_bytes > self.writes.size_bytes
-            else (self.writes.middle())
-        )
-
 
 class _Known:
     """The measurements of one replica."""
 
     __slots__ = (
-        "commands", "cost_us_per_s", "counted_applied", "counted_ms", "epoch", "keys", "load", "middle_key", "reads",
-        "reads_per_s", "samples", "size_bytes", "writes", "writes_per_s",
+        "commands", "cost_us_per_s", "epoch", "load", "reads", "reads_per_s", "samples", "writes", "writes_per_s",
     )  # fmt: skip
 
     def __init__(self, replica: Replica) -> None:
@@ -151,7 +73,6 @@ class _Known:
         self.load: RegionLoad | None = None
         self.samples: deque[tuple[bytes, bool]] = deque(maxlen=SAMPLES_MAX)
         """(key, whether it was written)"""
-        self.forget_size()
 
     def hot(self, region_id: RegionId) -> Iterator[HotKey]:
         """The hot keys of the region. A region without load has no hot keys."""
@@ -163,11 +84,6 @@ class _Known:
                     reads_per_s = round((count - writes[key]) * rate, 1)
                     yield HotKey(printable(key), region_id, reads_per_s, round(writes[key] * rate, 1))
 
-    def forget_size(self) -> None:
-        """Forget the size of a region whose range has changed."""
-        self.size_bytes, self.keys, self.middle_key = UNKNOWN_BYTES, 0, b""
-        self.counted_ms, self.counted_applied = -COUNT_INTERVAL_MS, LogIndex(0)
-
 
 class LoadWatch:
     """The loads of all replicas of one worker. Times are monotonic milliseconds."""
@@ -176,32 +92,25 @@ class LoadWatch:
         self,
         worker_id: WorkerId,
         host: ReplicaHost,
-        engine: Engine,
+        sizes: SizeWatch,
         rng: Random,
     ) -> None:
         self._worker_id: Final = worker_id
         self._replicas: Final = host.replicas
-        self._engine: Final = engine
+        self._sizes: Final = sizes
         self._meter: Final = host.meter
         self._rng: Final = rng
         self._used: Final = host.tracker.subscribe(Change.VISITED, Change.READ)
-        self._written: Final = host.tracker.subscribe(Change.VISITED, Change.READ)
 
         self.countdown = SAMPLE_EVERY
         """Requests until the next sample."""
         self._known: dict[RegionId, _Known] = {}
-        self._count: _Count | None = None
-        self._to_count: list[RegionId] = []
-        """Regions whose size must be counted, in reverse order."""
-        self._next_search_ms = 0
         self._measured_ms = 0
         self._cpu_us = 0
         self._loads: tuple[RegionLoad, ...] = ()
         self._reported: tuple[RegionLoad, ...] = ()
         self._load_changed: dict[RegionId, Replica] = {}
         """Replicas whose load may have changed since the last measurement."""
-        self._size_changed: dict[RegionId, Replica] = {}
-        """Replicas that may have changed since their size was counted."""
 
     # ---- requests ----------------------------------------------------------------------------------------------------
 
@@ -234,87 +143,6 @@ class LoadWatch:
         found = [key for region_id, known in busy for key in known.hot(region_id)]
         return tuple(nlargest(HOT_KEYS_MAX, found, key=attrgetter("requests_per_s")))
 
-    # ---- bytes -------------------------------------------------------------------------------------------------------
-
-    def tick(self, now_ms: int) -> None:
-        """Continue counting. REQUIRES: the engine is not blocked."""
-        room = RECORDS_PER_TICK
-        while room > 0:
-            if self._count is None:
-                self._count = self._begin(now_ms)
-            count = self._count
-            if count is None:
-                return
-            replica = self._replicas.get(count.region_id)
-            if replica is None or not replica.leads or replica.region.epoch != count.epoch:
-                self._count = None
-                continue
-            low, high = encode_bounds(replica.region.start, replica.region.end)
-            scan, family = (
-                (count.writes, ColumnFamily.WRITE) if count.values is None else (count.values, ColumnFamily.DEFAULT)
-            )
-            left = self._scan(scan, family, high, room)
-            if left <= 0:
-                return
-            room = min(left, room - SCAN_START_COST)
-            if count.values is None:
-                count.values = _Scan(low)
-            else:
-                self._count = None
-                self._finish(count, replica, now_ms)
-
-    def _scan(self, scan: _Scan, family: ColumnFamily, high: bytes, room: int) -> int:
-        """Scan up to `room` records. Returns the unused part of this budget. If the result is 0 or less, the scan may
-        not be complete."""
-        for key, value in self._engine.scan(family, scan.cursor, high):
-            scan.take(key, len(key) + len(value))
-            scan.cursor = key + b"\0"
-            room -= 1 + len(value) // RECORD_BYTES
-            if room <= 0:
-                break
-        return room
-
-    @property
-    def counting(self) -> bool:
-        """Whether a region is being counted, so that the next tick should come soon."""
-        return self._count is not None or bool(self._to_count)
-
-    def _begin(self, now_ms: int) -> _Count | None:
-        """Begin to measure the size of the region whose last measurement is the oldest."""
-        if not self._to_count and now_ms >= self._next_search_ms:
-            self._to_count = self._find_changed(now_ms)
-            self._next_search_ms = now_ms + SEARCH_INTERVAL_MS
-        while self._to_count:
-            replica = self._replicas.get(self._to_count.pop())
-            if replica is not None and replica.leads:
-                return _Count(replica.region)
-        return None
-
-    def _find_changed(self, now_ms: int) -> list[RegionId]:
-        """The changed regions that this worker leads. The last element is the region that is counted next."""
-        self._size_changed.update(self._written.take())
-        due = []
-        for region_id, replica in tuple(self._size_changed.items()):
-            known = self._known.get(region_id)
-            counted = known is not None and replica.applied == known.counted_applied
-            if counted or not replica.leads or self._replicas.get(region_id) is not replica:
-                del self._size_changed[region_id]
-            elif known is not None and now_ms - known.counted_ms >= COUNT_INTERVAL_MS:
-                due.append((known.counted_ms, region_id))
-        due.sort(reverse=True)
-        return [region_id for _counted_ms, region_id in due]
-
-    def _finish(self, count: _Count, replica: Replica, now_ms: int) -> None:
-        known = self._known.get(count.region_id)
-        if known is None or known.epoch != count.epoch:
-            return
-        known.size_bytes, known.keys = count.size_bytes, count.writes.keys
-        known.counted_ms, known.counted_applied = now_ms, replica.applied
-        known.load, self._load_changed[count.region_id] = None, replica
-        stored = count.middle()
-        key = decode_key(stored[:-TS_BYTES]) if stored else b""
-        known.middle_key = key if key > replica.region.start else b""
-
     # ---- loads -------------------------------------------------------------------------------------------------------
 
     def loads(self, now_ms: int) -> tuple[RegionLoad, ...]:
@@ -340,6 +168,10 @@ class LoadWatch:
         values."""
         replicas, active = self._replicas, self._load_changed
         active.update(self._used.take())
+        for region_id, replica in self._sizes.take_changed().items():
+            active[region_id] = replica
+            if region_id in self._known:
+                self._known[region_id].load = None
         removed = (
             [region_id for region_id in self._known if region_id not in replicas]
             if len(self._known) > len(replicas)
@@ -391,7 +223,6 @@ class LoadWatch:
         if known.epoch != replica.region.epoch:
             known.epoch = replica.region.epoch
             known.samples.clear()
-            known.forget_size()
         traffic, commands = replica.traffic, replica.machine.commands
         reads, writes, applied = traffic.reads - known.reads, traffic.writes - known.writes, commands - known.commands
         known.reads, known.writes, known.commands = traffic.reads, traffic.writes, commands
@@ -403,6 +234,7 @@ class LoadWatch:
         known = self._known[replica.region_id]
         if not replica.leads:
             return RegionLoad(replica.region_id, self._worker_id, known.cost_us_per_s)
+        size = self._sizes.size_of(replica)
         return RegionLoad(
             replica.region_id,
             self._worker_id,
@@ -410,9 +242,9 @@ class LoadWatch:
             leads=True,
             reads_per_s=known.reads_per_s,
             writes_per_s=known.writes_per_s,
-            size_bytes=known.size_bytes,
-            keys=known.keys,
-            middle_key=known.middle_key,
+            size_bytes=size.size_bytes,
+            keys=size.keys,
+            middle_key=size.middle_key,
             load_key=halving_key([key for key, _is_write in known.samples], replica.region),
         )
 

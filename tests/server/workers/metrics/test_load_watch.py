@@ -1,7 +1,6 @@
 """The load that a worker measures for the schedulers: rates, costs, sizes, and keys that halve a region by size or
 load."""
 
-from collections.abc import Iterator
 from random import Random
 
 import pytest
@@ -12,10 +11,8 @@ from nokv.proto.ids import LATEST, RegionId, Ts, WorkerId
 from nokv.proto.kv import GetRequest, Mutation, MutationOp, OnePhaseRequest
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.proto.region import FIRST_EPOCH
-from nokv.storage.engine import ColumnFamily, Engine
-from nokv.storage.keys import versioned_key
-from nokv.workers.metrics.load_watch import COUNT_INTERVAL_MS, PART_MIN, SAMPLES_MIN, LoadWatch, halving_key
-from tests.server.storage.read_engine import ReadEngine
+from nokv.workers.metrics.load_watch import PART_MIN, SAMPLES_MIN, LoadWatch, halving_key
+from nokv.workers.metrics.size_watch import SizeWatch
 from tests.server.workers.cluster import Cluster, region
 from tests.server.workers.region_changes.members import ADD, MemberCluster
 
@@ -24,7 +21,7 @@ ONE = RegionId(1)
 
 def watch_of(cluster: Cluster, store_id: int) -> LoadWatch:
     core = cluster.core(store_id)
-    return LoadWatch(WorkerId(0), core.host, core.engine, Random(1))
+    return LoadWatch(WorkerId(0), core.host, SizeWatch(core.host, core.engine), Random(1))
 
 
 def written(values: dict[bytes, bytes]) -> tuple[Cluster, int]:
@@ -35,40 +32,12 @@ def written(values: dict[bytes, bytes]) -> tuple[Cluster, int]:
     return cluster, leader
 
 
-def counted(watch: LoadWatch, now_ms: int) -> None:
-    for _ in range(20):
-        watch.tick(now_ms)
-
-
-def test_a_leader_counts_the_size_and_the_middle_of_its_region() -> None:
-    cluster, leader = written({b"k%02d" % number: b"v" * 100 for number in range(40)})
-    watch = watch_of(cluster, leader)
-    assert watch.loads(1000)[0].size_bytes == UNKNOWN_BYTES
-    counted(watch, 1000)
-    (load,) = watch.loads(3000)
-    assert 40 * 100 < load.size_bytes < 40 * 200
-    assert load.keys == 40
-    assert b"k18" <= load.middle_key <= b"k22"
-
-
-def test_long_values_count_at_their_keys() -> None:
-    values = {b"a%02d" % number: b"v" for number in range(20)} | {b"z%02d" % n: b"v" * 5000 for n in range(8)}
-    cluster, leader = written(values)
-    watch = watch_of(cluster, leader)
-    watch.loads(1000)
-    counted(watch, 1000)
-    (load,) = watch.loads(3000)
-    assert load.size_bytes > 8 * 5000
-    assert b"z02" <= load.middle_key <= b"z05"
-
-
 def test_followers_count_no_sizes_and_cost_what_they_apply() -> None:
     cluster, leader = written({b"a": b"1"})
     follower = next(store for store in cluster.stores if store != leader)
     meter = cluster.core(follower).host.meter
     watch = watch_of(cluster, follower)
     watch.loads(1000)
-    counted(watch, 1000)
     for number in range(10):
         cluster.answer(cluster.put(leader, b"k%d" % number, b"v"))
     cluster.run(500)
@@ -76,18 +45,6 @@ def test_followers_count_no_sizes_and_cost_what_they_apply() -> None:
     (load,) = watch.loads(3000)
     assert (load.leads, load.size_bytes, load.writes_per_s) == (False, UNKNOWN_BYTES, 0.0)
     assert load.cost_us_per_s > 0
-
-
-class Scanned:
-    """An engine that counts its scans."""
-
-    def __init__(self, engine: Engine) -> None:
-        self.engine = engine
-        self.scans = 0
-
-    def scan(self, cf: ColumnFamily, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        self.scans += 1
-        return self.engine.scan(cf, start, end)
 
 
 def test_a_replica_without_data_is_reported() -> None:
@@ -100,64 +57,6 @@ def test_a_replica_without_data_is_reported() -> None:
     cluster.run(1000)
     assert cluster.replica(4).applied == 0  # type: ignore[union-attr]
     assert [load.region_id for load in watch_of(cluster, 4).loads(1000)] == [ONE]
-
-
-def test_unchanged_regions_are_not_counted_again() -> None:
-    cluster, leader = written({b"a": b"1"})
-    core = cluster.core(leader)
-    cluster.run(500)
-    engine = Scanned(core.engine)
-    watch = LoadWatch(WorkerId(0), core.host, engine, Random(1))  # type: ignore[arg-type]
-    watch.loads(1000)
-    counted(watch, 1000)
-    before, scans = watch.loads(3000)[0].size_bytes, engine.scans
-    assert scans == 2, "one scan counts the write records, and another one the long values"
-    cluster.answer(cluster.put(leader, b"b", b"v" * 300))
-    cluster.run(500)
-    counted(watch, 1000 + COUNT_INTERVAL_MS - 1)
-    assert engine.scans == scans, "a region must not be counted again within the interval"
-    counted(watch, 1000 + 2 * COUNT_INTERVAL_MS)
-    assert engine.scans == 2 * scans
-    assert watch.loads(1000 + 3 * COUNT_INTERVAL_MS)[0].size_bytes > before + 300
-    counted(watch, 1000 + 4 * COUNT_INTERVAL_MS)
-    assert engine.scans == 2 * scans, "an unchanged region must not be counted again"
-
-
-def test_one_tick_reads_few_long_values() -> None:
-    """Reading 256 values of 1 MiB takes half a second. A worker that is busy for so long would lose its leases."""
-    cluster, leader = written({b"a": b"1"})
-    engine, value = ReadEngine(), bytes(300 << 10)
-    for number in range(20):
-        engine.put(ColumnFamily.DEFAULT, versioned_key(b"%02d" % number, Ts(1)), value)
-    watch = LoadWatch(WorkerId(0), cluster.core(leader).host, engine, Random(1))
-    watch.loads(1000)
-    most = 0
-    while not engine.read_bytes or watch.counting:
-        before = engine.read_bytes
-        watch.tick(1000)
-        most = max(most, engine.read_bytes - before)
-    assert most <= (1 << 20) + len(value)
-    (load,) = watch.loads(3000)
-    assert 20 * len(value) <= load.size_bytes < 21 * len(value)
-
-
-def test_several_small_regions_are_counted_in_one_tick() -> None:
-    """Counting a thousand small regions must not take minutes."""
-    keys = [b"%02d" % number for number in range(20)]
-    bounds = [b"", *keys[1:], b""]
-    regions = [region(number + 1, bounds[number], bounds[number + 1], stores=1) for number in range(len(keys))]
-    cluster = Cluster(*regions, stores=1)
-    for number, key in enumerate(keys):
-        assert cluster.leader(number + 1) == 1
-        assert not cluster.answer(cluster.put(1, key, b"v", region_id=number + 1)).refused
-    watch = watch_of(cluster, 1)
-    watch.loads(1000)
-    ticks = 0
-    while not ticks or watch.counting:
-        watch.tick(1000)
-        ticks += 1
-    assert [load.keys for load in watch.loads(3000)] == [1] * len(keys)
-    assert ticks <= 4
 
 
 def test_rates_and_costs_follow_the_load() -> None:
@@ -247,9 +146,11 @@ def test_each_part_gets_a_quarter_of_the_samples_or_more() -> None:
 
 def test_a_heartbeat_contains_changed_loads() -> None:
     cluster, leader = written({b"a": b"1"})
-    watch = watch_of(cluster, leader)
+    core = cluster.core(leader)
+    sizes = SizeWatch(core.host, core.engine)
+    watch = LoadWatch(WorkerId(0), core.host, sizes, Random(1))
     assert len(watch.changed_loads(1000, full=True)) == 1
-    counted(watch, 1000)
+    sizes.tick(1000)
     (load,) = watch.changed_loads(3000, full=False)
     assert load.keys == 1
     assert watch.changed_loads(5000, full=False) == ()
@@ -261,10 +162,11 @@ def test_hibernating_replicas_are_measured_once() -> None:
     cluster = Cluster(region(), config=NodeConfig(raft=RaftSection(hibernate_ticks=5)))
     leader = cluster.leader()
     core = cluster.core(leader)
-    watch = LoadWatch(WorkerId(0), core.host, core.engine, Random(1))
+    sizes = SizeWatch(core.host, core.engine)
+    watch = LoadWatch(WorkerId(0), core.host, sizes, Random(1))
     cluster.until(lambda: not core.host.hibernation.awake)
     for second in range(1, 4):
-        counted(watch, second * 1000)
+        sizes.tick(second * 1000)
         watch.loads(second * 1000)
     rested = watch.loads(5000)
     assert watch.loads(7000) is rested
@@ -272,6 +174,6 @@ def test_hibernating_replicas_are_measured_once() -> None:
     cluster.until(lambda: not core.host.hibernation.awake)
     (load,) = watch.loads(9000)
     assert load.writes_per_s > 0
-    counted(watch, 9000)
+    sizes.tick(9000)
     (load,) = watch.loads(11_000)
     assert load.keys == 1 and load.size_bytes > 100

@@ -72,6 +72,11 @@ class RegionView(Struct, frozen=True):
         return self.description.id
 
     @property
+    def automatic_start(self) -> bool:
+        """Whether a scheduler may remove the border at which the region begins."""
+        return self.description.automatic_start
+
+    @property
     def stores(self) -> tuple[StoreId, ...]:
         """The stores of all replicas, in the order of the peers."""
         return tuple(peer.store_id for peer in self.description.peers)

@@ -30,7 +30,8 @@ class TransferLeader(Struct, frozen=True):
 
 
 class SplitAt(Struct, frozen=True):
-    """A region begins at each of `keys`, which are inside the region when the operation is planned."""
+    """A region begins at each of `keys`, which are inside the region when the operation is planned. The new borders
+    are automatic."""
 
     keys: tuple[bytes, ...]
 
@@ -62,7 +63,11 @@ class RemovePeer(Struct, frozen=True):
 
 
 class MergeInto(Struct, frozen=True):
-    """The region is merged into its neighbour `target`."""
+    """The region is merged into its neighbour `target`, as long as the border between them is automatic.
+
+    The request has the epochs of the view in which the border is automatic. A border that becomes fixed raises an
+    epoch, so a request on its way has no effect.
+    """
 
     target: RegionId
 
@@ -139,6 +144,9 @@ def step_fault(step: Step, region_id: RegionId, view: ClusterView) -> str:
         case MergeInto():
             if step.target not in view.regions:
                 return f"region {step.target} is gone"
+            right = max(region, view.regions[step.target], key=lambda one: one.description.start)
+            if not right.automatic_start:
+                return f"the border at {printable(right.description.start)} is fixed"
         case MoveToWorker():
             if step.store not in region.stores:
                 return f"store {step.store} has no replica any more"
@@ -157,7 +165,7 @@ def request_for(step: Step, region: RegionView, view: ClusterView) -> StepReques
             return StepRequest(region.leader, region.id, Kind.TRANSFER_LEADER, body)
         case SplitAt():
             keys = tuple(key for key in step.keys if region.description.start < key and region.description.covers(key))
-            body = encode_body(region_changes.SplitRequest(region.description.epoch, keys))
+            body = encode_body(region_changes.SplitRequest(region.description.epoch, keys, automatic=True))
             return StepRequest(region.leader, region.id, Kind.SPLIT_REGION, body)
         case AddLearner():
             return _change(region, PeerChange(PeerChangeKind.ADD_LEARNER, step.store))

@@ -221,7 +221,7 @@ class Catalog:
         if region.epoch < known.epoch or region == known:
             return False
         if region.epoch == known.epoch:
-            same = msgspec.structs.replace(region, state=known.state)
+            same = msgspec.structs.replace(region, state=known.state, automatic_start=known.automatic_start)
             assert same == known, "one epoch has one description"
         elif self._is_another(known, region):
             self._put(CatalogEntry(region, entry.worker_id, by_split=True))

@@ -3,6 +3,7 @@
 - `start` is inclusive and `end` exclusive. An `end` of b"" means "no upper bound".
 - The epoch's `version` rises with every change of the range, and its `conf_ver` rises with every change of the
   members.
+- The border at which a region begins is *fixed* or *automatic*. Schedulers remove only automatic borders.
 - nokv.region.lifecycle has the state transitions. Raft decides which replica leads (see control.RegionStatus).
 """
 
@@ -91,6 +92,11 @@ class Region(Struct, array_like=True, frozen=True):
     epoch: RegionEpoch
     peers: tuple[Peer, ...]
     state: RegionState = RegionState.RUNNING
+    automatic_start: bool = False
+    """Whether a scheduler has made the border at `start` and may remove it again. Otherwise the border is fixed.
+
+    Versions without this field drop it, which makes the border fixed. So two descriptions of one epoch can differ in
+    this field, and no other effect of a log entry may depend on it."""
 
     def covers(self, key: bytes) -> bool:
         """Whether `key` is in this region's range."""

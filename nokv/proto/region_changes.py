@@ -28,10 +28,17 @@ from nokv.proto.region import Peer, Region, RegionEpoch
 
 
 class SplitRequest(Struct, array_like=True, frozen=True):
-    """Split the region at `keys`, in ascending order. A key at which the region already begins is ignored."""
+    """Split the region at `keys`, in ascending order. A key at which the region already begins creates no region.
+
+    The borders at all `keys` are fixed afterwards, unless the request is `automatic`.
+    """
 
     epoch: RegionEpoch
     keys: tuple[bytes, ...]
+    automatic: bool = False
+    """The request is a scheduler's: new borders are automatic, and an existing border stays as it is."""
+    automatic_start: bool = False
+    """`Region.automatic_start` as the caller knows it. The leader's replica may have lost this field."""
 
 
 class SplitReply(Struct, array_like=True, frozen=True):
@@ -41,10 +48,15 @@ class SplitReply(Struct, array_like=True, frozen=True):
 
 
 class Split(Struct, array_like=True, frozen=True, tag=1):
-    """Split the region at `keys`. The new regions and their replicas get the ids from `first_id` on."""
+    """Split the region at `keys`. The new regions and their replicas get the ids from `first_id` on.
+
+    `automatic`: the new borders are automatic. `fix_start`: the border at which the region begins becomes fixed.
+    """
 
     keys: tuple[bytes, ...]
     first_id: int
+    automatic: bool = False
+    fix_start: bool = False
 
 
 class NewRegions(Struct, array_like=True, frozen=True):
@@ -130,9 +142,14 @@ class RollbackMerge(Struct, array_like=True, frozen=True, tag=4):
 
 class CancelMerge(Struct, array_like=True, frozen=True, tag=5):
     """An entry in the target's log: raise the version of the target, so that an earlier CommitMerge of `source` has no
-    effect."""
+    effect.
+
+    With `fix_start`, the entry also makes the border at which the region begins fixed, and `source` is 0. The higher
+    version stops every merge that was planned while the border was automatic.
+    """
 
     source: RegionId
+    fix_start: bool = False
 
 
 AdminCommand = Split | PrepareMerge | CommitMerge | RollbackMerge | CancelMerge

@@ -7,6 +7,7 @@ Each region costs a Raft group on all of its stores, so small neighbours are mer
 - PrepareMerge freezes the source: its data is final until the target takes it or the merge is rolled back.
 - The target keeps its id, replicas and log. The new version of the target is higher than both versions before, so
   the merged region is known to be newer than either region.
+- The border between the two regions disappears, fixed or not. The outer borders stay as they are.
 - PrepareMerge names one epoch of the target, and the merge is valid only for that epoch. If the target has changed
   after the source was frozen, the merge has no effect, and the source can serve again.
 - Each step raises the version, so the epoch of a frozen region identifies one merge. Log entries of other merges do not
@@ -109,7 +110,7 @@ def merged(target: Region, source: Region) -> Region:
     version = max(source.epoch.version, target.epoch.version) + 1
     epoch = RegionEpoch(version, target.epoch.conf_ver)
     if source.end and source.end == target.start:
-        return msgspec.structs.replace(target, start=source.start, epoch=epoch)
+        return msgspec.structs.replace(target, start=source.start, automatic_start=source.automatic_start, epoch=epoch)
     return msgspec.structs.replace(target, end=source.end, epoch=epoch)
 
 

@@ -53,8 +53,13 @@ def ids_needed(region: Region, cuts: int) -> int:
     return cuts * (1 + len(region.peers))
 
 
-def split(region: Region, keys: Sequence[bytes], first_id: int) -> tuple[Region, ...]:
-    """The parts in key order. REQUIRES: `split_fault` returned ""."""
+def with_fixed_start(region: Region) -> Region:
+    """The region with a fixed border at its start. The caller raises the version."""
+    return msgspec.structs.replace(region, automatic_start=False)
+
+
+def split(region: Region, keys: Sequence[bytes], first_id: int, *, automatic: bool = False) -> tuple[Region, ...]:
+    """The parts in key order. `automatic`: the new borders are automatic. REQUIRES: `split_fault` returned ""."""
     epoch = RegionEpoch(region.epoch.version + len(keys), region.epoch.conf_ver)
     borders = [*keys, region.end]
     parts = [msgspec.structs.replace(region, end=borders[0], epoch=epoch)]
@@ -63,7 +68,7 @@ def split(region: Region, keys: Sequence[bytes], first_id: int) -> tuple[Region,
         peers = tuple(
             Peer(PeerId(next_id + place), peer.store_id, peer.role) for place, peer in enumerate(region.peers, 1)
         )
-        parts.append(Region(RegionId(next_id), start, end, epoch, peers, RegionState.RUNNING))
+        parts.append(Region(RegionId(next_id), start, end, epoch, peers, RegionState.RUNNING, automatic))
         next_id += 1 + len(peers)
     assert next_id == first_id + ids_needed(region, len(keys))
     return tuple(parts)

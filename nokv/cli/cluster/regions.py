@@ -1,7 +1,7 @@
 """`nokv-node regions`: list, split, merge and move regions, and change their replicas."""
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -41,6 +41,12 @@ class RegionRow(Struct, frozen=True):
     peers: tuple[str, ...]
     leader: int
     replicas: tuple[dict[str, object], ...] = ()
+    automatic_start: bool = False
+
+    @property
+    def border(self) -> str:
+        """The kind of the border at which the region begins, as text."""
+        return "-" if self.start == "-inf" else "automatic" if self.automatic_start else "fixed"
 
     @property
     def epoch(self) -> str:
@@ -70,7 +76,11 @@ def regions(ctx: click.Context, url: str, topology: str, data_dir: Path | None, 
 @regions.command("ls")
 @click.pass_context
 def list_all(ctx: click.Context) -> None:
-    """List all regions in key order."""
+    """List all regions in key order.
+
+    BORDER describes the border at START: a fixed border stays until you merge the regions, and the cluster removes an
+    automatic border when it is no longer needed.
+    """
     load, as_json = ctx.obj
     rows: list[RegionRow] = load()
     if as_json:
@@ -87,11 +97,12 @@ def list_all(ctx: click.Context) -> None:
             row.end,
             f"v{row.version} c{row.conf_ver}",
             row.leader or "-",
+            row.border,
             " ".join(row.peers),
         )
         for row in rows
     ]
-    click.echo(table(("ID", "STATE", "START", "END", "EPOCH", "LEADER", "PEERS"), cells))
+    click.echo(table(("ID", "STATE", "START", "END", "EPOCH", "LEADER", "BORDER", "PEERS"), cells))
 
 
 @regions.command("show")
@@ -115,7 +126,7 @@ def show(ctx: click.Context, region_id: int) -> None:
 
 
 @regions.command("split")
-@click.argument("region_id", type=int)
+@click.argument("region_id", type=int, required=False)
 @click.option(
     "--key",
     "keys",
@@ -126,8 +137,12 @@ def show(ctx: click.Context, region_id: int) -> None:
 )
 @click.option("--hex", "as_hex", is_flag=True, help="Keys are hexadecimal.")
 @click.pass_context
-def split(ctx: click.Context, region_id: int, keys: tuple[str, ...], as_hex: bool) -> None:
-    """Split a region at keys inside it. No data is copied, and the region is served all the time."""
+def split(ctx: click.Context, region_id: int | None, keys: tuple[str, ...], as_hex: bool) -> None:
+    """Set fixed borders at keys. No data is copied, and the regions are served all the time.
+
+    An automatic border at one of the keys becomes fixed. With REGION_ID, a key is refused unless it lies between the
+    fixed borders around this region.
+    """
     _load, as_json = ctx.obj
     assert ctx.parent is not None
     place = ctx.parent.params
@@ -138,17 +153,13 @@ def split(ctx: click.Context, region_id: int, keys: tuple[str, ...], as_hex: boo
 
     try:
         with nokv.Client(place["url"], topology=place["topology"] or None, timeout=place["timeout"]) as db:
-            region = next((route.region for route in db.cluster.regions() if route.region.id == region_id), None)
-            if region is None:
-                raise CommandError(f"there is no region {region_id}: see nokv-node regions", EXIT_DEGRADED)
-            if strange := [key for key in cuts if not region.covers(key) or key <= region.start]:
-                raise CommandError(
-                    f"{printable(strange[0])} does not lie inside {region.describe()}: see nokv-node regions",
-                    EXIT_USAGE,
-                )
+            if region_id is not None:
+                need_keys_inside([route.region for route in db.cluster.regions()], region_id, cuts)
             parts = db.cluster.split(*cuts)
     except nokv.NokvError as error:
-        raise CommandError(f"region {region_id} was not split: {error}", EXIT_UNREACHABLE) from error
+        subject = "the region" if region_id is None else f"region {region_id}"
+        ending = EXIT_USAGE if isinstance(error, nokv.UsageError) else EXIT_UNREACHABLE
+        raise CommandError(f"{subject} was not split: {error}", ending) from error
     wait_until_listed(place, lambda rows: all(_is_listed(part, rows) for part in parts))
     rows = [row_of(part, 0, (), state=part.state.name.lower()) for part in parts]
     if as_json:
@@ -158,13 +169,34 @@ def split(ctx: click.Context, region_id: int, keys: tuple[str, ...], as_hex: boo
         click.echo(part.describe())
 
 
+def need_keys_inside(listed: Sequence[Region], region_id: int, keys: Iterable[bytes]) -> None:
+    """Check that no fixed border separates the keys from a region. `listed`: all regions.
+
+    Automatic borders do not count, because a scheduler may have split the region since the operator has listed it.
+
+    Raises:
+        CommandError: there is no such region (exit code 3), or a key is outside (exit code 2).
+    """
+    region = next((region for region in listed if region.id == region_id), None)
+    if region is None:
+        raise CommandError(f"there is no region {region_id}: see nokv-node regions", EXIT_DEGRADED)
+    fixed = [other.start for other in listed if not other.automatic_start]
+    for key in keys:
+        if any(key <= border <= region.start or region.start < border <= key for border in fixed):
+            text = f"{printable(key)} does not lie inside {region.describe()}: see nokv-node regions"
+            raise CommandError(text, EXIT_USAGE)
+
+
 @regions.command("merge")
 @click.argument("source", type=int)
 @click.argument("target", type=int)
 @wait_option
 @click.pass_context
 def merge(ctx: click.Context, source: int, target: int, wait: float) -> None:
-    """Merge region SOURCE into its neighbour TARGET. SOURCE is not served for some milliseconds."""
+    """Merge region SOURCE into its neighbour TARGET. SOURCE is not served for some milliseconds.
+
+    This removes the border between the two regions, also if it is fixed.
+    """
     _load, as_json = ctx.obj
     assert ctx.parent is not None
     place = ctx.parent.params
@@ -432,4 +464,5 @@ def row_of(region: Region, leader: int, replicas: tuple[dict[str, object], ...],
         peers=tuple(f"{peer.id}@{peer.store_id}" for peer in region.peers),
         leader=leader,
         replicas=replicas,
+        automatic_start=region.automatic_start,
     )

@@ -113,7 +113,7 @@ class RegionChanges:
 
             def build(region: Region, sent: list[bytes] = sent, left: list[bytes] = left) -> bytes:
                 sent[:] = [key for key in left if region.covers(key)][:SPLIT_KEYS_MAX]
-                return encode_body(SplitRequest(region.epoch, tuple(sent)))
+                return encode_body(SplitRequest(region.epoch, tuple(sent), automatic_start=region.automatic_start))
 
             lookup = self._cache.lookup
             reply = await self._sender.call(ctx, Kind.SPLIT_REGION, lookup, left[0], build, _decode_split)

@@ -75,6 +75,8 @@ class Cluster:
     def regions(self) -> tuple[RegionRoute, ...]:
         """All regions in key order, with the leaders that the first answering node knows.
 
+        `route.region.automatic_start` says whether the cluster may remove the border at which the region begins.
+
         Raises:
             ConnectError: no node answers.
         """
@@ -206,8 +208,9 @@ class Cluster:
     def split(self, *keys: bytes) -> tuple[Region, ...]:
         """Split regions so that one begins at each of `keys`. Returns the resulting regions in key order.
 
-        If a region begins at a key already, it is returned unchanged. After an error, some splits may have been made;
-        calling it again makes the others.
+        The borders are fixed: they stay until `merge` removes them. If a region begins at a key already, it is returned
+        too, and its border becomes fixed. After an error, some splits may have been made; calling it again makes the
+        others.
 
         Raises:
             LimitError: a key is too long.

@@ -2,6 +2,7 @@
 
 Every region costs heartbeats, memory and an entry in each table, even if it is empty. Two neighbours are merged if
 
+- the border between them is automatic;
 - they have their replicas on the same stores, and all of these stores have sent a heartbeat lately: each of these
   stores is asked before the merge begins;
 - they were measured and have not changed for `merge_after_s`;
@@ -45,7 +46,7 @@ def _is_unchanged(region: RegionView, settings: ScheduleSection) -> bool:
 
 def _merge(left: RegionView, right: RegionView, view: ClusterView, settings: ScheduleSection) -> OperationPlan | None:
     size_bytes = left.size_bytes + right.size_bytes
-    if merge_fault(left.description, right.description):
+    if not right.automatic_start or merge_fault(left.description, right.description):
         return None
     if left.keys + right.keys > settings.split_keys // 2:
         return None  # split-by-size also counts keys

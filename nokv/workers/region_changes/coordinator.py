@@ -91,7 +91,7 @@ class RegionChanges:
         self._host: Final = host
         self._start_region: Final = start_region
 
-        self.splits: Final = Splits(config, host.replicas)
+        self.splits: Final = Splits(config, host.replicas, host.touch)
         self.merges: Final = Merges(config, worker_id, engine, host)
         self.membership: Final = MembershipChanges(
             config, host.replicas, partial(self.obstacle, Operation.MEMBERS), host.touch

@@ -119,7 +119,8 @@ def rollback(engine: Engine, source: Region) -> Region:
 def lacks_source(reader: Reader, command: CommitMerge) -> bool:
     """Whether a CommitMerge entry must wait, because this store's replica of the source is not yet frozen as the entry
     says."""
-    return stored_region(reader, command.source.id) != command.source
+    stored = stored_region(reader, command.source.id)
+    return stored is None or (stored.epoch, stored.state) != (command.source.epoch, command.source.state)
 
 
 def commit(engine: Engine, target: Region, gc_state: GcState, command: CommitMerge) -> tuple[Region, GcState]:

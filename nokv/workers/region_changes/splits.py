@@ -4,19 +4,23 @@ Only group 0 can allocate the ids of the new regions, so a request waits at the 
 has at most one pending split. Each request gets one reply: the outcome of its log entry, or a refusal if the leader or
 the epoch has changed or the deadline has passed.
 
+An operator's split at an existing automatic border makes this border fixed. If the request has no other key, it needs
+no ids, and its entry is a `CancelMerge`, which raises the version on replicas of all program versions.
+
 Every replica applies the entry. After that, its worker starts the replicas of the new regions
 (`RegionChanges.follow_ranges`).
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from nokv.config import NodeConfig
 from nokv.proto import errors
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
-from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId, Term
-from nokv.proto.region import KEY_BYTES_MAX
+from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId
+from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.proto.region_changes import (
+    CancelMerge,
     PeerIdsGrant,
     PeerIdsRequest,
     Split,
@@ -35,25 +39,31 @@ RETRY_TICKS: Final = 3
 
 
 class _PendingSplit:
-    """A split that waits for ids."""
+    """A split that waits for ids. `keys` are the new borders."""
 
-    def __init__(self, waiter: Waiter, request: SplitRequest, term: Term) -> None:
+    def __init__(self, waiter: Waiter, request: SplitRequest, replica: Replica) -> None:
         self.waiter: Final = waiter
         self.request: Final = request
-        self.term: Final = term
+        self.keys: Final = new_borders(request, replica.region)
+        self.term: Final = replica.term
         self.ticks = 0
 
 
 class Splits:
     """All pending splits of a worker. Times are monotonic milliseconds."""
 
-    def __init__(self, config: NodeConfig, replicas: Mapping[RegionId, Replica]) -> None:
+    def __init__(
+        self, config: NodeConfig, replicas: Mapping[RegionId, Replica], touch: Callable[[Replica], None]
+    ) -> None:
+        """`touch` includes a replica in the coming pass."""
         self._limits: Final = config.limits
         self._store_id: Final = StoreId(config.node.store_id)
         self._replicas: Final = replicas
+        self._touch: Final = touch
 
         self._pending: dict[RegionId, _PendingSplit] = {}
         self._grants: list[tuple[Replica, PeerIdsGrant]] = []
+        self._without_ids: list[tuple[Replica, _PendingSplit]] = []  # requests that only make a border fixed
         # region -> first id that it used last, because group 0's replies may arrive twice
         self._last_used: dict[RegionId, int] = {}
 
@@ -75,16 +85,20 @@ class Splits:
             refuse(address, frame, refusal, effects)
             return
         assert replica is not None
-        keys = new_borders(request, replica)
-        if not keys:
+        if not new_borders(request, replica.region) and not fixes_start(request, replica.region):
             reply = encode(Kind.OK, frame.request_id, region_id, encode_body(SplitReply((replica.region,))))
             effects.refuse(address, reply)
             return
         effects.pending[address, frame.request_id] = (frame.kind, now_us, frame.trace, 1)
         deadline_ms = now_ms + min(frame.deadline_ms, self._limits.command_timeout_ms)
         waiter = Waiter(address, frame.request_id, deadline_ms)
-        pending = self._pending[region_id] = _PendingSplit(waiter, SplitRequest(request.epoch, keys), replica.term)
-        self._request_ids(replica, pending, effects)
+        pending = _PendingSplit(waiter, request, replica)
+        if pending.keys:
+            self._pending[region_id] = pending
+            self._request_ids(replica, pending, effects)
+        else:
+            self._without_ids.append((replica, pending))
+            self._touch(replica)
 
     def _refusal(
         self, address: bytes, frame: Frame, request: SplitRequest, replica: Replica | None, effects: Effects
@@ -95,7 +109,7 @@ class Splits:
             return errors.EpochNotMatch(RegionId(frame.region_id))
         if request.epoch != replica.region.epoch:
             return errors.EpochNotMatch(replica.region_id, (replica.region,))
-        keys = new_borders(request, replica)
+        keys = new_borders(request, replica.region)
         fault = "" if request.keys and not keys else split_fault(replica.region, keys, key_bytes_max=KEY_BYTES_MAX)
         if fault:
             return errors.InvalidArgument("keys", fault)
@@ -115,7 +129,7 @@ class Splits:
         ask_control_plane(frame, replica.region, self._store_id, pending.ticks // RETRY_TICKS, effects)
 
     def _ids_needed(self, replica: Replica, pending: _PendingSplit) -> int:
-        return ids_needed(replica.region, len(pending.request.keys))
+        return ids_needed(replica.region, len(pending.keys))
 
     def grant(self, replica: Replica, grant: PeerIdsGrant) -> None:
         """Store ids that group 0 has allocated. The next pass of the loop uses the ids."""
@@ -125,9 +139,12 @@ class Splits:
         """Propose the splits that have their ids. Called in the first half of a pass."""
         grants, self._grants = self._grants, []
         for replica, grant in grants:
-            self._propose(replica, grant, effects)
+            self._use_grant(replica, grant, effects)
+        without_ids, self._without_ids = self._without_ids, []
+        for replica, pending in without_ids:
+            self._propose(replica, pending, CancelMerge(RegionId(0), fix_start=True), effects)
 
-    def _propose(self, replica: Replica, grant: PeerIdsGrant, effects: Effects) -> None:
+    def _use_grant(self, replica: Replica, grant: PeerIdsGrant, effects: Effects) -> None:
         """Propose the split that requested the ids in `grant`. If the split request has ended before the grant
         arrives, the ids stay unused."""
         region_id = replica.region_id
@@ -138,15 +155,23 @@ class Splits:
             return
         self._last_used[region_id] = grant.first
         del self._pending[region_id]
+        request = pending.request
+        command = Split(pending.keys, grant.first, request.automatic, fixes_start(request, replica.region))
+        self._propose(replica, pending, command, effects)
+
+    def _propose(
+        self, replica: Replica, pending: _PendingSplit, command: Split | CancelMerge, effects: Effects
+    ) -> None:
+        region_id = replica.region_id
         detail: errors.ErrorDetail | None = None
-        if not replica.leads or replica.term != pending.term:
+        if self._replicas.get(region_id) is not replica:
+            detail = errors.EpochNotMatch(region_id)
+        elif not replica.leads or replica.term != pending.term:
             detail = replica.not_leader()
         elif pending.request.epoch != replica.region.epoch:
             detail = errors.EpochNotMatch(region_id, (replica.region,))
-        else:
-            body = encode_body(Split(pending.request.keys, grant.first))
-            if not replica.proposals.propose_admin(body, replica.region.epoch, pending.waiter):
-                detail = errors.ServerIsBusy("Raft accepts no proposals now")
+        elif not replica.proposals.propose_admin(encode_body(command), replica.region.epoch, pending.waiter):
+            detail = errors.ServerIsBusy("Raft accepts no proposals now")
         if detail is not None:
             self._answer(region_id, pending.waiter, detail, effects)
 
@@ -176,7 +201,13 @@ class Splits:
         effects.reply(waiter.address, waiter.request_id, frame)
 
 
-def new_borders(request: SplitRequest, replica: Replica) -> tuple[bytes, ...]:
+def new_borders(request: SplitRequest, region: Region) -> tuple[bytes, ...]:
     """The requested split keys, except the region's start key. A client requests that key if it repeats a split whose
     reply was lost."""
-    return tuple(key for key in request.keys if key != replica.region.start or not key)
+    return tuple(key for key in request.keys if key != region.start or not key)
+
+
+def fixes_start(request: SplitRequest, region: Region) -> bool:
+    """Whether an operator requests the automatic border at which the region begins."""
+    is_automatic = region.automatic_start or request.automatic_start
+    return is_automatic and not request.automatic and region.start in request.keys

@@ -42,7 +42,7 @@ from nokv.proto.region_changes import (
     decode_admin,
 )
 from nokv.region.merge import Merging, cancelled
-from nokv.region.split import FIRST_INDEX, FIRST_TERM, split, split_fault
+from nokv.region.split import FIRST_INDEX, FIRST_TERM, split, split_fault, with_fixed_start
 from nokv.runtime.fault_sites import site
 from nokv.storage.engine import Engine
 from nokv.workers.metrics.meter import TxnStatistics, ends_primary
@@ -196,6 +196,10 @@ class RegionStateMachine:
                 self.region, self.gc_state = merge_entries.commit(self._engine, self.region, self.gc_state, change)
                 self.merged_region = change.source.id
                 self.record_changes(None)  # the record lacks the changes of the other region
+            case CancelMerge(fix_start=True):
+                self.region = with_fixed_start(cancelled(self.region))
+                write_region(self._engine, self.region)
+                return SplitReply((self.region,))
             case CancelMerge():
                 self.region = cancelled(self.region)
                 write_region(self._engine, self.region)
@@ -209,7 +213,8 @@ class RegionStateMachine:
         if fault:
             return InvalidArgument("keys", fault)
         site("split.apply")
-        parts = split(self.region, command.keys, command.first_id)
+        whole = with_fixed_start(self.region) if command.fix_start else self.region
+        parts = split(whole, command.keys, command.first_id, automatic=command.automatic)
         absorbed = merge_entries.read_absorbed(self._engine, self.region.id)
         for part in parts:
             write_region(self._engine, part)

@@ -5,10 +5,11 @@ from threading import Timer
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from click import BadParameter
 
-from nokv.cli.cluster.regions import need_store, wait_until_listed
+from nokv.cli.cluster.regions import need_keys_inside, need_store, row_of, wait_until_listed
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import encode, key_from_argument
 from nokv.proto.control import RegionRoute, StoreInfo
@@ -32,6 +33,28 @@ def test_a_replica_is_added_only_on_a_store_that_exists_and_stays() -> None:
         with pytest.raises(CommandError, match=cause) as refused:
             need_store(client, store_id)
         assert refused.value.ending == 2
+
+
+BORDERS = (
+    region(1, b"", b"c"),
+    region(2, b"c", b"h"),
+    msgspec.structs.replace(region(3, b"h", b"m"), automatic_start=True),
+    msgspec.structs.replace(region(4, b"m", b"t"), automatic_start=True),
+    region(5, b"t", b""),
+)
+
+
+def test_the_list_shows_which_borders_are_fixed() -> None:
+    rows = [row_of(one, 0, (), state="running") for one in BORDERS]
+    assert [row.border for row in rows] == ["-", "fixed", "automatic", "automatic", "fixed"]
+
+
+@pytest.mark.parametrize("region_id", [2, 3, 4])
+def test_the_keys_of_a_split_lie_between_the_fixed_borders_around_the_named_region(region_id: int) -> None:
+    need_keys_inside(BORDERS, region_id, [b"d", b"h", b"i", b"m", b"s"])
+    for key in (b"", b"b", b"c", b"t", b"z"):
+        with pytest.raises(CommandError, match="does not lie inside"):
+            need_keys_inside(BORDERS, region_id, [key])
 
 
 @pytest.mark.parametrize("key", [b"user:m", b"\xff\x00", b"hex:6d", "käse".encode(), b"b64:AA==", b"\xff" * 100])

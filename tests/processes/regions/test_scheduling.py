@@ -53,8 +53,7 @@ def ctl(cluster: LocalCluster, *words: str) -> dict[str, object]:
 
 
 def test_only_the_enabled_schedulers_act() -> None:
-    """Schedulers are switched at run time. Leaders move by command, by a script and by a scheduler. Empty regions are
-    merged."""
+    """Schedulers are switched at run time. Leaders move by command, by a script and by a scheduler."""
     with LocalCluster(nodes=3, workers=1, regions=6, settings=LIMITED) as cluster:
         with nokv.Client(cluster.url, timeout=30) as db:
             off = {one.name: one for one in db.cluster.switch_scheduler("limit-leaders", on=False)}
@@ -76,9 +75,6 @@ def test_only_the_enabled_schedulers_act() -> None:
             assert {one.scheduler for one in done} == {"limit-leaders"}
             with pytest.raises(nokv.UsageError):
                 db.cluster.switch_scheduler("no-such", on=True)
-            db.cluster.switch_scheduler("merge-small", on=True)
-            wait_until(lambda: len(cluster.routes()) == 1, "empty neighbours to become one", 120)
-            db.cluster.switch_scheduler("merge-small", on=False)
         told = ctl(cluster, "operations")
         assert told["queue"]["done"] >= 4  # type: ignore[index]
         told = ctl(cluster, "schedulers", "off", "limit-leaders")

@@ -64,7 +64,9 @@ class Model:
             members = self.rng.sample(sorted(self.stores), replicas)
             id_ = RegionId(number + 1)
             peers = tuple(Peer(PeerId(id_ * 100 + store), store) for store in members)
-            self.regions[id_] = Region(id_, borders[number], borders[number + 1], RegionEpoch(1, 1), peers)
+            self.regions[id_] = Region(
+                id_, borders[number], borders[number + 1], RegionEpoch(1, 1), peers, automatic_start=number > 0
+            )
             self.leaders[id_] = self.rng.choice(members)
             for store in members:
                 self.workers[id_, store] = WorkerId(0)
@@ -213,7 +215,7 @@ class Model:
         wanted = decode_split_request(body)
         if wanted.epoch != region.epoch:
             return
-        parts = split(region, wanted.keys, self.next_id)
+        parts = split(region, wanted.keys, self.next_id, automatic=wanted.automatic)
         self.next_id += ids_needed(region, len(wanted.keys))
         for part in parts:
             self.regions[part.id] = part

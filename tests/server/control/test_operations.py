@@ -17,9 +17,10 @@ from nokv.control.operations import (
     OperationQueue,
 )
 from nokv.control.schedulers.leader_balance import limit_leaders
-from nokv.control.steps import AddLearner, Replace, SplitAt, TransferLeader
+from nokv.control.steps import AddLearner, MergeInto, Replace, SplitAt, TransferLeader
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import OperationKind, OperationState
+from nokv.region.split import with_fixed_start
 from tests.server.control.model import Model, key_at
 
 
@@ -49,6 +50,17 @@ def test_a_region_has_at_most_one_pending_operation_of_a_kind() -> None:
     split = OperationPlan(OperationKind.SPLIT, RegionId(1), (SplitAt((key_at(0.01),)),), "test", "")
     assert operations.offer(split, 0), "a region can have operations of different kinds at the same time"
     assert operations.queue_status(0).doubled == 1
+
+
+@pytest.mark.parametrize(("source", "target"), [(1, 2), (2, 1)])
+def test_a_merge_is_cancelled_when_its_border_becomes_fixed(source: int, target: int) -> None:
+    operations, cluster = queue(), model()
+    plan = OperationPlan(OperationKind.MERGE, RegionId(source), (MergeInto(RegionId(target)),), "test", "")
+    operation = operations.offer(plan, 0)
+    assert operation is not None and operations.tick(cluster.view(), 0)
+    cluster.regions[RegionId(2)] = with_fixed_start(cluster.regions[RegionId(2)])
+    assert operations.tick(cluster.view(), STEP_RETRY_MS) == []
+    assert operation.state is OperationState.CANCELLED and "is fixed" in operation.waiting
 
 
 def test_a_full_queue_drops_and_counts_further_plans() -> None:

@@ -19,8 +19,9 @@ def split_keeps_the_version() -> Patches:
     """A split does not raise the version, so the old and the new description of the region have the same epoch."""
     cut = region_split.split
 
-    def patched(region: Region, keys: Sequence[bytes], first_id: int) -> tuple[Region, ...]:
-        return tuple(msgspec.structs.replace(part, epoch=region.epoch) for part in cut(region, keys, first_id))
+    def patched(region: Region, keys: Sequence[bytes], first_id: int, *, automatic: bool) -> tuple[Region, ...]:
+        parts = cut(region, keys, first_id, automatic=automatic)
+        return tuple(msgspec.structs.replace(part, epoch=region.epoch) for part in parts)
 
     return [patch("nokv.workers.replica.state_machine.split", patched)]
 

@@ -16,6 +16,7 @@ PROGRAMS: Final = {
     "split-pauses": "no write fails while regions are split; reports how long writes wait",
     "idle-cost": "CPU time and memory of an idle cluster stay within their limits",
     "hot-region": "one region gets nearly all requests, and the schedulers distribute them",
+    "growth": "one node with much data grows to four nodes under load, and the schedulers distribute the data",
     "worker-counts": "a node keeps its data when it restarts with other numbers of workers",
     "upgrade": "a rolling upgrade from the last release under load, with old and new clients",
     "watches": "watchers get every change once and in order, while regions change and leaders are killed",
@@ -28,6 +29,7 @@ MODULES: Final = {
     "cached-space": "watching.cached_space",
     "watch-cost": "watching.cost",
     "upgrade": "upgrade.rolling",
+    "growth": "growth.joins",
 }
 
 

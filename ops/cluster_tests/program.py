@@ -76,7 +76,10 @@ def parse(name: str, program: Program, arguments: Sequence[str]) -> Any:
         if default not in ("", ()):
             further["help"] = f"{further['help']} [default: {default}]".strip()
         parser.add_argument(*flags, dest=field, **further)
-    return msgspec.convert(vars(parser.parse_args(arguments)), program.options)
+    try:
+        return msgspec.convert(vars(parser.parse_args(arguments)), program.options)
+    except msgspec.ValidationError as error:
+        parser.error(str(error))
 
 
 def settings_of(texts: Iterable[str]) -> dict[str, object]:

@@ -10,7 +10,8 @@ All requests of a call share one deadline, also those for timestamps and locks.
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum
-from itertools import count
+from itertools import count, repeat
+from operator import and_
 from random import Random
 from types import TracebackType
 from typing import Final, Protocol, TypeVar
@@ -41,42 +42,42 @@ CLOCK_S: Final = 0.001
 TRACE_MASK: Final = 0xFFFFFFFF
 """Trace ids have 32 bits. If two calls have the same id, the times of their log lines tell them apart."""
 
+_NO_TS: Final = Ts(0)
+
 T = TypeVar("T")
 
 Decode = Callable[[bytes], T]
 
 
-def new_trace_ids(random: Random) -> Iterator[int]:
-    """Trace ids for the calls of one client. Any thread may take the next one.
+class TraceIds(Forkable):
+    """Trace ids for the calls of one client. Any thread may take the next one from `ids`.
 
     They start at a random number, so that clients differ. The state of `random` does not change, so that trace ids do
     not alter a seeded run.
     """
-    twin = Random()
-    with suppress(NotImplementedError):  # SystemRandom has no state
-        twin.setstate(random.getstate())
-    return _TraceIds(twin)
 
-
-class _TraceIds(Forkable, Iterator[int]):
     def __init__(self, random: Random) -> None:
-        self._ids = count(random.getrandbits(32))
+        twin = Random()
+        with suppress(NotImplementedError):  # SystemRandom has no state
+            twin.setstate(random.getstate())
+        self.ids = _trace_ids(twin)
         restart_after_fork(self)
 
     def begin_anew(self) -> None:
         """See Forkable."""
-        self._ids = count(Random().getrandbits(32))
+        self.ids = _trace_ids(Random())
 
-    def __next__(self) -> int:
-        return next(self._ids) & TRACE_MASK
+
+def _trace_ids(random: Random) -> Iterator[int]:
+    return map(and_, count(random.getrandbits(32)), repeat(TRACE_MASK))
 
 
 class CallCounter(Protocol):
     """Counts the calls in flight, so that closing the client can wait for them."""
 
-    def call_started(self) -> None: ...
+    def call_started(self, call: object) -> None: ...
 
-    def call_ended(self) -> None: ...
+    def call_ended(self, call: object) -> None: ...
 
     def now(self) -> float:
         """The clock of the calls, in seconds."""
@@ -179,7 +180,6 @@ class CallContext:
     def __init__(
         self,
         name: str,
-        *,
         now: float,
         deadline: float,
         random: Random,
@@ -205,7 +205,7 @@ class CallContext:
         self.attempts = 0
         self.timeouts = 0
         self.region = 0
-        self.read_ts: Ts = Ts(0)
+        self.read_ts = _NO_TS
         self.last: NokvError | None = None
         self.maybe_applied = False
         """Whether a change that this call requested may have been made, at least in part, although the call fails."""
@@ -220,7 +220,7 @@ class CallContext:
 
     def __enter__(self) -> "CallContext":
         if self._counter is not None:
-            self._counter.call_started()
+            self._counter.call_started(self)
         for hook in self._hooks:
             hook.start(self.name)
         return self
@@ -229,7 +229,7 @@ class CallContext:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._counter is not None:
-            self._counter.call_ended()
+            self._counter.call_ended(self)
             if self._hooks or error is not None:
                 self._last_now = self._counter.now()
         if isinstance(error, NokvError):
@@ -239,7 +239,7 @@ class CallContext:
 
     def child(self, name: str, now: float, *, hooks: Sequence[Hooks] = ()) -> "CallContext":
         """A call inside this one, for a timestamp or a lock. It has the same deadline and its own history."""
-        child = CallContext(name, now=now, deadline=self.deadline, random=self._random, hooks=hooks, trace=self.trace)
+        child = CallContext(name, now, self.deadline, self._random, hooks, None, self.trace)
         child._operation, child._began = self._operation, self._began
         return child
 
@@ -257,7 +257,7 @@ class CallContext:
             raise self.expired()
         share_s = left_s / 2 if left_s > ATTEMPT_S_MIN else left_s
         limit_s = ATTEMPT_S if not self.timeouts else ATTEMPT_S * (1 << min(self.timeouts, ATTEMPT_DOUBLINGS_MAX))
-        return now + min(limit_s, share_s)
+        return now + (limit_s if limit_s < share_s else share_s)
 
     def pause(self, delay_s: float, now: float) -> float:
         """The delay `delay_s`, shortened so that it ends by the deadline.

@@ -5,6 +5,7 @@ import sys
 import time
 from contextvars import ContextVar, Token
 from types import TracebackType
+from typing import Final
 
 from nokv.client.errors import UsageError
 from nokv.client.limits import checked_seconds
@@ -41,9 +42,8 @@ class deadline:
         self._token = None
 
 
-def block_deadline() -> float:
-    """When the innermost `deadline` block ends, on the clock of the running loop (else the monotonic clock)."""
-    return _deadline.get()
+block_deadline: Final = _deadline.get
+"""Returns when the innermost `deadline` block ends, on the clock of the running loop (else the monotonic clock)."""
 
 
 def _now() -> float:

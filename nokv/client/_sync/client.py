@@ -28,7 +28,7 @@ from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.txn import Attempts, Txn, OnRetry, TxnParts
 from nokv.client._sync.writes import Writes, check_size
 from nokv.client.batching.blocking_oracle import BlockingOracle
-from nokv.client.call_context import CallContext, new_trace_ids
+from nokv.client.call_context import CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
 from nokv.client.connections.connection import BlockingDial
 from nokv.client.deadline import block_deadline
@@ -127,7 +127,7 @@ class Client:
         self._timeout_s = self.config.timeout
         self._hooks = hooks = with_call_log(hooks)
         self._random = random if random is not None else Random()
-        self._trace_ids = new_trace_ids(self._random)
+        self._trace_ids = TraceIds(self._random)
         self._sender = sender = RequestSender(self.config, dial, self._random)
         self._net, self._session = sender.net, sender.session
 
@@ -692,26 +692,19 @@ class Client:
         if sum(len(as_bytes("value", value)) for value in values) > self._session.limits.value_bytes_max:
             self.connect()
 
-    def _begin(self, name: str, timeout: float | None = None) -> CallContext:
-        """Begin a call that may take `timeout` seconds (None: the client's timeout).
+    def _begin(self, name: str, timeout: float | None = None, until: float | None = None) -> CallContext:
+        """Begin a call that must end at `until`, or else may take `timeout` seconds (None: the client's timeout).
 
         Raises:
             UsageError: the client is closed, or used by the child of a fork.
         """
-        self._net.check()
-        timeout_s = self._timeout_s if timeout is None else checked_seconds("timeout", timeout)
-        return self._begin_until(name, self._net.now() + timeout_s)
+        now = self._net.check()
+        if until is None:
+            until = now + (self._timeout_s if timeout is None else checked_seconds("timeout", timeout))
+        block_until = block_deadline()
+        deadline = block_until if block_until < until else until
+        return CallContext(name, now, deadline, self._random, self._hooks, self._net, next(self._trace_ids.ids))
 
     def _begin_until(self, name: str, until: float) -> CallContext:
         """Begin a call that must end at `until`. Raises as `_begin`."""
-        net = self._net
-        net.check()
-        return CallContext(
-            name,
-            now=net.now(),
-            deadline=min(until, block_deadline()),
-            random=self._random,
-            hooks=self._hooks,
-            counter=net,
-            trace=next(self._trace_ids),
-        )
+        return self._begin(name, None, until)

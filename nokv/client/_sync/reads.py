@@ -48,6 +48,8 @@ CALL_KEYS: Final = 16 * BATCH_KEYS
 """Keys that are requested together. More would wait at the nodes until their deadline, and be requested again."""
 
 _NO_TS: Final = Ts(0)
+_GET: Final = int(Kind.KV_GET)
+_FOLLOWER: Final = ReadMode.FOLLOWER
 _decode_get: Final = msgspec.msgpack.Decoder(GetReply).decode
 _decode_batch: Final = msgspec.msgpack.Decoder(BatchGetReply).decode
 _decode_scan: Final = msgspec.msgpack.Decoder(ScanReply).decode
@@ -117,13 +119,13 @@ class Reads:
         ctx.read_ts = _NO_TS if ts == LATEST else ts
         return self._sender.call(
             ctx,
-            Kind.KV_GET,
+            _GET,
             self._cache.lookup,
             key,
             build,
             _decode_get,
             resolve_lock=self._resolve_at_timestamp,
-            follower_first=mode is ReadMode.FOLLOWER,
+            follower_first=mode is _FOLLOWER,
         )
 
     def _resolve_at_timestamp(self, ctx: CallContext, lock: KeyIsLocked) -> float:
@@ -274,9 +276,9 @@ class Reads:
             on_refusal,
             resolve_lock=self._resolver.resolve_one,
         )
-        none = (Ts(0),) * len(keys)
+        none = (_NO_TS,) * len(keys)
         found = zip(keys, reply.values, reply.expires or none, reply.passed or none, strict=True)
-        return {key: GetReply(value, Ts(0), at, passed_ts) for key, value, at, passed_ts in found}
+        return {key: GetReply(value, _NO_TS, at, passed_ts) for key, value, at, passed_ts in found}
 
     def _fence(self, ctx: CallContext, key: bytes) -> None:
         """Read nothing at the program's last timestamp, so that the region of the key commits only above it from now

@@ -23,6 +23,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
+from operator import attrgetter
 from typing import Final, Generic, TypeVar
 
 from nokv.client.call_context import ATTEMPT_S, CallContext
@@ -46,6 +47,8 @@ WAIT_LIMIT_S_MAX: Final = 0.1
 """Longest wait while calls are slow. An overloaded cluster needs large batches most."""
 TIME_LEFT_S_MIN: Final = 2 * ATTEMPT_S
 """Calls with less time before their deadline are sent separately, because they need an earlier second attempt."""
+
+_DEADLINE: Final = attrgetter("deadline")
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -120,7 +123,8 @@ class _Batch(Generic[T, R]):
     def __init__(self, calls: "list[_Call[T, R]]", now: float) -> None:
         self.calls = calls
         contexts = [call.ctx for call in calls]
-        latest = max(contexts, key=lambda ctx: ctx.deadline)
+        latest = max(contexts, key=_DEADLINE)
+        self.first_deadline = min(map(_DEADLINE, contexts))
         self.ctx = latest.child(latest.name, now, hooks=(_SharedHooks(contexts),))
         for ctx in contexts:
             ctx.trace = self.ctx.trace
@@ -291,7 +295,7 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         net = self._net
         batch = _Batch(calls, net.now())
         self._in_flight[batch] = None
-        net.wake_at(min(call.ctx.deadline for call in calls))
+        net.wake_at(batch.first_deadline)
         batch.task = net.loop.create_task(self._run(batch))
         batch.task.add_done_callback(lambda _task: self._finish(batch))
         net.keep_task(batch.task)

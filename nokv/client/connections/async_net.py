@@ -23,7 +23,16 @@ import zmq
 
 from nokv.client.connections.connection import Connection, Dial, Endpoint
 from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
-from nokv.client.connections.link import EXPIRY_SLACK_S, NOT_YET, UNSENT, Answer, Link, LinkState, Session
+from nokv.client.connections.link import (
+    EXPIRY_SLACK_S,
+    NOT_YET,
+    UNSENT,
+    Answer,
+    Link,
+    LinkState,
+    Session,
+    request_frame,
+)
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings, Request
 from nokv.client.connections.zmq_connection import ZmqDialer
 from nokv.client.connections.zmq_socket import failure_of
@@ -81,8 +90,8 @@ class AsyncNet(Forkable):
 
     # ---- checks and clock -------------------------------------------------------------------------------------------
 
-    def check(self) -> None:
-        """Check that the client can be used here. The first call binds it to the running loop.
+    def check(self) -> float:
+        """Check that the client can be used here, and return the time. The first call binds it to the running loop.
 
         Raises:
             ClientClosedError: the client is closed.
@@ -91,7 +100,7 @@ class AsyncNet(Forkable):
         notice_fork()
         loop = asyncio.get_running_loop()
         if loop is self._loop and not self._closing:
-            return
+            return loop.time()
         if self._closing:
             raise ClientClosedError("the client is closed")
         if self._loop is not None:
@@ -100,6 +109,7 @@ class AsyncNet(Forkable):
         if self._dial is None:
             timeout_s = self._settings.connect_timeout_s
             self._dial = ZmqDialer(loop, connect_timeout_s=timeout_s, curve=self._settings.curve_key())
+        return loop.time()
 
     def now(self) -> float:
         """The loop's clock, in seconds."""
@@ -234,9 +244,8 @@ class AsyncNet(Forkable):
                 return None
         assert self._loop is not None
         self._next_id = request_id = self._next_id + 1
-        deadline_ms = int((due - self._loop.time()) * 1000)
-        deadline_ms = deadline_ms if deadline_ms > 0 else 1
-        node.link.add(request_id, kind, region_id, body, waiter=waiter, due=due, deadline_ms=deadline_ms, trace=trace)
+        frame = request_frame(request_id, kind, region_id, body, due - self._loop.time(), trace)
+        node.link.add(request_id, frame, waiter, due)
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self._flush)
@@ -402,11 +411,11 @@ class AsyncNet(Forkable):
         self._tasks[name] = task
         task.add_done_callback(lambda _: self._tasks.pop(name, None))
 
-    def call_started(self) -> None:
+    def call_started(self, call: object) -> None:
         """Count a call of the user."""
         self._calls += 1
 
-    def call_ended(self) -> None:
+    def call_ended(self, call: object) -> None:
         """See `call_started`."""
         self._calls -= 1
         if not self._calls and self._idle is not None and not self._idle.done():

@@ -16,54 +16,32 @@ A signal handler may interrupt a call at any point, use the same client, and rai
   used here.
 """
 
-import logging
-import math
 import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import Final, Union
-
-import zmq
+from typing import Final
 
 from nokv.client.connections.connection import BlockingDial, Endpoint
 from nokv.client.connections.direct_connections import DirectConnections
 from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.connections.guard import Guard
 from nokv.client.connections.latch import Latch
-from nokv.client.connections.link import UNSENT, Answer, Link, LinkState, Session
-from nokv.client.connections.net import BUSY, AnswerSlot, BuildBody, NetSettings, Request
-from nokv.client.connections.zmq_socket import (
-    POLLIN,
-    POLLOUT,
-    CurveKey,
-    close_socket,
-    close_with,
-    failure_of,
-    has_host_name,
-    open_socket,
-    read_progress,
-)
-from nokv.client.errors import AuthError, ClientClosedError, ClientForkedError, NokvError
+from nokv.client.connections.link import Answer, Session
+from nokv.client.connections.net import BUSY, BuildBody, NetSettings, Request
+from nokv.client.connections.socket_connections import SocketConnections
+from nokv.client.errors import ClientClosedError, NokvError
 from nokv.client.limits import EXPIRY_TS_AGE_S_MAX
-from nokv.client.routing.backoff import BACKOFF_S_MAX, Backoff
 from nokv.proto.region import Region
-from nokv.runtime.socket_events import events_of
 
 RenewTimestamp = Callable[[], None]
 """Takes a new timestamp for a request that has waited long; see `Writes`."""
 
-POLL_MS_MAX: Final = 100
-"""A waiting thread checks at this interval whether the client was closed. Nothing else can wake it."""
-
 THREADS_MAX: Final = 32_768
 """A higher `max_inflight` has no effect: a thread waits for one request at a time."""
 
-_log: Final = logging.getLogger("nokv.net")
-
-_Connections = Union["SocketConnections", DirectConnections]
+_Connections = SocketConnections | DirectConnections
 
 
 class _Slot:
@@ -80,16 +58,31 @@ class _Slot:
             others.put(_Slot(self._others))
 
 
-class _ThreadState(threading.local):
+class _ThreadState:
     """What each thread has for itself."""
+
+    __slots__ = ("__weakref__", "free", "takes_slot")
 
     def __init__(self) -> None:
         self.free: list[_Connections] = []
-        """The connections that no request uses. There are several if signal handlers use the client."""
-        self.calls = 0
-        """Calls of the user that have begun and not ended. There are several if signal handlers use the client."""
+        """The connections that no request uses. There are several if signal handlers use the client. Connections
+        belong to the thread that has popped them from this list, so they need no lock."""
         self.takes_slot = False
         """Whether a request of this thread has a slot or waits for one."""
+
+    def close(self) -> None:
+        """Close the free connections. Any thread may call this."""
+        while True:
+            try:
+                connections = self.free.pop()
+            except IndexError:
+                return
+            connections.close()
+
+
+class _Local(threading.local):
+    def __init__(self) -> None:
+        self.state = _ThreadState()
 
 
 class BlockingNet(Forkable):
@@ -121,13 +114,14 @@ class BlockingNet(Forkable):
             self._slots.put(_Slot(weakref.ref(self._slots)))
         self._guard = Guard()
         self._idle = self._guard.condition()
-        self._calls = 0
-        self._connections: weakref.WeakSet[_Connections] = weakref.WeakSet()
-        """The connections of all threads. The set is weak, because connections end with their thread, and a thread may
-        end without notice."""
+        self._calls: dict[object, int] = {}
+        """The calls of the user that have begun and not ended, each with the id of its thread."""
+        self._connected: weakref.WeakSet[_ThreadState] = weakref.WeakSet()
+        """The threads that have connections. The set is weak, because connections end with their thread, and a thread
+        may end without notice."""
         self._running: dict[str, threading.RLock] = {}
 
-        self._thread = _ThreadState()
+        self._local = _Local()
 
     @property
     def is_direct(self) -> bool:
@@ -136,8 +130,8 @@ class BlockingNet(Forkable):
 
     # ---- checks and clock -------------------------------------------------------------------------------------------
 
-    def check(self) -> None:
-        """Check that the client can be used.
+    def check(self) -> float:
+        """Check that the client can be used, and return the time.
 
         Raises:
             ClientClosedError: the client is closed.
@@ -145,6 +139,7 @@ class BlockingNet(Forkable):
         notice_fork()
         if self._closing:
             raise ClientClosedError("the client is closed")
+        return time.monotonic()
 
     def now(self) -> float:
         """The monotonic clock, in seconds."""
@@ -175,18 +170,21 @@ class BlockingNet(Forkable):
         extended by the time waited. The body is made when the request is sent, after `renew_timestamp` if the wait was
         long. `unbounded` requests need no slot.
         """
-        thread = self._thread
+        thread = self._local.state
         if unbounded or thread.takes_slot:
             # A signal handler must not wait for the slot of the request that it interrupts.
             return self.request_many(((endpoint, kind, region.id, build(region), due, trace),))[0]
-        began, slot_due = time.monotonic(), max(due, slot_due)
         slot: _Slot | None = None
         try:
             thread.takes_slot = True
-            slot = self._slots.get(timeout=max(0.0, slot_due - began))
-            if renew_timestamp is not None and time.monotonic() > began + EXPIRY_TS_AGE_S_MAX:
-                renew_timestamp()
-            due = min(due + time.monotonic() - began, slot_due)
+            try:
+                slot = self._slots.get_nowait()
+            except Empty:
+                began, slot_due = time.monotonic(), max(due, slot_due)
+                slot = self._slots.get(timeout=max(0.0, slot_due - began))
+                if renew_timestamp is not None and time.monotonic() > began + EXPIRY_TS_AGE_S_MAX:
+                    renew_timestamp()
+                due = min(due + time.monotonic() - began, slot_due)
             return self.request_many(((endpoint, kind, region.id, build(region), due, trace),))[0]
         except Empty:
             return BUSY, b"max_inflight requests are in flight"
@@ -201,37 +199,41 @@ class BlockingNet(Forkable):
         Raises:
             ClientClosedError: the client was closed.
         """
-        free = self._thread.free
-        with self._guard:
-            if self._closed.is_set():
-                raise ClientClosedError("the client was closed")
-            connections = free.pop() if free else self._new_connections()
-            connections.busy = True
+        if self._closing and self._closed.is_set():
+            raise ClientClosedError("the client was closed")
+        thread = self._local.state
+        try:
+            connections = thread.free.pop()
+        except IndexError:
+            connections = self._new_connections(thread)
         try:
             answers = connections.exchange(requests)
         except BaseException:
             connections.close()  # a signal handler may have raised anywhere, so their state is unknown
             raise
-        with self._guard:
-            connections.busy = False
-            free.append(connections)
-            if self._closed.is_set():
-                connections.close()
+        thread.free.append(connections)
+        if self._closing and self._closed.is_set():
+            thread.close()
         return answers
 
     def refusal(self, endpoint: Endpoint) -> NokvError | None:
         """Why the node cannot be used at all (protocol, cluster or key), or None."""
-        free = self._thread.free
-        return free[-1].refusal(endpoint) if free else None
+        last = self._local.state.free[-1:]
+        return last[0].refusal(endpoint) if last else None
 
-    def _new_connections(self) -> _Connections:
-        new: _Connections
+    def _new_connections(self, thread: _ThreadState) -> _Connections:
+        """Connections for a thread that has no free ones.
+
+        Raises:
+            ClientClosedError: the client was closed.
+        """
+        with self._guard:
+            if self._closed.is_set():
+                raise ClientClosedError("the client was closed")
+            self._connected.add(thread)
         if self._dial is not None:
-            new = DirectConnections(self._settings, self._session, self._dial, self._closed)
-        else:
-            new = SocketConnections(self._settings, self._session, self._curve, self._closed)
-        self._connections.add(new)
-        return new
+            return DirectConnections(self._settings, self._session, self._dial, self._closed)
+        return SocketConnections(self._settings, self._session, self._curve, self._closed)
 
     # ---- calls and closing ------------------------------------------------------------------------------------------
 
@@ -255,18 +257,16 @@ class BlockingNet(Forkable):
         else:
             work(due)
 
-    def call_started(self) -> None:
+    def call_started(self, call: object) -> None:
         """Count a call of the user."""
-        with self._guard:
-            self._calls += 1
-            self._thread.calls += 1
+        self._calls[call] = threading.get_ident()
 
-    def call_ended(self) -> None:
+    def call_ended(self, call: object) -> None:
         """See `call_started`."""
-        with self._guard:
-            self._calls -= 1
-            self._thread.calls -= 1
-            self._idle.notify_all()
+        self._calls.pop(call, None)  # unknown in the child if a signal handler has forked
+        if self._closing:
+            with self._guard:
+                self._idle.notify_all()
 
     def on_close(self, finish: Callable[[float], None]) -> None:
         """Call `finish(seconds)` on closing, after the calls have ended and before the connections close."""
@@ -280,230 +280,27 @@ class BlockingNet(Forkable):
         """
         notice_fork()
         until = time.monotonic() + timeout_s
-        own_calls = self._thread.calls
+        own = {threading.get_ident()}
         with self._guard:
             if self._closing:
                 return
             self._closing = True
         try:
             with self._guard:
-                self._idle.wait_for(lambda: self._calls <= own_calls, timeout_s)
+                self._idle.wait_for(lambda: own.issuperset(self._calls.copy().values()), timeout_s)
             for finish in self._close_callbacks:
                 finish(max(0.0, until - time.monotonic()))
         finally:  # also if an exception interrupts this thread
             with self._guard:
                 self._closed.set()
-                # Connections that are not busy can be closed here, because their thread cannot use them again. Busy
-                # ones are closed by their threads, which check `_closed` every POLL_MS_MAX.
-                for connections in list(self._connections):
-                    if not connections.busy:
-                        connections.close()
+                # Connections in use are closed by their threads, which check `_closed` while they wait.
+                for thread in list(self._connected):
+                    thread.close()
 
     @property
     def is_open(self) -> bool:
         """Whether connections were made and not closed."""
-        return not self._closing and bool(self._connections)
-
-
-class _Node:
-    """One node as a thread sees it: the link, its sockets, and when to connect again."""
-
-    __slots__ = ("__weakref__", "backoff", "dealer", "link", "monitor", "retry_at", "unsent")
-
-    def __init__(self, link: Link, dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]", backoff: Backoff) -> None:
-        self.link = link
-        self.dealer = dealer
-        self.monitor = monitor
-        self.backoff = backoff
-        self.retry_at = 0.0
-        self.unsent: list[bytes] = []
-        close_with(self, dealer, monitor)
-
-
-class SocketConnections(Forkable):
-    """The ZeroMQ connections of one thread."""
-
-    def __init__(
-        self,
-        settings: NetSettings,
-        session: Session,
-        curve: CurveKey | None,
-        closed: Latch,
-    ) -> None:
-        # Constant
-        self._closed = closed
-        self._settings = settings
-        self._session = session
-        self._curve = curve
-
-        # Volatile. The net's lock protects `busy`; the rest belongs to the thread that uses the connections.
-        self.busy = False
-        self._is_forked = False
-        self._nodes: dict[str, _Node] = {}
-        self._failures: dict[str, str] = {}
-        """Why no socket to an address could be opened."""
-        self._poller = zmq.Poller()
-        self._node_of_socket: dict[object, _Node] = {}
-        self._next_id = 0
-        restart_after_fork(self)
-
-    def begin_anew(self) -> None:
-        """See Forkable. The sockets belong to the parent. If a signal handler forked, the interrupted request also
-        belongs to the parent."""
-        self._is_forked = True
-        self._nodes, self._node_of_socket, self._poller = {}, {}, zmq.Poller()
-
-    def exchange(self, requests: Sequence[Request]) -> list[Answer]:
-        """Send requests and return all answers. After an exception the connections can only be closed."""
-        slots = [AnswerSlot() for _ in requests]
-        last_due = 0.0
-        for slot, (endpoint, kind, region_id, body, due, trace) in zip(slots, requests, strict=True):
-            node = self._connect(endpoint)
-            if node is None:
-                slot.set_result((UNSENT, self._refusal_text(endpoint)))
-                continue
-            self._next_id += 1
-            deadline_ms = max(1, int((due - time.monotonic()) * 1000))
-            node.link.add(
-                self._next_id, kind, region_id, body, waiter=slot, due=due, deadline_ms=deadline_ms, trace=trace
-            )
-            last_due = max(last_due, due)
-        self._flush()
-        for slot in slots:
-            while slot.answer is None:
-                self._process_events(last_due)
-        return [slot.answer for slot in slots if slot.answer is not None]
-
-    def refusal(self, endpoint: Endpoint) -> NokvError | None:
-        """Why the node cannot be used at all, or None."""
-        node = self._nodes.get(endpoint.address)
-        return node.link.refusal if node is not None and node.link.state is LinkState.REFUSED else None
-
-    def close(self) -> None:
-        """Close all sockets. Another thread may call this once the owner does not use them any more."""
-        for node in self._nodes.values():
-            if node.link.usable():
-                node.link.lose("the client was closed")
-                close_socket(node.dealer, node.monitor)
-        self._nodes.clear()
-        self._node_of_socket.clear()
-
-    # ---- events -----------------------------------------------------------------------------------------------------
-
-    def _process_events(self, until: float) -> None:
-        """Wait for the next events, but not beyond `until` or the next deadline, and process them."""
-        if self._is_forked:
-            raise ClientForkedError("the process was forked during this call, which only the parent continues")
-        now = time.monotonic()
-        wake_at = until
-        for node in self._nodes.values():
-            if node.link.usable():
-                wake_at = min(wake_at, node.link.expire(now))
-                if not node.link.usable():
-                    self._disconnected(node)
-                    return
-        if self._closed.is_set():
-            self.close()  # ends every request, and tells the callers which ones were sent
-            return
-        wait_ms = min(POLL_MS_MAX, max(0, math.ceil((wake_at - now) * 1000)))
-        for socket, events in self._poller.poll(wait_ms):
-            entry = self._node_of_socket.get(socket)
-            if entry is None:
-                continue  # an event of the other socket has just ended this connection
-            if socket is entry.monitor:
-                self._read_monitor(entry)
-            else:
-                self._receive(entry, events)
-        self._flush()
-
-    def _receive(self, node: _Node, events: int) -> None:
-        while events & POLLIN and node.link.usable():
-            node.link.feed(node.dealer.recv(zmq.NOBLOCK))
-            events = events_of(node.dealer)
-        if not node.link.usable():
-            self._disconnected(node)
-        elif node.link.state is LinkState.READY:
-            node.backoff = Backoff(self._settings.random)
-
-    def _read_monitor(self, node: _Node) -> None:
-        progress = read_progress(node.monitor)
-        if progress.found:
-            node.link.looks_up = False
-        if not progress.end:
-            return
-        self._receive(node, events_of(node.dealer))  # answers that arrived before the end are valid
-        address = node.link.address
-        if not node.link.usable():
-            return
-        if progress.refused_key:
-            node.link.refuse(AuthError(f"{address}: {progress.end}", address=address))
-        else:
-            node.link.lose(progress.end)
-        self._disconnected(node)
-
-    def _flush(self) -> None:
-        """Send the outboxes. Messages that do not fit into a socket's queue wait for the next call."""
-        for node in self._nodes.values():
-            if node.link.sendable or node.unsent:
-                node.unsent += node.link.take()
-                while node.unsent:
-                    try:
-                        node.dealer.send(node.unsent[0], zmq.NOBLOCK)
-                    except zmq.Again:
-                        break
-                    del node.unsent[0]
-                self._poller.modify(node.dealer, POLLIN | POLLOUT if node.unsent else POLLIN)
-
-    # ---- connections ------------------------------------------------------------------------------------------------
-
-    def _connect(self, endpoint: Endpoint) -> _Node | None:
-        """The connection to a node, or a new one. None during the pause after a connection has failed."""
-        node = self._nodes.get(endpoint.address)
-        if node is not None and node.link.usable():
-            return node
-        now = time.monotonic()
-        if node is not None and now < node.retry_at:
-            return None
-        self._next_id += 1
-        handshake_due = now + self._settings.connect_timeout_s
-        link = Link(endpoint.address, self._session, hello_id=self._next_id, handshake_due=handshake_due)
-        connect_ms = max(1, int(self._settings.connect_timeout_s * 1000))
-        try:
-            dealer, monitor = open_socket(endpoint, connect_ms=connect_ms, curve=self._curve)
-        except zmq.ZMQError as error:
-            self._failures[endpoint.address] = failure = f"{endpoint.address}: {failure_of(error)}"
-            _log.info("no connection to a node: %s", failure)
-            return None
-        self._failures.pop(endpoint.address, None)
-        link.looks_up = has_host_name(endpoint)
-        new = _Node(link, dealer, monitor, node.backoff if node is not None else Backoff(self._settings.random))
-        self._nodes[endpoint.address] = new
-        for socket in (dealer, monitor):
-            self._poller.register(socket, POLLIN)
-            self._node_of_socket[socket] = new
-        # If the connection was refused already, the socket accepts nothing. The monitor will tell the reason.
-        with suppress(zmq.Again):
-            dealer.send(link.hello_message(), zmq.NOBLOCK)
-        return new
-
-    def _disconnected(self, node: _Node) -> None:
-        """Close the sockets of a link that has ended, and pause before the next connection."""
-        _log.info("no connection to a node: %s", node.link.refusal)
-        if warning := node.link.take_warning():
-            _log.warning("%s", warning)
-        pause_s = BACKOFF_S_MAX if node.link.state is LinkState.REFUSED else node.backoff.next()
-        node.retry_at = time.monotonic() + pause_s
-        node.unsent.clear()
-        for socket in (node.dealer, node.monitor):
-            if self._node_of_socket.pop(socket, None) is not None:
-                self._poller.unregister(socket)
-        close_socket(node.dealer, node.monitor)
-
-    def _refusal_text(self, endpoint: Endpoint) -> bytes:
-        node = self._nodes.get(endpoint.address)
-        if node is None or node.link.refusal is None or endpoint.address in self._failures:
-            return self._failures.get(endpoint.address, f"{endpoint.address}: no connection").encode()
-        return str(node.link.refusal).encode()
+        return not self._closing and bool(self._connected)
 
 
 class _Owner(threading.local):

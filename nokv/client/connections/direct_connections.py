@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from nokv.client.connections.connection import BlockingConnection, BlockingDial, Endpoint
 from nokv.client.connections.latch import Latch
-from nokv.client.connections.link import UNSENT, Answer, Link, LinkState, Session
+from nokv.client.connections.link import UNSENT, Answer, Link, LinkState, Session, request_frame
 from nokv.client.connections.net import AnswerSlot, NetSettings, Request
 from nokv.client.errors import NokvError
 
@@ -25,8 +25,7 @@ class DirectConnections:
         self._session = session
         self._dial = dial
 
-        # Volatile. The net's lock protects `busy`; the rest belongs to the thread that uses the connections.
-        self.busy = False
+        # Volatile
         self._next_id = 0
         self._nodes: dict[str, tuple[Link, BlockingConnection | None]] = {}
 
@@ -44,10 +43,8 @@ class DirectConnections:
                     slot.set_result((UNSENT, str(link.refusal).encode()))
                     continue
                 self._next_id += 1
-                deadline_ms = max(1, int((due - time.monotonic()) * 1000))
-                link.add(
-                    self._next_id, kind, region_id, body, waiter=slot, due=due, deadline_ms=deadline_ms, trace=trace
-                )
+                frame = request_frame(self._next_id, kind, region_id, body, due - time.monotonic(), trace)
+                link.add(self._next_id, frame, slot, due)
                 started.append((link, self._next_id))
                 last_due = max(last_due, due)
             for link, connection in list(self._nodes.values()):

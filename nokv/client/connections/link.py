@@ -116,6 +116,9 @@ class LinkState(Enum):
     LOST = "the connection is lost"
 
 
+_READY: Final = LinkState.READY
+
+
 class Link:
     """The requests of one connection. The owner of the link does the I/O."""
 
@@ -153,12 +156,12 @@ class Link:
 
     def usable(self) -> bool:
         """Whether it accepts requests."""
-        return self.state is LinkState.READY or self.state is LinkState.HANDSHAKE
+        return self.state is _READY or self.state is LinkState.HANDSHAKE
 
     @property
     def sendable(self) -> bool:
         """Whether `take` returns messages."""
-        return self.state is LinkState.READY and bool(self._outbox)
+        return self.state is _READY and bool(self._outbox)
 
     def __len__(self) -> int:
         """The number of requests in flight."""
@@ -170,23 +173,16 @@ class Link:
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
-    def add(
-        self,
-        request_id: int,
-        kind: int,
-        region_id: int,
-        body: bytes,
-        *,
-        waiter: Waiter,
-        due: float,
-        deadline_ms: int,
-        trace: int = 0,
-    ) -> None:
-        """Add a request to the next `take`. Ids must increase from call to call."""
-        header = HEADER.pack(MAGIC, VERSION, kind, trace, len(body), deadline_ms, request_id, region_id)
-        self._outbox.append(header + body)
+    def add(self, request_id: int, frame: bytes, waiter: Waiter, due: float) -> None:
+        """Add a request (see `request_frame`) to the next `take`. Ids must increase from call to call."""
+        self._outbox.append(frame)
         if self._first_unsent > request_id:
             self._first_unsent = float(request_id)
+        self._pending[request_id] = (waiter, due)
+
+    def add_sent(self, request_id: int, waiter: Waiter, due: float) -> None:
+        """Wait for the answer to a request that the owner has sent by itself, while the outbox was empty."""
+        assert not self._outbox
         self._pending[request_id] = (waiter, due)
 
     def forget(self, request_id: int) -> None:
@@ -196,7 +192,7 @@ class Link:
 
     def take(self) -> list[bytes]:
         """All waiting requests in as few messages as possible. They count as sent from now on."""
-        if not self.sendable:
+        if self.state is not _READY or not self._outbox:
             return []
         frames = self._without_cancelled() if self._has_cancelled else self._outbox
         self._outbox = []
@@ -310,6 +306,22 @@ class Link:
             self.refuse(ProtocolError(text, ours=VERSION, theirs=version))
         else:
             self.refuse(ProtocolError("the server on this port is not a NoKV node"))
+
+
+def request_frame(request_id: int, kind: int, region_id: int, body: bytes, left_s: float, trace: int) -> bytes:
+    """The frame of a request whose answer is due in `left_s` seconds."""
+    deadline_ms = int(left_s * 1000) if left_s > 0.001 else 1
+    return HEADER.pack(MAGIC, VERSION, kind, trace, len(body), deadline_ms, request_id, region_id) + body
+
+
+def sole_answer(message: bytes, request_id: int) -> Answer | None:
+    """The answer to a request, if a message consists of it. `Link.feed` handles all other messages."""
+    if len(message) < HEADER_BYTES:
+        return None
+    magic, version, kind, _, body_bytes, _, answered_id, _ = HEADER.unpack_from(message)
+    if answered_id != request_id or magic != MAGIC or version != VERSION or HEADER_BYTES + body_bytes != len(message):
+        return None
+    return kind, message[HEADER_BYTES:]
 
 
 def _packed(frames: list[bytes], frames_max: int) -> list[bytes]:

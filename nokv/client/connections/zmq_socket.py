@@ -43,6 +43,7 @@ _ON_MACOS: Final[bool] = sys.platform == "darwin"
 
 POLLIN: Final = int(zmq.POLLIN)
 POLLOUT: Final = int(zmq.POLLOUT)
+NOBLOCK: Final = int(zmq.NOBLOCK)
 """Plain integers, because `&` with an enum flag takes a microsecond."""
 
 REFUSED: Final = "connection refused: no node listens there (`nokv-node start` starts one)"

@@ -210,7 +210,7 @@ class SharedRegionCache(RegionCache, Forkable):
         self.begin_anew()
         super().__init__(seeds)
         restart_after_fork(self)
-        self.lookup = lambda key: self._find(RouteTable.lookup, key)
+        self.lookup = self._lookup
         self.lookup_below = lambda key: self._find(RouteTable.lookup_below, key)
 
     def begin_anew(self) -> None:
@@ -219,6 +219,15 @@ class SharedRegionCache(RegionCache, Forkable):
 
     def _use(self, table: RouteTable) -> None:
         self._table = table
+
+    def _lookup(self, key: bytes) -> RegionRoute | None:
+        """Each request looks up its key, so the first attempt takes no lock. A concurrent change can make it return no
+        route or that of other keys. Any route that contains the key will do, because routes are only hints."""
+        try:
+            route = self._table.lookup(key)
+        except IndexError:
+            route = None
+        return route if route is not None and route.region.start <= key else self._find(RouteTable.lookup, key)
 
     def _find(self, find: Callable[[RouteTable, bytes], RegionRoute | None], key: bytes) -> RegionRoute | None:
         with self._lock:

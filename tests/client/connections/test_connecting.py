@@ -449,7 +449,7 @@ def test_sockets_are_closed_when_their_thread_has_ended(nodes: FakeNodes) -> Non
 
     def use(db: nokv.Client) -> None:
         db.get(b"k")
-        (own,) = db._net._connections
+        (own,) = db._net._local.state.free
         sockets.extend((node.dealer, node.monitor) for node in own._nodes.values())  # type: ignore[union-attr]
 
     with nokv.Client(nodes.url) as db:
@@ -482,4 +482,4 @@ def test_the_sockets_of_ended_threads_do_not_accumulate(nodes: FakeNodes) -> Non
             thread = threading.Thread(target=db.get, args=(b"k",))
             thread.start()
             thread.join()
-        assert len(db._net._connections) <= 2
+        assert len(db._net._connected) <= 2

@@ -8,7 +8,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, UNSENT, Answer, Link, LinkState, Session
+from nokv.client.connections.link import (
+    LOST_ANSWER,
+    NO_ANSWER,
+    UNSENT,
+    Answer,
+    Link,
+    LinkState,
+    Session,
+    request_frame,
+    sole_answer,
+)
 from nokv.client.errors import ProtocolError
 from nokv.proto.control import Hello, HelloReply
 from nokv.proto.errors import ClusterMismatch, ProtocolMismatch, ServerIsBusy, encode_error
@@ -48,7 +58,7 @@ def ready_link() -> Link:
 
 def add(link: Link, request_id: int, due: float = 9.0, body: bytes = b"x") -> Waiter:
     waiter = Waiter()
-    link.add(request_id, Kind.KV_GET, 5, body, waiter=waiter, due=due, deadline_ms=100)
+    link.add(request_id, request_frame(request_id, Kind.KV_GET, 5, body, 0.1, 0), waiter, due)
     return waiter
 
 
@@ -223,3 +233,26 @@ def test_arbitrary_bytes_do_not_raise(message: bytes) -> None:
     link.feed(message)
     link.lose("end")
     assert len(waiter.answers) == 1
+
+
+ANSWER = encode(Kind.OK, 7, 5, b"body")
+
+
+def test_a_message_with_one_answer_is_recognised() -> None:
+    assert sole_answer(ANSWER, 7) == (Kind.OK, b"body")
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        b"",
+        ANSWER[:-1],
+        ANSWER * 2,
+        encode(Kind.OK, 6, 5, b"late"),
+        b"XX" + ANSWER[2:],
+        ANSWER[:2] + b"\x09" + ANSWER[3:],
+    ],
+    ids=["empty", "cut short", "two frames", "other request", "other protocol", "other version"],
+)
+def test_all_other_messages_are_left_to_the_link(message: bytes) -> None:
+    assert sole_answer(message, 7) is None

@@ -33,7 +33,16 @@ from nokv.proto.errors import (
 from nokv.proto.frame import DECODE_ERRORS, HEADER, HEADER_BYTES, MAGIC, VERSION, Kind, encode, encode_body
 from nokv.proto.group_heartbeats import EVERY_WORKER
 from nokv.proto.ids import GROUP_ZERO, RegionId
-from nokv.proto.link import FORMER_STORE, MISDIRECTED, TO_CLIENT, TO_MANIFEST, TO_OWN_STORE, TO_ROUTER, TO_WORKER
+from nokv.proto.link import (
+    FORMER_STORE,
+    MISDIRECTED,
+    TO_CLIENT,
+    TO_MANIFEST,
+    TO_OWN_STORE,
+    TO_ROUTER,
+    TO_WORKER,
+    worker_address,
+)
 from nokv.proto.region_changes import decode_new_regions
 from nokv.proto.stats import RouterStats
 from nokv.router.client_hello import (
@@ -76,6 +85,8 @@ connect later than the router starts."""
 SPLIT_OFF_MAX: Final = 4096
 """Maximum number of regions that workers have split off and that no Routing lists yet. Workers cannot create this many
 regions in a second."""
+_ADDRESSES: Final = {MANIFEST: TO_MANIFEST} | {worker_identity(at): worker_address(at) for at in range(WORKERS_MAX)}
+"""Name of a process -> its address."""
 _routing_decoder: Final = msgspec.msgpack.Decoder(Routing)
 
 
@@ -203,8 +214,8 @@ class Dispatcher:
         """Handle a message of a worker or the manifest. The message consists of the sender's name, followed by
         (address, frames) pairs."""
         sender = parts[0] if parts else b""
-        own_address = TO_MANIFEST if sender == MANIFEST else TO_WORKER + sender[1:]
-        if len(parts) % 2 == 0 or (sender != MANIFEST and worker_index(own_address) is None):
+        own_address = _ADDRESSES.get(sender)
+        if len(parts) % 2 == 0 or own_address is None:
             self.counters.malformed += 1
             return
         for at in range(1, len(parts), 2):
@@ -246,7 +257,7 @@ class Dispatcher:
 
     def take_replies(self, now_ms: int) -> list[tuple[bytes, bytes]]:
         """(client identity, message) pairs to send now. Each client gets one message, unless it becomes too long."""
-        taken = self._slow.take_due(now_ms) if self._slow else []
+        taken = self._slow.take_due(now_ms) if self._slow.identities else []
         replies, self._replies = self._replies, {}
         for identity, chunks in replies.items():
             if len(chunks) == 1:
@@ -266,8 +277,9 @@ class Dispatcher:
 
     def wait_ms(self, now_ms: int, most_ms: int) -> int:
         """Time until a slow client must be tried again, at most `most_ms`."""
-        if any(queue.waiting_frames for queue in self._queues.values()):
-            return min(1, most_ms)
+        for queue in self._queues.values():
+            if queue.waiting_frames:
+                return min(1, most_ms)
         due_ms = self._slow.next_due_ms()
         return most_ms if due_ms is None else max(0, min(most_ms, due_ms - now_ms))
 
@@ -416,7 +428,7 @@ class Dispatcher:
 
     def _reply(self, identity: bytes, frames: bytes) -> None:
         slow = self._slow
-        if slow and identity in slow:
+        if identity in slow.identities:
             if not slow.add(identity, frames):
                 self.counters.dropped_reply += count_frames(frames)
             return

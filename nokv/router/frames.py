@@ -25,7 +25,7 @@ region id"""
 assert FIELDS.size == HEADER_BYTES
 assert FIELDS.unpack(HEADER.pack(MAGIC, VERSION, 7, 1, 2, 3, 4, 5)) == (PREFIX, 7, 2, 4, 5)
 
-_BODY_BYTES: Final = Struct(">8xI")
+_body_bytes: Final = Struct(">8xI").unpack_from
 _ANSWERED_HERE: Final = frozenset({Kind.HELLO, Kind.PING})
 
 FROM_CLIENTS: Final = bytes(plane_allows(Plane.CLIENT, k) and k not in _ANSWERED_HERE for k in range(256))
@@ -118,9 +118,11 @@ def join(chunks: Sequence[bytes], flush_bytes: int) -> list[bytes]:
 def count_frames(frames: bytes) -> int:
     """Number of valid frames at the beginning of `frames`."""
     size = len(frames)
+    if size >= HEADER_BYTES and _body_bytes(frames)[0] == size - HEADER_BYTES:
+        return 1
     count = at = 0
     while size - at >= HEADER_BYTES:
-        at += HEADER_BYTES + _BODY_BYTES.unpack_from(frames, at)[0]
+        at += HEADER_BYTES + _body_bytes(frames, at)[0]
         count += 1
     return count
 

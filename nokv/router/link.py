@@ -9,9 +9,9 @@ four to five times as much CPU time.
 - A process that connects again replaces its earlier connection.
 - Every process that can access the run directory may connect.
 
-Grammar (integers little-endian)::
+Grammar::
 
-    message := parts u32  bytes u32 {parts}  part {parts}
+    message := bytes u32 (little-endian)  parts      `parts` is a MessagePack array of binaries
 
 The first message on a connection has one part, which is the sender's name: b"m" for the manifest, b"w3" for worker 3.
 """
@@ -22,12 +22,13 @@ import os
 import select
 import socket
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from struct import Struct
 from sys import maxsize
 from typing import Final
+
+import msgspec
 
 READ_BYTES: Final = 64 << 10
 """Maximum number of bytes of one read. Reads of 4 times this maximum are slower, because the allocator maps new memory
@@ -36,15 +37,16 @@ READS_MAX: Final = 16
 """Maximum number of reads of one connection in one pass, if each read returns the maximum."""
 MESSAGE_BYTES_MAX: Final = 1 << 30
 """Longest message. A longer message is not sent. If a longer one is received, the connection is closed."""
-PARTS_MAX: Final = 1 << 20
-"""Maximum number of parts in a message. If a message with more parts is received, the connection is closed."""
 SPARES: Final = 16
 """Number of file descriptors that the router reserves for its links. libzmq uses all free descriptors for waiting
 clients."""
 NEVER_MS: Final = 1 << 30
 """A timeout that means that the process need not wake up for the link."""
 
-_COUNT: Final = Struct("<I")
+_LENGTH: Final = Struct("<I")
+_LENGTH_BYTES: Final = _LENGTH.size
+_encode_parts: Final = msgspec.msgpack.Encoder().encode
+_decode_parts: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 
 log = logging.getLogger("nokv.link")
 
@@ -53,15 +55,10 @@ class LinkClosedError(Exception):
     """The other process has closed the connection."""
 
 
-@lru_cache(maxsize=256)
-def _header(parts: int) -> Struct:
-    """The layout of the header of a message with this number of parts."""
-    return Struct(f"<{parts + 1}I")
-
-
 def encode_message(parts: Sequence[bytes]) -> bytes:
     """The encoded message."""
-    return b"".join((_header(len(parts)).pack(len(parts), *map(len, parts)), *parts))
+    encoded = _encode_parts(parts)
+    return _LENGTH.pack(len(encoded)) + encoded
 
 
 class _Connection:
@@ -113,7 +110,7 @@ class _Connection:
         """Return up to `most` received messages.
 
         Raises:
-            LinkClosedError: the connection was closed, and all of its messages were returned.
+            LinkClosedError: the connection was closed and all of its messages were returned, or a message is invalid.
         """
         if self._blocked:
             with suppress(LinkClosedError):  # there may be unread data
@@ -124,19 +121,21 @@ class _Connection:
         messages: list[list[bytes]] = []
         at, size = 0, len(data)
         self.behind = False
-        while True:
-            end, sizes = _measure(data, at) if at < size else (at + _COUNT.size, ())
+        while (end := at + _LENGTH_BYTES) <= size:
+            length: int = _LENGTH.unpack_from(data, at)[0]
+            if length > MESSAGE_BYTES_MAX:
+                raise LinkClosedError(f"the message has {length} bytes, and the limit is {MESSAGE_BYTES_MAX}")
+            end += length
             if end > size:
                 break
             if len(messages) >= most:
                 self.behind = True
                 break
-            at += _COUNT.size * (len(sizes) + 1)
-            parts = []
-            for part_bytes in sizes:
-                parts.append(data[at : at + part_bytes])
-                at += part_bytes
-            messages.append(parts)
+            try:
+                messages.append(_decode_parts(memoryview(data)[at + _LENGTH_BYTES : end]))
+            except msgspec.DecodeError as error:
+                raise LinkClosedError(f"the message is malformed: {error}") from error
+            at = end
         self._chunks, self._wanted = [data[at:]] if at < size else [], end - at
         return messages
 
@@ -155,7 +154,7 @@ class _Connection:
             chunks.append(chunk)
             if len(chunk) < READ_BYTES:
                 break
-        return self._wanted <= sum(map(len, chunks))
+        return bool(chunks) and (len(chunks) == 1 or self._wanted <= sum(map(len, chunks)))
 
     def close(self) -> None:
         """Close the connection. A partly sent message is dropped, because it must not arrive twice."""
@@ -163,24 +162,6 @@ class _Connection:
         self.socket.close()
         if self._sent:
             self.waiting.popleft()
-
-
-def _measure(data: bytes, at: int) -> tuple[int, tuple[int, ...]]:
-    """The end of the message at `at`, and the sizes of its parts. If the header is incomplete, the returned end is only
-    a lower bound, and lies past the end of `data`."""
-    if len(data) - at < _COUNT.size:
-        return at + _COUNT.size, ()
-    count: int = _COUNT.unpack_from(data, at)[0]
-    if count > PARTS_MAX:
-        raise LinkClosedError(f"the message has {count} parts, and the limit is {PARTS_MAX}")
-    begin = at + _COUNT.size * (count + 1)
-    if begin > len(data):
-        return begin, ()
-    sizes: tuple[int, ...] = _header(count).unpack_from(data, at)[1:]
-    size = sum(sizes)
-    if size > MESSAGE_BYTES_MAX:
-        raise LinkClosedError(f"the message has {size} bytes, and the limit is {MESSAGE_BYTES_MAX}")
-    return begin + size, sizes
 
 
 class LinkEnd:
@@ -221,9 +202,12 @@ class LinkEnd:
     def send(self, parts: Sequence[bytes]) -> bool:
         """Send a message, or queue it until the router accepts it. Returns False if the message was dropped, because
         it is too long or the queue is full."""
-        if len(self._waiting) >= self._waiting_max or sum(map(len, parts)) > MESSAGE_BYTES_MAX:
+        if len(self._waiting) >= self._waiting_max:
             return False
-        self._waiting.append(encode_message(parts))
+        message = encode_message(parts)
+        if len(message) > MESSAGE_BYTES_MAX:
+            return False
+        self._waiting.append(message)
         if len(self._waiting) == 1:
             self._flush()
         return True
@@ -253,15 +237,18 @@ class LinkEnd:
 
     def _flush(self) -> None:
         if self._connection is not None:
-            with suppress(LinkClosedError):  # `receive` notices the end after reading the remaining data
+            try:
                 self._connection.flush()
+            except LinkClosedError:
+                return  # `receive` notices the end after reading the remaining data
 
 
 class Links:
     """The ends of all links in the router."""
 
-    def __init__(self, path: str, *, backlog: int, waiting_max: int) -> None:
-        """Listen at `path`, for this user only. `waiting_max`: maximum number of messages that wait for one process.
+    def __init__(self, path: str, poll: select.epoll, *, backlog: int, waiting_max: int) -> None:
+        """Listen at `path`, for this user only. All sockets are registered with `poll`, on which the caller waits.
+        `waiting_max`: maximum number of messages that wait for one process.
 
         Raises:
             OSError: the path cannot be bound.
@@ -269,22 +256,22 @@ class Links:
         self._path: Final = path
         self._waiting_max: Final = waiting_max
         self._listener: Final = _listen(path, backlog)
-        self._poll: Final = select.epoll()
+        self._poll: Final = poll
         self._poll.register(self._listener, select.EPOLLIN)
-        self.fd: Final = self._poll.fileno()
-        """Readable when there is something to receive."""
         self._spares: Final[list[int]] = []
         self.reserve()
         self._connections: dict[int, _Connection] = {}  # descriptor -> connection
         self._processes: dict[bytes, _Connection] = {}  # name of a process -> its connection
 
-    def receive(self) -> list[list[bytes]]:
-        """Messages from one read of each connection, each preceded by the name of its sender."""
+    def receive(self, ready: Iterable[int]) -> list[list[bytes]]:
+        """Messages from one read of each connection that is `ready`, each preceded by the name of its sender. Other
+        descriptors in `ready` are ignored."""
         received: list[list[bytes]] = []
-        for descriptor, _events in self._poll.poll(0):
+        for descriptor in ready:
             connection = self._connections.get(descriptor)
             if connection is None:
-                self._accept()
+                if descriptor == self._listener.fileno():
+                    self._accept()
                 continue
             try:
                 messages = connection.receive()
@@ -293,8 +280,9 @@ class Links:
             except LinkClosedError as closed:
                 self._drop(connection, closed)
                 continue
-            name = connection.name
-            received += [[name, *parts] for parts in messages]
+            for parts in messages:
+                parts.insert(0, connection.name)
+            received += messages
         return received
 
     def send(self, name: bytes, parts: Sequence[bytes]) -> bool:
@@ -322,7 +310,6 @@ class Links:
         """Close all connections and remove the socket."""
         for connection in self._connections.values():
             connection.close()
-        self._poll.close()
         self._listener.close()
         for spare in self._spares:
             os.close(spare)

@@ -9,6 +9,8 @@ all code that uses a socket or a clock, and dispatch.py makes all decisions.
 - The loop polls the descriptors of the ZeroMQ sockets itself, because zmq_poll makes two system calls for each socket
   in each pass. Such a descriptor is edge-triggered. So a socket is read again in the next pass unless it was found
   empty after its last use.
+- A socket is read until it raises `zmq.Again`, which costs as much as asking it twice for its state. Only after the
+  first message, which is the only one in most passes of a quiet node, the loop asks instead.
 """
 
 import errno
@@ -18,6 +20,7 @@ import resource
 import select
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import zmq
@@ -43,6 +46,9 @@ MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 
 EVENTS_PER_TURN_MAX: Final = 1024
 """Maximum number of connection events of each socket that are read in one pass."""
+
+READY_MAX: Final = 32
+"""Maximum number of ready descriptors in one pass. epoll reports the other descriptors first in the next pass."""
 
 PAGE_BYTES: Final = os.sysconf("SC_PAGESIZE")
 STATM_BYTES_MAX: Final = 256
@@ -77,7 +83,8 @@ class Loop:
         self._wake_fd: Final = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._statm_fd: Final = os.open("/proc/self/statm", os.O_RDONLY | os.O_CLOEXEC)
         """The file is kept open, because clients may take all free descriptors."""
-        self._poller: Final = select.poll()
+        self._send_to_client: Final = partial(zmq.backend.Socket.send, sockets.client)
+        """The method without pyzmq's wrapper for draft options, which adds 60 % to the cost of a call."""
 
         self._stopping = False
         self._busy_ns = 0
@@ -90,16 +97,14 @@ class Loop:
             sockets.zap.fileno(): self._drain_zap,
             sockets.client_events.fileno(): self._drain_client_events,
             sockets.peer_events.fileno(): self._drain_peer_events,
-            sockets.link.fd: self._drain_link,
             sockets.peer.fileno(): self._drain_peer,
             self._client_fd: self._drain_client,
         }
-        """Descriptor -> function that reads it and returns whether messages may be left. Replies come first and
-        requests last."""
+        """Descriptor -> function that reads it and returns whether messages may be left. Requests come last."""
         self._unread = set(self._readers)
         """Descriptors that the next pass reads without waiting for a signal."""
         for descriptor in (*self._readers, self._wake_fd):
-            self._poller.register(descriptor, select.POLLIN)
+            sockets.poll.register(descriptor, select.EPOLLIN)
         self._read_allow_files()
 
     def stop(self) -> None:
@@ -117,14 +122,18 @@ class Loop:
 
     def run_pass(self, timeout_ms: int) -> None:
         """Wait for messages for at most `timeout_ms`, and run one pass."""
-        readable, self._unread = self._unread, set()
-        for descriptor, _events in self._poller.poll(0 if readable else timeout_ms):
-            readable.add(descriptor)
+        sockets, unread = self._sockets, self._unread
+        ready = dict(sockets.poll.poll(0 if unread else timeout_ms / 1000, READY_MAX))
         began_ns = time.monotonic_ns()
         now_ms = began_ns // 1_000_000
+        for message in sockets.link.receive(ready):
+            self._dispatcher.from_link(message)
         for descriptor, read in self._readers.items():
-            if descriptor in readable and read(now_ms):
-                self._unread.add(descriptor)
+            if descriptor in ready or descriptor in unread:
+                if read(now_ms):
+                    unread.add(descriptor)
+                else:
+                    unread.discard(descriptor)
         self._flush_links(now_ms)
         self._flush_replies(now_ms)
         self._busy_ns += time.monotonic_ns() - began_ns
@@ -135,10 +144,13 @@ class Loop:
         socket, dispatcher = self._sockets.client, self._dispatcher
         recv, counters = socket.recv, dispatcher.counters
         frames_end = counters.client_frames + self._limits.frames_per_turn_max
-        for _ in range(self._limits.messages_per_turn_max):
-            if not has_message(socket):
+        for read in range(self._limits.messages_per_turn_max):
+            if read == 1 and not has_message(socket):
                 return False
-            identity = recv(NOBLOCK)
+            try:
+                identity = recv(NOBLOCK)
+            except zmq.Again:
+                return False
             part = recv(NOBLOCK, copy=False)
             if part.more:
                 _skip(recv, part)
@@ -153,10 +165,13 @@ class Loop:
         socket, dispatcher, gate = self._sockets.peer, self._dispatcher, self._gate
         recv, counters = socket.recv, dispatcher.counters
         frames_end = counters.peer_frames + self._limits.frames_per_turn_max
-        for _ in range(self._limits.messages_per_turn_max):
-            if not has_message(socket):
+        for read in range(self._limits.messages_per_turn_max):
+            if read == 1 and not has_message(socket):
                 return False
-            recv(NOBLOCK)  # the routing id, which is not needed because other stores get no replies
+            try:
+                recv(NOBLOCK)  # the routing id, which is not needed because other stores get no replies
+            except zmq.Again:
+                return False
             part = recv(NOBLOCK, copy=False)
             source = part
             if part.more:
@@ -170,12 +185,6 @@ class Loop:
             if counters.peer_frames >= frames_end:
                 break
         return True
-
-    def _drain_link(self, _now_ms: int) -> bool:
-        from_link = self._dispatcher.from_link
-        for message in self._sockets.link.receive():
-            from_link(message)
-        return False  # this descriptor stays readable while data is left
 
     def _drain_zap(self, now_ms: int) -> bool:
         zap, gate = self._sockets.zap, self._gate
@@ -243,7 +252,7 @@ class Loop:
                     break
 
     def _flush_replies(self, now_ms: int) -> None:
-        dispatcher, send = self._dispatcher, self._sockets.client.send
+        dispatcher, send = self._dispatcher, self._send_to_client
         replies = dispatcher.take_replies(now_ms)
         for identity, message in replies:
             try:

@@ -8,7 +8,7 @@ a full queue are refused with a typed error, and dropped frames are counted.
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from heapq import heappop, heappush
 from typing import Final
 
@@ -82,7 +82,8 @@ class LinkQueue:
         batch.frames += count
         self.waiting_bytes += size
         self.waiting_frames += count
-        self.full = self._is_full()
+        if self.blocked_since_ms is not None or self.waiting_bytes >= self.bytes_max:
+            self.full = self._is_full()
         if batch.bytes >= self.flush_bytes:
             self._closed.append(batch)
             self._open = Batch()
@@ -153,6 +154,7 @@ class SlowClients:
         "_wait_ms",
         "_wait_ms_max",
         "bytes",
+        "identities",
     )
 
     def __init__(self, limits: RouterSection) -> None:
@@ -166,14 +168,8 @@ class SlowClients:
         self._clients: dict[bytes, _Slow] = {}
         self._due: list[tuple[int, bytes]] = []
         self.bytes = 0
-
-    def __contains__(self, identity: bytes) -> bool:
-        """Whether replies to this client must wait because earlier replies are waiting."""
-        return identity in self._clients
-
-    def __len__(self) -> int:
-        """Number of slow clients."""
-        return len(self._clients)
+        self.identities: Final[Collection[bytes]] = self._clients
+        """The clients whose replies must wait because earlier replies are waiting."""
 
     def add(self, identity: bytes, message: bytes) -> bool:
         """Queue a reply for a slow client. Returns False if there is no space, and the reply must be dropped."""

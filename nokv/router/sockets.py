@@ -15,6 +15,7 @@ clients do not know. If libzmq aborts the router, the supervisor restarts it.
 """
 
 import os
+import select
 import stat
 from pathlib import Path
 from typing import Final
@@ -67,6 +68,8 @@ class Sockets:
         _check_run_dir(config)
         self.context: Final = Context(io_threads=IO_THREADS)
         self.context.max_sockets = SOCKETS_MAX
+        self.poll: Final = select.epoll()
+        """Watches the links. The loop adds its other descriptors, so that it waits with one system call."""
         try:
             # The handler must exist before the first connection.
             self.zap: Final = _open_zap(self.context)
@@ -78,8 +81,9 @@ class Sockets:
             self.peer_events: Final = _watch(self.context, self.peer, "peer")
             _bind(self.client, f"tcp://{config.listen.client}", "client plane")
             _bind(self.peer, f"tcp://{config.listen.peer}", "peer plane")
-            self.link: Final = _open_link(config)
+            self.link: Final = _open_link(config, self.poll)
         except BaseException:
+            self.poll.close()
             self.context.destroy(linger=0)
             raise
 
@@ -88,6 +92,7 @@ class Sockets:
         self.client.disable_monitor()
         self.peer.disable_monitor()
         self.link.close()
+        self.poll.close()
         self.context.destroy()
 
 
@@ -170,10 +175,10 @@ def _bind(socket: Socket, endpoint: str, what: str) -> None:
         raise BindRefused(f"{what}: {endpoint} {reason}") from error
 
 
-def _open_link(config: NodeConfig) -> Links:
+def _open_link(config: NodeConfig, poll: select.epoll) -> Links:
     """Open the Unix socket to which workers and the manifest connect."""
     path, limits = link_path(config), config.router
     try:
-        return Links(path, backlog=limits.backlog, waiting_max=limits.link_send_hwm)
+        return Links(path, poll, backlog=limits.backlog, waiting_max=limits.link_send_hwm)
     except OSError as error:
         raise BindRefused(f"run directory: {path} cannot be bound: {error.strerror}") from error

@@ -3,9 +3,10 @@ not read, and restarts."""
 
 import os
 import resource
+import select
 import socket
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from random import Random
 
@@ -21,8 +22,23 @@ def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return "link"
 
 
-def links_at(path: str, waiting_max: int = 4) -> Links:
-    return Links(path, backlog=16, waiting_max=waiting_max)
+class PolledLinks(Links):
+    """Links that poll their sockets themselves, which is otherwise the task of the router's loop."""
+
+    def __init__(self, path: str, waiting_max: int) -> None:
+        self.poll = select.epoll()
+        super().__init__(path, self.poll, backlog=16, waiting_max=waiting_max)
+
+    def receive(self, ready: Iterable[int] = ()) -> list[list[bytes]]:
+        return super().receive(dict(self.poll.poll(0)))
+
+    def close(self) -> None:
+        super().close()
+        self.poll.close()
+
+
+def links_at(path: str, waiting_max: int = 4) -> PolledLinks:
+    return PolledLinks(path, waiting_max)
 
 
 def end_at(path: str, name: bytes = b"w0", waiting_max: int = 4) -> LinkEnd:
@@ -169,9 +185,9 @@ def test_a_process_reads_data_that_were_sent_before_the_other_end_closed(path: s
 def test_invalid_data_close_only_their_connection(path: str, caplog: pytest.LogCaptureFixture) -> None:
     base = open_descriptors()
     links, good = links_at(path), end_at(path, b"m")
-    too_long = encode_message([b"w7"]) + struct.pack("<9I", 8, *[1 << 30] * 8)
+    too_long = encode_message([b"w7"]) + struct.pack("<I", (1 << 30) + 1)
     nameless = encode_message([])
-    for garbage in (b"\xff" * 100, struct.pack("<I", 1 << 30), too_long, nameless, nameless):
+    for garbage in (b"\xff" * 100, struct.pack("<IB", 1, 7), too_long, nameless, nameless):
         with socket.socket(socket.AF_UNIX) as stranger:
             stranger.connect(path)
             stranger.sendall(garbage)

@@ -39,7 +39,7 @@ def test_slow_clients_get_all_replies_that_fit_into_their_queues() -> None:
     for step in range(2000):
         name = bytes((rng.randrange(20),))
         message = b"%d;" % step
-        if name in slow:
+        if name in slow.identities:
             if slow.add(name, message):
                 expected[name] = expected.get(name, b"") + message
         elif slow.put_back(name, message, now_ms):
@@ -50,7 +50,7 @@ def test_slow_clients_get_all_replies_that_fit_into_their_queues() -> None:
                 assert slow.put_back(identity, taken, now_ms)
             else:
                 got[identity] = got.get(identity, b"") + taken
-    while len(slow):
+    while len(slow.identities):
         now_ms += 100
         for identity, taken in slow.take_due(now_ms):
             got[identity] = got.get(identity, b"") + taken
@@ -61,7 +61,7 @@ def test_one_pass_tries_a_bounded_number_of_slow_clients() -> None:
     slow = SlowClients(RouterSection())
     for i in range(500):
         slow.put_back(b"%d" % i, b"m", 0)
-    assert len(slow) == 500
+    assert len(slow.identities) == 500
     seen = 0
     for _ in range(20):
         taken = slow.take_due(1)
@@ -73,8 +73,8 @@ def test_one_pass_tries_a_bounded_number_of_slow_clients() -> None:
 def test_a_client_is_no_longer_slow_once_it_reads() -> None:
     slow = SlowClients(RouterSection())
     slow.put_back(b"a", b"m", 0)
-    assert slow.take_due(1) == [(b"a", b"m")] and b"a" in slow
-    assert slow.take_due(2) == [] and b"a" not in slow and slow.next_due_ms() is None
+    assert slow.take_due(1) == [(b"a", b"m")] and b"a" in slow.identities
+    assert slow.take_due(2) == [] and b"a" not in slow.identities and slow.next_due_ms() is None
 
 
 def test_dropping_a_client_returns_its_waiting_replies() -> None:

@@ -40,17 +40,6 @@ class Unstable:
         self.snapshot: Snapshot | None = None
         self.snapshot_in_progress = False
 
-    def last_index(self) -> int | None:
-        """Index of the last unstable entry, or of the unstable snapshot if there is no such entry. None: only the
-        storage knows the last index.
-
-        Entries after a snapshot may be stored before the snapshot's data. Such entries are no longer unstable, but
-        still belong to the log.
-        """
-        if self.entries or self.snapshot is not None:
-            return self.offset + len(self.entries) - 1
-        return None
-
     def term(self, index: int) -> Term | None:
         """Term of an unstable entry or of the unstable snapshot. None if neither the unstable entries nor the unstable
         snapshot have the index."""
@@ -188,9 +177,15 @@ class Log:
         return snapshot.metadata.index + 1 if snapshot is not None else self._storage.first_index()
 
     def last_index(self) -> LogIndex:
-        """Index of the last entry."""
-        last = self.unstable.last_index()
-        return self._storage.last_index() if last is None else LogIndex(last)
+        """Index of the last entry.
+
+        Entries after a snapshot may be stored before the snapshot's data. Such entries are no longer unstable, but
+        still belong to the log.
+        """
+        unstable = self.unstable
+        if unstable.entries or unstable.snapshot is not None:
+            return LogIndex(unstable.offset + len(unstable.entries) - 1)
+        return self._storage.last_index()
 
     def last_id(self) -> tuple[Term, LogIndex]:
         """Term and index of the last entry."""
@@ -295,9 +290,12 @@ class Log:
 
     def find_conflict(self, entries: Sequence[Entry]) -> int | None:
         """Position of the first entry that the log does not have. None: the log has all given entries."""
+        last = self.last_index()
         for position, entry in enumerate(entries):
+            if entry.index > last:
+                return position
             if not self.matches(entry.term, entry.index):
-                if self._sink is not None and entry.index <= self.last_index():
+                if self._sink is not None:
                     self._sink.info(
                         f"found conflict at index {entry.index} [existing term: {self.term_or_zero(entry.index)}, "
                         f"conflicting term: {entry.term}]"

@@ -73,7 +73,7 @@ class RawNode:
         Raises:
             ProposalDropped: the proposal was refused.
         """
-        self.propose_batch((data,))
+        self._propose((Entry(term=NO_TERM, index=NO_INDEX, data=data),))
 
     def propose_batch(self, batch: tuple[bytes, ...]) -> None:
         """Propose entries that follow each other.
@@ -184,16 +184,18 @@ class RawNode:
         """Whether `ready` returns any work."""
         raft = self._raft
         log = raft.log
-        unstable = log.unstable
+        unstable, last = log.unstable, self._last_hard_state
         return bool(
             raft.outbox
             or raft.promises
             or raft.read_states
             or unstable.in_progress - unstable.offset < len(unstable.entries)
-            or log.has_next_committed(self._allow_unstable)
+            or (log.applying < log.committed and log.has_next_committed(self._allow_unstable))
             or raft.lead != self._last_soft_state.lead
             or raft.role is not self._last_soft_state.role
-            or self._new_hard_state() is not None
+            or log.committed != last.commit
+            or raft.term != last.term
+            or raft.vote != last.vote
             or (unstable.snapshot is not None and not unstable.snapshot_in_progress)
         )
 

@@ -103,12 +103,15 @@ def send_append(raft: "Raft", peer: PeerId, progress: Progress, *, if_empty: boo
     if progress.paused:
         return False
     log, previous = raft.log, progress.next - 1
+    has_all = previous == log.last_index()
+    if has_all and not if_empty:
+        return False
     entries: list[Entry] = []
     try:
         log_term = log.term(previous)
         # If the window is full, only an empty append may be sent. If all appends in the window were lost, the response
         # to the empty one reopens the window.
-        if progress.flow is not Flow.REPLICATE or not progress.inflights.full:
+        if not has_all and (progress.flow is not Flow.REPLICATE or not progress.inflights.full):
             entries = log.entries(progress.next, raft.config.max_size_per_msg)
     except StorageReadError:
         return snapshot.send(raft, peer, progress)
@@ -126,7 +129,7 @@ def send_append(raft: "Raft", peer: PeerId, progress: Progress, *, if_empty: boo
             commit=log.committed,
         )
     )
-    progress.sent_entries(len(entries), payload_bytes(entries))
+    progress.sent_entries(len(entries), payload_bytes(entries) if entries else 0)
     progress.sent_commit(log.committed)
     return True
 

@@ -25,9 +25,10 @@ def entry_bytes(entry: Entry) -> int:
 
     a field tag and a variable-length integer each for type, term, index and length, and the data.
     """
-    size = 4 + _varint_bytes(entry.term) + _varint_bytes(entry.index)
+    # `_varint_bytes` is written out, because each replica measures each entry several times.
+    size = 4 + ((entry.term.bit_length() + 6) // 7 or 1) + ((entry.index.bit_length() + 6) // 7 or 1)
     data_bytes = len(entry.data)
-    return size + 1 + _varint_bytes(data_bytes) + data_bytes if data_bytes else size
+    return size + 1 + (data_bytes.bit_length() + 6) // 7 + data_bytes if data_bytes else size
 
 
 def _varint_bytes(value: int) -> int:

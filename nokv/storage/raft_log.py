@@ -73,7 +73,8 @@ class RaftLog:
 
     def last_index(self) -> LogIndex:
         """Index of the last entry, or of the base if there is none."""
-        return self._group.last_index
+        group = self._group
+        return LogIndex(group.base_index + len(group.terms))
 
     def term(self, index: LogIndex) -> Term:
         """Term of an entry or of the base. Raises Compacted below the base, Unavailable behind the end."""

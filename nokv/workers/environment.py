@@ -176,17 +176,10 @@ class EventFd:
 class RealEnvironment:
     """The machine on which the process runs."""
 
-    def boot_ms(self) -> int:
-        """See Environment."""
-        return boot_ms()
-
-    def wall_ms(self) -> int:
-        """See Environment."""
-        return wall_ms()
-
-    def stopwatch_ns(self) -> int:
-        """See Environment."""
-        return time.monotonic_ns()
+    def __init__(self) -> None:
+        self.boot_ms: Final = boot_ms
+        self.wall_ms: Final = wall_ms
+        self.stopwatch_ns: Final = time.monotonic_ns
 
     def wake_up(self) -> EventFd:
         """A new eventfd."""

@@ -248,9 +248,9 @@ class Loop:
                 ready = without_sync.poll(wait_ms)
                 if syncer.busy:
                     ready = everything.poll(0)
-            readable = {fd for fd, _events in ready}
+            readable = dict(ready)
             if link.behind:
-                readable.add(link.fd)
+                readable[link.fd] = select.POLLIN
             self.run_once(readable)
         self.finish()
 
@@ -295,7 +295,8 @@ class Loop:
             meter.half_done(effects.answered, self._stopwatch_ns() // 1000)
             if logged or core.host.log_full:
                 self._flush()
-            self._send(effects)
+            if effects is not NO_EFFECTS:
+                self._send(effects)
         if not core.host.checkpoint.is_running:
             self._maybe_checkpoint(now_ms)
         meter.loop_busy_us_total += (self._stopwatch_ns() - began_ns) // 1000
@@ -358,8 +359,6 @@ class Loop:
             self._syncer.request(position)
 
     def _send(self, effects: Effects) -> None:
-        if effects is NO_EFFECTS:
-            return
         transport = self._transport
         own = StoreId(self._config.node.store_id)
         parts: list[bytes] = []

@@ -294,7 +294,7 @@ class ReplicaHost:
                 reads_until_ms = reads_until_ms or self._clock_ms() + READS_PASS_MS
                 more = replica.serve_reads(effects, now_ms, self._clock_ms, reads_until_ms)
                 logged |= self._collect(replica, effects)
-                if not more and replica.reads.has_proven(replica.applied):
+                if not more and replica.reads and replica.reads.has_proven(replica.applied):
                     # The only voter has just confirmed its own ReadIndex round, so no message will wake the loop.
                     more = replica.serve_reads(effects, now_ms, self._clock_ms, reads_until_ms)
                     logged |= self._collect(replica, effects)
@@ -341,7 +341,7 @@ class ReplicaHost:
     def wants_sync(self) -> bool:
         """Whether a message waits for the sync in progress. If no message waits, the end of the sync need not wake the
         loop."""
-        return any(replica.wants_own_sync() for replica in self._awaiting_sync.values())
+        return any(map(Replica.wants_own_sync, self._awaiting_sync.values()))
 
     # ---- checkpoints (checkpoint.py) ---------------------------------------------------------------------------------
 

@@ -183,9 +183,11 @@ class StoreHeartbeats:
     @property
     def idle_ticks(self) -> int:
         """How many ticks may pass at once, until heartbeats must be sent or a worker counts as silent."""
-        silence_ticks = self._silence_ticks
-        heard = (one.silent_ticks for one in self._remotes.values() if one.silent_ticks < silence_ticks)
-        return min(self._interval_ticks, silence_ticks - max(heard, default=0))
+        ticks = min(self._interval_ticks, self._silence_ticks)
+        for remote in self._remotes.values():
+            if 0 < self._silence_ticks - remote.silent_ticks < ticks:
+                ticks = self._silence_ticks - remote.silent_ticks
+        return ticks
 
     def tick(self, ticks: int, now_ms: int) -> list[RemoteWorker]:
         """Count ticks. Returns the workers that have now been silent for an election timeout less one tick.

@@ -42,7 +42,9 @@ def request_in(frame: Frame) -> tuple[bytes, Frame] | None:
 
 def send_outcomes(effects: Effects, own: StoreId) -> None:
     """Send the reply to each scheduler step as an outcome frame to the store that requested the step."""
-    for address in [address for address in effects.replies if address[:1] == STEP_MARK]:
+    for address in tuple(effects.replies):
+        if address[:1] != STEP_MARK:
+            continue
         _mark, store_id, number = STEP_ADDRESS.unpack(address)
         for frame in split(b"".join(effects.replies.pop(address))):
             outcome = outcome_frame(number, frame.kind, frame.body)

@@ -22,9 +22,14 @@ from nokv.proto.errors import REMEDY
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import LogIndex, RegionId, Term
 from nokv.proto.kv import GetRequest, ReadMode
+from nokv.proto.raft import NO_INDEX
 from nokv.workers.replica.freshness import Freshness, age_limit_ms
 from nokv.workers.replica.lease import Lease
 from nokv.workers.replica.state_machine import StateMachine
+
+_LEASE: Final = ReadMode.LEASE
+_OK: Final = int(Kind.OK)
+_ERROR: Final = int(Kind.ERROR)
 
 
 class PendingRead:
@@ -47,7 +52,7 @@ class PendingRead:
         self.request = request
         self.deadline_ms = deadline_ms
         self.mode = mode
-        self.wait_index = LogIndex(0)
+        self.wait_index = NO_INDEX
         """Index that must be applied before the read is evaluated."""
         self.round = 0
         """The first ReadIndex round that proves this read."""
@@ -100,7 +105,7 @@ class ReadQueue:
 
     def add_stale(self, read: StaleRead) -> None:
         """Queue a read that an earlier round may prove. REQUIRES: the caller has checked epoch and range."""
-        self.add(read, LogIndex(0))
+        self.add(read, NO_INDEX)
         self.has_stale = True
 
     def is_fresh_for(self, read: StaleRead, applied: LogIndex, now_ms: int) -> bool:
@@ -138,7 +143,7 @@ class ReadQueue:
                 kept.append(read)
             elif read.proven_at is not None and applied >= read.proven_at:
                 indexed.append(read)
-            elif valid and read.mode is ReadMode.LEASE:
+            elif valid and read.mode is _LEASE:
                 leased.append(read)
             else:
                 kept.append(read)
@@ -163,10 +168,13 @@ class ReadQueue:
 
     def wants_round(self, term: Term, now_ms: int) -> bool:
         """Whether some read needs a ReadIndex round."""
-        unproven = [read for read in self._waiting if read.proven_at is None]
-        if not unproven:
-            return False
-        return any(read.mode is not ReadMode.LEASE for read in unproven) or not self._lease.valid(term, now_ms)
+        has_unproven = False
+        for read in self._waiting:
+            if read.proven_at is None:
+                if read.mode is not _LEASE:
+                    return True
+                has_unproven = True
+        return has_unproven and not self._lease.valid(term, now_ms)
 
     def has_proven(self, applied: LogIndex) -> bool:
         """Whether some read was proven by a round and can be evaluated now."""
@@ -204,6 +212,6 @@ def evaluate_reads(
         if outcome is None:
             frames.append(b"")
             continue
-        kind = Kind.ERROR if type(outcome) in REMEDY else Kind.OK
+        kind = _ERROR if type(outcome) in REMEDY else _OK
         frames.append(encode(kind, read.request_id, region_id, encode_body(outcome)))
     return frames

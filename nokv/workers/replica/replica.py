@@ -456,21 +456,27 @@ class Replica:
         """
         if not self.leads or not self.pending_sync.only_own_ack:
             return True
-        matches, members = self.node.match_indexes(), self.region.peers
-        own = matches.get(self.peer_id, 0)
-        others = [peer.id for peer in members if peer.role is not PeerRole.LEARNER and peer.id != self.peer_id]
-        return not others or any(matches.get(peer_id, 0) > own for peer_id in others)
+        matches = self.node.match_indexes()
+        own, is_only_voter = matches.get(self.peer_id, 0), True
+        for peer in self.machine.region.peers:
+            if peer.role is not PeerRole.LEARNER and peer.id != self.peer_id:
+                if matches.get(peer.id, 0) > own:
+                    return True
+                is_only_voter = False
+        return is_only_voter
 
     def synced(self, position: int, effects: Effects) -> bool:
         """Send the messages that waited until the log is durable up to `position`. Returns whether
         messages were sent."""
         due = self.pending_sync.synced(position)
         for message in due:
-            if message.to == self.peer_id:
-                with suppress(StepPeerNotFound):  # this replica was removed while its acknowledgement waited
-                    self.node.step(message)
-            else:
+            if message.to != self.peer_id:
                 self._send(message, effects)
+                continue
+            try:
+                self.node.step(message)
+            except StepPeerNotFound:
+                continue  # this replica was removed while its acknowledgement waited
         return bool(due)
 
     # ---- one pass of the loop ----------------------------------------------------------------------------------------
@@ -587,7 +593,7 @@ class Replica:
     # ---- Raft output -------------------------------------------------------------------------------------------------
 
     def _send(self, message: Message, effects: Effects) -> None:
-        self.sender.send(message, self.region, self.log.last_index(), effects)
+        self.sender.send(message, self.machine.region, self.log.last_index(), effects)
 
     def _update_status(self, effects: Effects | None = None) -> None:
         """Copy term, leader and role from Raft, and react if the leadership of this replica began or ended."""

@@ -12,6 +12,7 @@ messages for which neither clients nor replicas wait are combined with later one
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from operator import attrgetter
 from typing import Final
 
 from nokv.proto.frame import Kind, encode
@@ -32,6 +33,8 @@ messages."""
 
 UNKNOWN_PEERS_MAX: Final = 64
 """Maximum number of replicas outside the applied membership whose stores are remembered (`remember_store`)."""
+
+_STORE_ID: Final = attrgetter("store_id")
 
 
 class RaftSender:
@@ -98,7 +101,7 @@ class RaftSender:
         self.flush(region, term, effects)
         matches = self._node.match_indexes()
         self._large_appends.tick(matches)
-        voters = [peer.id for peer in region.peers if peer.role is PeerRole.VOTER]
+        voters = [peer.id for peer in sorted(region.peers, key=_STORE_ID) if peer.role is PeerRole.VOTER]
         if len(voters) != len(matches):  # not the leader, a joint configuration, or a learner
             voters = []
         self.batcher.choose_delayed(voters, matches, last_index)
@@ -189,8 +192,9 @@ class AppendBatcher:
         """Choose the followers whose appends may be delayed. Called at each tick.
 
         Args:
-            voters: the region's voters. Empty if no entries may be delayed: on a follower, in a joint configuration, or
-                while the region has a learner.
+            voters: the region's voters in the order of their stores. So the regions of a worker prefer the same stores,
+                and their entries share messages and syncs. Empty if no entries may be delayed: on a follower, in a
+                joint configuration, or while the region has a learner.
             matches: how much of the log each replica is known to have.
             last_index: the end of the log.
         """
@@ -201,7 +205,7 @@ class AppendBatcher:
             self._delayed = frozenset()
             return
         healthy = [voter for voter in others if matches.get(voter, LogIndex(0)) >= before]
-        healthy.sort(key=lambda voter: (voter in self._delayed, voter))
+        healthy.sort(key=lambda voter: voter in self._delayed)
         self._delayed = frozenset(others) - frozenset(healthy[:needed]) if len(healthy) >= needed else frozenset()
 
 

@@ -120,7 +120,7 @@ def test_an_entry_leaves_the_memory_only_when_it_is_stored_itself() -> None:
     unstable.stable_to(Term(1), LogIndex(5))
     assert (unstable.offset, [entry.term for entry in unstable.entries]) == (6, [2])
     unstable.append(entries([3], 4))
-    assert (unstable.offset, unstable.in_progress, unstable.last_index()) == (4, 4, 4)
+    assert (unstable.offset, unstable.in_progress, len(unstable.entries)) == (4, 4, 1)
     with pytest.raises(AssertionError, match="gap"):
         unstable.append(entries([3], 9))
 
@@ -130,7 +130,7 @@ def test_a_snapshot_replaces_entries_that_are_not_stored() -> None:
     unstable = Unstable(2, None)
     unstable.append(entries([1], 2))
     unstable.restore(snapshot(8, 3, ConfState()))
-    assert (unstable.last_index(), unstable.term(8), unstable.entries) == (8, 3, [])
+    assert (unstable.offset, unstable.term(8), unstable.entries) == (9, 3, [])
     assert unstable.next_snapshot() is not None
     unstable.accept()
     assert unstable.next_snapshot() is None

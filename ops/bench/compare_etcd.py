@@ -1,13 +1,16 @@
 """`./run bench --compare etcd`: compares NoKV with etcd on this machine, with the same work on the same disk.
 
-Both have three nodes, and all writes are durable. Keys, value size and the number of requests in flight are equal, in a
-closed loop. Both are measured in interleaved rounds. etcd is one Raft group, whatever the number of NoKV's regions. The
-columns "rate", "p50" and "CPU" are medians of the ratios to etcd in the same round. Mixed requests are compared with
-puts of etcd (50 % gets) or with gets (95 %). CPU time is that of one request (or key, where a request has many),
-summed over the clients and all processes of three nodes.
+Both have three nodes with default settings, and all writes are durable. Keys, value size and the number of requests in
+flight are equal, in a closed loop. Both are measured in interleaved rounds. etcd is one Raft group, whatever the number
+of NoKV's regions. It is measured twice: "etcd-python" with the same Python processes as NoKV, and "etcd-generator" with
+its own load generator.
+
+The columns "rate", "p50" and "CPU" are medians of the ratios to the first of these in the same round. Mixed requests
+are compared with puts of etcd (50 % gets) or with gets (95 %). CPU time is that of one request (or key, where a request
+has many), summed over the clients and all processes of three nodes. The busiest thread is one of the nodes.
 
 Needs `etcd` on the PATH, and its own load generator `benchmark`: ops/bench/build_etcd builds both. Without `benchmark`,
-`wrk` sends the requests through etcd's HTTP gateway.
+`wrk` sends the requests through etcd's HTTP gateway. The Python client of etcd is in the dependency group `bench`.
 """
 
 import argparse
@@ -23,7 +26,7 @@ from ops.bench.comparison import results
 from ops.bench.comparison.options import add_options, argument, finish
 from ops.bench.comparison.plot import plot
 from ops.bench.comparison.rounds import Peer, Period, measure_rounds
-from ops.bench.etcd_load import find_generator, is_installed
+from ops.bench.etcd_load import KINDS, MissingError, find_generator
 from ops.bench.nokv_peer import NokvPeer, Version, parse_version
 
 
@@ -31,13 +34,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the comparison. Exit code 0; 3 if a request failed; 2 if a program is missing."""
     options = parse(arguments)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl+C: `timeout` sends it
-    generator = find_generator()
-    if generator is None or not is_installed():
-        print(
-            "error: etcd or its load generator is not on the PATH: run ops/bench/build_etcd DIRECTORY", file=sys.stderr
-        )
+    try:
+        generators = {f"etcd-{kind}": find_generator(kind) for kind in options.etcd_load}
+    except MissingError as error:
+        print(f"error: {error}", file=sys.stderr)
         return EXIT_USAGE
-    peers: list[Peer] = [etcd_peer.EtcdPeer(generator), *map(NokvPeer, options.versions)]
+    peers: list[Peer] = [etcd_peer.EtcdPeer(name, generator) for name, generator in generators.items()]
+    base = peers[0].name
+    peers[1:1] = map(NokvPeer, options.versions)  # measured right after the base, or right before it
     samples = measure_rounds(
         peers,
         options.cases,
@@ -46,14 +50,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         folder=options.dir,
         log=lambda line: print(line, file=sys.stderr),
     )
-    about = f"{etcd_peer.version()}, load by {generator.name}"
+    about = f"{etcd_peer.version()}, load by {' and by '.join(one.name for one in generators.values())}"
     if options.plot is not None:
         options.plot.write_text(plot(options.cases, samples, about))
     if options.as_json:
-        document = results.document(options, samples, etcd_peer.NAME)
-        emit_json("nokv.compare-etcd.v2", {"about": about, **document})
+        document = results.document(options, samples, base)
+        emit_json("nokv.compare-etcd.v3", {"about": about, **document})
     else:
-        print(f"{about}\n{results.render(options, samples, etcd_peer.NAME)}")
+        print(f"{about}\n{results.render(options, samples, base)}")
     return EXIT_DEGRADED if results.errors(samples) else EXIT_FINE
 
 
@@ -71,11 +75,15 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         help="a version of NoKV to measure, instead of this checkout: an interpreter or environment that has it "
         "installed, or another checkout; may be repeated",
     )
+    parser.add_argument(
+        "--etcd-load", nargs="+", choices=KINDS, default=KINDS, help="what sends the requests to etcd; default: both"
+    )
     add_options(parser)
     parser.add_argument("--plot", type=Path, metavar="FILE.svg", help="draw the CPU time of the requests")
     options = finish(parser, parser.parse_args(arguments))
     options.versions = options.versions or [Version("nokv")]
-    if len({etcd_peer.NAME, *(version.name for version in options.versions)}) <= len(options.versions):
+    names = [*(f"etcd-{kind}" for kind in KINDS), *(version.name for version in options.versions)]
+    if len(set(names)) < len(names):
         parser.error("two systems have the same name: write --nokv-python NAME=PATH")
     return options
 

@@ -1,22 +1,30 @@
-"""Load generators for etcd: its own, `benchmark`, or else `wrk`.
+"""Load generators for etcd: Python clients, its own `benchmark`, and `wrk`.
 
-`benchmark` comes from etcd's repository and uses gRPC, as programs do (build_etcd builds it). `wrk` uses the HTTP
-gateway of etcd: this takes hardly any CPU time from the nodes, but the gateway takes some of etcd's.
+The Python clients are those that NoKV is measured with, with another client library. `benchmark` comes from etcd's
+repository and uses gRPC (build_etcd builds it). `wrk` replaces a missing `benchmark`. It uses the HTTP gateway of etcd:
+this takes hardly any CPU time from the nodes, but the gateway takes some of etcd's.
 """
 
 import json
 import re
 import shutil
 import subprocess
+import sys
+from collections.abc import Callable
+from importlib import metadata, util
 from pathlib import Path
 from typing import Final, Protocol
 
-from msgspec import Struct
-
 from nokv.testing.lost_writes.writers import key_of
+from ops.bench import python_clients
 from ops.bench.comparison.cases import Case, Layout
+from ops.bench.comparison.cpu_time import CpuTime
+from ops.bench.comparison.rounds import Load, Period
 from ops.bench.etcd_cluster import in_base64, post
 
+KINDS: Final = ("python", "generator")
+"""The kinds of load: Python clients, and a load generator in a compiled language."""
+BUILD: Final = "run ops/bench/build_etcd DIRECTORY, and put DIRECTORY on the PATH"
 KEY_BYTES: Final = 16
 """The mean length of the keys that NoKV gets."""
 READ_KEY: Final = "benchmark"
@@ -52,16 +60,6 @@ end
 """
 
 
-class Load(Struct, frozen=True):
-    """The result of one run. Times are milliseconds."""
-
-    count: int
-    per_s: float
-    p50_ms: float
-    p99_ms: float
-    errors: int
-
-
 class Generator(Protocol):
     """A program that sends requests to etcd."""
 
@@ -74,21 +72,69 @@ class Generator(Protocol):
         """Write what the requests need: keys to the cluster, files to `folder`."""
         ...
 
-    def run(self, url: str, case: Case, seconds: float, seed: int) -> Load:
-        """Send requests in a closed loop for about `seconds`."""
+    def run(self, url: str, case: Case, period: Period, seed: int, meter: CpuTime) -> Load:
+        """Send requests in a closed loop, and let `meter` measure the time after the warm-up."""
         ...
 
 
-def find_generator() -> Generator | None:
-    """The best generator that is installed."""
+class MissingError(Exception):
+    """A program or library is not installed. The message says how to install it."""
+
+
+def find_generator(kind: str) -> Generator:
+    """The generator of one of KINDS.
+
+    Raises:
+        MissingError: etcd or the generator is not installed.
+    """
+    if shutil.which("etcd") is None:
+        raise MissingError(f"etcd is not on the PATH: {BUILD}")
+    if kind == "python":
+        if util.find_spec(python_clients.ETCD_CLIENT) is None:
+            raise MissingError(f"etcd's Python client is missing: run {sys.executable} -m pip install -e '.[bench]'")
+        return PythonClients()
     if shutil.which("benchmark") is not None:
         return Benchmark()
-    return Wrk() if shutil.which("wrk") is not None else None
+    if shutil.which("wrk") is not None:
+        return Wrk()
+    raise MissingError(f"etcd's load generator is not on the PATH: {BUILD}")
 
 
-def is_installed() -> bool:
-    """Whether etcd and a load generator are on the PATH."""
-    return shutil.which("etcd") is not None and find_generator() is not None
+def fill(url: str, layout: Layout) -> None:
+    """Write every key once."""
+    value = in_base64(bytes(layout.value_bytes))
+    for begin in range(0, layout.keys, FILL_BATCH):
+        puts = [
+            {"requestPut": {"key": in_base64(key_of(number)), "value": value}}
+            for number in range(begin, min(begin + FILL_BATCH, layout.keys))
+        ]
+        post(url, "/v3/kv/txn", {"success": puts})
+
+
+def run_twice(program: Callable[[float], Load], period: Period, meter: CpuTime) -> Load:
+    """Run a program for the seconds of the warm-up, and again for those of the measurement."""
+    if period.warmup_s:
+        program(period.warmup_s)
+    with meter.around_children():
+        return program(period.seconds)
+
+
+class PythonClients:
+    """Python processes with a gRPC client."""
+
+    @property
+    def name(self) -> str:
+        """The libraries with their versions."""
+        return " with ".join(f"{name} {metadata.version(name)}" for name in (python_clients.ETCD_CLIENT, "grpcio"))
+
+    def prepare(self, url: str, folder: Path, layout: Layout) -> None:
+        """Write every key once."""
+        fill(url, layout)
+
+    def run(self, url: str, case: Case, period: Period, seed: int, meter: CpuTime) -> Load:
+        """Send requests in a closed loop."""
+        command = (sys.executable, "-m", python_clients.__name__)
+        return python_clients.run(command, {}, python_clients.Spec(url, case, period, seed), meter.watch)
 
 
 class Benchmark:
@@ -103,10 +149,13 @@ class Benchmark:
         """Write the key that is read."""
         post(url, "/v3/kv/put", {"key": in_base64(READ_KEY.encode()), "value": in_base64(bytes(layout.value_bytes))})
 
-    def run(self, url: str, case: Case, seconds: float, seed: int) -> Load:
-        """Send requests in a closed loop for about `seconds`."""
+    def run(self, url: str, case: Case, period: Period, seed: int, meter: CpuTime) -> Load:
+        """Send requests in a closed loop."""
         if case.name not in self._rates:
             self._rates[case.name] = self._run(url, case, FIRST_COUNT).per_s
+        return run_twice(lambda seconds: self._run_for(url, case, seconds), period, meter)
+
+    def _run_for(self, url: str, case: Case, seconds: float) -> Load:
         load = self._run(url, case, max(1, round(self._rates[case.name] * seconds)))
         self._rates[case.name] = load.per_s
         return load
@@ -152,16 +201,14 @@ class Wrk:
 
     def prepare(self, url: str, folder: Path, layout: Layout) -> None:
         """Write every key once."""
-        self._folder, value = folder, in_base64(bytes(layout.value_bytes))
-        for begin in range(0, layout.keys, FILL_BATCH):
-            puts = [
-                {"requestPut": {"key": in_base64(key_of(number)), "value": value}}
-                for number in range(begin, min(begin + FILL_BATCH, layout.keys))
-            ]
-            post(url, "/v3/kv/txn", {"success": puts})
+        self._folder = folder
+        fill(url, layout)
 
-    def run(self, url: str, case: Case, seconds: float, seed: int) -> Load:
-        """Send requests in a closed loop for `seconds`, at least one."""
+    def run(self, url: str, case: Case, period: Period, seed: int, meter: CpuTime) -> Load:
+        """Send requests in a closed loop, for at least one second."""
+        return run_twice(lambda seconds: self._run_for(url, case, seconds, seed), period, meter)
+
+    def _run_for(self, url: str, case: Case, seconds: float, seed: int) -> Load:
         options = [f"-t{THREADS}", f"-c{case.in_flight}", f"-d{max(1, round(seconds))}s"]
         command = ["wrk", *options, "-s", str(self._script(case, seed)), url]
         output = subprocess.run(command, check=True, capture_output=True, text=True, timeout=seconds + GRACE_S).stdout

@@ -142,7 +142,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             result = peer.run(options.case, Period(options.seconds, warmup_s=1.0), seed=1, watch=profiler.watch)
         finally:
             peer.stop()
-        print(f"{options.case.name}: {result.ops_per_s:,.0f} requests/s while profiled\n")
+        print(f"{options.case.name}: {result.per_s:,.0f} per second while profiled\n")
         print(profiler.render(options.functions))
     return EXIT_FINE
 

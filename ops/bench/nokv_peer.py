@@ -11,12 +11,13 @@ import msgspec
 from msgspec import Struct
 
 from nokv.cli.bench.clients import Launch, Watch, measure
-from nokv.cli.bench.command import BenchResult, summarise
+from nokv.cli.bench.command import summarise
 from nokv.cli.bench.load import LoadSpec
+from ops.bench import python_clients
 from ops.bench.comparison.cases import Case, Layout
 from ops.bench.comparison.consistency import inconsistencies
 from ops.bench.comparison.cpu_time import CpuTime
-from ops.bench.comparison.rounds import Period, Sample
+from ops.bench.comparison.rounds import Load, Period, Sample, sample_of
 from ops.bench.version_process import ClusterSpec, Serving
 
 PROGRAM: Final = Path(__file__).with_name("version_process.py")
@@ -101,19 +102,13 @@ class NokvPeer:
     def measure(self, case: Case, period: Period, seed: int) -> Sample:
         """Measure one case."""
         meter = CpuTime(self._serving.processes)
-        result = self.run(case, period, seed, meter.watch)
-        per_s = result.keys_per_s if case.batch > 1 else result.ops_per_s
-        count = max(1.0, per_s * period.seconds)
-        return Sample(
-            per_s,
-            result.latency.p50_us / 1000,
-            result.latency.p99_us / 1000,
-            result.errors + result.wrong,
-            {kind: seconds * 1e6 / count for kind, seconds in meter.seconds.items()},
-        )
+        return sample_of(self.run(case, period, seed, meter.watch), meter)
 
-    def run(self, case: Case, period: Period, seed: int, watch: Watch) -> BenchResult:
+    def run(self, case: Case, period: Period, seed: int, watch: Watch) -> Load:
         """Run the clients of one case, with `watch` beside them."""
+        if case.is_single:
+            single = python_clients.Spec(self._serving.url, case, period, seed)
+            return python_clients.run(self._version.command("python-clients"), self._version.environ, single, watch)
         spec = LoadSpec(
             url=self._serving.url,
             workload=case.workload,
@@ -129,7 +124,10 @@ class NokvPeer:
             batch=case.batch,
         )
         launch = Launch(self._version.command("client"), self._version.environ, watch)
-        return summarise(spec, measure(spec, case.processes, launch), 0.0)
+        result = summarise(spec, measure(spec, case.processes, launch), 0.0)
+        per_s = result.keys_per_s if case.batch > 1 else result.ops_per_s
+        p50_ms, p99_ms = result.latency.p50_us / 1000, result.latency.p99_us / 1000
+        return Load(round(per_s * period.seconds), per_s, p50_ms, p99_ms, result.errors + result.wrong)
 
     def check(self, layout: Layout) -> None:
         """Check that the cluster has its keys, and that its replicas are equal.

@@ -1,10 +1,10 @@
-"""Runs a cluster or a client process with any version of NoKV: `PYTHON version_process.py cluster|client SPEC`.
+"""Runs a cluster or clients with any version of NoKV: `PYTHON version_process.py ROLE SPEC`.
 
 PYTHON is the interpreter of an environment with that version, which may be older or newer than this checkout. The load
 program always comes from this checkout, so that all versions get the same work.
 
 `cluster` starts three nodes, fills them, prints a `Serving` as JSON, and stops when its standard input is closed.
-`client` is the program nokv/cli/bench/load.py.
+`client` is the program nokv/cli/bench/load.py, and `python-clients` is python_clients.py.
 """
 
 import importlib.util
@@ -17,6 +17,7 @@ from msgspec import Struct
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 FILL_BATCH = 500
+CLIENTS = {"client": "nokv.cli.bench.load", "python-clients": "ops.bench.python_clients"}
 
 
 class ClusterSpec(Struct, frozen=True):
@@ -81,9 +82,9 @@ def main() -> int:
         serve(msgspec.json.decode(sys.argv[1], type=ClusterSpec))
         return 0
     use_from_checkout("nokv.cli.bench")
-    from nokv.cli.bench.load import main as load
-
-    return load()
+    use_from_checkout("ops.bench")
+    code: int = importlib.import_module(CLIENTS[role]).main()
+    return code
 
 
 if __name__ == "__main__":

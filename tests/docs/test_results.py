@@ -1,8 +1,7 @@
 """The tables of results are those of the recorded run."""
 
-from ops.bench.published.render import MARKED, PAGES, rendered
+from ops.bench.published.render import BLOCKS, MARKED, PAGES, rendered
 from ops.bench.published.run import RESULTS, load
-from ops.bench.published.tables import BLOCKS
 
 
 def test_the_pages_show_the_recorded_run() -> None:

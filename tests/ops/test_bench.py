@@ -15,9 +15,9 @@ from ops.bench import compare_etcd, compare_versions
 from ops.bench.comparison.cases import CASES, Case, Layout, choose
 from ops.bench.comparison.cpu_time import CpuTime, cpu_seconds
 from ops.bench.comparison.plot import plot
-from ops.bench.comparison.results import compare, median
-from ops.bench.comparison.rounds import Period, Sample, measure_rounds
-from ops.bench.etcd_load import Load, parse_report
+from ops.bench.comparison.results import busiest_thread, compare, median
+from ops.bench.comparison.rounds import Load, Period, Sample, measure_rounds
+from ops.bench.etcd_load import parse_report
 from ops.bench.hot_functions import Function, hottest
 from ops.bench.nokv_peer import NokvPeer, Version, parse_version
 
@@ -149,6 +149,11 @@ def test_a_median_has_the_cpu_time_of_each_kind_and_all_errors() -> None:
     assert middle.cpu_us == {"client": 2.0, "worker": 6.0}
 
 
+def test_the_busiest_thread_is_chosen_by_its_median() -> None:
+    rounds = [{"worker": 5.0, "router I/O": 90.0}, {"worker": 6.0, "router I/O": 2.0}, {"worker": 7.0}]
+    assert busiest_thread(median([Sample(1, 1, 1, 0, {}, threads) for threads in rounds])) == ("worker", 6.0)
+
+
 def test_a_pattern_chooses_cases_and_one_without_any_names_all() -> None:
     assert [case.name for case in choose(["txn-*", "put-8c-8r"])] == ["txn-1c-8r", "put-8c-8r", "txn-8c-8r"]
     assert len({case.name for case in CASES}) == len(CASES)
@@ -199,6 +204,27 @@ def test_the_cpu_time_of_another_process_is_known_while_it_runs() -> None:
         cpu_seconds(process.pid)
 
 
+def test_the_busiest_thread_of_a_process_is_measured_apart_from_the_others() -> None:
+    program = "import threading as t\nt.Thread(target=exec, args=['while 1: pass'], daemon=True).start()\ninput('.')"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        process.stdout.read(1)
+        meter = CpuTime({"worker": [process.pid]})
+        with meter.around_children():
+            enough_s = cpu_seconds(process.pid) + 0.05
+            while cpu_seconds(process.pid) < enough_s:
+                pass
+        process.kill()
+    assert meter.busiest.keys() == {"worker", "worker other"}
+    assert meter.busiest["worker"] < meter.busiest["worker other"] / 2
+
+
+def test_a_missing_etcd_is_explained(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setenv("PATH", "")
+    assert compare_etcd.main([]) == 2
+    assert "etcd is not on the PATH: run ops/bench/build_etcd" in capsys.readouterr().err
+
+
 def test_the_report_of_the_load_generator_of_etcd_is_understood() -> None:
     report = """
 Summary:
@@ -244,6 +270,11 @@ def test_numbers_of_the_cases_can_be_replaced() -> None:
     assert (case.in_flight, case.processes, case.layout) == (16, 2, Layout(8, 2, 1000))
 
 
+def test_each_blocking_process_has_one_request_in_flight() -> None:
+    (case,) = compare_etcd.parse(["--cases", "put-16b-1r", "--in-flight", "99", "--procs", "4"]).cases
+    assert (case.in_flight, case.processes) == (4, 4)
+
+
 def test_the_plot_shows_each_kind_of_process_and_stays_valid_with_any_name() -> None:
     cases = choose(["put-8c-8r"])
     drawn = plot(cases, {"put-8c-8r": {"old<new": [sample(100, 40.0)], "etcd": [sample(50, 20.0)]}}, "a & b")
@@ -255,11 +286,11 @@ def test_the_plot_shows_each_kind_of_process_and_stays_valid_with_any_name() -> 
 @pytest.mark.soak
 def test_two_versions_are_measured_in_one_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     versions = [f"old={ROOT}", f"new={sys.prefix}"]
-    short = ["--cases", "put-8c-8r,get-many", "--rounds", "1", "--seconds", "0.5", "--warmup", "0.2"]
+    short = ["--cases", "put-8c-8r,get-1b-8r,get-many", "--rounds", "1", "--seconds", "0.5", "--warmup", "0.2"]
     assert compare_versions.main([*versions, *short, "--dir", str(tmp_path), "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
     assert report["schema"] == "nokv.compare-versions.v1"
-    for case in ("put-8c-8r", "get-many"):
+    for case in ("put-8c-8r", "get-1b-8r", "get-many"):
         assert report["ratios"][case]["new"]["cpu"] > 0
         cpu_us = report["medians"][case]["old"]["cpu_us"]
         assert min(cpu_us[kind] for kind in ("client", "router", "worker", "manifest")) > 0

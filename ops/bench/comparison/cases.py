@@ -1,7 +1,7 @@
 """The cases that the comparisons measure: a workload, the clients that send it, and the regions of the cluster.
 
-All cases have 64 requests in flight in total, except those that measure the latency of a single client and those whose
-requests have 1,000 keys each: these have one.
+A case has 64 requests in flight in total, which asyncio tasks send. A blocking process has one request in flight, and
+so have the cases that measure the latency of a single client and those whose requests have 1,000 keys each.
 """
 
 from collections.abc import Sequence
@@ -37,11 +37,20 @@ class Case(Struct, frozen=True):
     """Keys of each request."""
     counterpart: str = ""
     """The case in whose place other systems are measured; empty: this one."""
+    blocking: bool = False
+    """Each process makes one call at a time with a blocking client."""
+
+    @property
+    def is_single(self) -> bool:
+        """Whether all requests are puts of one key, or all are gets of one key."""
+        return self.workload in ("put", "get")
 
 
 LAYOUTS: Final = (Layout(1, 1), Layout(8, 2))
+"""One region is the layout with which a new cluster starts."""
 BATCH_LAYOUT: Final = Layout(8, 2, value_bytes=100)
 PROCESSES: Final = (1, 8)
+BLOCKING_PROCESSES: Final = (1, 16)
 
 
 def _cases() -> tuple[Case, ...]:
@@ -55,6 +64,11 @@ def _cases() -> tuple[Case, ...]:
                 found.append(Case(f"{name}-{place}", "mixed", processes, layout, reads=reads, counterpart=other))
             if layout.regions > 1:
                 found.append(Case(f"txn-{place}", "txn", processes, layout))
+        found += [
+            Case(f"{workload}-{count}b-{layout.regions}r", workload, count, layout, in_flight=count, blocking=True)
+            for count in BLOCKING_PROCESSES
+            for workload in ("put", "get")
+        ]
     found += [Case(f"{workload}-latency", workload, 1, LAYOUTS[0], in_flight=1) for workload in ("put", "get")]
     for workload in ("scan", "get-many", "put-many"):
         found.append(Case(workload, workload, 1, BATCH_LAYOUT, in_flight=1, batch=BATCH_KEYS))
@@ -62,14 +76,14 @@ def _cases() -> tuple[Case, ...]:
 
 
 CASES: Final = _cases()
-"""Named after the workload, the number of client processes (c) and the number of regions (r)."""
+"""Named after the workload, the number of asyncio (c) or blocking (b) processes, and the number of regions (r)."""
 LARGE: Final = (
     Case("put-8c-1000r", "put", 8, Layout(1000, 2)),
     Case("put-100k-keys", "put", 8, Layout(8, 2, keys=100_000)),
     Case("put-10m-keys", "put", 8, Layout(8, 2, keys=10_000_000)),
 )
 """Cases that take minutes to prepare. They are only measured if their full names are given."""
-QUICK: Final = ("put-8c-8r", "get-8c-8r", "mixed-8c-8r", "put-1c-1r", "get-1c-1r", "put-latency")
+QUICK: Final = ("put-8c-1r", "get-8c-1r", "put-1b-1r", "put-16b-1r", "get-16b-1r")
 """The cases of a short run."""
 
 

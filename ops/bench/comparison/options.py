@@ -43,7 +43,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seconds", type=float, help="of each case in each round: default 3, with --quick 2")
     parser.add_argument("--warmup", type=float, help="seconds before each of them: default 1, with --quick 0.5")
     for name, what in {
-        "in-flight": "requests in flight in total",
+        "in-flight": "requests that asyncio tasks have in flight in total",
         "procs": "client processes",
         "keys": "keys in the store",
         "value": "bytes of each value",
@@ -74,4 +74,6 @@ def changed(case: Case, options: argparse.Namespace) -> Case:
     data = {"keys": options.keys, "value_bytes": options.value}
     layout = structs.replace(case.layout, **{name: value for name, value in data.items() if value is not None})
     load = {"in_flight": options.in_flight, "processes": options.procs}
+    if case.blocking:
+        load["in_flight"] = options.procs
     return structs.replace(case, layout=layout, **{name: value for name, value in load.items() if value is not None})

@@ -30,18 +30,25 @@ class Ratios(Struct, frozen=True):
 
 def median(samples: Sequence[Sample]) -> Sample:
     """The median of each result, and the sum of the errors."""
+    threads = sorted({name for sample in samples for name in sample.thread_us})
     return Sample(
         statistics.median(sample.per_s for sample in samples),
         statistics.median(sample.p50_ms for sample in samples),
         statistics.median(sample.p99_ms for sample in samples),
         sum(sample.errors for sample in samples),
         {kind: statistics.median(sample.cpu_us[kind] for sample in samples) for kind in samples[0].cpu_us},
+        {name: statistics.median(sample.thread_us.get(name, 0.0) for sample in samples) for name in threads},
     )
 
 
 def cpu_us(sample: Sample) -> float:
     """The CPU time of a request, summed over all processes."""
     return sum(sample.cpu_us.values())
+
+
+def busiest_thread(sample: Sample) -> tuple[str, float]:
+    """The name of the busiest thread of the nodes, and its CPU time for a request."""
+    return max(sample.thread_us.items(), key=lambda thread: thread[1], default=("", 0.0))
 
 
 def ratio(samples: Iterable[Sample], others: Iterable[Sample], figure: Callable[[Sample], float]) -> float:
@@ -105,6 +112,7 @@ def render(options: argparse.Namespace, samples: Samples, base: str) -> str:
             cpu = middle.cpu_us
             figures = (middle.per_s, middle.p50_ms, middle.p99_ms, cpu_us(middle))
             rest = sum(value for kind, value in cpu.items() if kind not in kinds)
+            thread, thread_us = busiest_thread(middle)
             compared = [f"{value:.2f} x" for value in structs.astuple(ratios[name])] if name in ratios else [""] * 3
             rows.append(
                 (
@@ -114,10 +122,12 @@ def render(options: argparse.Namespace, samples: Samples, base: str) -> str:
                     *(f"{cpu[kind]:.1f}" if kind in cpu else "" for kind in kinds),
                     f"{rest:.1f}",
                     *compared,
+                    f"{thread_us:.1f} {thread}",
                     middle.errors or "",
                 )
             )
-    names = ("case", "system", "per s", "p50 ms", "p99 ms", "CPU us", *kinds, "other", "rate", "p50", "CPU", "errors")
+    columns = ("per s", "p50 ms", "p99 ms", "CPU us", *kinds, "other", "rate", "p50", "CPU", "busiest thread us")
+    names = ("case", "system", *columns, "errors")
     title = f"three nodes each, median of {rounds(samples)} rounds x {options.seconds:g} s"
     return f"{title}, ratios to {base}   {host(options.dir)}\n{table(names, rows)}"
 

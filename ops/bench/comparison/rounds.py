@@ -15,6 +15,17 @@ from typing import Protocol
 from msgspec import Struct
 
 from ops.bench.comparison.cases import Case, Layout
+from ops.bench.comparison.cpu_time import CpuTime
+
+
+class Load(Struct, frozen=True):
+    """What the clients report of one measurement. `count` and `per_s` count keys if a request has many."""
+
+    count: int
+    per_s: float
+    p50_ms: float
+    p99_ms: float
+    errors: int
 
 
 class Sample(Struct, frozen=True):
@@ -28,6 +39,17 @@ class Sample(Struct, frozen=True):
     """Failed requests and wrong answers."""
     cpu_us: dict[str, float]
     """Microseconds of CPU time for each request or key, by kind of process."""
+    thread_us: dict[str, float] = {}
+    """The same for the busiest thread of each name in the nodes."""
+
+
+def sample_of(load: Load, meter: CpuTime) -> Sample:
+    """The sample of a load that ran while `meter` measured."""
+    cpu_us, thread_us = (
+        {name: round(seconds * 1e6 / max(1, load.count), 2) for name, seconds in times.items()}
+        for times in (meter.seconds, meter.busiest)
+    )
+    return Sample(load.per_s, load.p50_ms, load.p99_ms, load.errors, cpu_us, thread_us)
 
 
 class Period(Struct, frozen=True):
@@ -89,7 +111,7 @@ def measure_rounds(
     samples: Samples = {case.name: {peer.name: [] for peer in peers if peer.has(case)} for case in cases}
     for number in range(rounds):
         try:
-            found = _measure_round(peers if number % 2 == 0 else peers[::-1], cases, period, folder, number + 1)
+            found = _measure_round(peers if number % 2 == 0 else peers[::-1], cases, period, folder, number + 1, log)
         except KeyboardInterrupt:
             if number == 0:
                 raise
@@ -102,7 +124,7 @@ def measure_rounds(
 
 
 def _measure_round(
-    peers: Sequence[Peer], cases: Sequence[Case], period: Period, folder: Path, seed: int
+    peers: Sequence[Peer], cases: Sequence[Case], period: Period, folder: Path, seed: int, log: Callable[[str], None]
 ) -> dict[tuple[str, str], Sample]:
     """The samples of one round, by the names of case and peer."""
     found = {}
@@ -116,7 +138,8 @@ def _measure_round(
             for case in (case for case in cases if case.layout == layout):
                 for peer in peers:
                     if peer.has(case):
-                        found[case.name, peer.name] = peer.measure(case, period, seed)
+                        sample = found[case.name, peer.name] = peer.measure(case, period, seed)
+                        log(f"{case.name:<14} {peer.name:<15} {sample.per_s:9,.0f} per s, {sample.errors} errors")
             for peer in peers:
                 peer.check(layout)
     return found

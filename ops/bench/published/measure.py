@@ -1,10 +1,10 @@
 """`python -m ops.bench.published.measure`: measures all published results, and writes them to one JSON file.
 
-Each part is an existing program that prints a JSON report. The parts run one after the other, the most important first,
-and the file is written after each part. A part that fails or exceeds the time limit is left out, and `--resume` adds
-it. The machine must have no other work. The comparison needs etcd on the PATH: see ops/bench/build_etcd.
+Each part is a program that prints a JSON report. The parts run one after the other, the most important first, and each
+replaces its earlier result in the file at once. A part that fails or exceeds the time limit keeps its earlier result.
+The machine must have no other work. The comparison needs etcd: see docs/contributing/benchmarks.md.
 
-Exit code 0 if the file has all requested parts; 3 if a part is missing; 2 if the run cannot start.
+Exit code 0 if all requested parts were measured; 3 if not; 2 if the run cannot start.
 """
 
 import argparse
@@ -25,32 +25,39 @@ import psutil
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 from ops.bench.comparison.options import argument
 from ops.bench.comparison.results import file_system
-from ops.bench.etcd_load import is_installed
+from ops.bench.etcd_load import KINDS, MissingError, find_generator
 from ops.bench.nokv_peer import parse_version
 from ops.bench.published.run import RESULTS, ROOT, Machine, Measurement, Report, Run, load, save
 from ops.cluster_tests.program import log_to_stderr as log
 
 DATA: Final = Path("/tmp")
 """`LocalCluster` keeps its data below this directory, so the comparison does too."""
+CODE: Final = ("nokv", "ops", "tests")
 STOP_S: Final = 20.0
 """Time that an interrupted program gets to stop its nodes."""
-CASES: Final = "put-1c-*,get-1c-*,put-8c-8r,get-8c-8r,mixed-8c-8r,txn-1c-8r,*-latency,scan,*-many"
 PARTS: Final = {
+    "comparison": f"ops.bench.compare_etcd --json --dir {DATA} --cases '*b-1r,put-8c-1r,get-8c-1r'"
+    " --rounds 3 --seconds 2 --warmup 0.5 --nokv-python pure=.",
+    "data": "ops.bench.data_costs",
     # With one size of values, the cases with many keys need no clusters of their own.
-    "comparison": f"ops.bench.compare_etcd --json --dir {DATA} --cases '{CASES}' --value 128"
-    " --rounds 3 --seconds 1 --warmup 0.5 --nokv-python pure=.",
+    "calls": f"ops.bench.compare_versions --json --dir {DATA} --cases '*-16b-8r,txn-1c-8r,scan,*-many' --value 128"
+    " --rounds 3 --seconds 1 --warmup 0.5 pure=.",
+    "control-plane": "tests.server.manifest.bench --json 10x4000 100x4000 100x40000",
     "raft": "tests.server.raft.bench --json",
     "crash-all": "ops.cluster_tests crashes --kill all --rounds 3",
     "crash-one": "ops.cluster_tests crashes --kill child --rounds 3",
-    "contention": "ops.bench.contention --json --processes 16 --rounds 2 --seconds 4",
+    "contention": "ops.bench.contention --json --processes 16 --rounds 1 --seconds 10",
     "watches": "ops.cluster_tests watch-cost --rounds 3 --seconds 1 --written-mib 48",
     "many-regions": "ops.bench.many_regions --regions 8 1000 --keys 50000 --seconds 2 --warmup 1",
     "idle": "ops.cluster_tests idle-cost --settle 10 --seconds 5",
     "worker-counts": "ops.cluster_tests worker-counts --keys 50000 --regions 16 --counts 8,3",
-    "catch-up": "ops.cluster_tests lagging-store --megabytes 20 --before-s 3"
-    " --set raft.log_retain_bytes=8MiB raft.log_lag_bytes_max=8MiB",
+    "growth": "ops.cluster_tests growth",
 }
 """The arguments of `python -m` for each part, in the order of the run."""
+USUAL_PARTS: Final = [name for name in PARTS if name != "growth"]
+"""`growth` takes longer than all other parts together."""
+COMPILED: Final = {"comparison": "--nokv-python ", "calls": ""}
+"""The parts that can also measure compiled modules, and the text before that argument."""
 
 
 class PartError(Exception):
@@ -66,6 +73,7 @@ def measure_part(arguments: str, timeout_s: float) -> Measurement:
     Raises:
         PartError: the program failed, or did not end within `timeout_s`.
     """
+    conditions = present_commit(), time.strftime("%Y-%m-%d", time.gmtime()), round(os.getloadavg()[0], 2)
     began = time.monotonic()
     command = [sys.executable, "-m", *shlex.split(arguments)]
     # In a process group of its own, so that Ctrl+C interrupts the program once, and not again during its cleanup.
@@ -80,7 +88,7 @@ def measure_part(arguments: str, timeout_s: float) -> Measurement:
         report = msgspec.json.decode(output.rstrip().rpartition(b"\n")[2], type=Report)
     except msgspec.DecodeError:
         raise PartError(f"it ended with exit code {process.returncode} and printed no report") from None
-    return Measurement(f"python -m {arguments}", round(time.monotonic() - began, 1), report)
+    return Measurement(f"python -m {arguments}", *conditions, round(time.monotonic() - began, 1), report)
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:
@@ -95,31 +103,36 @@ def _stop(process: subprocess.Popen[bytes]) -> None:
 
 
 def measure_parts(run: Run, parts: Mapping[str, str], path: Path, limit_s: float) -> list[str]:
-    """Add the parts that `run` lacks, and save it after each. Returns the names of the parts that are still missing."""
+    """Add or replace parts of `run`, and save it after each. Returns the names of the parts that were not measured."""
     deadline = time.monotonic() + limit_s
+    missing = list(parts)
     for name, arguments in parts.items():
-        left_s = deadline - time.monotonic()
-        if name in run.parts or left_s <= 0:
-            continue
+        if (left_s := deadline - time.monotonic()) <= 0:
+            break
         log(f"== {name}: python -m {arguments}")
         try:
             run.parts[name] = measure_part(arguments, left_s)
         except PartError as error:
-            log(f"== {name} is left out: {error}")
+            log(f"== {name} is not measured: {error}")
             continue
         save(run, path)
-        log(f"== {name} took {run.parts[name].took_s:.0f} s")
-    return [name for name in parts if name not in run.parts]
+        missing.remove(name)
+        verdict = "" if run.parts[name].report.get("passed", True) else ", and has MISSED ITS LIMITS"
+        log(f"== {name} took {run.parts[name].took_s:.0f} s{verdict}")
+    return missing
 
 
-def new_run() -> Run:
-    """A run of this checkout on this machine, without results."""
-    commit = _git("rev-parse", "--short=8", "HEAD")
-    if _git("status", "--porcelain", "--", "nokv", "ops", "tests"):
-        commit += "-dirty"
+def present_commit() -> str:
+    """The last commit that has changed code. So a commit of results does not make them outdated."""
+    commit = _git("log", "-1", "--format=%h", "--abbrev=8", "--", *CODE)
+    return f"{commit}-dirty" if _git("status", "--porcelain", "--", *CODE) else commit
+
+
+def this_machine() -> Machine:
+    """The machine that runs this program."""
     cpu_lines = Path("/proc/cpuinfo").read_text().splitlines()
     models = (line.partition(":")[2].strip() for line in cpu_lines if line.startswith("model name"))
-    machine = Machine(
+    return Machine(
         cpu=next(models, platform.machine()),
         cores=len(os.sched_getaffinity(0)),
         memory_gib=round(psutil.virtual_memory().total / (1 << 30)),
@@ -127,7 +140,6 @@ def new_run() -> Run:
         kernel=platform.release(),
         python=platform.python_version(),
     )
-    return Run(commit, time.strftime("%Y-%m-%d", time.gmtime()), machine, round(os.getloadavg()[0], 2))
 
 
 def _git(*arguments: str) -> str:
@@ -144,9 +156,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--output", type=Path, default=RESULTS, help="default: docs/performance.json")
-    parser.add_argument("--minutes", type=float, default=7.5, help="time limit of the whole run: default 7.5")
-    parser.add_argument("--parts", nargs="+", choices=list(PARTS), default=list(PARTS), help="default: all")
-    parser.add_argument("--resume", action="store_true", help="keep the parts that the file has, and add the others")
+    parser.add_argument("--minutes", type=float, default=60.0, help="time limit of all parts together: default 60")
+    parser.add_argument("--parts", nargs="+", choices=list(PARTS), default=USUAL_PARTS, help="default: all but growth")
+    earlier = parser.add_mutually_exclusive_group()
+    earlier.add_argument("--resume", action="store_true", help="skip the parts that the file has from this commit")
+    earlier.add_argument("--new", action="store_true", help="drop all earlier results, for example on another machine")
     parser.add_argument(
         "--compiled",
         type=argument(_installation),
@@ -154,27 +168,25 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="also compare this environment or checkout, which has this commit with compiled modules",
     )
     options = parser.parse_args(arguments)
-    parts = {name: text for name, text in PARTS.items() if name in options.parts}
-    run = new_run()
-    if options.resume:
-        if not options.output.exists():
-            parser.error(f"--resume: {options.output} does not exist; start a new run without --resume")
-        earlier = load(options.output)
-        if (earlier.commit, earlier.machine) != (run.commit, run.machine):
-            parser.error(
-                f"--resume: the file has commit {earlier.commit} on {earlier.machine}, but this is commit {run.commit} "
-                f"on {run.machine}; start a new run without --resume"
-            )
-        run = earlier
-    if "comparison" in parts and "comparison" not in run.parts:
-        if not is_installed():
-            parser.error("etcd or its load generator is not on the PATH: run ops/bench/build_etcd DIRECTORY")
-        if options.compiled:
-            parts["comparison"] += f" --nokv-python {shlex.quote(f'compiled={options.compiled}')}"
+    machine = this_machine()
+    run = load(options.output) if options.output.exists() and not options.new else Run(machine)
+    if run.machine != machine:
+        parser.error(f"{options.output} has results of {run.machine}, but this is {machine}: drop them with --new")
+    done = {name for name, part in run.parts.items() if options.resume and part.commit == present_commit()}
+    parts = {name: text for name, text in PARTS.items() if name in options.parts and name not in done}
+    try:
+        for kind in KINDS if "comparison" in parts else ():
+            find_generator(kind)
+    except MissingError as error:
+        parser.error(str(error))
+    if options.compiled:
+        for name in COMPILED.keys() & parts.keys():
+            parts[name] += f" {COMPILED[name]}{shlex.quote(f'compiled={options.compiled}')}"
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # every process of a node would compile all sources again
     for number in (signal.SIGINT, signal.SIGTERM):  # a background job ignores SIGINT, and its children would too
         signal.signal(number, signal.default_int_handler)
     if missing := measure_parts(run, parts, options.output, options.minutes * 60):
-        log(f"missing parts: {', '.join(missing)}; add them with --resume")
+        log(f"not measured: {', '.join(missing)}; repeat the command with --resume")
         return EXIT_DEGRADED
     return EXIT_FINE
 

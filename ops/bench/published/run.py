@@ -1,4 +1,4 @@
-"""The file with the published results: the conditions of one run, and the report of each program of the run."""
+"""The file with the published results: the machine, and the report of each program that has run on it."""
 
 from pathlib import Path
 from typing import Any, Final
@@ -28,18 +28,19 @@ class Measurement(Struct, frozen=True):
     """One execution of a program. `command` contains its parameters."""
 
     command: str
+    commit: str
+    """Ends with "-dirty" if the checkout had uncommitted changes."""
+    date: str
+    load_average: float
+    """Of the minute before the program: shows whether the machine had other work."""
     took_s: float
     report: Report
 
 
 class Run(Struct, frozen=True):
-    """One run. `commit` ends with "-dirty" if the checkout had uncommitted changes."""
+    """The results of one machine, by the names of their parts."""
 
-    commit: str
-    date: str
     machine: Machine
-    load_average: float
-    """Of the minute before the run: shows whether the machine had other work."""
     parts: dict[str, Measurement] = {}
 
 

@@ -1,75 +1,46 @@
-"""The generated blocks of the manual. Each block is a function from a run to Markdown."""
+"""The blocks of docs/performance.md and of the README, which show the measured results."""
 
-import shlex
 import statistics
-import textwrap
-from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from ops.bench.published.markdown import Block, number, of_part, of_parts, paragraph, table
 from ops.bench.published.run import Report, Run
 
-Block = Callable[[Run], str]
-
-WIDTH: Final = 120
-SYSTEMS: Final = {"etcd": "etcd", "pure": "NoKV", "compiled": "NoKV, compiled"}
-"""The titles of the systems that a comparison can have."""
-PLACES: Final = {
-    "1c-1r": "1 client process, 1 region",
-    "1c-8r": "1 client process, 8 regions",
-    "8c-8r": "8 client processes, 8 regions",
+ETCD: Final = "etcd-python"
+SYSTEMS: Final = {
+    "pure": "NoKV",
+    "compiled": "NoKV, compiled",
+    ETCD: "etcd",
+    "etcd-generator": "etcd, own generator",
 }
-OPERATIONS: Final = {"put": "put", "get": "get", "mixed": "half of each, compared with puts"}
-LARGE_CALLS: Final = {
+"""The titles of the systems that a comparison can have."""
+CLIENTS: Final = {"1b-1r": "1 blocking process", "16b-1r": "16 blocking processes", "8c-1r": "8 processes x 8 tasks"}
+COMPARED: Final = {
+    f"{operation}-{suffix}": f"{operation}, {clients}"
+    for operation in ("put", "get")
+    for suffix, clients in CLIENTS.items()
+}
+CALLS: Final = {
+    "put-16b-8r": "put, 16 blocking processes",
+    "get-16b-8r": "get, 16 blocking processes",
     "get-many": "`get_many`, keys",
     "scan": "`scan`, keys",
     "put-many": "`put_many`, keys",
     "txn-1c-8r": "transactions of two keys in two regions",
 }
-
-
-def number(value: float) -> str:
-    """A result with three significant digits: further digits would be noise."""
-    rounded = float(f"{value:.3g}")
-    return f"{rounded:,.0f}" if abs(rounded) >= 100 else f"{rounded:g}"
-
-
-def table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """A Markdown table."""
-    head, *body = (f"| {' | '.join(map(str, row))} |" for row in (header, *rows))
-    return "\n".join([head, "|---" * len(header) + "|", *body])
-
-
-def paragraph(text: str) -> str:
-    """Text in lines of the usual width."""
-    return textwrap.fill(text, WIDTH, break_long_words=False, break_on_hyphens=False)
-
-
-def of_part(name: str, show: Callable[[Report], str], *, with_command: bool = True) -> Block:
-    """The block that shows the report of one part, below the command of the part."""
-
-    def block(run: Run) -> str:
-        if name not in run.parts:
-            return f"The run does not include the part `{name}`."
-        part = run.parts[name]
-        return f"{_shell(part.command)}\n\n{show(part.report)}" if with_command else show(part.report)
-
-    return block
-
-
-def _shell(command: str) -> str:
-    lines = textwrap.wrap(shlex.join(shlex.split(command)), WIDTH - 6, break_long_words=False, break_on_hyphens=False)
-    return "```sh\n" + " \\\n    ".join(lines) + "\n```"
+"""COMPARED and CALLS are the titles of the cases of two parts."""
+PROCESSES: Final = {"client": "clients", "router": "routers", "worker": "workers", "manifest": "manifests"}
 
 
 def conditions(run: Run) -> str:
-    """Commit, date and machine."""
+    """Commits, dates and machine."""
     machine = run.machine
     return table(
-        ("commit", "date", "CPU", "memory", "file system", "Linux", "Python"),
+        ("commits", "date", "CPU", "memory", "file system", "Linux", "Python"),
         [
             (
-                run.commit,
-                run.date,
+                ", ".join(sorted({part.commit for part in run.parts.values()})),
+                ", ".join(sorted({part.date for part in run.parts.values()})),
                 f"{machine.cores} cores, {machine.cpu}",
                 f"{machine.memory_gib} GiB",
                 machine.file_system,
@@ -80,79 +51,68 @@ def conditions(run: Run) -> str:
     )
 
 
-# ---- the comparison with etcd ---------------------------------------------------------------------------------------
+# ---- the comparisons ------------------------------------------------------------------------------------------------
 
 
-def _systems(report: Report, case: str) -> list[str]:
-    return [system for system in SYSTEMS if system in report["medians"][case]]
+def _systems(report: Report) -> list[str]:
+    return [system for system in SYSTEMS if all(system in of_case for of_case in report["medians"].values())]
 
 
 def _rate(report: Report, case: str, system: str) -> str:
-    """Requests per second, and the ratio to etcd if there is one."""
-    if system not in report["medians"][case]:
-        return ""
+    """Requests per second, and for NoKV the ratio to etcd if there is one."""
     rate = number(report["medians"][case][system]["per_s"])
-    ratios = report["ratios"][case].get(system)
-    return f"{rate} ({ratios['rate']:.2f})" if ratios else rate
-
-
-def _cpu_us(report: Report, case: str, system: str) -> str:
-    median = report["medians"][case].get(system)
-    return number(sum(median["cpu_us"].values())) if median else ""
+    if report["base"] != ETCD or system.startswith("etcd"):
+        return rate
+    return f"{rate} ({report['ratios'][case][system]['rate']:.2f})"
 
 
 def _latency(report: Report, operation: str, system: str, percentile: str) -> str:
-    return f"{number(report['medians'][f'{operation}-latency'][system][f'{percentile}_ms'])} ms"
+    return f"{number(report['medians'][f'{operation}-1b-1r'][system][f'{percentile}_ms'])} ms"
 
 
-def throughput(report: Report) -> str:
-    """Rate and CPU time of single puts and gets."""
-    systems = _systems(report, "put-1c-1r")
-    titles = [f"{SYSTEMS[system]}: {what}" for what in ("per second", "CPU µs") for system in systems]
-    rows = [
-        (place, operation, *(cell(report, case, system) for cell in (_rate, _cpu_us) for system in systems))
-        for suffix, place in PLACES.items()
-        for prefix, operation in OPERATIONS.items()
-        if (case := f"{prefix}-{suffix}") in report["medians"]
-    ]
+def _rates(report: Report, cases: dict[str, str]) -> str:
+    systems = _systems(report)
+    rows = [(title, *(_rate(report, case, system) for system in systems)) for case, title in cases.items()]
     errors = sum(median["errors"] for of_case in report["medians"].values() for median in of_case.values())
-    about = f"Compared with {report['about']}. Failed requests and wrong answers in all cases: {errors:,}."
-    return f"{table(('clients and regions', 'operation', *titles), rows)}\n\n{paragraph(about)}"
+    about = f"Compared with {report['about']}. " if "about" in report else ""
+    note = paragraph(f"{about}Failed requests and wrong answers in all cases: {errors:,}.")
+    return f"{table(('per second', *(SYSTEMS[system] for system in systems)), rows)}\n\n{note}"
+
+
+def _cpu_times(report: Report, cases: dict[str, str]) -> str:
+    others = [system for system in _systems(report) if system in ("compiled", ETCD)]
+    rows = []
+    for case, title in cases.items():
+        medians = report["medians"][case]
+        thread, thread_us = max(medians["pure"]["thread_us"].items(), key=lambda thread: thread[1])
+        kinds = (number(medians["pure"]["cpu_us"][kind]) for kind in PROCESSES)
+        sums = (number(sum(medians[system]["cpu_us"].values())) for system in ("pure", *others))
+        rows.append((title, *kinds, f"{number(thread_us)} ({thread})", *sums))
+    sum_titles = (f"sum: {SYSTEMS[system]}" for system in ("pure", *others))
+    return table(("CPU µs", *PROCESSES.values(), "busiest thread", *sum_titles), rows)
 
 
 def latency(report: Report) -> str:
     """The time of one request at a time."""
-    systems = _systems(report, "put-latency")
-    columns = [(system, percentile) for percentile in ("p50", "p99") for system in systems]
-    return table(
-        ("operation", *(f"{SYSTEMS[system]}: {percentile}" for system, percentile in columns)),
-        [(operation, *(_latency(report, operation, *column) for column in columns)) for operation in ("put", "get")],
-    )
-
-
-def large_calls(report: Report) -> str:
-    """Calls with many keys, and transactions."""
-    systems = _systems(report, "scan")
-    return table(
-        ("what", *(f"{SYSTEMS[system]}: {what}" for what in ("per second", "CPU µs") for system in systems)),
-        [
-            (title, *(cell(report, case, system) for cell in (_rate, _cpu_us) for system in systems))
-            for case, title in LARGE_CALLS.items()
-        ],
-    )
+    rows = [
+        (f"{operation}, {percentile}", *(_latency(report, operation, one, percentile) for one in _systems(report)))
+        for operation in ("put", "get")
+        for percentile in ("p50", "p99")
+    ]
+    return table(("latency", *(SYSTEMS[system] for system in _systems(report))), rows)
 
 
 def summary(report: Report) -> str:
     """The main results, for the README."""
-    columns = [(operation, system) for operation in ("put", "get") for system in ("pure", "etcd")]
+    columns = [(operation, system) for operation in ("put", "get") for system in ("pure", ETCD)]
     rows = [
         (
-            f"per second: {place}",
+            f"per second: {clients}",
             *(number(report["medians"][f"{operation}-{suffix}"][system]["per_s"]) for operation, system in columns),
         )
-        for suffix, place in PLACES.items()
+        for suffix, clients in CLIENTS.items()
     ]
-    rows.append(("median latency, one request at a time", *(_latency(report, *column, "p50") for column in columns)))
+    rows.append(("median latency, 1 blocking process", *(_latency(report, *column, "p50") for column in columns)))
     return table(("", *(f"{operation}: {SYSTEMS[system]}" for operation, system in columns)), rows)
 
 
@@ -236,20 +196,57 @@ def crashes(report: Report) -> str:
     )
 
 
-def catch_up(report: Report) -> str:
-    """A node that needs a snapshot."""
-    return table(
-        ("missed writes", "caught up after", "p99 of puts before", "meanwhile", "replicas are equal"),
-        [
-            (
-                f"{number(report['written_bytes'] / 1e6)} MB",
-                f"{number(report['caught_up_s'])} s",
-                f"{number(report['p99_before_ms'])} ms",
-                f"{number(report['p99_meanwhile_ms'])} ms",
-                "yes" if report["replicas_equal"] else "no",
-            )
-        ],
+def data(report: Report) -> str:
+    """Speed, disk space and memory of a bulk load."""
+    rows = {
+        f"bulk load of {report['megabytes']:,} MB into one worker": f"{number(report['load_mb_per_s'])} MB/s",
+        "copying its replicas to a second node": f"{number(report['copy_mb_per_s'])} MB/s",
+        f"data file for each pair of {report['pair_bytes']} bytes": f"{number(report['disk_bytes_per_pair'])} bytes",
+    }
+    for kind, empty_mib in report["empty_mib"].items():
+        sizes = f"{number(empty_mib)} MiB, {number(report['loaded_mib'][kind])} MiB"
+        rows[f"memory of the {kind} process before and after the load"] = sizes
+    return table(("what", "result"), rows.items())
+
+
+def growth(report: Report) -> str:
+    """Nodes that join a loaded cluster."""
+    rows = [
+        (
+            phase["name"],
+            f"{number(phase['seconds'])} s",
+            *(f"{number(phase[kind][name])} ms" for kind in ("gets", "puts") for name in ("p99_ms", "max_ms")),
+            f"{number(speed)} MB/s" if (speed := report["copy_mb_per_s"].get(phase["name"])) else "",
+        )
+        for phase in report["phases"]
+    ]
+    last = report["phases"][-1]["distribution"]
+    end = (
+        f"At the end, {report['megabytes']:,} MB are in {last['regions']} regions of at most "
+        f"{number(last['largest_region_mb'])} MB, and each node has {number(min(last['nodes_mb']))} to "
+        f"{number(max(last['nodes_mb']))} MB. The cluster was watched for {number(report['watched_s'])} s after the "
+        f"last join, and the last operation of the schedulers ended after {number(report['last_operation_s'])} s. "
+        f"Failed calls: {report['failed_calls']}. Lost writes: {report['lost_writes']}. "
+        f"Missed limits: {'; '.join(report['faults']) or 'none'}."
     )
+    header = ("phase", "duration", "gets: p99", "maximum", "puts: p99", "maximum", "new nodes receive")
+    return f"{table(header, rows)}\n\n{paragraph(end)}"
+
+
+def control_plane(report: Report) -> str:
+    """The leader of the control plane with many nodes and regions."""
+    units = {
+        "memory": ("memory_mib", "MiB"),
+        "CPU time, idle": ("idle_ms_per_s", "ms/s"),
+        "CPU time, busy": ("busy_ms_per_s", "ms/s"),
+        "heartbeats, busy": ("busy_mb_per_s", "MB/s"),
+        "one pass of the schedulers": ("scheduler_pass_ms", "ms"),
+    }
+    rows = [
+        (one["nodes"], f"{one['regions']:,}", *(f"{number(one[name])} {unit}" for name, unit in units.values()))
+        for one in report["clusters"]
+    ]
+    return table(("nodes", "regions", *units), rows)
 
 
 def worker_counts(report: Report) -> str:
@@ -273,17 +270,20 @@ def raft(report: Report) -> str:
 
 BLOCKS: Final[dict[str, Block]] = {
     "conditions": conditions,
-    "summary": of_part("comparison", summary, with_command=False),
-    "throughput": of_part("comparison", throughput),
-    "latency": of_part("comparison", latency, with_command=False),
-    "large-calls": of_part("comparison", large_calls, with_command=False),
+    "summary": of_parts(["comparison"], summary),
+    "throughput": of_part("comparison", lambda report: _rates(report, COMPARED)),
+    "latency": of_parts(["comparison"], latency),
+    "cpu-time": of_parts(["comparison"], lambda report: _cpu_times(report, COMPARED)),
+    "calls": of_part("calls", lambda report: f"{_rates(report, CALLS)}\n\n{_cpu_times(report, CALLS)}"),
+    "data": of_part("data", data),
+    "growth": of_part("growth", growth),
+    "control-plane": of_part("control-plane", control_plane),
     "contention": of_part("contention", contention),
     "many-regions": of_part("many-regions", many_regions),
     "idle": of_part("idle", idle),
     "watches": of_part("watches", watches),
     "crash-all": of_part("crash-all", crashes),
     "crash-one": of_part("crash-one", crashes),
-    "catch-up": of_part("catch-up", catch_up),
     "worker-counts": of_part("worker-counts", worker_counts),
     "raft": of_part("raft", raft),
 }

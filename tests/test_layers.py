@@ -194,6 +194,7 @@ PURE = [
     "workers.replica.wait_queues",
     "workers.replica_host",
     "workers.region_host",
+    "workers.write_timestamps",
     "workers.snapshots.receiver",
     "workers.snapshots.replica_hash",
     "workers.snapshots.sender",

@@ -157,7 +157,7 @@ class ManifestCore:
 
         # Requests to the leader of group 0
         self._relays: Final = Relays(self.store_id, incarnation)
-        self._grants: Final = Grants(self.store_id, replica, self.host.touch, self._relays)
+        self._grants: Final = Grants(self.store_id, replica, self.host.touch, self._relays, clock_ms)
         self._oracle_driver: Final = OracleDriver(self.store_id, machine, replica, self.heartbeats, self.host.touch)
         self._scheduler: Final = SchedulerDriver(config, state, replica, self.heartbeats, self.moves)
         self._safe_point: Final = SafePointDriver(

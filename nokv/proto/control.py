@@ -321,24 +321,29 @@ ControlCommand = (
 
 
 class PeerTsoRequest(Struct, array_like=True, frozen=True):
-    """A region leader requests one new timestamp from group 0. Group 0's leader sends the timestamp and the region's id
-    to `store_id`.
+    """A region leader requests `count` new timestamps from group 0. Group 0's leader sends them with the region's id to
+    `store_id`. Older versions ignore `count`, and grant one timestamp.
 
-    `version` is the version of the region's epoch that the sender knows.
+    `version` is the version of the region's epoch that the sender knows. With `term` 0, the timestamps are for
+    prefetched writes, and `version` is the number of the request.
     """
 
     store_id: StoreId
     region_id: RegionId
     term: Term
     version: int = 0
+    count: int = 1
 
 
 class PeerTsoGrant(Struct, array_like=True, frozen=True):
-    """`ts` is above every timestamp that was issued before the request. Term and version are those of the request."""
+    """`count` timestamps from `ts` on, TS_STEP apart, and above every timestamp that was issued before the request.
+    Term and version are those of the request. `store_id` leads group 0; older versions send 0."""
 
     ts: Ts
     term: Term
     version: int = 0
+    count: int = 1
+    store_id: StoreId = StoreId(0)
 
 
 class PeerTxnStatusRequest(Struct, array_like=True, frozen=True):

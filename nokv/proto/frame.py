@@ -77,6 +77,10 @@ class Kind(IntEnum):
     """Answered when contended keys are free for the caller, or after a time (reservations.ReserveRequest)."""
     KV_AWAIT_UNLOCK = 32
     """Answered when a lock has ended, or after a time (reservations.AwaitUnlockRequest)."""
+    KV_ONE_PHASE_PREFETCHED = 33
+    """KV_ONE_PHASE with a start_ts that was fetched before the call began (kv.PLAIN_KINDS)."""
+    KV_ATOMIC_PREFETCHED = 34
+    """The same for KV_ATOMIC."""
 
     # -- client plane, manifest (region id 0): 48..79
     TSO = 48
@@ -229,6 +233,14 @@ class Frame:
     def whole(self) -> bytes:
         """Header and body as bytes."""
         return self.message[self.start : self.end]
+
+    def with_kind(self, kind: int) -> "Frame":
+        """A copy of the frame that has another kind."""
+        size = self.end - self.start
+        header = HEADER.pack(
+            MAGIC, VERSION, kind, self.trace, size - HEADER_BYTES, self.deadline_ms, self.request_id, self.region_id
+        )
+        return Frame(header + self.body, 0, size, kind, self.deadline_ms, self.request_id, self.region_id, self.trace)
 
 
 def split(message: bytes) -> Iterator[Frame]:

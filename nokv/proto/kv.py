@@ -525,6 +525,20 @@ REPLY_OF: Final[dict[int, type]] = {
 READ_KINDS: Final = frozenset({Kind.KV_GET, Kind.KV_BATCH_GET, Kind.KV_SCAN, Kind.KV_CHANGES})
 WRITE_KINDS: Final = frozenset(REQUEST_OF) - READ_KINDS
 
+PLAIN_KINDS: Final[dict[int, int]] = {
+    Kind.KV_ONE_PHASE_PREFETCHED: Kind.KV_ONE_PHASE,
+    Kind.KV_ATOMIC_PREFETCHED: Kind.KV_ATOMIC,
+}
+"""Kind of a prefetched write -> the kind that has the same request and reply, and that is stored in the log.
+
+The start_ts of a prefetched write only identifies it. The leader commits the write above a timestamp that it requests
+after the write has arrived. Nodes of older versions reply UnknownKind.
+"""
+ORACLE_IS_SILENT: Final = "the region's leader gets no timestamp from the oracle"
+"""The reason in ServerIsBusy for a prefetched write whose client should ask the oracle itself."""
+UNISSUED_START_TS: Final = InvalidArgument("start_ts", "the oracle of this cluster has not issued the timestamp")
+"""The refusal of a prefetched write whose start_ts is from the history of another cluster."""
+
 REQUEST_DECODERS: Final[dict[int, msgspec.msgpack.Decoder[KvRequest]]] = {
     kind: msgspec.msgpack.Decoder(body) for kind, body in REQUEST_OF.items()
 }

@@ -55,6 +55,7 @@ from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.reads import PendingRead, StaleRead
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.wait_queues import WaitQueues
+from nokv.workers.write_timestamps import WriteTimestamps
 
 ORACLE_WAIT_MS: Final = 50
 """Time after which a client should repeat a request whose timestamp the oracle must confirm first."""
@@ -92,6 +93,7 @@ class Admission:
         replicas: Mapping[RegionId, Replica],
         meter: Meter,
         wait_queues: WaitQueues,
+        timestamps: WriteTimestamps,
         not_here: Callable[[RegionId], errors.ErrorDetail],
     ) -> None:
         """`not_here` returns the refusal for a region without a replica in this worker."""
@@ -101,6 +103,7 @@ class Admission:
         self._replicas: Final = replicas
         self.meter: Final = meter
         self._wait_queues: Final = wait_queues
+        self._timestamps: Final = timestamps
         self._not_here: Final = not_here
 
         writes_per_s_max = config.limits.key_writes_per_s_max
@@ -116,8 +119,11 @@ class Admission:
 
         self.watchers: Final = Watchers()
 
-    def admit(self, address: bytes, frame: Frame, effects: Effects, now_ms: int) -> Replica | None:
-        """Give a read or write to its region's replica. Returns the replica, or None if the request was refused."""
+    def admit(self, address: bytes, frame: Frame, effects: Effects, now_ms: int, prefetched: bool) -> Replica | None:
+        """Give a read or write to its region's replica. Returns the replica, or None if the request was refused.
+
+        `prefetched`: see kv.PLAIN_KINDS.
+        """
         meter, kind = self.meter, frame.kind
         meter.requests += 1
         waiting = (address, frame.request_id)
@@ -151,7 +157,7 @@ class Admission:
             read: ReadRequest = request  # type: ignore[assignment]  # READ_KINDS decode to nothing else
             detail = self._offer_read(address, frame, read, replica, effects, now_ms)
         else:
-            detail = self._offer_write(address, frame, request, replica, effects, now_ms)
+            detail = self._offer_write(address, frame, request, replica, effects, now_ms, prefetched)
         if detail is not None:
             return self._refuse(address, frame, detail, effects)
         calls = calls_of(request)
@@ -186,7 +192,14 @@ class Admission:
         return replica.offer_read(PendingRead(address, frame.request_id, frame.kind, read, deadline_ms, mode), read.ts)
 
     def _offer_write(
-        self, address: bytes, frame: Frame, request: KvRequest, replica: Replica, effects: Effects, now_ms: int
+        self,
+        address: bytes,
+        frame: Frame,
+        request: KvRequest,
+        replica: Replica,
+        effects: Effects,
+        now_ms: int,
+        prefetched: bool,
     ) -> errors.ErrorDetail | None:
         if isinstance(request, GcRequest) and not self._config.gc.by_clients:
             return errors.InvalidArgument("kind", "gc.by_clients is off, so clients cannot request garbage collection")
@@ -205,7 +218,10 @@ class Admission:
             return detail
         if commit_ts > start_ts and (detail := self._unissued("commit_ts", commit_ts, replica, effects, now_ms)):
             return detail
-        if self._wait_queues.regions and (reserved := self._wait_queues.admit(address, frame, request, now_ms)):
+        if prefetched and (silent := self._timestamps.refusal(replica, effects, now_ms)):
+            return silent
+        queues = self._wait_queues
+        if queues.regions and (reserved := queues.admit(address, frame, request, now_ms, prefetched=prefetched)):
             return reserved
         send_ms = (frame.end - frame.start) // SLOW_LINK_BYTES_PER_S * 1000
         deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.command_timeout_ms + send_ms)
@@ -213,7 +229,11 @@ class Admission:
         write.assign_ts = type(request) in NEEDS_COMMIT_TS
         write.observes = not is_blind(request)
         write.work_bytes = work_bytes_of(request)
-        return replica.offer_write(write)
+        write.prefetched = prefetched
+        refusal = replica.offer_write(write)
+        if prefetched and refusal is None:
+            self._timestamps.waiting[replica.region_id] = replica
+        return refusal
 
     def _unissued(
         self, field: str, ts: Ts, replica: Replica, effects: Effects, now_ms: int

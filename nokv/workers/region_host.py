@@ -14,7 +14,7 @@ from nokv.proto.control import PeerTsoGrant
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind
 from nokv.proto.group_heartbeats import decode_group_heartbeats
-from nokv.proto.ids import Incarnation, RegionId, WorkerId
+from nokv.proto.ids import Incarnation, RegionId, StoreId, WorkerId
 from nokv.proto.raft import Message
 from nokv.proto.region import Region
 from nokv.proto.region_changes import decode_ids_grant
@@ -30,6 +30,7 @@ from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.states import Activity
 from nokv.workers.replica.stored_state import stored_region
 from nokv.workers.replica_host import READS_PASS_MS, ReplicaHost
+from nokv.workers.write_timestamps import NO_TERM, WriteTimestamps
 
 _grant_decoder: Final = msgspec.msgpack.Decoder(PeerTsoGrant)
 
@@ -56,6 +57,9 @@ class RegionHost(ReplicaHost):
         obstacle = partial(self.changes.obstacle, Operation.HIBERNATION)
         self.hibernation: Final = CompatibleHibernation(
             config, worker_id, incarnation, self.replicas, obstacle, self.touch
+        )
+        self.write_timestamps: Final = WriteTimestamps(
+            StoreId(config.node.store_id), incarnation, self.replicas, self.touch
         )
         self._readers: dict[RegionId, Replica] = {}  # hibernating leaders with new reads
 
@@ -118,7 +122,10 @@ class RegionHost(ReplicaHost):
     def _handle_other(self, replica: Replica, frame: Frame, now_ms: int) -> bool:
         if frame.kind == Kind.PEER_TSO_GRANT:
             grant = _grant_decoder.decode(frame.body)
-            replica.receive_timestamp(grant.ts, grant.term, now_ms, grant.version)
+            if grant.term == NO_TERM:
+                self.write_timestamps.receive(grant, self.effects)
+            else:
+                replica.receive_timestamp(grant.ts, grant.term, now_ms, grant.version)
         elif frame.kind == Kind.PEER_IDS_GRANT:
             self.changes.splits.grant(replica, decode_ids_grant(frame.body))
         else:
@@ -149,6 +156,7 @@ class RegionHost(ReplicaHost):
         self.leader_eviction.lossy_network = self.hibernation.lossy_network
         super().tick(now_ms, ticks)
         self.changes.tick(now_ms)
+        self.write_timestamps.tick(self.effects, now_ms)
 
     def synced(self, position: int) -> None:
         """See ReplicaHost."""
@@ -189,6 +197,8 @@ class RegionHost(ReplicaHost):
 
     def take_effects(self) -> Effects:
         """See ReplicaHost."""
+        if self.write_timestamps.waiting:
+            self.write_timestamps.ask(self.effects, self._clock_ms())
         if self.effects.group_messages or self.hibernation.unsent:
             self.hibernation.add_to(self.effects, self._clock_ms)
         return super().take_effects()

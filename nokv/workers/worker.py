@@ -31,7 +31,7 @@ from nokv.proto.control import (
 from nokv.proto.errors import MalformedFrame, ProtocolMismatch, encode_error
 from nokv.proto.frame import VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, StoreId, WorkerId
-from nokv.proto.kv import READ_KINDS, REQUEST_DECODERS
+from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS
 from nokv.proto.link import FROM_CLIENT, FROM_MANIFEST, FROM_STORE, FROM_WORKER, TO_MANIFEST
 from nokv.proto.stores import StoreStart
 from nokv.runtime.fault_sites import site
@@ -101,7 +101,14 @@ class Worker:
         self.wait_queues: Final = WaitQueues(engine, host.replicas)
         self.change_waits: Final = ChangeWaits(engine, host.replicas, incarnation)
         self.admission: Final = Admission(
-            config, limits, self.store_id, host.replicas, host.meter, self.wait_queues, host.changes.refusal_for_missing
+            config,
+            limits,
+            self.store_id,
+            host.replicas,
+            host.meter,
+            self.wait_queues,
+            host.write_timestamps,
+            host.changes.refusal_for_missing,
         )
         self.gc: Final = GarbageCollector(config.gc, self.store_id, engine, host)
         self._reports: Final = RegionReports(host)
@@ -260,12 +267,16 @@ class Worker:
 
     def _client_frame(self, address: bytes, frame: Frame, now_ms: int) -> None:
         host, kind = self.host, frame.kind
+        prefetched = kind in PLAIN_KINDS
+        if prefetched:
+            kind = PLAIN_KINDS[kind]
+            frame = frame.with_kind(kind)  # replicas of older versions can apply only this kind
         if kind not in NOT_SAMPLED:
             self._loads.countdown -= 1
             if not self._loads.countdown:
                 self._loads.sample(frame)
         if kind in REQUEST_DECODERS:
-            replica = self.admission.admit(address, frame, host.effects, now_ms)
+            replica = self.admission.admit(address, frame, host.effects, now_ms, prefetched)
             if replica is not None and kind in READ_KINDS:
                 return host.touch_for_reads(replica)
         elif kind == Kind.KV_AWAIT_CHANGE:

@@ -37,6 +37,7 @@ from nokv.testing.workloads.scans import Scans
 from nokv.testing.workloads.site import Workload
 from nokv.testing.workloads.watch import Watching
 from tests.sim.contention import Contention
+from tests.sim.order import Order
 
 MS: Final = 1000
 """Microseconds."""
@@ -241,6 +242,7 @@ def make_workload(options: Options) -> Workload:
         "ring": lambda: Ring(nodes=8),
         "scans": lambda: Scans(keys_each=12),
         "contention": lambda: Contention(),
+        "order": Order,
         "watch": lambda: Watching(keys=10),
     }
     return (small.get(options.workload) or WORKLOADS[options.workload])()

@@ -74,6 +74,14 @@ def test_watches_return_each_change_once_under_random_faults() -> None:
     assert not report.failure, report.failure
 
 
+@pytest.mark.sample(2)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("seed", range(BATCH))
+def test_commits_keep_their_order_across_regions_under_random_faults(seed: int) -> None:
+    report = one(seed, Job("order", seconds=8))
+    assert not report.failure, report.failure
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_reads_are_at_most_as_stale_as_allowed_under_random_faults() -> None:

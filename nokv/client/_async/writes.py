@@ -3,16 +3,19 @@
 A write inside one region takes one phase: one log entry commits it without locks. The start timestamp identifies the
 write, so the store recognises a repeated request and returns the first outcome.
 
+- A write that has read nothing is *prefetched* if possible: its start timestamp comes from a block (`write_ids.py`),
+  and the leader asks the oracle. If the leader cannot do that, the write continues as a *plain* one.
 - A write without an answer is repeated with the same start timestamp.
-- A write gets a new start timestamp only after WriteConflict, which proves that nothing was or will be written at the
-  old timestamp. A write with a TTL also gets a new one if the store has refused every attempt, or if the first attempt
-  had to wait long. Regions may count the TTL from the start timestamp, so the timestamp must be recent.
+- A write gets a new start timestamp only if nothing was or will be written at the old one: after WriteConflict, or if
+  the store has refused every attempt. A plain write with a TTL gets a new one whenever that is possible and time has
+  passed. Regions may count the TTL from its start timestamp, so the timestamp must be recent.
 - Writes in several regions are transactions (`commits.py`), and so are those with more keys than one request may have.
 - An error with an unknown outcome names the write by a key and the start timestamp of the last attempt. Every earlier
   attempt had the same timestamp, or is known to have written nothing.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Final, TypeVar
 
 import msgspec
@@ -21,20 +24,23 @@ from nokv.client._async.commits import Commits
 from nokv.client._async.locks import LockResolver
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.request_sender import RequestSender
-from nokv.client._async.reservations import Reservations
+from nokv.client._async.reservations import OLD_NODE_S, Reservations
 from nokv.client.batching.async_coalescer import AsyncCoalescer
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext, Decode
 from nokv.client.connections.async_net import RenewTimestamp
 from nokv.client.connections.net import BuildBody
-from nokv.client.errors import ConflictError, LimitError, NokvError
+from nokv.client.errors import ConflictError, LimitError, NokvError, UnreachableError
 from nokv.client.limits import Limits
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.retry import OnRefusal
 from nokv.client.transactions.commit_machine import BATCH_KEYS_MAX
+from nokv.proto.errors import ErrorDetail, InvalidArgument, ServerIsBusy, SnapshotTooOld, UnknownKind
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 from nokv.proto.kv import (
+    ORACLE_IS_SILENT,
+    PLAIN_KINDS,
     AtomicOp,
     AtomicReply,
     AtomicRequest,
@@ -55,7 +61,10 @@ DELETE_PAGE_KEYS: Final = 1000
 """Keys that one log entry deletes. This takes about 20 ms on each replica. Stores may stop earlier."""
 CLEANUP_POLL_S: Final = 0.01
 """How often a large write checks whether its locks are gone."""
+SILENT_ORACLE_S: Final = 2.0
+"""How long writes are plain after a leader has got no timestamp: about the time that group 0 needs for an election."""
 
+_PREFETCHED_KINDS: Final = {plain: prefetched for prefetched, plain in PLAIN_KINDS.items()}
 _decode_one_phase: Final = msgspec.msgpack.Decoder(OnePhaseReply).decode
 _decode_atomic: Final = msgspec.msgpack.Decoder(AtomicReply).decode
 _decode_delete_range: Final = msgspec.msgpack.Decoder(DeleteRangeReply).decode
@@ -76,6 +85,21 @@ class PendingWrite:
     def identify(self, error: NokvError) -> None:
         """See `name_write`."""
         name_write(error, self.mutations[0].key, self.start_ts)
+
+
+class _Attempts:
+    """What the attempts of one request share. `key`: a key that all attempts so far have had."""
+
+    __slots__ = ("has_ttl", "key", "start_ts")
+
+    def __init__(self, key: bytes, *, has_ttl: bool) -> None:
+        self.key = key
+        self.has_ttl = has_ttl
+        self.start_ts = Ts(0)
+
+
+class _PrefetchRefusedError(Exception):
+    """A leader has refused a write only because it is prefetched."""
 
 
 def _last_mutations(writes: Sequence[PendingWrite]) -> Sequence[Mutation]:
@@ -123,6 +147,7 @@ class Writes:
         self._sender = sender
         self._cache = sender.cache
         self._oracle = oracle
+        self._ids = oracle.write_ids
         self._resolver = resolver
         self._reservations = reservations
         self._commits = commits
@@ -195,27 +220,16 @@ class Writes:
             WrongTypeError: the operation does not support the value.
             NokvError: see RequestSender.call.
         """
-        start_ts = Ts(0)
+        write = _Attempts(key, has_ttl=ttl_ms > 0)
 
         def build(region: Region) -> bytes:
-            return encode_body(AtomicRequest(region.epoch, operation, key, operand, start_ts, expect, ttl_ms))
+            return encode_body(AtomicRequest(region.epoch, operation, key, operand, write.start_ts, expect, ttl_ms))
 
-        async def renew_timestamp() -> None:
-            nonlocal start_ts
-            if not ctx.maybe_applied and ttl_ms:
-                start_ts = await self._oracle.get_timestamp(ctx)
-
-        while True:
-            start_ts = await self._oracle.get_timestamp(ctx)
-            try:
-                return await self._send(
-                    ctx, Kind.KV_ATOMIC, key, build, _decode_atomic, renew_timestamp=renew_timestamp
-                )
-            except ConflictError as conflict:
-                await self._pause_before_retry(ctx, conflict)
-            except NokvError as error:
-                name_write(error, key, start_ts)
-                raise
+        try:
+            return await self._commit(ctx, Kind.KV_ATOMIC, write, build, _decode_atomic)
+        except NokvError as error:
+            name_write(error, key, write.start_ts)
+            raise
 
     async def delete_range(self, begin: Callable[[str], CallContext], wanted: KeyRange) -> int:
         """Delete the keys that the range has at one timestamp and that are not written after it. Returns their number.
@@ -262,39 +276,100 @@ class Writes:
             ManyRegionsError: the keys lie in several regions, and nothing was written.
             NokvError: see RequestSender.call.
         """
-        mutations = _last_mutations(pending_writes())
-        start_ts = Ts(0)
+        first = _last_mutations(pending_writes())
+        write = _Attempts(first[0].key, has_ttl=any(mutation.ttl_ms for mutation in first))
 
         def build(region: Region) -> bytes:
-            nonlocal mutations
             writes = pending_writes()
             mutations = _last_mutations(writes)
+            write.key = mutations[0].key
             if not region.covers_all([mutation.key for mutation in mutations]):
                 raise ManyRegionsError
-            for write in writes:
-                write.start_ts = start_ts
-            return encode_body(OnePhaseRequest(region.epoch, tuple(mutations), start_ts, True))
+            for one in writes:
+                one.start_ts = write.start_ts
+            return encode_body(OnePhaseRequest(region.epoch, tuple(mutations), write.start_ts, True))
 
-        async def renew_timestamp() -> None:
-            nonlocal start_ts
-            if not ctx.maybe_applied and any(mutation.ttl_ms for mutation in mutations):
-                start_ts = await self._oracle.get_timestamp(ctx)
+        try:
+            return (await self._commit(ctx, Kind.KV_ONE_PHASE, write, build, _decode_one_phase, on_refusal)).commit_ts
+        except ManyRegionsError:
+            if ctx.maybe_applied and (commit_ts := await self._find_outcome(ctx, write.key, write.start_ts)):
+                return commit_ts
+            raise
 
-        while True:
-            start_ts = await self._oracle.get_timestamp(ctx)
-            key = mutations[0].key
+    async def _commit(
+        self,
+        ctx: CallContext,
+        kind: int,
+        write: _Attempts,
+        build: BuildBody,
+        decode: Decode[T],
+        on_refusal: OnRefusal | None = None,
+    ) -> T:
+        """Send a write that has read nothing until it has a result: first with a prefetched start timestamp if there is
+        one, then with new ones."""
+        write.start_ts = self._ids.take()
+        if not write.start_ts:
+            write.start_ts = await self._oracle.get_timestamp(ctx, refill=True)
+        else:
+            refused = partial(self._check_prefetched, ctx, on_refusal)
             try:
-                reply = await self._send(
-                    ctx, Kind.KV_ONE_PHASE, key, build, _decode_one_phase, on_refusal, renew_timestamp=renew_timestamp
-                )
-            except ManyRegionsError:
-                if ctx.maybe_applied and (commit_ts := await self._find_outcome(ctx, mutations[0].key, start_ts)):
-                    return commit_ts
-                raise
+                return await self._send(ctx, _PREFETCHED_KINDS[kind], write.key, build, decode, refused)
+            except _PrefetchRefusedError:
+                pass
             except ConflictError as conflict:
                 await self._pause_before_retry(ctx, conflict)
-            else:
-                return reply.commit_ts
+            except UnreachableError:
+                self._ids.drop()  # if the oracle is down, later calls fail before they send a write
+                raise
+            await self._continue_plain(ctx, write)
+
+        async def renew_timestamp() -> None:
+            if not ctx.maybe_applied and write.has_ttl:
+                write.start_ts = await self._oracle.get_timestamp(ctx)
+
+        while True:
+            try:
+                return await self._send(
+                    ctx, kind, write.key, build, decode, on_refusal, renew_timestamp=renew_timestamp
+                )
+            except ConflictError as conflict:
+                await self._pause_before_retry(ctx, conflict)
+            write.start_ts = await self._oracle.get_timestamp(ctx)
+
+    def _check_prefetched(self, ctx: CallContext, on_refusal: OnRefusal | None, detail: ErrorDetail) -> None:
+        """See OnRefusal.
+
+        Raises:
+            _PrefetchRefusedError: the write may succeed if the client asks the oracle itself.
+        """
+        if on_refusal is not None:
+            on_refusal(detail)
+        if isinstance(detail, UnknownKind):
+            self._ids.drop(OLD_NODE_S)
+        elif isinstance(detail, ServerIsBusy) and detail.reason == ORACLE_IS_SILENT:
+            self._ids.drop(SILENT_ORACLE_S)
+        elif isinstance(detail, SnapshotTooOld) or (isinstance(detail, InvalidArgument) and detail.field == "start_ts"):
+            self._ids.drop()  # the oracle's clock has jumped, or the cluster was founded again
+            if ctx.maybe_applied:
+                return  # the region cannot tell the outcome of the earlier attempt
+        else:
+            return
+        raise _PrefetchRefusedError
+
+    async def _continue_plain(self, ctx: CallContext, write: _Attempts) -> None:
+        """Prepare a prefetched write for attempts whose leader does not ask the oracle.
+
+        If an attempt may have been applied, the write must keep its start timestamp. After a read at a new timestamp,
+        all leaders of the key commit above that timestamp, as they would with a new start timestamp.
+        """
+        if not ctx.maybe_applied:
+            write.start_ts = await self._oracle.get_timestamp(ctx)
+            return
+        try:
+            await self._read_at_new_timestamp(ctx.child(ctx.name, self._net.now()), write.key)
+        except NokvError as error:
+            ctx.failed(error)  # the outcome is unknown
+            raise
 
     async def _write_one(self, ctx: CallContext, pending: PendingWrite) -> Ts:
         """Commit the mutations of one call in one region."""

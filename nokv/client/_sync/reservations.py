@@ -40,7 +40,7 @@ REDIRECTS_MAX: Final = 2
 TICK_S: Final = 0.15
 """A leader may answer this much later than asked, because an idle worker checks deadlines once in each tick."""
 OLD_NODE_S: Final = 60.0
-"""How long commits do not yield after a node has answered that it has no reservations."""
+"""How long the client does without reservations or prefetched writes after a node has answered UnknownKind."""
 SINGLE_WRITE_WAIT_S: Final = 1.0
 """Longest wait of a single write for reservations. A queue of slow transactions must not make the write time out."""
 

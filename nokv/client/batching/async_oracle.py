@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from nokv.client._async.request_sender import RequestSender
+from nokv.client.batching.write_ids import BLOCK_SIZE, WriteIds
 from nokv.client.call_context import CallContext
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import EXPIRY_SLACK_S
@@ -21,7 +22,7 @@ from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 
 BATCH_MAX: Final = 1024
-"""Timestamps in one request."""
+"""Calls that share one request."""
 
 _decode: Final = msgspec.msgpack.Decoder(TsoReply).decode
 _Waiting = tuple["asyncio.Future[Ts | None]", CallContext]
@@ -35,6 +36,7 @@ class AsyncOracle(Forkable):
         self._sender = sender
         self.origin = Ts(0)
         """The last origin that the oracle has named. See TsoReply."""
+        self.write_ids: Final = WriteIds(sender.session, None if sender.dial is None else sender.net.now)
         self.begin_anew()
         restart_after_fork(self)
         sender.net.on_expiry(self._expire)
@@ -44,10 +46,11 @@ class AsyncOracle(Forkable):
         self._waiting: list[_Waiting] = []
         self._batch: list[_Waiting] = []
         self._scheduled = False
+        self._wants_block = False
         self._request: CallContext | None = None
 
-    async def get_timestamp(self, ctx: CallContext) -> Ts:
-        """A timestamp that is issued after this call.
+    async def get_timestamp(self, ctx: CallContext, *, refill: bool = False) -> Ts:
+        """A timestamp that is issued after this call. `refill`: also fetch a block for `write_ids`.
 
         Raises:
             NokvError: the oracle did not answer before the deadline.
@@ -55,6 +58,7 @@ class AsyncOracle(Forkable):
         loop = self._net.loop
         waiter: asyncio.Future[Ts | None] = loop.create_future()
         self._waiting.append((waiter, ctx))
+        self._wants_block |= refill
         if not self._scheduled and not self._batch:
             # At the end of the loop's iteration, so that all calls of this iteration share the request.
             self._scheduled = True
@@ -79,8 +83,10 @@ class AsyncOracle(Forkable):
     async def _fetch(self, batch: list[_Waiting]) -> None:
         latest = max((ctx for _, ctx in batch), key=lambda ctx: ctx.deadline)
         ctx = self._request = latest.child("timestamp", self._net.now())
+        block = self.write_ids.new_block() if self._wants_block else None
+        self._wants_block = False
         try:
-            body = encode_body(TsoRequest(len(batch)))
+            body = encode_body(TsoRequest(len(batch) + (0 if block is None else BLOCK_SIZE)))
             reply = await self._sender.call_control(ctx, Kind.TSO, body, _decode)
         except (TimeoutError, UnavailableError):
             _expire_all(batch)  # the latest of their deadlines has passed
@@ -93,6 +99,8 @@ class AsyncOracle(Forkable):
                     waiter.set_result(ts)
                 ts = Ts(ts + reply.step)
             self._waiting[:0] = batch[reply.count :]
+            if block is not None:
+                self.write_ids.fill(block, reply, len(batch))
 
     def _finish(self, task: "asyncio.Task[None]") -> None:
         """Handle the end of a batch's task. It may have been cancelled before it started."""

@@ -8,7 +8,8 @@ That manifest *relays* the request: it replaces the requester's address with its
 arrives. Questions about transactions (PEER_TXN_STATUS) are relayed in the same way.
 
 - Region leaders are served like clients: a timestamp is issued as a read under group 0's lease, and ids are allocated
-  by a log entry.
+  by a log entry. Prefetched writes wait for their timestamps, so a leader with a lease replies without queuing the
+  read (`./run bench --compare etcd`, puts of blocking clients).
 - A request is relayed only once, so it cannot loop. Relayed frames have the request id RELAYED.
 - This module never retries, because the region leaders repeat their requests.
 """
@@ -55,12 +56,20 @@ GrantRequest = control.PeerTsoRequest | region_changes.PeerIdsRequest
 class Grants:
     """Answers or forwards requests for timestamps and ids. Times are monotonic milliseconds."""
 
-    def __init__(self, store_id: StoreId, replica: Replica, touch: Callable[[Replica], None], relays: "Relays") -> None:
+    def __init__(
+        self,
+        store_id: StoreId,
+        replica: Replica,
+        touch: Callable[[Replica], None],
+        relays: "Relays",
+        clock_ms: Callable[[], int],
+    ) -> None:
         """`touch`: see ReplicaHost.touch."""
         self._store_id: Final = store_id
         self._replica: Final = replica
         self._touch: Final = touch
         self._relays: Final = relays
+        self._clock_ms: Final = clock_ms
         self._next_id = 0
 
     def request(self, frame: Frame, effects: Effects, now_ms: int) -> None:
@@ -71,21 +80,28 @@ class Grants:
         """
         is_tso = frame.kind == Kind.PEER_TSO
         request = _peer_tso.decode(frame.body) if is_tso else region_changes.decode_ids_request(frame.body)
-        leader = self._replica.not_leader().leader_store
         if self._replica.leads:
-            self._serve(request, now_ms)
-        elif leader and leader != self._store_id and frame.request_id != RELAYED:
+            self._serve(request, effects, now_ms)
+            return
+        leader = self._replica.not_leader().leader_store
+        if leader and leader != self._store_id and frame.request_id != RELAYED:
             is_own = request.store_id == self._store_id
             body = encode_body(request if is_own else self._relays.relay(request))
             effects.to_store(leader, encode(frame.kind, 0 if is_own else RELAYED, GROUP_ZERO, body))
 
-    def _serve(self, request: GrantRequest, now_ms: int) -> None:
+    def _serve(self, request: GrantRequest, effects: Effects, now_ms: int) -> None:
         """Pass the request to the replica as if a client had sent it. `send` finds the reply by its address."""
         replica, until_ms = self._replica, now_ms + GRANT_TIMEOUT_MS
         self._next_id += 1
         if isinstance(request, control.PeerTsoRequest):
+            wanted = control.TsoRequest(max(1, request.count))
+            reply = replica.read_at_once(wanted, self._clock_ms)
+            if isinstance(reply, control.TsoReply):
+                grant = self._tso_grant(reply, request.region_id, request.term, request.version)
+                self._send_to(request.store_id, grant, effects)
+                return
             address = GRANT_ADDRESS.pack(TIMESTAMP, request.store_id, request.region_id, request.term, request.version)
-            read = PendingRead(address, self._next_id, Kind.TSO, control.TsoRequest(1), until_ms)
+            read = PendingRead(address, self._next_id, Kind.TSO, wanted, until_ms)
             accepted = replica.offer_read(read) is None
         else:
             address = GRANT_ADDRESS.pack(IDS, request.store_id, request.region_id, request.term, 0)
@@ -107,12 +123,18 @@ class Grants:
                     grant = encode(Kind.PEER_IDS_GRANT, 0, region_id, body)
                 else:
                     reply = msgspec.msgpack.decode(frame.body, type=control.TsoReply)
-                    body = encode_body(control.PeerTsoGrant(reply.first, Term(term), version))
-                    grant = encode(Kind.PEER_TSO_GRANT, 0, region_id, body)
-                if store_id == self._store_id:
-                    effects.local.append((TO_OWN_STORE, grant))
-                else:
-                    effects.to_store(StoreId(store_id), grant)
+                    grant = self._tso_grant(reply, region_id, term, version)
+                self._send_to(store_id, grant, effects)
+
+    def _tso_grant(self, reply: control.TsoReply, region_id: RegionId, term: Term, version: int) -> bytes:
+        grant = control.PeerTsoGrant(reply.first, term, version, reply.count, self._store_id)
+        return encode(Kind.PEER_TSO_GRANT, 0, region_id, encode_body(grant))
+
+    def _send_to(self, store_id: StoreId, grant: bytes, effects: Effects) -> None:
+        if store_id == self._store_id:
+            effects.local.append((TO_OWN_STORE, grant))
+        else:
+            effects.to_store(store_id, grant)
 
 
 class _Asker(Struct, frozen=True):

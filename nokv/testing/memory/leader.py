@@ -13,7 +13,7 @@ from nokv.mvcc.records import NO_TS
 from nokv.mvcc.validate import keys_of, observed_ts, range_of, requested_commit_ts, validate
 from nokv.proto.errors import EpochNotMatch, ErrorDetail
 from nokv.proto.ids import TS_STEP, Ts
-from nokv.proto.kv import KvReply, KvRequest, ReadRequest
+from nokv.proto.kv import UNISSUED_START_TS, KvReply, KvRequest, ReadRequest
 from nokv.proto.region import Region
 from nokv.storage.engine import Engine
 
@@ -30,12 +30,15 @@ class Leader:
         self._engine = engine
         self._new_ts = new_ts
 
-    def serve(self, request: KvRequest) -> KvReply | ErrorDetail:
-        """Answer one request."""
+    def serve(self, request: KvRequest, *, prefetched: bool = False) -> KvReply | ErrorDetail:
+        """Answer one request. `prefetched`: see kv.PLAIN_KINDS."""
         refusal = validate(request, LIMITS) or self._misrouted(request)
         if refusal is not None:
             return refusal
-        self.read_ts_max = max(self.read_ts_max, observed_ts(request))
+        ts = self._new_ts() if prefetched else observed_ts(request)
+        if prefetched and ts <= observed_ts(request):
+            return UNISSUED_START_TS
+        self.read_ts_max = max(self.read_ts_max, ts)
         region = self.region
         if isinstance(request, ReadRequest):
             return evaluate_read(self._engine, request, region_start=region.start, region_end=region.end, limits=LIMITS)

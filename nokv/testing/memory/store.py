@@ -56,7 +56,7 @@ _decode_routes: Final = msgspec.msgpack.Decoder(RoutesRequest).decode
 _decode_tso: Final = msgspec.msgpack.Decoder(TsoRequest).decode
 
 
-_WRITE_KINDS: Final = kv.REQUEST_DECODERS.keys() - kv.READ_KINDS
+_WRITE_KINDS: Final = kv.WRITE_KINDS | kv.PLAIN_KINDS.keys()
 
 
 class _Fault(Enum):
@@ -191,13 +191,13 @@ class MemoryStore:
             return MalformedFrame(str(error))
 
     def _data(self, frame: Frame) -> msgspec.Struct:
-        decoder = kv.REQUEST_DECODERS.get(frame.kind)
+        decoder = kv.REQUEST_DECODERS.get(kv.PLAIN_KINDS.get(frame.kind, frame.kind))
         if decoder is None:
             return UnknownKind(frame.kind)
         leader = self._leaders.get(RegionId(frame.region_id))
         if leader is None:
             return EpochNotMatch(RegionId(frame.region_id))
-        return leader.serve(decoder.decode(frame.body))
+        return leader.serve(decoder.decode(frame.body), prefetched=frame.kind in kv.PLAIN_KINDS)
 
     def _look_for_change(self, frame: Frame) -> msgspec.Struct:
         """A real node waits for a change, but this store answers at once and clients poll. So clients notice when a

@@ -6,6 +6,8 @@ answered.
 - A commit timestamp is above every snapshot read that this leader or a leader before it has answered, and below
   every timestamp that the oracle will issue from now on (`ts_limit`).
 - A new leader proposes nothing before it has a timestamp floor (timestamp_floor.py).
+- A prefetched write is gathered only when it has a new timestamp (nokv.workers.write_timestamps). It counts towards
+  the limits while it waits.
 - Each write gets one reply: its result, a refusal, or OutcomeUnknown if the leadership is lost or the deadline
   passes.
 - An entry is identified by (incarnation, sequence). So a replica never mistakes an entry of another store, or one from
@@ -17,7 +19,7 @@ answered.
   seconds.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from typing import Final
 
@@ -46,6 +48,8 @@ class Pipeline:
         self._waiting: dict[int, Sequence[Waiter]] = {}
         self._began_us: dict[int, int] = {}
         self._earliest_deadline_ms = 0
+        self.last_completed = 0
+        """Sequence number of the last proposal that was applied."""
 
         self.meter: Final = meter
 
@@ -76,6 +80,7 @@ class Pipeline:
         start has no waiters."""
         if incarnation != self._incarnation:
             return ()
+        self.last_completed = sequence
         began_us = self._began_us.pop(sequence, None)
         if began_us is not None:
             self.meter.committed += 1
@@ -132,34 +137,45 @@ class Proposals:
         self._gathered: list[PendingWrite] = []
         self._gathered_bytes = 0
         self._gathered_since_us = 0
+        self._unasked: list[PendingWrite] = []  # prefetched writes for the next request to the oracle
+        self._asked: list[PendingWrite] = []  # prefetched writes of the request in flight
+        self._prefetched_bytes = 0
+        self._completed_at_grant = -1
         self._max_read_ts = Ts(0)  # highest timestamp of an answered snapshot read
         self.max_known_ts = Ts(0)
         """Highest timestamp that the oracle is known to have issued."""
 
     def __len__(self) -> int:
-        return len(self._gathered)
+        return len(self._gathered) + len(self._unasked) + len(self._asked)
 
     # ---- writes that arrive ------------------------------------------------------------------------------------------
 
     def add(self, write: PendingWrite) -> errors.ErrorDetail | None:
         """Gather a write for the next entry, or return why it is refused."""
         frame_bytes = len(write.frame)
-        if len(self._gathered) >= self._limits.proposals_max:
+        if len(self) >= self._limits.proposals_max:
             return errors.ServerIsBusy("proposals_max")
-        if self._gathered_bytes >= self._gathered_bytes_max:
+        if self._gathered_bytes + self._prefetched_bytes >= self._gathered_bytes_max:
             return errors.ServerIsBusy("uncommitted_bytes")
         if frame_bytes > self._limits.entry_bytes_max:
             return errors.EntryTooLarge(self._region_id, self._limits.entry_bytes_max, frame_bytes)
+        write.cost_bytes = frame_bytes + write.work_bytes
+        if write.prefetched:
+            self._unasked.append(write)
+            self._prefetched_bytes += write.cost_bytes
+        else:
+            self._gather(write)
+        return None
+
+    def _gather(self, write: PendingWrite) -> None:
         if write.observes:
             self.note_read(write.start_ts)
         elif write.start_ts > self.max_known_ts:
             self.max_known_ts = write.start_ts
-        write.cost_bytes = frame_bytes + write.work_bytes
         if not self._gathered:
             self._gathered_since_us = self.pipeline.meter.now_us
         self._gathered.append(write)
         self._gathered_bytes += write.cost_bytes
-        return None
 
     def note_read(self, ts: Ts) -> None:
         """Record an answered snapshot read at `ts`. From now on, no write may commit at or below this timestamp.
@@ -184,6 +200,46 @@ class Proposals:
         self.has_timestamp_floor = True
         self.max_known_ts = max(self.max_known_ts, parent.max_known_ts)
         self._max_read_ts = max(self._max_read_ts, parent._max_read_ts)
+
+    # ---- prefetched writes -------------------------------------------------------------------------------------------
+
+    @property
+    def wants_timestamps(self) -> bool:
+        """Whether prefetched writes should get their timestamps now. While the entry with the last ones is in flight,
+        they could not be proposed anyway, and a later request serves more writes."""
+        pipeline = self.pipeline
+        return bool(self._unasked) and (
+            not len(pipeline)
+            or pipeline.last_completed != self._completed_at_grant
+            or self._prefetched_bytes >= self._eager_bytes
+        )
+
+    def ask_for_timestamps(self) -> int:
+        """Assign the prefetched writes that have arrived to a request that is sent now. Returns their number."""
+        assert not self._asked, "one request is in flight at a time"
+        self._asked, self._unasked = self._unasked, []
+        return len(self._asked)
+
+    def receive_timestamps(self, timestamps: Iterator[int]) -> list[PendingWrite]:
+        """Gather the writes of the answered request. Returns those whose start_ts this oracle has not issued."""
+        asked, self._asked = self._asked, []
+        self._completed_at_grant = self.pipeline.last_completed
+        unissued: list[PendingWrite] = []
+        for write in asked:
+            ts = Ts(next(timestamps))
+            self._prefetched_bytes -= write.cost_bytes
+            if write.start_ts < ts:
+                write.start_ts = ts
+                self._gather(write)
+            else:
+                unissued.append(write)
+        return unissued
+
+    def take_prefetched(self) -> list[PendingWrite]:
+        """Remove and return the writes that wait for a timestamp."""
+        writes = self._asked + self._unasked
+        self._asked, self._unasked, self._prefetched_bytes = [], [], 0
+        return writes
 
     # ---- entries -----------------------------------------------------------------------------------------------------
 
@@ -270,16 +326,19 @@ class Proposals:
     # ---- writes that end without an entry ----------------------------------------------------------------------------
 
     def take_all(self) -> list[PendingWrite]:
-        """Remove and return all gathered writes."""
+        """Remove and return all writes that wait to be proposed."""
         gathered, self._gathered, self._gathered_bytes = self._gathered, [], 0
-        return gathered
+        return gathered + self.take_prefetched()
 
     def expire(self, now_ms: int) -> list[PendingWrite]:
-        """Remove and return the gathered writes whose deadline has passed."""
-        late = [write for write in self._gathered if write.deadline_ms <= now_ms]
+        """Remove and return the waiting writes whose deadline has passed."""
+        queues = (self._gathered, self._asked, self._unasked)
+        late = [write for queue in queues for write in queue if write.deadline_ms <= now_ms]
         if late:
-            self._gathered = [write for write in self._gathered if write.deadline_ms > now_ms]
+            for queue in queues:
+                queue[:] = [write for write in queue if write.deadline_ms > now_ms]
             self._gathered_bytes = sum(write.cost_bytes for write in self._gathered)
+            self._prefetched_bytes = sum(write.cost_bytes for write in self._asked + self._unasked)
         return late
 
 

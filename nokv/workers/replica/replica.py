@@ -11,7 +11,7 @@ clients when the leadership is lost. states.py lists the states of a replica.
   acknowledged a leader, whose lease relies on this acknowledgement.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
@@ -20,7 +20,7 @@ from nokv.config import APPLY_ENTRY_BYTES_MIN, NodeConfig, lease_ms
 from nokv.proto import command, errors
 from nokv.proto.frame import Kind, encode
 from nokv.proto.ids import LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
-from nokv.proto.kv import ReadMode
+from nokv.proto.kv import UNISSUED_START_TS, ReadMode
 from nokv.proto.raft import Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata
 from nokv.proto.region import PeerRole, Region, RegionState
 from nokv.proto.region_changes import CommitMerge
@@ -342,6 +342,16 @@ class Replica:
         self.reads.add(read, wait_index)
         return None
 
+    def read_at_once(self, request: object, clock_ms: Callable[[], int]) -> object:
+        """Evaluate a read of the newest state under the lease. None: the read must be offered, because it has to wait
+        or the lease needs a renewal. As in reads.py, the lease is checked after the evaluation."""
+        if not self.serves_reads or not self.accepts_requests or self.applied < self.commit:
+            return None
+        if self.lease.wants_renewal(self.term, clock_ms()):
+            return None
+        outcome = self.machine.read(request)
+        return outcome if self.lease.valid(self.term, clock_ms()) else None
+
     def offer_stale_read(self, read: StaleRead, now_ms: int) -> errors.ErrorDetail | None:
         """As `offer_read`. A replica whose state is recent enough for the read needs no leader."""
         if not self.leader and not self.reads.is_fresh_for(read, self.applied, now_ms):
@@ -355,6 +365,15 @@ class Replica:
         """Handle a timestamp that this leader requested in `term`, at `version` of the region's epoch."""
         if self.leads and term == self.term:
             self.timestamp_floor.received(ts, now_ms, version)
+
+    def receive_write_timestamps(self, timestamps: Iterator[int], effects: Effects) -> None:
+        """Handle the timestamps that were requested for prefetched writes (nokv.workers.write_timestamps)."""
+        if unissued := self.proposals.receive_timestamps(timestamps):
+            self._answer_all(unissued, UNISSUED_START_TS, effects)
+
+    def refuse_prefetched(self, detail: errors.ErrorDetail, effects: Effects) -> None:
+        """Refuse the writes that wait for a timestamp."""
+        self._answer_all(self.proposals.take_prefetched(), detail, effects)
 
     def propose_empty(self) -> None:
         """Propose an entry without effect. When this entry is committed, a quorum durably knows which

@@ -7,6 +7,7 @@ timestamp of the call, so all regions serve the calls in the same order, and no 
 - A reservation is granted when it is the oldest on all its keys, and the keys have no locks or the request that removes
   them has arrived. An older reservation goes ahead of a granted one (wound-wait).
 - A write that began after the oldest reservation of one of its keys is refused, so that its caller queues too.
+  The start_ts of a prefetched write does not say when it began. Its age is the priority with which it has waited.
 - Older clients and transactions with a single attempt do not queue, but repeat the refused write. The repeated write is
   admitted, and so are further writes of a connection that never queues. Otherwise a queue that never empties would
   exclude them. These writes cannot stop the queue: after a granted attempt has failed, the reservation is `strict`.
@@ -24,7 +25,7 @@ from nokv.mvcc.key_state import read_lock
 from nokv.mvcc.validate import keys_of
 from nokv.proto import errors
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
-from nokv.proto.ids import RegionId, Term, Ts
+from nokv.proto.ids import LATEST, RegionId, Term, Ts
 from nokv.proto.kv import (
     AtomicRequest,
     BatchRollbackRequest,
@@ -124,6 +125,7 @@ class _RegionQueues:
         self._lock_waits: list[tuple[_Request, AwaitUnlockRequest]] = []
         # (connection, trace id) -> (first key, number of keys) of the writes that were refused since the call queued
         self._refused: Final[dict[tuple[bytes, int], set[tuple[tuple[bytes, ...], int]]]] = {}
+        self._priorities: Final[dict[tuple[bytes, int], Ts]] = {}  # (connection, trace id) of calls that have queued
         self._exempt_until_ms: Final[dict[bytes, int]] = {}
         self._queuing: Final[set[bytes]] = set()  # connections that have sent a reservation
 
@@ -150,6 +152,9 @@ class _RegionQueues:
             self._queuing.clear()
         self._queuing.add(request.address)
         self._refused.pop((request.address, trace), None)
+        self._priorities[request.address, trace] = body.priority
+        if len(self._priorities) > WAITING_MAX:
+            del self._priorities[next(iter(self._priorities))]
         keys, reservation = tuple(dict.fromkeys(body.keys)), self._reservations.get(body.priority)
         if reservation is not None:
             if reservation.request is not None:
@@ -181,6 +186,10 @@ class _RegionQueues:
         """Add a request that waits for the end of a lock."""
         self._has_requests = True
         self._lock_waits.append((request, body))
+
+    def priority_of(self, address: bytes, frame: Frame) -> Ts:
+        """The priority with which the call of a write has queued. Every reservation is older than other calls."""
+        return self._priorities.get((address, frame.trace), LATEST)
 
     def blocked_key(self, address: bytes, frame: Frame, keys: tuple[bytes, ...], start_ts: Ts, now_ms: int) -> bytes:
         """The key for which a write must be refused. b"": the write is admitted."""
@@ -361,7 +370,9 @@ class WaitQueues:
             return errors.ServerIsBusy("too many requests already wait for keys")
         return None
 
-    def admit(self, address: bytes, frame: Frame, write: KvRequest, now_ms: int) -> errors.ServerIsBusy | None:
+    def admit(
+        self, address: bytes, frame: Frame, write: KvRequest, now_ms: int, *, prefetched: bool
+    ) -> errors.ServerIsBusy | None:
         """Record a write that is about to be proposed, or return its refusal because of a reserved key."""
         queues = self.regions.get(RegionId(frame.region_id))
         if queues is None:
@@ -369,7 +380,8 @@ class WaitQueues:
         if isinstance(write, CommitRequest | BatchRollbackRequest | ResolveLockRequest):
             queues.note_unlock(address, frame, write.start_ts)
         elif isinstance(write, OnePhaseRequest | PrewriteRequest | AtomicRequest):
-            key = queues.blocked_key(address, frame, keys_of(write), write.start_ts, now_ms)
+            began_ts = queues.priority_of(address, frame) if prefetched else write.start_ts
+            key = queues.blocked_key(address, frame, keys_of(write), began_ts, now_ms)
             return errors.ServerIsBusy(RESERVED, 0, key) if key else None
         return None
 

@@ -18,11 +18,14 @@ class PendingWrite(Waiter, gc=False):
 
     frame: bytes
     start_ts: Ts = Ts(0)
-    """Start timestamp of the transaction. 0: the request has none."""
+    """Start timestamp of the transaction. 0: the request has none. For a prefetched write, the leader replaces it with
+    a new timestamp; the frame keeps the original."""
     assign_ts: bool = False
     """Whether the leader chooses the commit timestamp."""
     observes: bool = False
     """Whether the write depends on the data at `start_ts`, so that it counts as a snapshot read at `start_ts`."""
+    prefetched: bool = False
+    """Whether `start_ts` is older than the call, so that the write must wait for a new timestamp."""
     work_bytes: int = 0
     """Cost of applying the write, as extra bytes that count towards the size limit of an entry."""
     cost_bytes: int = 0

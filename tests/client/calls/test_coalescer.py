@@ -8,6 +8,7 @@ import pytest
 
 import nokv
 from nokv.client.batching.async_coalescer import WAIT_CALLS_MIN, WAIT_LIMIT_S_MIN
+from nokv.client.batching.write_ids import BLOCK_SIZE
 from nokv.proto.errors import DiskFull, KeyIsLocked, ServerIsBusy
 from nokv.proto.frame import Kind
 from nokv.proto.ids import StoreId
@@ -39,7 +40,7 @@ def test_concurrent_calls_share_one_request_per_region() -> None:
 
     sim.run(scenario())
     assert [len(keys) for keys in written(sim)] == [24, 28, 24, 28]
-    assert sim.cluster.tso_batches == [2, 2]
+    assert sim.cluster.tso_batches == [2 + BLOCK_SIZE] * 2
     assert (sim.cluster.count(Kind.KV_BATCH_GET), sim.cluster.count(Kind.KV_GET)) == (4, 0)
 
 
@@ -97,7 +98,7 @@ def test_calls_that_are_alone_for_their_regions_form_rounds_too() -> None:
             await asyncio.gather(*map(put_twice, keys[1:]), put_after(db, LATENCY_S / 10, keys[0]))
 
     sim.run(scenario())
-    assert sim.cluster.tso_batches == [WAIT_CALLS_MIN, WAIT_CALLS_MIN + 1]
+    assert sim.cluster.tso_batches == [WAIT_CALLS_MIN + BLOCK_SIZE, WAIT_CALLS_MIN + 1 + BLOCK_SIZE]
 
 
 def test_calls_without_an_answer_delay_only_the_next_round() -> None:

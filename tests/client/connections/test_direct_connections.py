@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 import nokv
+from nokv.client.batching.write_ids import BLOCK_SIZE
 from nokv.client.connections.connection import Endpoint
 from nokv.client.limits import EXPIRY_TS_AGE_S_MAX
 from nokv.proto.frame import Kind
@@ -111,7 +112,7 @@ def test_the_ttl_begins_after_the_wait_for_a_free_slot(wire: Wire) -> None:
         thread.join()
         assert db.get(b"a") == b"me"
     (request,) = wire.cluster.requests(Kind.KV_ATOMIC)
-    assert request.start_ts == wire.cluster.first_ts + 2 * TS_STEP  # type: ignore[attr-defined]
+    assert request.start_ts == wire.cluster.first_ts + (2 + BLOCK_SIZE) * TS_STEP  # type: ignore[attr-defined]
 
 
 def test_a_node_of_another_cluster_is_refused(wire: Wire) -> None:

@@ -9,6 +9,7 @@ import pytest
 import zmq
 
 import nokv
+from nokv.client.batching.write_ids import BLOCK_SIZE
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.connection import Connection, Endpoint, Listener
 from nokv.client.connections.link import UNSENT, Session
@@ -95,7 +96,7 @@ def test_concurrent_writes_share_a_request_for_timestamps() -> None:
             await asyncio.gather(*(db.add(b"%d" % i, 1) for i in range(300)))
 
     sim.run(scenario())
-    assert sim.cluster.tso_batches == [300]
+    assert sim.cluster.tso_batches == [300 + BLOCK_SIZE]
     stamps = [request.start_ts for request in sim.cluster.requests(Kind.KV_ATOMIC)]  # type: ignore[attr-defined]
     assert len(set(stamps)) == 300
 

@@ -65,7 +65,7 @@ def test_a_handler_can_use_the_client_at_every_point_of_a_call(nodes: FakeNodes)
             with interruption:
                 db.put(b"b", value)
             assert db.get_many([b"a", b"b"]) == {b"a": b"handler", b"b": value}
-        assert interruption.at > 100
+        assert interruption.at > 50
 
 
 def test_a_handler_can_use_the_client_while_the_first_call_connects(nodes: FakeNodes) -> None:

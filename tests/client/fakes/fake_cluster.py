@@ -70,6 +70,8 @@ class ReceivedRequest:
     body: bytes
     deadline_ms: int
     trace: int = 0
+    prefetched: bool = False
+    """Whether it is a prefetched write. `kind` is the plain kind."""
 
     def decoded(self) -> object:
         """The decoded body of a read or write."""
@@ -224,9 +226,9 @@ class FakeCluster:
             return b"".join(self._answer(store_id, frame) for frame in split(message))
 
     def _answer(self, store_id: StoreId, frame: Frame) -> bytes:
-        kind = Kind(frame.kind)
+        kind = Kind(kv.PLAIN_KINDS.get(frame.kind, frame.kind))
         received = ReceivedRequest(
-            store_id, kind, RegionId(frame.region_id), frame.body, frame.deadline_ms, frame.trace
+            store_id, kind, RegionId(frame.region_id), frame.body, frame.deadline_ms, frame.trace, kind != frame.kind
         )
         self.received.append(received)
         decision = next((found for rule in self.rules if (found := rule(received)) is not None), None)
@@ -287,7 +289,7 @@ class FakeCluster:
                 self.max_read = max(self.max_read, request.ts)
             bounds = {"region_start": region.start, "region_end": region.end}
             return evaluate_read(self.engine, request, safe_point=self.safe_point, **bounds)
-        self.max_read = max(self.max_read, observed_ts(request))
+        self.max_read = max(self.max_read, self.next_ts() if received.prefetched else observed_ts(request))
         commit_ts = Ts(max(getattr(request, "start_ts", 0), self.max_read) + 1)
         return evaluate(
             self.engine,

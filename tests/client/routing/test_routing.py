@@ -665,6 +665,7 @@ def test_the_client_follows_the_replacement_of_all_stores() -> None:
             for old in range(1, 10):
                 sim.cluster.replace_store(old)
                 await db.put(b"k", b"%d" % old)
+                await db.now()  # a put need not ask group 0
                 sim.net.gone.add(StoreId(old))
                 began = sim.now()
                 assert await db.get(b"k") == b"%d" % old

@@ -4,9 +4,12 @@ from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch
 
+from msgspec.structs import replace
+
 from nokv.client._async.commits import Commits
 from nokv.client._async.locks import LockResolver
 from nokv.client._async.reservations import Reservations
+from nokv.client.batching.write_ids import WriteIds
 from nokv.client.call_context import CallContext
 from nokv.client.transactions.commit_machine import CommitMachine, RegionRequest
 from nokv.control.state import ControlState
@@ -14,11 +17,14 @@ from nokv.mvcc import evaluate, key_state, one_phase, reader
 from nokv.mvcc.key_state import ROLLED_BACK, outcome_of
 from nokv.mvcc.two_phase import rollback
 from nokv.proto import kv
+from nokv.proto.control import PeerTsoGrant
 from nokv.proto.ids import Ts
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, Engine
+from nokv.workers.effects import Effects
 from nokv.workers.gc.lock_cleanup import LockCleanup
 from nokv.workers.replica.proposals import Proposals
+from nokv.workers.write_timestamps import WriteTimestamps
 from tests.sim.mutants.kinds import Patches, mutant
 
 
@@ -84,6 +90,31 @@ def retry_not_recognised() -> Patches:
         patch.object(key_state, "outcome_in_record", patched),
         patch.object(one_phase, "commit_short_puts", lambda *_given: False),
     ]
+
+
+@mutant(faults="", workload="order", seconds=4)
+def timestamp_requested_before_the_write() -> Patches:
+    """A leader fetches its timestamps in advance: writes get the grant for the request before theirs."""
+    receive = WriteTimestamps.receive
+    previous: dict[WriteTimestamps, PeerTsoGrant] = {}
+
+    def patched(self: WriteTimestamps, grant: PeerTsoGrant, effects: Effects) -> None:
+        early, previous[self] = previous.get(self, grant), grant
+        receive(self, replace(early, version=grant.version), effects)
+
+    return [patch.object(WriteTimestamps, "receive", patched)]
+
+
+@mutant(faults="", workload="counter", seconds=3)
+def identity_used_twice() -> Patches:
+    """A client gives each prefetched start timestamp to two writes."""
+    take = WriteIds.take
+    spare: dict[WriteIds, Ts] = {}
+
+    def patched(self: WriteIds) -> Ts:
+        return spare.pop(self) if self in spare else spare.setdefault(self, take(self))
+
+    return [patch.object(WriteIds, "take", patched)]
 
 
 @mutant(faults="net,process,change,clock", workload="registers")

@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from nokv.config import RaftSection, lease_ms
 from nokv.manifest.group_zero.grants import RELAYED, WAITING_MAX, Relays
 from nokv.proto import region_changes
 from nokv.proto.control import PeerTsoGrant, PeerTsoRequest, PeerTxnStatusReply, PeerTxnStatusRequest
@@ -38,12 +39,30 @@ class RecordingCores(Cores):
 
 def test_a_region_leader_gets_its_timestamp_through_another_store() -> None:
     cores = RecordingCores()
-    request = PeerTsoRequest(StoreId(cores.asker), REGION, Term(3), 2)
+    request = PeerTsoRequest(StoreId(cores.asker), REGION, Term(3), 2, count=5)
     (frame,) = cores.ask_relay(Kind.PEER_TSO, request)
     assert (frame.kind, frame.region_id) == (Kind.PEER_TSO_GRANT, REGION)
     grant = msgspec.msgpack.decode(frame.body, type=PeerTsoGrant)
-    assert (grant.term, grant.version) == (3, 2)
+    assert (grant.term, grant.version, grant.count, grant.store_id) == (3, 2, 5, cores.control)
     assert grant.ts > 0
+
+
+def test_a_leader_that_may_have_been_replaced_grants_no_timestamp() -> None:
+    cores = RecordingCores()
+    request = encode(Kind.PEER_TSO, 0, GROUP_ZERO, encode_body(PeerTsoRequest(StoreId(cores.relay), REGION, Term(3))))
+
+    def is_granted() -> bool:
+        cores.seen.clear()
+        cores.nodes[cores.control].inbox.append((b"P", request))
+        cores.run(50)
+        return any(frame.kind == Kind.PEER_TSO_GRANT for _at, _to, frame in cores.seen)
+
+    assert any(is_granted() for _ in range(100)), "the oracle starts"
+    assert is_granted()
+    cores.blocked |= {(cores.relay, cores.control), (cores.control, cores.relay)}
+    cores.run(lease_ms(RaftSection()))
+
+    assert not is_granted()
 
 
 def test_a_split_gets_its_ids_through_another_store() -> None:

@@ -230,3 +230,17 @@ def test_a_wait_for_a_lock_ends_with_the_lock_or_with_its_time(ends: bool) -> No
 def test_invalid_reservations_are_refused(request_: ReserveRequest, refusal: type) -> None:
     cluster = Cluster()
     assert isinstance(cluster.answer(send(cluster, Kind.KV_RESERVE, request_, 0)).detail, refusal)
+
+
+def test_a_prefetched_write_is_as_old_as_its_wait_and_not_as_its_start_timestamp() -> None:
+    cluster = Cluster()
+    request = kv.OnePhaseRequest(FIRST_EPOCH, (kv.Mutation(kv.MutationOp.PUT, b"k", b"v"),), cluster.timestamp(), True)
+    holder, own, younger = (cluster.timestamp() for _ in range(3))
+    reply(cluster, reserve(cluster, holder, b"k", trace=1))
+    assert reserved_key(cluster.answer(send(cluster, Kind.KV_ONE_PHASE_PREFETCHED, request, 2)).detail) == b"k"
+    waited, behind = reserve(cluster, own, b"k", trace=2, hold_ms=0), reserve(cluster, younger, b"k", trace=3)
+
+    assert not put(cluster, b"k", trace=1).refused
+    assert reply(cluster, waited).granted and reply(cluster, behind).granted
+
+    assert not cluster.answer(send(cluster, Kind.KV_ONE_PHASE_PREFETCHED, request, 2)).refused

@@ -1,0 +1,89 @@
+"""Start timestamps for single writes, fetched in blocks. Such a timestamp only identifies its write, and the region's
+leader gets the time of the commit from the oracle. So the write needs one message instead of two.
+
+- Each timestamp is given out once, whatever threads, signal handlers and forks do.
+- A block is not used when it is old, because regions recognise a repeated write only above the safe point. Nor is it
+  used after a new connection, which may lead to a cluster that was founded again.
+- A block comes with the timestamp of a write that has found none. So a client that seldom writes sends no more messages
+  than it would without blocks.
+"""
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.link import Session
+from nokv.proto.control import TsoReply
+from nokv.proto.ids import Ts
+
+BLOCK_SIZE: Final = 128
+"""Timestamps in a block. A larger block saves little, and more of its writes would find a commit above their start_ts,
+which costs them an additional record (nokv.mvcc)."""
+AGE_S_MAX: Final = 10.0
+"""How long a block is used."""
+LIFETIME_SHARE: Final = 0.1
+"""A block is used for at most this share of `gc.lifetime_ms`. The rest is left for the retries of its writes."""
+
+
+class Block:
+    """The unused timestamps of one request, and the state of the client before the request was sent."""
+
+    __slots__ = ("generation", "handshakes", "requested_s", "unused")
+
+    def __init__(self, generation: object, handshakes: int, requested_s: float) -> None:
+        self.generation: Final = generation
+        self.handshakes: Final = handshakes
+        self.requested_s: Final = requested_s
+        self.unused: Final[deque[int]] = deque()
+
+
+class WriteIds(Forkable):
+    """The block of one client. Any thread may use it."""
+
+    def __init__(self, session: Session, clock: Callable[[], float] | None) -> None:
+        """`clock`: the time of a client without sockets, in seconds. Other clients use the wall clock, because the
+        monotonic clock stops while a machine is suspended, or stored as an image that may be started many times."""
+        self._session = session
+        self._clock = time.time if clock is None else clock
+        self._block = Block(None, 0, 0.0)
+        self._pause = (-math.inf, -math.inf)
+        self.begin_anew()
+        restart_after_fork(self)
+
+    def begin_anew(self) -> None:
+        """See Forkable. The block belongs to the parent, and so does a block that is being fetched."""
+        self._generation = object()
+
+    def take(self) -> Ts:
+        """An unused timestamp that was fetched in advance, or 0."""
+        block, session = self._block, self._session
+        if block.generation is not self._generation or block.handshakes != session.handshakes:
+            return Ts(0)
+        age_s_max = min(AGE_S_MAX, session.limits.gc_lifetime_ms / 1000 * LIFETIME_SHARE)
+        if not 0 <= self._clock() - block.requested_s < age_s_max:
+            return Ts(0)
+        try:
+            return Ts(block.unused.popleft())
+        except IndexError:
+            return Ts(0)
+
+    def new_block(self) -> Block | None:
+        """An empty block for a request that is about to be sent. None during a pause."""
+        now, (begin, end) = self._clock(), self._pause
+        return None if begin <= now < end else Block(self._generation, self._session.handshakes, now)
+
+    def fill(self, block: Block, reply: TsoReply, used: int) -> None:
+        """Continue with the timestamps of a reply, except for the first `used` ones."""
+        first, step = reply.first, reply.step
+        block.unused.extend(range(first + used * step, first + reply.count * step, step))
+        self._block = block
+
+    def drop(self, pause_s: float = 0.0) -> None:
+        """Stop using the block, and fetch no other for `pause_s` seconds."""
+        self.begin_anew()
+        if pause_s:
+            now = self._clock()
+            self._pause = (now, now + pause_s)

@@ -1,0 +1,135 @@
+"""Requests the timestamps above which prefetched writes commit. The start_ts of such a write was issued before its call
+began, so a commit just above it could precede a write that another region has already acknowledged.
+
+- Each write gets its own timestamp from a request that was first sent after the write had arrived. From then on the
+  leader treats the write like one whose client has asked the oracle.
+- A worker has one request in flight, for the waiting writes of all its regions. It asks when one of these regions can
+  propose (`Proposals.wants_timestamps`), so the oracle gets at most one request for each log entry.
+- Requests are numbered, beginning with the random incarnation of the process. So a late or duplicated grant, or one
+  for another process, is never taken for the answer to a later request.
+- If the oracle is silent for SILENCE_MS, writes are refused until it answers again. Their clients then ask the oracle
+  themselves: they may still reach it, and otherwise know that nothing was written.
+
+`nokv.control` explains why these writes keep all guarantees.
+"""
+
+from collections.abc import Callable, Mapping
+from itertools import chain, repeat
+from typing import Final
+
+from nokv.proto.control import PeerTsoGrant, PeerTsoRequest
+from nokv.proto.errors import ServerIsBusy
+from nokv.proto.frame import Kind, encode, encode_body
+from nokv.proto.ids import GROUP_ZERO, TS_STEP, Incarnation, RegionId, StoreId, Term
+from nokv.proto.kv import ORACLE_IS_SILENT
+from nokv.proto.link import TO_MANIFEST
+from nokv.workers.effects import Effects
+from nokv.workers.replica.replica import Replica
+
+NO_TERM: Final = Term(0)
+"""The term in these requests and their grants. No leader has it, so they differ from those for a timestamp floor."""
+
+REPEAT_MS: Final = 100
+"""Shortest time between two repetitions of a request."""
+SILENCE_MS: Final = 500
+"""Longest wait for the oracle: half of a client's first attempt, so that the refusal arrives before the client gives
+the attempt up."""
+
+SILENT: Final = ServerIsBusy(ORACLE_IS_SILENT)
+
+
+class WriteTimestamps:
+    """The timestamp requests of one worker. Times are monotonic milliseconds."""
+
+    def __init__(
+        self,
+        store_id: StoreId,
+        incarnation: Incarnation,
+        replicas: Mapping[RegionId, Replica],
+        touch: Callable[[Replica], None],
+    ) -> None:
+        """`touch`: see ReplicaHost.touch."""
+        self._store_id: Final = store_id
+        self._replicas: Final = replicas
+        self._touch: Final = touch
+
+        self.waiting: dict[RegionId, Replica] = {}
+        """Leaders with writes for the next request."""
+        self._asked: dict[RegionId, Replica] = {}  # leaders with writes in the request in flight
+        self._number = int(incarnation)
+        self._count = 0  # timestamps in the request in flight; 0: there is no request
+        self._asked_ms = 0
+        self._sent_ms = 0
+        self._is_silent = False
+        self._oracle_store = StoreId(0)  # the store that has sent the last grant; 0: unknown
+
+    def refusal(self, replica: Replica, effects: Effects, now_ms: int) -> ServerIsBusy | None:
+        """The refusal of a new write while the oracle is silent. Refused writes cause the request to be repeated."""
+        if not self._is_silent or not replica.leads:
+            return None
+        self._repeat(replica.region_id, effects, now_ms)
+        return SILENT
+
+    def ask(self, effects: Effects, now_ms: int) -> None:
+        """Send a request if none is in flight and a leader could propose its waiting writes."""
+        if self._count:
+            return
+        for replica in self.waiting.values():
+            if replica.proposals.wants_timestamps:
+                self._begin(effects, now_ms)
+                return
+
+    def receive(self, grant: PeerTsoGrant, effects: Effects) -> None:
+        """Give the timestamps of a grant to the writes of its request."""
+        if grant.version != self._number or not self._count:
+            return
+        asked, self._asked = self._asked, {}
+        self._count, self._is_silent, self._oracle_store = 0, False, grant.store_id
+        # The oracle of an older version grants a single timestamp, which the writes then share.
+        last = grant.ts + (max(1, grant.count) - 1) * TS_STEP
+        timestamps = chain(range(grant.ts, last, TS_STEP), repeat(last))
+        for region_id, replica in asked.items():
+            if self._replicas.get(region_id) is replica:
+                replica.receive_write_timestamps(timestamps, effects)
+                self._touch(replica)
+
+    def tick(self, effects: Effects, now_ms: int) -> None:
+        """Repeat the request or give it up. Writes wait at most one tick for an entry in flight before they are asked
+        for, so that a slow region is not mistaken for a silent oracle."""
+        if not self._count:
+            if self.waiting:
+                self._begin(effects, now_ms)
+        elif now_ms - self._asked_ms >= SILENCE_MS:
+            self._is_silent = True
+            for replica in (self._asked | self.waiting).values():
+                replica.refuse_prefetched(SILENT, effects)
+            self._asked, self.waiting = {}, {}
+        elif region_ids := [one for one in self._asked | self.waiting if one in self._replicas]:
+            self._repeat(region_ids[0], effects, now_ms)
+
+    def _begin(self, effects: Effects, now_ms: int) -> None:
+        waiting, self.waiting = self.waiting, {}
+        for region_id, replica in waiting.items():
+            if count := replica.proposals.ask_for_timestamps():  # 0: the writes were refused in the meantime
+                self._asked[region_id] = replica
+                self._count += count
+        if self._count:
+            self._number += 1
+            self._asked_ms = now_ms
+            self._send(next(iter(self._asked)), effects, now_ms)
+
+    def _repeat(self, region_id: RegionId, effects: Effects, now_ms: int) -> None:
+        if now_ms - self._sent_ms >= REPEAT_MS:
+            self._oracle_store = StoreId(0)
+            self._send(region_id, effects, now_ms)
+
+    def _send(self, region_id: RegionId, effects: Effects, now_ms: int) -> None:
+        """Send the request to the oracle's store, or to this node's manifest, which forwards it. The router finds this
+        worker by the region in the grant."""
+        self._sent_ms = now_ms
+        request = PeerTsoRequest(self._store_id, region_id, NO_TERM, self._number, self._count)
+        frame = encode(Kind.PEER_TSO, 0, GROUP_ZERO, encode_body(request))
+        if self._oracle_store and self._oracle_store != self._store_id:
+            effects.to_store(self._oracle_store, frame)
+        else:
+            effects.local.append((TO_MANIFEST, frame))

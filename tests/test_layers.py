@@ -214,6 +214,7 @@ PURE = [
     "router.client_hello",
     "router.queues",
     "router.refusals",
+    "router.timestamps",
     "manifest.reconciliation",
     "manifest.bootstrap",
     "manifest.catalog",

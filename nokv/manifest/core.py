@@ -38,7 +38,15 @@ from nokv.manifest.stores.runs import Runs, RunStatus
 from nokv.proto import control, errors, stores
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, WorkerId, physical_ms
-from nokv.proto.link import FROM_CLIENT, FROM_FORMER_STORE, FROM_MISDIRECTED, FROM_ROUTER, FROM_STORE, FROM_WORKER
+from nokv.proto.link import (
+    FROM_CLIENT,
+    FROM_COMBINER,
+    FROM_FORMER_STORE,
+    FROM_MISDIRECTED,
+    FROM_ROUTER,
+    FROM_STORE,
+    FROM_WORKER,
+)
 from nokv.proto.placement import moves, scheduling
 from nokv.proto.stats import NodeStatus
 from nokv.proto.stores import StoreLocation
@@ -232,7 +240,7 @@ class ManifestCore:
         origin = address[0] if address else 0
         try:
             for frame in split(message):
-                if origin == FROM_CLIENT:
+                if origin in (FROM_CLIENT, FROM_COMBINER):
                     self._client_frame(address, frame, now_ms)
                 elif origin == FROM_STORE:
                     self._peer_frame(frame, address[1:], now_ms)

@@ -6,6 +6,7 @@ names the sender.
 | first byte | as the receiver | as the sender |
 |---|---|---|
 | C | a client, followed by its identity | the same client |
+| T | the router, for a reply to its combined timestamp request | the router, for its clients |
 | P | the replicas of this store, by region | a store of this cluster, or this one |
 | F | | a former store |
 | A | | a misdirected store |
@@ -17,6 +18,7 @@ names the sender.
 from typing import Final
 
 TO_CLIENT: Final = b"C"
+TO_COMBINER: Final = b"T"
 TO_OWN_STORE: Final = b"P"
 """The address of all replicas of this store. The router delivers frames with this address by region, like frames of
 other stores."""
@@ -27,6 +29,7 @@ TO_WORKER: Final = b"W"
 TO_ROUTER: Final = b"R"
 
 FROM_CLIENT: Final = ord(TO_CLIENT)
+FROM_COMBINER: Final = ord(TO_COMBINER)
 FROM_STORE: Final = ord(TO_OWN_STORE)
 FROM_FORMER_STORE: Final = ord(FORMER_STORE)
 """First byte of the address of a store that was removed from the cluster, or that has lost its votes. Only the

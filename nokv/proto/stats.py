@@ -108,6 +108,8 @@ class RouterStats(Struct, array_like=True, frozen=True, gc=False):
     handshakes_failed: int = 0
     """Number of connections without a successful handshake, because of invalid data, missing data or
     another protocol."""
+    timestamp_requests: int = 0
+    """Number of clients' requests for timestamps, before they are combined."""
 
 
 class WorkerStatus(Struct, array_like=True, frozen=True):

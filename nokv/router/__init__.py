@@ -9,6 +9,7 @@ region to the node's workers and its manifest, without decoding their bodies.
 
 - `dispatch`      decides for each frame: forward it, answer it, or drop and count it (pure)
 - `frames`        finds the receivers of the frames in a message (pure)
+- `timestamps`    combines the timestamp requests of clients into one request to the oracle (pure)
 - `queues`        bounded queues for receivers that do not read fast enough (pure)
 - `client_hello`  checks the first frame of clients and stores: protocol, cluster and store ids (pure)
 - `auth`          decides which CURVE keys may connect (pure)

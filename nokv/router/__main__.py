@@ -8,10 +8,12 @@ import argparse
 import logging
 import signal
 import sys
+from random import SystemRandom
 from types import FrameType
 
 from nokv import __version__
 from nokv.config import ConfigError, NodeConfig
+from nokv.proto.ids import Incarnation
 from nokv.router.auth import Gate
 from nokv.router.curve import KeyFileError, node_keys
 from nokv.router.dispatch import Dispatcher
@@ -56,7 +58,8 @@ def serve(config: NodeConfig) -> int:
     keys = node_keys(config.curve.dir)
     gate = Gate(keys.public if keys is not None else None)
     sockets = Sockets(config, keys)
-    loop = Loop(config, sockets, Dispatcher(config, __version__), gate, open_status_file(config))
+    dispatcher = Dispatcher(config, __version__, Incarnation(SystemRandom().getrandbits(63)))
+    loop = Loop(config, sockets, dispatcher, gate, open_status_file(config))
 
     def on_stop(_signum: int, _frame: FrameType | None) -> None:
         loop.stop()

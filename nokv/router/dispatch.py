@@ -1,12 +1,13 @@
-"""Decides what happens to every message, without using a clock or a socket, and without reading the body of a request.
-The router handles every request of the node, so its decisions must be few and cheap, and a simulator must be able to
-run them.
+"""Decides what happens to every message, without using a clock or a socket, and without reading the body of a request
+for a worker. The router handles every request of the node, so its decisions must be few and cheap, and a simulator
+must be able to run them.
 
 The caller passes messages to `from_client`, `from_peer` and `from_link`. After this, the caller sends the messages that
 `take_links` and `take_replies` return, and reports those that could not be sent (`link_full`, `link_gone`,
 `client_full`, `client_gone`). All other messages count as sent.
 
-- A client's request is either forwarded once, or refused once with a typed error.
+- A client's request is either forwarded once, or refused once with a typed error. Requests for timestamps are
+  forwarded together (timestamps.py).
 - One-way frames are forwarded, or dropped and counted.
 - No message leads to an exception.
 - The queues have limits, so the memory use is limited.
@@ -30,13 +31,25 @@ from nokv.proto.errors import (
     UnknownKind,
     encode_error,
 )
-from nokv.proto.frame import DECODE_ERRORS, HEADER, HEADER_BYTES, MAGIC, VERSION, Kind, encode, encode_body
+from nokv.proto.frame import (
+    DECODE_ERRORS,
+    HEADER,
+    HEADER_BYTES,
+    MAGIC,
+    VERSION,
+    FrameError,
+    Kind,
+    encode,
+    encode_body,
+    split,
+)
 from nokv.proto.group_heartbeats import EVERY_WORKER
-from nokv.proto.ids import GROUP_ZERO, RegionId
+from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId
 from nokv.proto.link import (
     FORMER_STORE,
     MISDIRECTED,
     TO_CLIENT,
+    TO_COMBINER,
     TO_MANIFEST,
     TO_OWN_STORE,
     TO_ROUTER,
@@ -57,6 +70,7 @@ from nokv.router.client_hello import (
 )
 from nokv.router.frames import (
     FIELDS,
+    FORWARDED_FOR_CLIENTS,
     FROM_CLIENTS,
     FROM_PEERS,
     FROM_REMOVED_STORES,
@@ -73,6 +87,7 @@ from nokv.router.frames import (
     worker_index,
 )
 from nokv.router.queues import Batch, LinkQueue, SlowClients
+from nokv.router.timestamps import TimestampCombiner
 from nokv.status.process_status import LinkMetrics, RouterMetrics
 
 IDENTITY_BYTES_MAX: Final = 255
@@ -87,6 +102,7 @@ SPLIT_OFF_MAX: Final = 4096
 regions in a second."""
 _ADDRESSES: Final = {MANIFEST: TO_MANIFEST} | {worker_identity(at): worker_address(at) for at in range(WORKERS_MAX)}
 """Name of a process -> its address."""
+_TSO: Final = int(Kind.TSO)
 _routing_decoder: Final = msgspec.msgpack.Decoder(Routing)
 
 
@@ -111,6 +127,7 @@ class Counters:
     queued_frames: int = 0
     dropped_local: int = 0
     handshakes_failed: int = 0
+    timestamp_requests: int = 0
 
     def statistics(self) -> RouterStats:
         """The current values."""
@@ -123,9 +140,9 @@ assert tuple(field.name for field in fields(Counters)) == RouterStats.__struct_f
 class Dispatcher:
     """All decisions of one router."""
 
-    def __init__(self, config: NodeConfig, version: str) -> None:
+    def __init__(self, config: NodeConfig, version: str, incarnation: Incarnation) -> None:
         """A router without a routing knows only its manifest. `version` is the version of the program, which clients
-        get."""
+        get. `incarnation` is a random number that identifies this process."""
         self._limits: Final = config.router
         self._advertised: Final = advertised_limits(config)
         self._version: Final = version
@@ -139,6 +156,7 @@ class Dispatcher:
         self._queues: dict[bytes, LinkQueue] = {}
         self._replies: dict[bytes, list[bytes]] = {}
         self._slow: Final = SlowClients(config.router)
+        self._timestamps: Final = TimestampCombiner(config, incarnation, self._reply)
         self.counters: Final = Counters()
 
         # region id -> queue of the process that serves the region. The routing table of the manifest determines these
@@ -159,14 +177,18 @@ class Dispatcher:
         """Handle a message of a client: forward each request, or reply to it."""
         counters = self.counters
         counters.client_messages += 1
-        if len(message) >= HEADER_BYTES:
+        if len(message) >= HEADER_BYTES and len(identity) <= IDENTITY_BYTES_MAX:
             # The common case comes first: a single frame for a region of this node (tests/server/router/bench.py).
             prefix, kind, body_bytes, _request_id, region_id = FIELDS.unpack_from(message, 0)
-            if body_bytes + HEADER_BYTES == len(message) and prefix == PREFIX and FROM_CLIENTS[kind]:
+            if body_bytes + HEADER_BYTES == len(message) and prefix == PREFIX:
                 queue = self._routes.get(region_id)
-                if queue is not None and not queue.full and len(identity) <= IDENTITY_BYTES_MAX:
+                if FORWARDED_FOR_CLIENTS[kind] and queue is not None and not queue.full:
                     counters.client_frames += 1
                     queue.add(TO_CLIENT + identity, message, 1)
+                    return
+                if kind == _TSO and queue is not None:
+                    counters.client_frames += 1
+                    self._request_timestamps(identity, queue, message)
                     return
         self._split(identity, message)
 
@@ -224,6 +246,8 @@ class Dispatcher:
             if tag == TO_CLIENT:
                 self._reply(address[1:], frames)
                 self.counters.replies += count_frames(frames)
+            elif tag == TO_COMBINER:
+                self._timestamps_issued(frames)
             elif address == TO_OWN_STORE:
                 self.counters.peer_messages += 1
                 self._route_one_way(frames, 0, TO_OWN_STORE)
@@ -238,9 +262,12 @@ class Dispatcher:
 
     # ---- output -----------------------------------------------------------------------------------------------------
 
-    def take_links(self) -> list[tuple[bytes, list[Batch]]]:
+    def take_links(self, now_ms: int) -> list[tuple[bytes, list[Batch]]]:
         """Messages for the link, by receiver. Send the messages for the link before `take_replies`, because refusals
         become replies."""
+        if self._timestamps.requests:
+            for frame in self._timestamps.take(now_ms):
+                self._manifest.add(TO_COMBINER, frame, 1)
         return [(queue.identity, queue.take()) for queue in self._queues.values() if queue.waiting_frames]
 
     def link_full(self, identity: bytes, unsent: Sequence[Batch], now_ms: int) -> None:
@@ -276,7 +303,9 @@ class Dispatcher:
         self.counters.dropped_reply += count_frames(message) + sum(map(count_frames, self._slow.drop(identity)))
 
     def wait_ms(self, now_ms: int, most_ms: int) -> int:
-        """Time until a slow client must be tried again, at most `most_ms`."""
+        """Time until the next pass has work even if no message arrives, at most `most_ms`."""
+        if self._timestamps.requests:
+            most_ms = max(0, min(most_ms, self._timestamps.due_ms() - now_ms))
         for queue in self._queues.values():
             if queue.waiting_frames:
                 return min(1, most_ms)
@@ -314,18 +343,43 @@ class Dispatcher:
         if len(identity) > IDENTITY_BYTES_MAX:
             self.counters.malformed += 1
             return
-        found = walk(message, 0, self._routes, FROM_CLIENTS, self._limits.message_frames_max)
+        found = walk(message, 0, self._routes, FORWARDED_FOR_CLIENTS, self._limits.message_frames_max)
         self.counters.client_frames += found.frames
         for queue, frames, count in gather(message, found.runs):
-            if queue.full:
-                self._refuse(identity, frames, f"the queue of {process_name(queue.identity)} is full")
-            else:
-                queue.add(TO_CLIENT + identity, frames, count)
+            self._forward(identity, queue, frames, count)
         for unsent in found.undeliverable:
-            self._answer(identity, unsent, message[unsent.body_start : unsent.end])
+            if unsent.kind == _TSO and unsent.region_id in self._routes:
+                frame = message[unsent.body_start - HEADER_BYTES : unsent.end]
+                self._request_timestamps(identity, self._routes[unsent.region_id], frame)
+            else:
+                self._answer(identity, unsent, message[unsent.body_start : unsent.end])
         if found.end < len(message) or not message:
             too_many = found.frames == self._limits.message_frames_max
             self._answer_malformed(identity, message, found.end, too_many=too_many)
+
+    def _forward(self, identity: bytes, queue: LinkQueue, frames: bytes, count: int) -> None:
+        if queue.full:
+            self._refuse(identity, frames, f"the queue of {process_name(queue.identity)} is full")
+        else:
+            queue.add(TO_CLIENT + identity, frames, count)
+
+    def _request_timestamps(self, identity: bytes, queue: LinkQueue, frame: bytes) -> None:
+        """Handle a client's TSO frame. `queue` serves the region that the frame names."""
+        self.counters.timestamp_requests += 1
+        if self._timestamps.full:
+            self._refuse(identity, frame, "requests_waiting_max")
+        elif queue is not self._manifest or queue.full or not self._timestamps.add(identity, frame):
+            self._forward(identity, queue, frame, 1)
+
+    def _timestamps_issued(self, frames: bytes) -> None:
+        """Handle the manifest's replies to combined requests."""
+        waiting = self._timestamps.requests
+        try:
+            for frame in split(frames):
+                self._timestamps.answered(frame)
+        except (FrameError, *DECODE_ERRORS):
+            self.counters.malformed += 1
+        self.counters.replies += waiting - self._timestamps.requests
 
     def _route_one_way(self, message: bytes, at: int, address: bytes, key: bytes = b"") -> str:
         """Forward another store's frames from `at` on. Returns a description of the error in these frames, or "" if
@@ -421,6 +475,8 @@ class Dispatcher:
         for address, frames in zip(batch.parts[::2], batch.parts[1::2], strict=True):
             if address[:1] == TO_CLIENT:
                 self._refuse(address[1:], frames, reason)
+            elif address[:1] == TO_COMBINER:
+                self.counters.busy_replies += self._timestamps.refuse(next(split(frames)).request_id, reason)
             elif address[:1] in (TO_OWN_STORE, FORMER_STORE, MISDIRECTED):
                 self.counters.dropped_peer += count_frames(frames)
             else:

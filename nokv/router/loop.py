@@ -240,7 +240,7 @@ class Loop:
 
     def _flush_links(self, now_ms: int) -> None:
         dispatcher, send = self._dispatcher, self._sockets.link.send
-        for name, batches in dispatcher.take_links():
+        for name, batches in dispatcher.take_links(now_ms):
             for at, batch in enumerate(batches):
                 try:
                     taken = send(name, batch.parts)

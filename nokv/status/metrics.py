@@ -143,6 +143,12 @@ class NodeCollector(Collector):
             "reason",
             rows,
         )
+        yield _counter(
+            "nokv_router_timestamp_requests",
+            "Clients' requests for timestamps. The manifest answers and counts them in combined form.",
+            "",
+            [(one.stats.timestamp_requests,) for one in routers],
+        )
         yield _gauge(
             "nokv_router_clients", "Open connections of clients.", "", [(one.stats.clients,) for one in routers]
         )

@@ -51,13 +51,13 @@ def micro(workers: int = 4) -> None:
         def work() -> None:
             for _ in range(count):
                 d.from_client(b"\0abcd", message)
-            d.take_links()
+            d.take_links(0)
 
         return work
 
     def from_peers() -> None:
         d.from_peer(peers)
-        d.take_links()
+        d.take_links(0)
 
     def replies() -> None:
         d.from_link(many)

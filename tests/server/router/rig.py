@@ -17,6 +17,7 @@ import zmq
 from nokv.config import CurveSection, ListenSection, NodeConfig, NodeSection, link_path
 from nokv.proto.control import Routing
 from nokv.proto.frame import Kind, encode, split
+from nokv.proto.ids import Incarnation
 from nokv.proto.stats import RouterStats
 from nokv.router.auth import Gate
 from nokv.router.curve import KeyPair, node_keys
@@ -114,7 +115,7 @@ class Rig:
             except BindRefused:
                 if attempt == 4:
                     raise
-        self.dispatcher = Dispatcher(self.config, "9.9")
+        self.dispatcher = Dispatcher(self.config, "9.9", Incarnation(1))
         self.gate = Gate(self.keys.public if self.keys else None)
         self.loop = Loop(self.config, self.sockets, self.dispatcher, self.gate)
         self._thread = threading.Thread(target=self._run, name="router")

@@ -17,7 +17,7 @@ from nokv.proto.errors import (
     UnknownKind,
 )
 from nokv.proto.frame import HEADER_BYTES, Kind, Plane, encode, encode_body, plane_allows, split
-from nokv.proto.ids import GROUP_ZERO, RegionId
+from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId
 from nokv.proto.region_changes import NewRegions
 from nokv.proto.stats import RouterStats
 from nokv.router.dispatch import IDENTITY_BYTES_MAX, UNROUTED_MS, Dispatcher
@@ -46,7 +46,7 @@ def test_a_message_for_one_worker_is_forwarded_unsplit() -> None:
     d = dispatcher()
     message = get(1, 1) + get(2, 2) + get(3, 1)
     d.from_client(ALICE, message)
-    ((identity, (batch,)),) = d.take_links()
+    ((identity, (batch,)),) = d.take_links(0)
     assert (identity, batch.parts[0]) == (b"w0", b"C" + ALICE)
     assert batch.parts[1] is message, "the message must be forwarded without a copy"
     assert batch.frames == 3 and d.counters.client_frames == 3 and d.counters.client_messages == 1
@@ -68,7 +68,7 @@ def test_all_messages_of_a_pass_for_one_worker_are_one_link_message() -> None:
     for i in range(10):
         d.from_client(ALICE if i % 2 else BOB, get(i, 1))
     d.from_peer(peer_hello() + raft(2))
-    ((identity, batches),) = d.take_links()
+    ((identity, batches),) = d.take_links(0)
     assert identity == b"w0" and len(batches) == 1 and batches[0].frames == 11
     assert links(d) == {}, "messages that were taken must not be returned again"
 
@@ -77,7 +77,7 @@ def test_link_messages_are_cut_by_bytes() -> None:
     d = dispatcher(flush_bytes=1000)
     for i in range(10):
         d.from_client(ALICE, get(i, 1, b"x" * 368))
-    ((_, batches),) = d.take_links()
+    ((_, batches),) = d.take_links(0)
     assert [batch.frames for batch in batches] == [3, 3, 3, 1]
     assert b"".join(b"".join(batch.parts[1::2]) for batch in batches) == b"".join(
         get(i, 1, b"x" * 368) for i in range(10)
@@ -99,7 +99,7 @@ def test_valid_frames_before_and_after_an_invalid_one_are_served() -> None:
 
 
 def test_before_the_first_routing_only_pings_and_status_requests_are_served() -> None:
-    d = Dispatcher(NodeConfig(), "9.9")
+    d = Dispatcher(NodeConfig(), "9.9", Incarnation(1))
     busy = ServerIsBusy("starting", NodeConfig().router.retry_after_ms)
     d.from_client(ALICE, get(1, 1) + hello(0) + encode(Kind.PING, 3, 0))
     assert replies(d) == {ALICE: [(1, 1, busy), (1, 0, busy), (3, 0, None)]}
@@ -111,7 +111,7 @@ def test_before_the_first_routing_only_pings_and_status_requests_are_served() ->
 
 def test_a_router_that_knows_no_regions_asks_for_them_more_often() -> None:
     """After its restart, the router can serve no client until the manifest has sent the routing table."""
-    d = Dispatcher(NodeConfig(), "9.9")
+    d = Dispatcher(NodeConfig(), "9.9", Incarnation(1))
 
     def says_routed() -> bool:
         d.report(pid=42)
@@ -238,7 +238,7 @@ def test_a_connection_with_a_too_long_identity_is_not_served() -> None:
 def test_requests_for_a_full_queue_are_answered_busy() -> None:
     d = dispatcher(worker_queue_frames_max=4)
     d.from_client(ALICE, b"".join(get(i, 1) for i in range(4)))
-    ((identity, batches),) = d.take_links()
+    ((identity, batches),) = d.take_links(0)
     d.link_full(identity, batches, now_ms=0)
     d.from_client(BOB, get(7, 1) + get(8, 3) + get(9, 2))
     assert replies(d) == {BOB: [(i, r, ServerIsBusy("the queue of worker 0 is full", 20)) for i, r in ((7, 1), (9, 2))]}
@@ -264,31 +264,31 @@ def test_frames_wait_for_a_full_pipe_for_a_limited_time() -> None:
     """If a receiver does not keep up, its senders get a typed error and its queue stays limited."""
     d = dispatcher(worker_queue_ms_max=500)
     d.from_client(ALICE, get(1, 1))
-    ((identity, batches),) = d.take_links()
+    ((identity, batches),) = d.take_links(0)
     d.link_full(identity, batches, now_ms=1000)
     assert not replies(d) and d.wait_ms(1000, 900) == 1, "the message waits, and is sent again soon"
 
     d.from_client(BOB, get(2, 1))
-    ((_, batches),) = d.take_links()
+    ((_, batches),) = d.take_links(0)
     assert [batch.parts for batch in batches] == [[b"C" + ALICE, get(1, 1)], [b"C" + BOB, get(2, 1)]]
     d.link_full(identity, batches, now_ms=1499)
     assert not replies(d)
 
-    ((_, batches),) = d.take_links()
+    ((_, batches),) = d.take_links(0)
     d.link_full(identity, batches, now_ms=1500)
     busy = ServerIsBusy("worker 0 does not keep up", 20)
     assert replies(d) == {ALICE: [(1, 1, busy)], BOB: [(2, 1, busy)]}
     assert not links(d) and d.wait_ms(1500, 900) == 900
 
     d.from_client(ALICE, get(3, 1))
-    ((_, batches),) = d.take_links()
+    ((_, batches),) = d.take_links(0)
     d.link_full(identity, batches, now_ms=9000)
     assert replies(d) == {ALICE: [(3, 1, busy)]}, "while the pipe stays full, new requests are refused at once"
 
     d.from_client(ALICE, get(4, 1))
     assert links(d), "the worker gets new messages as soon as its pipe has space"
     d.from_client(ALICE, get(5, 1))
-    ((_, batches),) = d.take_links()
+    ((_, batches),) = d.take_links(0)
     d.link_full(identity, batches, now_ms=9100)
     assert not replies(d), "after the pipe had space, a message may wait again"
 
@@ -297,7 +297,7 @@ def test_unsent_messages_are_sent_later_in_their_order() -> None:
     d = dispatcher(flush_bytes=1)
     for i in range(3):
         d.from_client(ALICE, get(i, 1))
-    ((identity, batches),) = d.take_links()
+    ((identity, batches),) = d.take_links(0)
     d.link_full(identity, batches[1:], now_ms=0)
     d.from_client(ALICE, get(3, 1))
     assert links(d) == {b"w0": [(b"C" + ALICE, get(i, 1)) for i in (1, 2, 3)]}
@@ -318,7 +318,7 @@ def test_requests_for_a_missing_worker_are_answered_at_once() -> None:
     d.from_client(ALICE, get(1, 3) + get(2, 4))
     d.from_peer(peer_hello() + raft(3) + raft(4))
     d.from_link([b"m", b"W1", encode(Kind.STORES, 0, 0)])
-    ((identity, batches),) = d.take_links()
+    ((identity, batches),) = d.take_links(0)
     d.link_gone(identity, batches)
     busy = ServerIsBusy("worker 1 is down", 20)
     assert replies(d) == {ALICE: [(1, 3, busy), (2, 4, busy)]}
@@ -329,7 +329,7 @@ def test_requests_for_a_missing_worker_are_answered_at_once() -> None:
 def test_requests_for_a_missing_manifest_are_answered_at_once() -> None:
     d = dispatcher()
     d.from_client(ALICE, encode(Kind.TSO, 1, 0))
-    ((identity, batches),) = d.take_links()
+    ((identity, batches),) = d.take_links(0)
     d.link_gone(identity, batches)
     assert replies(d) == {ALICE: [(1, 0, ServerIsBusy("the manifest is down", 20))]}
 
@@ -503,9 +503,9 @@ def test_messages_of_a_wrong_peer_are_dropped(greeting: bytes, word: str) -> Non
 
 def test_before_any_routing_peers_are_dropped() -> None:
     """The other store repeats its messages, so a log line is not necessary."""
-    d = Dispatcher(NodeConfig(), "9.9")
+    d = Dispatcher(NodeConfig(), "9.9", Incarnation(1))
     assert d.from_peer(peer_hello() + raft(1)) == ""
-    assert (d.counters.busy_replies, d.counters.refused_plane, d.take_links()) == (1, 0, [])
+    assert (d.counters.busy_replies, d.counters.refused_plane, d.take_links(0)) == (1, 0, [])
     d.from_link(routing_message(routing()))
     assert d.from_peer(peer_hello() + raft(1)) == "" and links(d), "the first routing must replace the cached refusal"
 

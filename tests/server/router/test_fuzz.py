@@ -78,7 +78,7 @@ class Shell:
     def run_pass(self) -> None:
         self.now_ms += self.rng.choice((0, 1, 5, 400))
         d, rng = self.d, self.rng
-        for identity, batches in d.take_links():
+        for identity, batches in d.take_links(self.now_ms):
             sent = rng.choice((len(batches), 0))
             self.delivered += sum(batch.frames for batch in batches[:sent])
             if sent < len(batches):
@@ -139,10 +139,10 @@ def test_mutated_traffic_raises_nothing_and_memory_stays_bounded(seed: int) -> N
 
     # After the invalid data, the router still works normally.
     d.from_link(routing_message(routing()))
-    while d.take_links() or d.take_replies(shell.now_ms):
+    while d.take_links(shell.now_ms) or d.take_replies(shell.now_ms):
         shell.now_ms += 200
     d.from_client(b"good", get(1, 1))
-    ((identity, (batch,)),) = d.take_links()
+    ((identity, (batch,)),) = d.take_links(shell.now_ms)
     assert (identity, batch.parts) == (b"w0", [b"Cgood", get(1, 1)])
     d.from_link([b"w0", b"Cgood", encode(Kind.OK, 1, 1)])
     assert d.take_replies(shell.now_ms) == [(b"good", encode(Kind.OK, 1, 1))]
@@ -181,7 +181,7 @@ def test_every_request_is_forwarded_once_or_answered_once(seed: int) -> None:
             pending.update((identity, i) for i in ids)
             d.from_client(identity, b"".join(get(i, rng.choice((0, 1, 2, 3, 4, 999))) for i in ids))
         now_ms += rng.choice((0, 1, 100))
-        for identity, batches in d.take_links():
+        for identity, batches in d.take_links(now_ms):
             sent = rng.randrange(len(batches) + 1)
             for batch in batches[:sent]:
                 for address, frames in zip(batch.parts[::2], batch.parts[1::2], strict=True):
@@ -195,7 +195,7 @@ def test_every_request_is_forwarded_once_or_answered_once(seed: int) -> None:
                 collect(identity, message)
     for _ in range(200):
         now_ms += 100
-        for identity, batches in d.take_links():
+        for identity, batches in d.take_links(now_ms):
             d.link_gone(identity, batches)
         for identity, message in d.take_replies(now_ms):
             collect(identity, message)

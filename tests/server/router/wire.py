@@ -8,7 +8,7 @@ from nokv.config import NodeConfig
 from nokv.proto.control import Hello, HelloReply, PeerHello, Routing
 from nokv.proto.errors import ErrorDetail, decode_error
 from nokv.proto.frame import Kind, encode, encode_body, split
-from nokv.proto.ids import ClusterId, RegionId, StoreId, WorkerId
+from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
 from nokv.router.dispatch import Dispatcher
 
 CLUSTER, STORE, OTHER = ClusterId(77), StoreId(1), StoreId(2)
@@ -29,7 +29,7 @@ def dispatcher(table: Routing | None = None, /, **router: int) -> Dispatcher:
     """Create a dispatcher with a routing table. `router` overrides limits."""
     config = NodeConfig()
     config = msgspec.structs.replace(config, router=msgspec.structs.replace(config.router, **router))
-    made = Dispatcher(config, "9.9")
+    made = Dispatcher(config, "9.9", Incarnation(1))
     made.from_link(routing_message(routing() if table is None else table))
     return made
 
@@ -58,11 +58,11 @@ def peer_hello(
     return encode(Kind.HELLO, 0, region_id, body)
 
 
-def links(made: Dispatcher) -> dict[bytes, list[tuple[bytes, bytes]]]:
+def links(made: Dispatcher, now_ms: int = 0) -> dict[bytes, list[tuple[bytes, bytes]]]:
     """The frames that the dispatcher now sends to each process, as (address, frames) pairs."""
     return {
         identity: [pair for batch in batches for pair in zip(batch.parts[::2], batch.parts[1::2], strict=True)]
-        for identity, batches in made.take_links()
+        for identity, batches in made.take_links(now_ms)
     }
 
 

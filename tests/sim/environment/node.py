@@ -318,6 +318,7 @@ class Node:
         router = RouterProcess(
             self._events,
             config=self.config,
+            incarnation=Incarnation(self._rng.getrandbits(63)),
             clock=self.clock,
             processes=self.links,
             turn_us=self.turn_us,

@@ -10,6 +10,7 @@ from typing import Final
 
 from nokv import __version__
 from nokv.config import NodeConfig
+from nokv.proto.ids import Incarnation
 from nokv.router.dispatch import Dispatcher
 from tests.sim.environment.clock import NodeClock
 from tests.sim.environment.loop import VirtualLoop
@@ -28,6 +29,7 @@ class RouterProcess(Process):
         loop: VirtualLoop,
         *,
         config: NodeConfig,
+        incarnation: Incarnation,
         clock: NodeClock,
         processes: Mapping[bytes, LoopProcess],
         turn_us: int,
@@ -37,7 +39,7 @@ class RouterProcess(Process):
         self._clock: Final = clock
         self._processes: Final = processes
         self._config: Final = config
-        self.dispatcher: Final = Dispatcher(config, __version__)
+        self.dispatcher: Final = Dispatcher(config, __version__, incarnation)
         self.connections: dict[bytes, ClientConnection] = {}
         self._from_link: deque[list[bytes]] = deque()
         self._from_peers: deque[bytes] = deque()
@@ -92,7 +94,7 @@ class RouterProcess(Process):
 
     def _flush_links(self, now_ms: int) -> None:
         dispatcher = self.dispatcher
-        for identity, batches in dispatcher.take_links():
+        for identity, batches in dispatcher.take_links(now_ms):
             process = self._processes.get(identity)
             for at, batch in enumerate(batches):
                 if process is None or not process.alive or process.link is None:

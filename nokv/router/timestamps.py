@@ -1,0 +1,172 @@
+"""Combines the timestamp requests of a router's clients into one request to the manifest. One process runs the oracle
+for the whole cluster, so its cost must not grow with the number of calls.
+
+A timestamp must be issued after its request has arrived (see nokv.control). So a request never joins a combined request
+that was already sent, and no timestamp is kept for a later request.
+
+- A request is sent in the pass in which it arrives, unless a combined request is in flight. Then it is sent with all
+  others that arrive until the reply, or until PATIENCE_MS have passed.
+- Every request gets one reply: its share of the timestamps, or the error of the combined request.
+- Unusual and invalid requests are not combined. The manifest answers them itself.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from nokv.config import NodeConfig
+from nokv.proto.control import TsoReply, TsoRequest
+from nokv.proto.errors import ServerIsBusy, encode_error
+from nokv.proto.frame import DECODE_ERRORS, HEADER, HEADER_BYTES, MAGIC, VERSION, Frame, Kind, encode_body
+from nokv.proto.ids import GROUP_ZERO, Incarnation, Ts
+
+PATIENCE_MS: Final = 10
+"""Longest time for which an unanswered combined request delays the next one. The manifest may have died with the
+request, or may be waiting for other stores."""
+LOST_MS: Final = 1000
+"""Time after `limits.read_timeout_ms` at which a combined request counts as lost. The manifest answers earlier."""
+
+_TSO: Final = int(Kind.TSO)
+_OK: Final = int(Kind.OK)
+_ERROR: Final = int(Kind.ERROR)
+_decode_request: Final = msgspec.msgpack.Decoder(TsoRequest).decode
+_decode_reply: Final = msgspec.msgpack.Decoder(TsoReply).decode
+
+
+class _Combined:
+    """The requests that one request to the manifest stands for."""
+
+    __slots__ = ("count", "deadline_ms", "members", "sent_ms", "trace")
+
+    def __init__(self) -> None:
+        self.members: list[tuple[bytes, int, int]] = []
+        """(client identity, request id, number of timestamps), in order of arrival."""
+        self.count = 0
+        self.deadline_ms = 0
+        """The longest remaining time of a member."""
+        self.trace = 0
+        """The trace id of the last member, for the manifest's log of slow requests."""
+        self.sent_ms = 0
+
+
+class TimestampCombiner:
+    """The timestamp requests that wait in one router. Times are monotonic milliseconds."""
+
+    def __init__(self, config: NodeConfig, incarnation: Incarnation, reply: Callable[[bytes, bytes], None]) -> None:
+        """`reply` sends a frame to a client. Request ids begin at `incarnation`, a random number, so that a reply to an
+        earlier process of this router matches no request."""
+        self._count_max: Final = config.manifest.tso_count_max
+        self._requests_max: Final = config.limits.requests_waiting_max
+        self._timeout_ms: Final = config.limits.read_timeout_ms
+        self._retry_after_ms: Final = config.router.retry_after_ms
+        self._reply: Final = reply
+
+        self._last_id = int(incarnation)
+        self._unsent: list[_Combined] = []
+        """Requests join the last element. There are several only if one cannot hold all timestamps."""
+        self._sent: Final[dict[int, _Combined]] = {}
+        """Request id -> unanswered combined request, oldest first."""
+        self.requests = 0
+        """Number of clients' requests that have no reply yet."""
+
+    @property
+    def full(self) -> bool:
+        """Whether further requests must be refused."""
+        return self.requests >= self._requests_max
+
+    def add(self, identity: bytes, frame: bytes) -> bool:
+        """Accept a client's TSO frame for group 0. Returns False if the frame must be forwarded as it is."""
+        _magic, _version, _kind, trace, _body_bytes, deadline_ms, request_id, _region_id = HEADER.unpack_from(frame)
+        try:
+            request = _decode_request(frame[HEADER_BYTES:])
+        except DECODE_ERRORS:
+            return False
+        count = request.count
+        if request.above or not deadline_ms or not 0 < count <= self._count_max:
+            return False
+        if not self._unsent or self._unsent[-1].count + count > self._count_max:
+            self._unsent.append(_Combined())
+        combined = self._unsent[-1]
+        combined.members.append((identity, request_id, count))
+        combined.count += count
+        combined.trace = trace
+        if deadline_ms > combined.deadline_ms:
+            combined.deadline_ms = deadline_ms
+        self.requests += 1
+        return True
+
+    def take(self, now_ms: int) -> list[bytes]:
+        """The frames to send to the manifest now. Also refuses the members of lost requests."""
+        while self._sent and now_ms >= self._lost_ms():
+            self.refuse(next(iter(self._sent)), "the manifest does not answer")
+        if not self._unsent or now_ms < self._send_ms():
+            return []
+        frames = []
+        for combined in self._unsent:
+            self._last_id += 1
+            self._sent[self._last_id] = combined
+            combined.sent_ms = now_ms
+            body = encode_body(TsoRequest(combined.count))
+            fields = combined.trace, len(body), combined.deadline_ms, self._last_id, GROUP_ZERO
+            frames.append(HEADER.pack(MAGIC, VERSION, _TSO, *fields) + body)
+        self._unsent = []
+        return frames
+
+    def due_ms(self) -> int:
+        """The time at which `take` has work to do. REQUIRES: `requests` is not 0."""
+        return self._send_ms() if self._unsent else self._lost_ms()
+
+    def answered(self, frame: Frame) -> None:
+        """Handle the manifest's reply to a combined request.
+
+        Raises:
+            one of DECODE_ERRORS: the body does not fit the kind of the frame.
+        """
+        if frame.kind != _OK:
+            self._fail(frame.request_id, frame.body)
+            return
+        granted = _decode_reply(frame.body)
+        first, left, step, origin = granted.first, granted.count, granted.step, granted.origin
+        for identity, request_id, wanted in self._finish(frame.request_id):
+            count = min(wanted, left)
+            if count > 0:
+                self._reply(identity, _reply_frame(_OK, request_id, encode_body(TsoReply(first, count, step, origin))))
+                first, left = Ts(first + count * step), left - count
+            else:
+                self._reply(identity, _reply_frame(_ERROR, request_id, self._busy("tso_count_max")))
+
+    def refuse(self, combined_id: int, reason: str) -> int:
+        """Reply with ServerIsBusy to the members of a combined request that the manifest will not answer. Returns the
+        number of replies."""
+        return self._fail(combined_id, self._busy(reason))
+
+    def _fail(self, combined_id: int, error: bytes) -> int:
+        members = self._finish(combined_id)
+        for identity, request_id, _count in members:
+            self._reply(identity, _reply_frame(_ERROR, request_id, error))
+        return len(members)
+
+    def _finish(self, combined_id: int) -> list[tuple[bytes, int, int]]:
+        """Forget a combined request. Returns its members, or none if they already have their replies."""
+        combined = self._sent.pop(combined_id, None)
+        if combined is None:
+            return []
+        self.requests -= len(combined.members)
+        return combined.members
+
+    def _send_ms(self) -> int:
+        """The earliest time for the next combined request."""
+        last = self._sent.get(self._last_id)
+        return 0 if last is None else last.sent_ms + PATIENCE_MS
+
+    def _lost_ms(self) -> int:
+        """The time at which the oldest combined request counts as lost."""
+        return next(iter(self._sent.values())).sent_ms + self._timeout_ms + LOST_MS
+
+    def _busy(self, reason: str) -> bytes:
+        return encode_error(ServerIsBusy(reason, self._retry_after_ms))
+
+
+def _reply_frame(kind: int, request_id: int, body: bytes) -> bytes:
+    return HEADER.pack(MAGIC, VERSION, kind, 0, len(body), 0, request_id, GROUP_ZERO) + body

@@ -8,9 +8,11 @@ program always comes from this checkout, so that all versions get the same work.
 """
 
 import importlib.util
+import inspect
 import sys
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -56,7 +58,10 @@ def serve(spec: ClusterSpec) -> None:
     from nokv.testing.cluster import LocalCluster
     from nokv.testing.lost_writes.writers import key_of
 
-    with LocalCluster(3, spec.workers, regions=spec.regions, data_dir=Path(spec.folder)) as cluster:
+    # One region is the start of a cluster with default settings. Older versions have a fixed layout by default.
+    can_choose = "fixed_layout" in inspect.signature(LocalCluster).parameters
+    layout: dict[str, Any] = {"fixed_layout": spec.regions > 1} if can_choose else {}
+    with LocalCluster(3, spec.workers, regions=spec.regions, data_dir=Path(spec.folder), **layout) as cluster:
         with nokv.Client(cluster.url, timeout=30.0) as db:
             # In key order, because in a large store each random key would change a page of its own.
             pairs = ((key, bytes(spec.value_bytes)) for key in sorted(map(key_of, range(spec.keys))))

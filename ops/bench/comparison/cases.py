@@ -47,7 +47,7 @@ class Case(Struct, frozen=True):
 
 
 LAYOUTS: Final = (Layout(1, 1), Layout(8, 2))
-"""One region is the layout with which a new cluster starts."""
+"""A cluster with one region has default settings, so it may split the region. More regions stay as they are."""
 BATCH_LAYOUT: Final = Layout(8, 2, value_bytes=100)
 PROCESSES: Final = (1, 8)
 BLOCKING_PROCESSES: Final = (1, 16)

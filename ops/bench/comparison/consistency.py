@@ -10,6 +10,8 @@ from ops.bench.comparison.cases import Layout
 
 READ_KEYS_MAX: Final = 100_000
 """Maximum number of keys that are read, which takes a few seconds. Replicas are compared completely."""
+ATTEMPTS: Final = 3
+"""The comparison of replicas is repeated if the schedulers have changed a region meanwhile."""
 
 
 def inconsistencies(url: str, layout: Layout) -> list[str]:
@@ -18,8 +20,11 @@ def inconsistencies(url: str, layout: Layout) -> list[str]:
     with nokv.Client(url, timeout=30.0) as db, AdminClient() as admin:
         values = db.get_many(keys)  # also resolves the locks that clients have left
         addresses = {store.info.id: Address(store.info.client_addr) for store in db.cluster.stores()}
-        routes = db.cluster.regions()
-        regions = compare_replicas(admin, addresses, routes)
+        for _ in range(ATTEMPTS):
+            routes = db.cluster.regions()
+            regions = compare_replicas(admin, addresses, routes)
+            if [route.region for route in routes] == [route.region for route in db.cluster.regions()]:
+                break
     found = [f"replicas differ: {region.describe()}" for region in regions if not region.equal]
     wrong = [key for key in keys if key not in values or len(values[key]) != layout.value_bytes]
     if wrong:

@@ -237,6 +237,7 @@ PURE = [
     "storage.raft_log",
     "storage.keys",
     "storage.memory_engine",
+    "storage.sizes",
     "storage.snapshot",
     "storage.wal.log",
     "storage.wal.reclaimer",

@@ -16,6 +16,7 @@ Files:
 - `lmdb_engine/`     the engine on LMDB. No other code imports lmdb
 - `memory_engine`    the engine in memory, for `nokv.testing` and the simulator
 - `keys`             the format of all keys in an engine
+- `sizes/`           the size and the middle of any key range of an engine
 - `disk`             the interface between the log and a directory, and its implementation on files
 - `wal/`             the log that all groups of a worker share
 - `raft_log`         the log of one group

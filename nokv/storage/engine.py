@@ -32,6 +32,14 @@ class ColumnFamily(IntEnum):
     """Region states, applied indexes, control plane state, store identity."""
 
 
+COUNTED_FAMILIES: Final = (ColumnFamily.DEFAULT, ColumnFamily.WRITE)
+"""Column families whose records make up the size of a key range. Locks exist only briefly."""
+SCAN_COST_BYTES: Final = 1024
+"""In `record_sizes`, a record costs 1, and 1 more for each this many bytes. A unit takes about 0.3 us."""
+ESTIMATE_BUCKETS_MAX: Final = 1024
+"""Most buckets that `estimate` returns. Each takes up to three reads of the disk."""
+
+
 class StorageError(Exception):
     """The disk or the file system failed, or stored bytes are damaged. The worker must stop."""
 
@@ -129,6 +137,36 @@ class Watcher(Protocol):
         ...
 
 
+class Bucket(Struct, array_like=True, gc=False):
+    """The size of the stored keys from `start` to the start of the next bucket. Buckets are stored in this form."""
+
+    start: bytes
+    size_bytes: int = 0
+    """Bytes of the keys and values of the records."""
+    records: int = 0
+    keys: int = 0
+    """User keys with at least one record in WRITE."""
+    estimated: bool = False
+
+
+class Tally(Protocol):
+    """Receives the size of each record that is added to or removed from COUNTED_FAMILIES. A record that is replaced is
+    removed and added. A tally may use the engine only in `before_checkpoint`, and write only to META."""
+
+    def added(self, key: bytes, size_bytes: int, is_first: bool) -> None:
+        """A record was added. `is_first`: it is in WRITE, which had no record of its user key."""
+        ...
+
+    def removed(self, key: bytes, size_bytes: int, *, was_last: bool, estimated: bool) -> None:
+        """A record was removed. `was_last`: it was the last record of its user key in WRITE. `estimated`: the size is
+        not exact, because reading the value would have taken too long."""
+        ...
+
+    def before_checkpoint(self) -> None:
+        """The open transaction is about to be committed."""
+        ...
+
+
 class Engine(Reader, Protocol):
     """A Reader of the newest state that can also be written."""
 
@@ -138,6 +176,27 @@ class Engine(Reader, Protocol):
 
     def watcher(self, cf: ColumnFamily) -> Watcher | None:
         """The watcher of a column family, or None."""
+        ...
+
+    def count(self, tally: Tally) -> None:
+        """Report the size of every later change to `tally`, which replaces an earlier one."""
+        ...
+
+    def tally(self) -> Tally | None:
+        """The tally that `count` has set, or None."""
+        ...
+
+    def record_sizes(
+        self, cf: ColumnFamily, start: bytes, end: bytes, cost: int
+    ) -> tuple[list[tuple[bytes, int]], bytes]:
+        """(key, bytes of key and value) of the first records with start <= key < end (b"" as end: no bound), until
+        their cost (SCAN_COST_BYTES) reaches `cost`. Also returns the next key in this range, or b"". Checksums are not
+        verified."""
+        ...
+
+    def estimate(self, cf: ColumnFamily) -> list[Bucket]:
+        """Divide a column family into buckets with similar numbers of records, and estimate their sizes. The time does
+        not grow with the data. Changes since the last checkpoint may be ignored."""
         ...
 
     def transaction(self) -> int:

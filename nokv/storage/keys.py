@@ -27,6 +27,8 @@ Grammar (column family: key):
               "V" u64(region_id)        a replica that is moving between workers (MoveRecord)
               "E"                       the transaction that the range index matches (nokv.mvcc.scan_index.range_index)
               "E" u32(number)           a page of that index
+              "B"                       the transaction that the sizes match (nokv.storage.sizes.buckets)
+              "B" "p" key               a page of these sizes, from a key of WRITE or its enc(user_key) on
 
     u64(n)  = 8 bytes, big-endian
     desc(t) = u64(2**64 - 1 - t), so that later timestamps sort first
@@ -157,6 +159,11 @@ def decode_ts(stored: bytes) -> Ts:
     return Ts(U64_MAX - inverted)
 
 
+def has_timestamp(key: bytes) -> bool:
+    """Whether a key is that of a version, and not just enc(user_key) or b""."""
+    return len(key) % (_GROUP + 1) != 0
+
+
 def after_versions(encoded_key: bytes) -> bytes:
     """A bound above every version of enc(user_key), and at or below the versions of any greater user key."""
     return encoded_key + b"\xff" * (TS_BYTES + 1)
@@ -174,6 +181,8 @@ PLACEMENT_PREFIX: Final = b"P"
 STAGING_PREFIX: Final = b"S"
 MOVE_RECORD_PREFIX: Final = b"V"
 EMPTY_RANGES_KEY: Final = b"E"
+BUCKETS_KEY: Final = b"B"
+BUCKET_PAGE_PREFIX: Final = BUCKETS_KEY + b"p"
 
 
 def region_state_key(region_id: RegionId) -> bytes:

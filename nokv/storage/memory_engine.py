@@ -10,8 +10,19 @@ from typing import Any, Final, NoReturn
 from sortedcontainers import SortedDict
 
 from nokv.runtime.fault_sites import site
-from nokv.storage.engine import ColumnFamily, EngineStatistics, OutOfSpaceError, StorageError, Watcher
-from nokv.storage.keys import ENGINE_KEY_BYTES_MAX
+from nokv.storage.engine import (
+    COUNTED_FAMILIES,
+    ESTIMATE_BUCKETS_MAX,
+    SCAN_COST_BYTES,
+    Bucket,
+    ColumnFamily,
+    EngineStatistics,
+    OutOfSpaceError,
+    StorageError,
+    Tally,
+    Watcher,
+)
+from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, TS_BYTES
 
 PAIR_OVERHEAD_BYTES: Final = 16
 """Bytes that the size estimates add for each pair, in addition to its key and value."""
@@ -99,6 +110,7 @@ class MemoryEngine(_Tables):
         "_on_written",
         "_result",
         "_running",
+        "_tally",
         "_transaction",
         "_unsynced",
         "_used_bytes",
@@ -128,6 +140,7 @@ class MemoryEngine(_Tables):
         self._transaction = 1
         self._watched: ColumnFamily | None = None
         self._watcher: Watcher | None = None
+        self._tally: Tally | None = None
         # Derived.
         self._used_bytes = 0
         self._dirty_bytes = 0
@@ -145,6 +158,10 @@ class MemoryEngine(_Tables):
         size = len(key) + len(value) + PAIR_OVERHEAD_BYTES
         self._dirty_bytes += size
         self._used_bytes += size if before is None else len(value) - len(before)
+        if self._tally is not None and cf in COUNTED_FAMILIES:
+            if before is not None:
+                self._tally.removed(key, len(key) + len(before), was_last=False, estimated=False)
+            self._tally.added(key, len(key) + len(value), before is None and self._is_only_version(cf, key))
         if cf is self._watched and self._watcher is not None:
             self._watcher.written(key, value)
 
@@ -157,6 +174,8 @@ class MemoryEngine(_Tables):
         self._before.setdefault((cf, key), before)
         self._dirty_bytes += len(key) + PAIR_OVERHEAD_BYTES
         self._used_bytes -= len(key) + len(before) + PAIR_OVERHEAD_BYTES
+        if self._tally is not None and cf in COUNTED_FAMILIES:
+            self._tally.removed(key, len(key) + len(before), was_last=self._is_only_version(cf, key), estimated=False)
         if cf is self._watched and self._watcher is not None:
             self._watcher.removed(key)
         return True
@@ -177,6 +196,49 @@ class MemoryEngine(_Tables):
         """Bytes of keys and values changed since the last checkpoint."""
         return self._dirty_bytes
 
+    # ---- sizes ----
+
+    def count(self, tally: Tally) -> None:
+        """Tell `tally` the size of each change from now on."""
+        self._tally = tally
+
+    def tally(self) -> Tally | None:
+        """The tally, or None."""
+        return self._tally
+
+    def _is_only_version(self, cf: ColumnFamily, key: bytes) -> bool:
+        """Whether `key` belongs to WRITE, and its user key has no other record there."""
+        if cf is not ColumnFamily.WRITE:
+            return False
+        encoded = key[:-TS_BYTES]
+        for other in self.tables[cf].irange(encoded):
+            if other != key:
+                return not other.startswith(encoded)
+        return True
+
+    def record_sizes(
+        self, cf: ColumnFamily, start: bytes, end: bytes, cost: int
+    ) -> tuple[list[tuple[bytes, int]], bytes]:
+        """The sizes of the first records of a range, and the next key."""
+        sizes: list[tuple[bytes, int]] = []
+        left_bytes = cost * SCAN_COST_BYTES
+        for key, value in self.scan(cf, start, end):
+            if left_bytes <= 0:
+                return sizes, key
+            sizes.append((key, len(key) + len(value)))
+            left_bytes -= SCAN_COST_BYTES + len(key) + len(value)
+        return sizes, b""
+
+    def estimate(self, cf: ColumnFamily) -> list[Bucket]:
+        """Buckets whose sizes are estimated from their first records."""
+        table, buckets = self.tables[cf], []
+        step = len(table) // ESTIMATE_BUCKETS_MAX + 1
+        for at in range(0, len(table), step):
+            (key, value), records = table.peekitem(at), min(step, len(table) - at)
+            is_first = not at or table.peekitem(at - 1)[0][:-TS_BYTES] != key[:-TS_BYTES]
+            buckets.append(Bucket(key, records * (len(key) + len(value)), records, records * is_first, True))
+        return buckets
+
     # ---- checkpoints ----
 
     def checkpoint(self) -> None:
@@ -190,6 +252,8 @@ class MemoryEngine(_Tables):
         assert not self._running, "the last checkpoint is still being synced"
         if self._watcher is not None:
             self._watcher.before_checkpoint()
+        if self._tally is not None:
+            self._tally.before_checkpoint()
         self._running = True
         self._on_done, self._on_written = on_done, on_written
         self.tables = _Closed("a checkpoint is running")
@@ -279,7 +343,7 @@ class MemoryEngine(_Tables):
 
     def _roll_back(self) -> None:
         self._transaction -= bool(self._unsynced)
-        self._watcher = None  # it belongs to the process that has ended
+        self._watcher = self._tally = None  # they belong to the process that has ended
         for undo in (self._before, self._unsynced):
             for (cf, key), value in undo.items():
                 if value is None:

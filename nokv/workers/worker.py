@@ -112,8 +112,8 @@ class Worker:
         )
         self.gc: Final = GarbageCollector(config.gc, self.store_id, engine, host)
         self._reports: Final = RegionReports(host)
-        self._sizes: Final = SizeWatch(host, engine)
-        self._loads: Final = LoadWatch(worker_id, host, self._sizes, Random(incarnation))
+        self.sizes: Final = SizeWatch(host, engine, clock_ms)
+        self._loads: Final = LoadWatch(worker_id, host, self.sizes, Random(incarnation))
         totals = ReplicaTotals(worker_id, host)
         self.metrics: Final = WorkerReporter(
             config, worker_id, engine, wal, host, self.admission, self.change_waits, totals, self._loads
@@ -167,7 +167,7 @@ class Worker:
     @property
     def idle_ticks(self) -> int:
         """See Core."""
-        if not self.assigned or self._drain_until_ms or self._changes.moves.under_way or self._sizes.counting:
+        if not self.assigned or self._drain_until_ms or self._changes.moves.under_way or self.sizes.counting:
             return 1
         return 1 if self.wait_queues.regions else self.host.hibernation.idle_ticks
 
@@ -241,9 +241,10 @@ class Worker:
             if self.wait_queues.regions:
                 self.wait_queues.step(effects, now_ms)
             logged |= self._changes.step(now_ms)
+            if now_ms >= self.sizes.due_ms:
+                self.sizes.step(now_ms)
             if self._gc_due:
                 self._gc_due = False
-                self._sizes.tick(now_ms)
                 self.gc.tick(effects, now_ms)
         return self._take_effects(), logged
 

@@ -19,6 +19,7 @@ repeated with any number of workers.
   region whose creation a crash has undone. Such replicas move together, with one decision, or not at all.
 """
 
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
@@ -37,6 +38,7 @@ from nokv.runtime.fault_sites import site
 from nokv.storage import keys
 from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError, Engine, Reader
 from nokv.storage.raft_log import RaftLog
+from nokv.storage.sizes.size_map import Budget, SizeMap
 from nokv.storage.snapshot import FAMILIES
 from nokv.storage.wal.log import Wal
 from nokv.workers.region_changes.merge_entries import end_absorbed, read_absorbed
@@ -236,11 +238,12 @@ class Rehoming:
     def _copy(self, source: Part, target: Part, region: Region) -> None:
         """Make a complete and durable copy of a replica. The copy is not active yet."""
         log = begin_copy(target.engine, target.wal, region)
-        records, size_bytes = 0, 0
+        records, size_bytes, sizes = 0, 0, SizeMap(target.engine)
         for family, key, value in replica_records(source.engine, region):
             target.engine.put(family, key, value)
             records, size_bytes = records + 1, size_bytes + len(key) + len(value)
             if target.engine.dirty_bytes() >= self._checkpoint_bytes:
+                sizes.cut_large(Budget(sys.maxsize))
                 target.engine.checkpoint()
         site("rehome.copied")
         copy_log(RaftLog(source.wal, region.id), log)

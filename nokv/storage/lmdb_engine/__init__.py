@@ -6,4 +6,5 @@
 - `page_bound`  bounds the disk space that a commit needs
 - `reads`       reads of a transaction, and checksums of values
 - `reader`      reads the environment of a stopped node, without changing it
+- `tree_sample` estimates the sizes of key ranges from a few pages of the file
 """

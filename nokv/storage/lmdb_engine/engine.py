@@ -30,18 +30,23 @@ from nokv.runtime.fault_sites import site
 from nokv.storage.damage import record_damage
 from nokv.storage.disk import free_bytes, raise_os_error
 from nokv.storage.engine import (
+    COUNTED_FAMILIES,
+    SCAN_COST_BYTES,
+    Bucket,
     ColumnFamily,
     CorruptionError,
     EngineStatistics,
     OutOfSpaceError,
     SnapshotExpiredError,
     StorageError,
+    Tally,
     Watcher,
 )
-from nokv.storage.keys import ENGINE_KEY_BYTES_MAX
+from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, TS_BYTES
 from nokv.storage.lmdb_engine.head import forget_head, keep_head, restore_head
 from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, PageBound, TreeShape
-from nokv.storage.lmdb_engine.reads import Closed, LmdbReads, seal, translate
+from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES, Closed, LmdbReads, seal, translate
+from nokv.storage.lmdb_engine.tree_sample import sample_tree
 
 MIB: Final = 1 << 20
 MAP_BYTES_INITIAL: Final = 256 * MIB
@@ -59,6 +64,12 @@ PREALLOCATE_BYTES: Final = 16 * MIB
 READERS_MAX: Final = 64
 """Reader slots of the environment."""
 DATA_FILE: Final = "data.mdb"
+LONG_VALUE_BYTES: Final = 16 << 10
+LONG_READ_BYTES_MAX: Final = 8 * MIB
+"""LMDB tells the size of a value only by reading it. A transaction reads at most this many bytes of values of at least
+LONG_VALUE_BYTES in order to count their removal. After that, sizes are estimated from the number of freed pages."""
+
+_WRITE: Final = ColumnFamily.WRITE
 
 
 class LmdbSnapshot(LmdbReads):
@@ -144,6 +155,7 @@ class LmdbEngine(LmdbReads):
         "_env",
         "_file_bytes",
         "_last_page",
+        "_long_read_bytes",
         "_map_bytes",
         "_margin_bytes",
         "_page_bytes",
@@ -153,6 +165,7 @@ class LmdbEngine(LmdbReads):
         "_snapshots",
         "_step_bytes",
         "_synced",
+        "_tallies",
         "_thread",
         "_watched",
         "_watcher",
@@ -188,6 +201,8 @@ class LmdbEngine(LmdbReads):
         self._checkpoints = 0
         self._watched: ColumnFamily | None = None
         self._watcher: Watcher | None = None
+        self._tallies: list[Tally | None] = [None for _ in ColumnFamily]
+        self._long_read_bytes = 0
         _REGISTRY.add(self._path, self)
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="checkpoint")
         self._env: Any = None
@@ -212,19 +227,35 @@ class LmdbEngine(LmdbReads):
         """Set `key` in the open transaction."""
         assert 0 < len(key) <= ENGINE_KEY_BYTES_MAX
         self._empty[cf] = False
+        stored, size_bytes, tally = seal(cf, key, value), len(key) + len(value), self._tallies[cf]
         try:
-            self._txn.put(key, seal(cf, key, value), True, True, False, self._dbs[cf])
+            if tally is None:
+                self._txn.put(key, stored, True, True, False, self._dbs[cf])
+            else:
+                # The cursor finds the place of the record once. It then writes there without another search.
+                cursor, encoded = self._cursors[cf], key[:-TS_BYTES]
+                is_first = cf is _WRITE and not (cursor.set_range(encoded) and cursor.key().startswith(encoded))
+                if cursor.put(key, stored, True, False):
+                    tally.added(key, size_bytes, is_first)
+                else:
+                    self._delete_counted(cf, key, tally)
+                    self._bound.note(cf, 0)
+                    self.put(cf, key, value)
+                    return
         except lmdb.Error as error:
             raise translate(error, "writing") from error
-        self._bound.note(cf, len(key) + len(value))
+        self._bound.note(cf, size_bytes)
         if cf is self._watched and self._watcher is not None:
             self._watcher.written(key, value)
 
     def delete(self, cf: ColumnFamily, key: bytes) -> bool:
         """Remove `key`; True if it was there."""
         assert 0 < len(key) <= ENGINE_KEY_BYTES_MAX
+        tally = self._tallies[cf]
         try:
-            found: bool = self._txn.delete(key, b"", self._dbs[cf])
+            found: bool = (
+                self._txn.delete(key, b"", self._dbs[cf]) if tally is None else self._delete_counted(cf, key, tally)
+            )
         except lmdb.Error as error:
             raise translate(error, "deleting") from error
         if found:
@@ -232,6 +263,27 @@ class LmdbEngine(LmdbReads):
             if cf is self._watched and self._watcher is not None:
                 self._watcher.removed(key)
         return found
+
+    def _delete_counted(self, cf: ColumnFamily, key: bytes, tally: Tally) -> bool:
+        """Remove `key` and report its size; True if it was there."""
+        cursor = self._cursors[cf]
+        if not cursor.set_key(key):
+            return False
+        estimated = cf is not _WRITE and self._long_read_bytes >= LONG_READ_BYTES_MAX
+        if estimated:
+            pages = self._txn.stat(self._dbs[cf])["overflow_pages"]
+            cursor.delete()
+            pages -= self._txn.stat(self._dbs[cf])["overflow_pages"]
+            value_bytes = max(pages * self._page_bytes - self._page_bytes // 2, 0)
+        else:
+            value_bytes = len(cursor.value()) - CHECKSUM_BYTES
+            cursor.delete()
+            if value_bytes >= LONG_VALUE_BYTES:
+                self._long_read_bytes += value_bytes
+        encoded = key[:-TS_BYTES]
+        was_last = cf is _WRITE and not (cursor.set_range(encoded) and cursor.key().startswith(encoded))
+        tally.removed(key, len(key) + value_bytes, was_last=was_last, estimated=estimated)
+        return True
 
     def watch(self, cf: ColumnFamily, watcher: Watcher) -> None:
         """Tell `watcher` of each change of a column family from now on."""
@@ -250,6 +302,46 @@ class LmdbEngine(LmdbReads):
         """Upper estimate of what the next checkpoint must write."""
         return self._bound.estimate() * self._page_bytes
 
+    # ---- sizes ----
+
+    def count(self, tally: Tally) -> None:
+        """Tell `tally` the size of each change from now on."""
+        self._tallies = [tally if cf in COUNTED_FAMILIES else None for cf in ColumnFamily]
+
+    def tally(self) -> Tally | None:
+        """The tally, or None."""
+        return self._tallies[_WRITE]
+
+    def record_sizes(
+        self, cf: ColumnFamily, start: bytes, end: bytes, cost: int
+    ) -> tuple[list[tuple[bytes, int]], bytes]:
+        """The sizes of the first records of a range, and the next key."""
+        sizes: list[tuple[bytes, int]] = []
+        cursor, left_bytes = self._cursors[cf], cost * SCAN_COST_BYTES
+        try:
+            # Look at the key first: iterating reads the value, which may be long.
+            if cursor.set_range(start) and (not end or cursor.key() < end):
+                for key, stored in cursor.iternext():
+                    if end and key >= end:
+                        break
+                    if left_bytes <= 0:
+                        return sizes, key
+                    size_bytes = len(key) + len(stored) - CHECKSUM_BYTES
+                    sizes.append((key, size_bytes))
+                    left_bytes -= SCAN_COST_BYTES + size_bytes
+        except lmdb.Error as error:
+            raise self._failed(error) from None
+        return sizes, b""
+
+    def estimate(self, cf: ColumnFamily) -> list[Bucket]:
+        """Estimated buckets of the last checkpoint."""
+        try:
+            return sample_tree(self._data_fd, self._txn.get(_database_name(cf)), self._page_bytes)
+        except OSError as error:
+            raise_os_error(error, f"reading {self._path / DATA_FILE}")
+        except lmdb.Error as error:
+            raise self._failed(error) from None
+
     # ---- checkpoints: in the owner's thread ----
 
     def checkpoint(self) -> None:
@@ -264,6 +356,9 @@ class LmdbEngine(LmdbReads):
         assert self._running is None, "the last checkpoint is still being synced"
         if self._watcher is not None:
             self._watcher.before_checkpoint()
+        if (tally := self.tally()) is not None:
+            tally.before_checkpoint()
+        self._long_read_bytes = 0
         bytes_after = (self._last_page + 1 + self._bound.limit()) * self._page_bytes
         map_bytes = self._map_bytes
         if bytes_after + self._margin(bytes_after) > map_bytes:
@@ -356,7 +451,7 @@ class LmdbEngine(LmdbReads):
             lock=True,
             **engine,
         )
-        self._dbs = tuple(env.open_db(cf.name.lower().encode()) for cf in ColumnFamily)
+        self._dbs = tuple(env.open_db(_database_name(cf)) for cf in ColumnFamily)
         return env
 
     def _run(
@@ -508,6 +603,10 @@ class _NotCommittedError(Exception):
         super().__init__(str(reason))
         self.txn = txn
         self.reason = reason
+
+
+def _database_name(cf: ColumnFamily) -> bytes:
+    return cf.name.lower().encode()
 
 
 def _nothing() -> None:

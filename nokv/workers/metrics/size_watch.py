@@ -1,216 +1,136 @@
-"""SizeWatch knows the size of each region and a key that halves it, for the schedulers that split, merge and move.
+"""SizeWatch knows the size of each replica and a key that halves it, for the schedulers that split, merge and move.
 
-Sizes are counted by scanning at most RECORDS_PER_TICK records per tick, only in regions that this worker leads and that
-have changed.
+The engine counts every write (nokv.storage.sizes), so a size is a sum of a few numbers. SizeWatch gives the remaining
+work, short scans, a limited share of the worker's time:
+
+- A replica is visited after it has applied entries, and while its size is an estimate. Idle replicas cost nothing.
+- Steps take at most a tenth of the time, also if they wait for the disk, and a few milliseconds each.
+- A size that is needed now, as after a split, is found at once from a separate budget.
 """
 
-from bisect import bisect_left
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from nokv.proto.ids import LogIndex, RegionId
-from nokv.proto.placement.scheduling import UNKNOWN_BYTES
-from nokv.proto.region import Region, RegionEpoch
-from nokv.storage.engine import ColumnFamily, Engine
-from nokv.storage.keys import TS_BYTES, decode_key, encode_bounds
+from nokv.proto.region import Region
+from nokv.storage.engine import Engine
+from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX
+from nokv.storage.sizes.size_map import Budget, RangeSize, SizeMap
 from nokv.workers.change_tracker import Change
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
 
-RECORDS_PER_TICK: Final = 256
-"""Number of records that are counted per tick, which takes about 0.5 ms."""
-RECORD_BYTES: Final = 4 << 10
-"""A record costs 1 + len(value) // RECORD_BYTES of the budget RECORDS_PER_TICK. The value of a long record is read and
-checked, which takes about 2 ms per MiB."""
-SCAN_START_COST: Final = 16
-"""Cost of finding the first record of a range, in records."""
-COUNT_INTERVAL_MS: Final = 5_000
-"""Shortest time between two counts of the same region."""
-SEARCH_INTERVAL_MS: Final = 1_000
-"""Time between two searches for regions to count, if the last search found none."""
-MARKS_MAX: Final = 256
-"""Number of keys that are remembered during a count. With this number, the middle of a region is found with an error
-of at most 0.5 %."""
+COST_PER_MS: Final = 200
+"""Budget of a step for each millisecond since the last step, in records. Scans keep up with 200,000 writes per
+second."""
+STEP_COST_MAX: Final = 8192
+"""Largest budget of a step, which takes about 3 ms."""
+REPORT_COST: Final = 3 * BUCKET_RECORDS_MAX
+"""Budget of `size_of` between two steps. It suffices for the new border and the two middle keys of a split."""
+VISIT_COST: Final = 64
+"""Cost of a visit without scans."""
+PAUSE_MS_MIN: Final = 10
+PAUSE_MS_MAX: Final = 1000
+PAUSE_FACTOR: Final = 10
+"""The next step begins this many times the duration of a step later, within the two limits above."""
+SEARCH_INTERVAL_MS: Final = 1000
+"""Time between two searches for replicas that have changed."""
 
 
-class _Scan:
-    """A scan over the records of a region in one column family."""
+class _Visit(NamedTuple):
+    """The result of the last visit of a replica."""
 
-    __slots__ = ("cursor", "every", "keys", "last", "marks", "size_bytes", "skip")
-
-    def __init__(self, low: bytes) -> None:
-        self.cursor = low
-        self.size_bytes = 0
-        self.keys = 0
-        self.last = b""
-        self.marks: list[tuple[int, bytes]] = []
-        self.every = self.skip = 1
-
-    def take(self, key: bytes, size_bytes: int) -> None:
-        self.size_bytes += size_bytes
-        if key[:-TS_BYTES] != self.last:  # versions of the same key follow each other
-            self.last = key[:-TS_BYTES]
-            self.keys += 1
-        self.skip -= 1
-        if not self.skip:
-            self.marks.append((self.size_bytes, key))
-            if len(self.marks) >= MARKS_MAX:
-                self.marks = self.marks[1::2]
-                self.every *= 2
-            self.skip = self.every
-
-    def middle(self) -> bytes:
-        """The stored key that divides the scanned bytes in half."""
-        at = bisect_left(self.marks, (self.size_bytes // 2, b""))
-        return self.marks[min(at, len(self.marks) - 1)][1] if self.marks else b""
-
-
-class _Count:
-    """A size measurement of one region that is in progress. It scans the write records, then the long values, which are
-    stored separately."""
-
-    __slots__ = ("epoch", "region_id", "values", "writes")
-
-    def __init__(self, region: Region) -> None:
-        low, _high = encode_bounds(region.start, region.end)
-        self.region_id: Final = region.id
-        self.epoch: Final = region.epoch
-        self.writes: Final = _Scan(low)
-        self.values: _Scan | None = None
-
-    @property
-    def size_bytes(self) -> int:
-        return self.writes.size_bytes + (0 if self.values is None else self.values.size_bytes)
-
-    def middle(self) -> bytes:
-        """The middle of the write records or of the long values, whichever have more bytes in total."""
-        values = self.values
-        return (
-            values.middle()
-            if values is not None and values.size_bytes > self.writes.size_bytes
-            else (self.writes.middle())
-        )
-
-
-class RegionSize(NamedTuple):
-    """The fields of RegionLoad that describe the size."""
-
-    size_bytes: int = UNKNOWN_BYTES
-    keys: int = 0
-    middle_key: bytes = b""
-
-
-class _Counted(NamedTuple):
-    size: RegionSize
-    epoch: RegionEpoch
+    size: RangeSize
+    region: Region
     applied: LogIndex
-    counted_ms: int
 
 
 class SizeWatch:
     """The sizes of the replicas of one worker. Times are monotonic milliseconds."""
 
-    def __init__(self, host: ReplicaHost, engine: Engine) -> None:
+    def __init__(self, host: ReplicaHost, engine: Engine, clock_ms: Callable[[], int]) -> None:
         self._replicas: Final = host.replicas
-        self._engine: Final = engine
-        self._written: Final = host.tracker.subscribe(Change.VISITED, Change.READ)
-        self._known: dict[RegionId, _Counted] = {}
-        self._count: _Count | None = None
-        self._to_count: list[RegionId] = []
-        """Regions whose size must be counted, in reverse order."""
-        self._next_search_ms = 0
-        self._size_changed: dict[RegionId, Replica] = {}
-        """Replicas that may have changed since their size was counted."""
-        self._finished: dict[RegionId, Replica] = {}
+        self._checkpoint: Final = host.checkpoint
+        self._clock_ms: Final = clock_ms
+        self._map: Final = SizeMap(engine)
+        self._used: Final = host.tracker.subscribe(Change.VISITED)
+        self._visits: Final[dict[RegionId, _Visit]] = {}
+        self._waiting: Final[dict[RegionId, Replica]] = {}
+        """Replicas that need a visit, in the order of their turns."""
+        self._changed: dict[RegionId, Replica] = {}
+        self._report_budget: Final = Budget(REPORT_COST)
+        self._stepped_ms = self._next_search_ms = 0
 
-    def size_of(self, replica: Replica) -> RegionSize:
-        """The size of a replica."""
-        known = self._counted(replica)
-        return RegionSize() if known is None else known.size
-
-    def take_changed(self) -> dict[RegionId, Replica]:
-        """The replicas whose size has changed since the last call, although they may have applied no entry."""
-        finished, self._finished = self._finished, {}
-        return finished
-
-    def _counted(self, replica: Replica) -> _Counted | None:
-        known = self._known.get(replica.region_id)
-        return known if known is not None and known.epoch == replica.region.epoch else None
-
-    def tick(self, now_ms: int) -> None:
-        """Continue counting. REQUIRES: the engine is not blocked."""
-        room = RECORDS_PER_TICK
-        while room > 0:
-            if self._count is None:
-                self._count = self._begin(now_ms)
-            count = self._count
-            if count is None:
-                return
-            replica = self._replicas.get(count.region_id)
-            if replica is None or not replica.leads or replica.region.epoch != count.epoch:
-                self._count = None
-                continue
-            low, high = encode_bounds(replica.region.start, replica.region.end)
-            scan, family = (
-                (count.writes, ColumnFamily.WRITE) if count.values is None else (count.values, ColumnFamily.DEFAULT)
-            )
-            left = self._scan(scan, family, high, room)
-            if left <= 0:
-                return
-            room = min(left, room - SCAN_START_COST)
-            if count.values is None:
-                count.values = _Scan(low)
-            else:
-                self._count = None
-                self._finish(count, replica, now_ms)
-
-    def _scan(self, scan: _Scan, family: ColumnFamily, high: bytes, room: int) -> int:
-        """Scan up to `room` records. Returns the unused part of this budget. If the result is 0 or less, the scan may
-        not be complete."""
-        for key, value in self._engine.scan(family, scan.cursor, high):
-            scan.take(key, len(key) + len(value))
-            scan.cursor = key + b"\0"
-            room -= 1 + len(value) // RECORD_BYTES
-            if room <= 0:
-                break
-        return room
+        self.due_ms = 0
+        """Time from which on `step` should be called."""
+        self.size_bytes = self.keys = 0
+        """Sums over all replicas, as of their last visits."""
 
     @property
     def counting(self) -> bool:
-        """Whether a region is being counted, so that the next tick should come soon."""
-        return self._count is not None or bool(self._to_count)
+        """Whether work is left, so that the next step should come soon."""
+        return bool(self._waiting) or self._map.has_large
 
-    def _begin(self, now_ms: int) -> _Count | None:
-        """Begin to measure the size of the region whose last measurement is the oldest."""
-        if not self._to_count and now_ms >= self._next_search_ms:
-            self._to_count = self._find_changed(now_ms)
+    def size_of(self, replica: Replica) -> RangeSize:
+        """The current size of a replica. It is unknown only while a new border waits for a scan."""
+        region = replica.region
+        budget = Budget(0) if self._checkpoint.blocks_engine else self._report_budget
+        size = self._map.measure(region.start, region.end, budget)
+        if budget.spent and size.size_bytes and not size.middle_key:
+            self._waiting[region.id] = self._changed[region.id] = replica  # the next report gets a better answer
+        return size
+
+    def take_changed(self) -> dict[RegionId, Replica]:
+        """The replicas whose size has changed since the last call, although they may have applied no entry."""
+        changed, self._changed = self._changed, {}
+        return changed
+
+    def step(self, now_ms: int) -> None:
+        """Do some of the work that is left. REQUIRES: the engine is not blocked."""
+        cost = min((now_ms - self._stepped_ms) * COST_PER_MS, STEP_COST_MAX)
+        self._stepped_ms, self.due_ms = now_ms, now_ms + PAUSE_MS_MIN
+        self._report_budget.cost = REPORT_COST
+        if now_ms >= self._next_search_ms:
             self._next_search_ms = now_ms + SEARCH_INTERVAL_MS
-        while self._to_count:
-            replica = self._replicas.get(self._to_count.pop())
-            if replica is not None and replica.leads:
-                return _Count(replica.region)
-        return None
+            self._find_changed()
+        if not self.counting:
+            return
+        began_ms, budget = self._clock_ms(), Budget(cost)
+        self._map.cut_large(budget)
+        budget.cost = max(budget.cost, cost // 4)  # large buckets must not keep the replicas waiting
+        while self._waiting and not budget.spent:
+            replica = self._waiting.pop(next(iter(self._waiting)))
+            if self._replicas.get(replica.region_id) is replica:
+                self._visit(replica, budget)
+        pause_ms = PAUSE_FACTOR * (self._clock_ms() - began_ms)
+        self.due_ms = began_ms + min(max(pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
 
-    def _find_changed(self, now_ms: int) -> list[RegionId]:
-        """The changed regions that this worker leads. The last element is the region that is counted next."""
-        self._size_changed.update(self._written.take())
-        if len(self._known) > len(self._replicas):
-            self._known = {region_id: one for region_id, one in self._known.items() if region_id in self._replicas}
-        due = []
-        for region_id, replica in tuple(self._size_changed.items()):
-            known = self._counted(replica)
-            counted = known is not None and replica.applied == known.applied
-            if counted or not replica.leads or self._replicas.get(region_id) is not replica:
-                del self._size_changed[region_id]
-            elif known is None:
-                due.append((0, region_id))
-            elif now_ms - known.counted_ms >= COUNT_INTERVAL_MS:
-                due.append((known.counted_ms, region_id))
-        due.sort(reverse=True)
-        return [region_id for _counted_ms, region_id in due]
+    def _find_changed(self) -> None:
+        for region_id, replica in self._used.take().items():
+            last = self._visits.get(region_id)
+            if last is None or last.applied != replica.applied or last.region is not replica.region:
+                self._waiting[region_id] = replica
+        if len(self._visits) > len(self._replicas):
+            for region_id in [region_id for region_id in self._visits if region_id not in self._replicas]:
+                self._forget(region_id)
 
-    def _finish(self, count: _Count, replica: Replica, now_ms: int) -> None:
-        stored = count.middle()
-        key = decode_key(stored[:-TS_BYTES]) if stored else b""
-        size = RegionSize(count.size_bytes, count.writes.keys, key if key > replica.region.start else b"")
-        self._known[count.region_id] = _Counted(size, count.epoch, replica.applied, now_ms)
-        self._finished[count.region_id] = replica
+    def _visit(self, replica: Replica, budget: Budget) -> None:
+        """Maintain the buckets of a replica. If the budget does not suffice, the replica waits for another turn."""
+        region, last = replica.region, self._visits.get(replica.region_id)
+        self._map.maintain(region.start, region.end, budget)
+        size = self._map.measure(region.start, region.end, budget)
+        if budget.spent:
+            self._waiting[region.id] = replica
+        budget.cost -= VISIT_COST
+        if last is None or last.size != size:
+            self._changed[region.id] = replica
+        self._forget(region.id)
+        self._visits[region.id] = _Visit(size, region, replica.applied)
+        self.size_bytes += max(size.size_bytes, 0)
+        self.keys += size.keys
+
+    def _forget(self, region_id: RegionId) -> None:
+        last = self._visits.pop(region_id, None)
+        if last is not None:
+            self.size_bytes -= max(last.size.size_bytes, 0)
+            self.keys -= last.size.keys

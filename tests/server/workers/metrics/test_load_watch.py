@@ -12,7 +12,6 @@ from nokv.proto.kv import GetRequest, Mutation, MutationOp, OnePhaseRequest
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.proto.region import FIRST_EPOCH
 from nokv.workers.metrics.load_watch import PART_MIN, SAMPLES_MIN, LoadWatch, halving_key
-from nokv.workers.metrics.size_watch import SizeWatch
 from tests.server.workers.cluster import Cluster, region
 from tests.server.workers.region_changes.members import ADD, MemberCluster
 
@@ -21,7 +20,7 @@ ONE = RegionId(1)
 
 def watch_of(cluster: Cluster, store_id: int) -> LoadWatch:
     core = cluster.core(store_id)
-    return LoadWatch(WorkerId(0), core.host, SizeWatch(core.host, core.engine), Random(1))
+    return LoadWatch(WorkerId(0), core.host, core.sizes, Random(1))
 
 
 def written(values: dict[bytes, bytes]) -> tuple[Cluster, int]:
@@ -32,7 +31,7 @@ def written(values: dict[bytes, bytes]) -> tuple[Cluster, int]:
     return cluster, leader
 
 
-def test_followers_count_no_sizes_and_cost_what_they_apply() -> None:
+def test_followers_report_no_sizes_and_cost_what_they_apply() -> None:
     cluster, leader = written({b"a": b"1"})
     follower = next(store for store in cluster.stores if store != leader)
     meter = cluster.core(follower).host.meter
@@ -147,14 +146,15 @@ def test_each_part_gets_a_quarter_of_the_samples_or_more() -> None:
 def test_a_heartbeat_contains_changed_loads() -> None:
     cluster, leader = written({b"a": b"1"})
     core = cluster.core(leader)
-    sizes = SizeWatch(core.host, core.engine)
-    watch = LoadWatch(WorkerId(0), core.host, sizes, Random(1))
+    watch = LoadWatch(WorkerId(0), core.host, core.sizes, Random(1))
     assert len(watch.changed_loads(1000, full=True)) == 1
-    sizes.tick(1000)
+    cluster.answer(cluster.put(leader, b"b", b"2"))
     (load,) = watch.changed_loads(3000, full=False)
-    assert load.keys == 1
-    assert watch.changed_loads(5000, full=False) == ()
-    assert watch.changed_loads(7000, full=True) == watch.loads(7000) == (load,)
+    assert load.keys == 2
+    (load,) = watch.changed_loads(7000, full=False)
+    assert not load.writes_per_s
+    assert watch.changed_loads(9000, full=False) == ()
+    assert watch.changed_loads(11_000, full=True) == watch.loads(11_000) == (load,)
 
 
 def test_hibernating_replicas_are_measured_once() -> None:
@@ -162,11 +162,9 @@ def test_hibernating_replicas_are_measured_once() -> None:
     cluster = Cluster(region(), config=NodeConfig(raft=RaftSection(hibernate_ticks=5)))
     leader = cluster.leader()
     core = cluster.core(leader)
-    sizes = SizeWatch(core.host, core.engine)
-    watch = LoadWatch(WorkerId(0), core.host, sizes, Random(1))
+    watch = LoadWatch(WorkerId(0), core.host, core.sizes, Random(1))
     cluster.until(lambda: not core.host.hibernation.awake)
     for second in range(1, 4):
-        sizes.tick(second * 1000)
         watch.loads(second * 1000)
     rested = watch.loads(5000)
     assert watch.loads(7000) is rested
@@ -174,6 +172,4 @@ def test_hibernating_replicas_are_measured_once() -> None:
     cluster.until(lambda: not core.host.hibernation.awake)
     (load,) = watch.loads(9000)
     assert load.writes_per_s > 0
-    sizes.tick(9000)
-    (load,) = watch.loads(11_000)
     assert load.keys == 1 and load.size_bytes > 100

@@ -1,114 +1,150 @@
-"""The sizes that a worker knows for the schedulers, and keys that halve a region by size."""
+"""The sizes that workers know for the schedulers, with real worker cores on virtual time."""
 
-from collections.abc import Iterator
+from random import Random
 
-from nokv.proto.ids import RegionId, Ts
-from nokv.proto.placement.scheduling import UNKNOWN_BYTES
-from nokv.storage.engine import ColumnFamily, Engine
+import msgspec
+import pytest
+
+from nokv.config import NodeConfig, RaftSection
+from nokv.proto import kv
+from nokv.proto.control import WorkerHeartbeat
+from nokv.proto.frame import Frame, Kind
+from nokv.proto.ids import StoreId, Ts
+from nokv.proto.placement.scheduling import RegionLoad
+from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import versioned_key
-from nokv.workers.metrics.size_watch import COUNT_INTERVAL_MS, SizeWatch
+from nokv.storage.sizes.buckets import buckets_of
+from nokv.workers.metrics.size_watch import PAUSE_FACTOR, SizeWatch
 from tests.server.storage.read_engine import ReadEngine
-from tests.server.workers.cluster import Cluster, region
+from tests.server.storage.sizes.true_size import true_size
+from tests.server.workers.cluster import Cluster, Store, region
+from tests.server.workers.regions import (
+    ONE,
+    SHORT_LOGS,
+    has_caught_up,
+    leave_behind,
+    merged_region,
+    put,
+    region_at_leader,
+    replicas_agree,
+    replicas_on,
+    request_merge,
+    request_split,
+    snapshots_installed,
+    split_regions,
+)
 
-ONE = RegionId(1)
+
+class ReportingCluster(Cluster):
+    """A cluster that keeps the loads that leaders report."""
+
+    def __init__(self, *args: object, **options: object) -> None:
+        self.loads: list[RegionLoad] = []
+        super().__init__(*args, **options)  # type: ignore[arg-type]
+
+    def _manifest(self, store: Store, frame: Frame) -> None:
+        if frame.kind == Kind.WORKER_HEARTBEAT:
+            heartbeat = msgspec.msgpack.decode(frame.body, type=WorkerHeartbeat)
+            self.loads += [load for load in heartbeat.loads if load.leads]
+        super()._manifest(store, frame)
 
 
-def written(values: dict[bytes, bytes]) -> tuple[Cluster, int]:
-    cluster = Cluster(region())
+def assert_exact_sizes(cluster: Cluster) -> None:
+    for store_id in cluster.stores:
+        core = cluster.core(store_id)
+        for replica in replicas_on(cluster, store_id):
+            assert core.sizes.size_of(replica)[:2] == true_size(core.engine, replica.region.start, replica.region.end)
+
+
+def test_the_first_reports_after_a_split_have_the_sizes_and_middles_of_the_parts() -> None:
+    cluster = ReportingCluster()
+    for number in range(100):
+        put(cluster, b"k%02d" % number, bytes(600))
+    cluster.run(2000)
+    assert cluster.loads[-1].keys == 100 and b"k45" <= cluster.loads[-1].middle_key <= b"k55"
+    cluster.loads.clear()
     leader = cluster.leader()
-    for key, value in values.items():
-        assert not cluster.answer(cluster.put(leader, key, value)).refused
-    return cluster, leader
+    parts = split_regions(cluster.answer(request_split(cluster, leader, b"k20")))
+    cluster.until(lambda: len({load.region_id for load in cluster.loads}) == 2)
+    for part, middle in zip(parts, (10, 60), strict=True):
+        load = next(load for load in cluster.loads if load.region_id == part.id)
+        assert (load.size_bytes, load.keys) == true_size(cluster.core(leader).engine, part.start, part.end)
+        assert int(load.middle_key[1:]) == pytest.approx(middle, abs=load.keys / 20)
 
 
-def counted(watch: SizeWatch, now_ms: int) -> None:
-    for _ in range(20):
-        watch.tick(now_ms)
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 12))])
+def test_all_replicas_know_their_sizes_after_any_operations(seed: int) -> None:
+    cluster, rng = Cluster(seed=seed), Random(seed)
+    for _ in range(25):
+        cluster.until(lambda: replicas_agree(cluster))
+        assert_exact_sizes(cluster)
+        regions = sorted((replica.region for replica in replicas_on(cluster, 1)), key=lambda one: one.start)
+        key, store_id = b"k%02d" % rng.randrange(50), rng.randint(1, 3)
+        at, owner = next(one for one in enumerate(regions) if one[1].covers(key))
+        leader = cluster.leader(owner.id)
+        match rng.choice(("put", "put", "delete", "collect", "split", "merge", "restart")):
+            case "put":
+                for _ in range(10):
+                    put(cluster, b"k%02d" % rng.randrange(50), bytes(rng.choice((1, 200, 2000))))
+            case "delete":
+                request = kv.DeleteRangeRequest(owner.epoch, key, owner.end, cluster.timestamp(), 10)
+                cluster.answer(cluster.send(leader, Kind.KV_DELETE_RANGE, request, region_id=owner.id))
+            case "collect":
+                ts = cluster.timestamp()
+                cluster.push_safe_points(ts, ts)
+                cluster.run(1500)
+            case "split" if key != owner.start:
+                cluster.answer(request_split(cluster, leader, key, region=owner))
+            case "merge" if at:
+                merged_region(cluster.answer(request_merge(cluster, owner.id, regions[at - 1].id)))
+                assert region_at_leader(cluster, regions[at - 1].id).end == owner.end
+            case "restart":
+                cluster.checkpoint(rng.randint(1, 3))
+                cluster.kill(store_id)
+                cluster.restart(store_id)
+                cluster.run(3000)
+    cluster.run(2000)
+    for store_id in cluster.stores:
+        core = cluster.core(store_id)
+        assert (core.sizes.size_bytes, core.sizes.keys) == true_size(core.engine)
 
 
-def test_a_leader_counts_the_size_and_the_middle_of_its_region() -> None:
-    cluster, leader = written({b"k%02d" % number: b"v" * 100 for number in range(40)})
-    watch = SizeWatch(cluster.core(leader).host, cluster.core(leader).engine)
-    assert watch.size_of(cluster.core(leader).host.replicas[ONE]).size_bytes == UNKNOWN_BYTES
-    counted(watch, 1000)
-    load = watch.size_of(cluster.core(leader).host.replicas[ONE])
-    assert 40 * 100 < load.size_bytes < 40 * 200
-    assert load.keys == 40
-    assert b"k18" <= load.middle_key <= b"k22"
+def test_a_replica_knows_its_size_after_a_snapshot() -> None:
+    cluster = Cluster(config=SHORT_LOGS)
+    leader, away = leave_behind(cluster)
+    cluster.restart(away)
+    cluster.until(has_caught_up(cluster, leader, away))
+    assert snapshots_installed(cluster, away) == 1
+    assert_exact_sizes(cluster)
 
 
-def test_long_values_count_at_their_keys() -> None:
-    values = {b"a%02d" % number: b"v" for number in range(20)} | {b"z%02d" % n: b"v" * 5000 for n in range(8)}
-    cluster, leader = written(values)
-    watch = SizeWatch(cluster.core(leader).host, cluster.core(leader).engine)
-    counted(watch, 1000)
-    load = watch.size_of(cluster.core(leader).host.replicas[ONE])
-    assert load.size_bytes > 8 * 5000
-    assert b"z02" <= load.middle_key <= b"z05"
+def test_an_estimate_is_replaced_by_a_count_and_then_the_worker_is_idle() -> None:
+    cluster = ReportingCluster(region(stores=1), stores=1, config=NodeConfig(raft=RaftSection(hibernate_ticks=5)))
+    cluster.leader()
+    cluster.checkpoint(1)
+    cluster.kill(1)
+    engine = cluster.stores[StoreId(1)].engine
+    for number in range(3000):  # as a version without sizes writes
+        engine.put(ColumnFamily.DEFAULT, versioned_key(b"%04d" % number, Ts(1)), bytes(300 + number % 3))
+    engine.checkpoint()
+    cluster.loads.clear()
+    cluster.restart(1)
+    cluster.until(lambda: bool(cluster.loads))
+    assert cluster.loads[0].size_bytes == pytest.approx(true_size(engine)[0], rel=0.1)
+    cluster.until(lambda: cluster.loads[-1].size_bytes == true_size(engine)[0])
+    cluster.run(2000)
+    assert not cluster.core(1).sizes.counting
+    assert not any(bucket.estimated for bucket in buckets_of(engine).items)
 
 
-class Scanned:
-    """An engine that counts its scans."""
-
-    def __init__(self, engine: Engine) -> None:
-        self.engine = engine
-        self.scans = 0
-
-    def scan(self, cf: ColumnFamily, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        self.scans += 1
-        return self.engine.scan(cf, start, end)
-
-
-def test_unchanged_regions_are_not_counted_again() -> None:
-    cluster, leader = written({b"a": b"1"})
-    core = cluster.core(leader)
-    cluster.run(500)
-    engine = Scanned(core.engine)
-    watch = SizeWatch(core.host, engine)  # type: ignore[arg-type]
-    counted(watch, 1000)
-    before, scans = watch.size_of(cluster.core(leader).host.replicas[ONE]).size_bytes, engine.scans
-    assert scans == 2, "one scan counts the write records, and another one the long values"
-    cluster.answer(cluster.put(leader, b"b", b"v" * 300))
-    cluster.run(500)
-    counted(watch, 1000 + COUNT_INTERVAL_MS - 1)
-    assert engine.scans == scans, "a region must not be counted again within the interval"
-    counted(watch, 1000 + 2 * COUNT_INTERVAL_MS)
-    assert engine.scans == 2 * scans
-    assert watch.size_of(cluster.core(leader).host.replicas[ONE]).size_bytes > before + 300
-    counted(watch, 1000 + 4 * COUNT_INTERVAL_MS)
-    assert engine.scans == 2 * scans, "an unchanged region must not be counted again"
-
-
-def test_one_tick_reads_few_long_values() -> None:
-    """Reading 256 values of 1 MiB takes half a second. A worker that is busy for so long would lose its leases."""
-    cluster, leader = written({b"a": b"1"})
-    engine, value = ReadEngine(), bytes(300 << 10)
-    for number in range(20):
+def test_a_step_reads_few_long_values_and_a_slow_step_delays_the_next() -> None:
+    """Reading 256 values of 1 MiB may take a second. A worker that is busy for so long would lose its leases."""
+    cluster = Cluster()
+    host, engine, value = cluster.core(cluster.leader()).host, ReadEngine(), bytes(1 << 20)
+    for number in range(100):
         engine.put(ColumnFamily.DEFAULT, versioned_key(b"%02d" % number, Ts(1)), value)
-    watch = SizeWatch(cluster.core(leader).host, engine)
-    most = 0
-    while not engine.read_bytes or watch.counting:
-        before = engine.read_bytes
-        watch.tick(1000)
-        most = max(most, engine.read_bytes - before)
-    assert most <= (1 << 20) + len(value)
-    load = watch.size_of(cluster.core(leader).host.replicas[ONE])
-    assert 20 * len(value) <= load.size_bytes < 21 * len(value)
-
-
-def test_several_small_regions_are_counted_in_one_tick() -> None:
-    """Counting a thousand small regions must not take minutes."""
-    keys = [b"%02d" % number for number in range(20)]
-    bounds = [b"", *keys[1:], b""]
-    regions = [region(number + 1, bounds[number], bounds[number + 1], stores=1) for number in range(len(keys))]
-    cluster = Cluster(*regions, stores=1)
-    for number, key in enumerate(keys):
-        assert cluster.leader(number + 1) == 1
-        assert not cluster.answer(cluster.put(1, key, b"v", region_id=number + 1)).refused
-    watch = SizeWatch(cluster.core(1).host, cluster.core(1).engine)
-    ticks = 0
-    while not ticks or watch.counting:
-        watch.tick(1000)
-        ticks += 1
-    assert [watch.size_of(one).keys for one in cluster.core(1).host.replicas.values()] == [1] * len(keys)
-    assert ticks <= 4
+    watch = SizeWatch(host, engine, lambda: 1000 + engine.read_bytes // len(value))  # 1 ms for each value
+    watch.step(1000)
+    assert 0 < engine.read_bytes <= 10 * (len(value) + 100)
+    assert watch.due_ms == 1000 + PAUSE_FACTOR * (engine.read_bytes // len(value))
+    assert watch.counting and watch.size_of(host.replicas[ONE]).size_bytes == true_size(engine)[0]

@@ -1,0 +1,99 @@
+"""Estimates how the records of an LMDB database are distributed over its keys, from a few thousand pages of its B+tree.
+LMDB has no call for this, and a scan of a large database takes minutes.
+
+All subtrees of one level have about the same number of leaves, whatever the keys look like. So the nodes of a level are
+divided into groups, and the path from one node of each group to a leaf gives the size of the group.
+
+The file is only read, and the result is only an estimate. Its format in LMDB 0.9, on a machine with 64 bits and
+little-endian integers::
+
+    tree := u32 u16(flags) u16(depth) u64(branch pages) u64(leaf pages) u64(overflow pages) u64(records) u64(root)
+    page := u64(number) u16 u16(flags) u16(end of offsets) u16 u16(offset of node)* ... node*
+    node := u48(child page) u16(length of key) key                           in a branch; the first key is not valid
+          | u32(length of value) u16(flags) u16(length of key) key value     in a leaf
+"""
+
+import os
+import struct
+from typing import Final, NamedTuple
+
+from nokv.storage.engine import ESTIMATE_BUCKETS_MAX, Bucket
+from nokv.storage.keys import TS_BYTES
+from nokv.storage.lmdb_engine.file_check import MAGIC
+from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES
+
+PAGE_FILL: Final = 0.6
+"""Typical share of a page that keys and values take."""
+
+_TREE: Final = struct.Struct("<6xH8xQQQQ")
+_PAGE: Final = struct.Struct("<Q2xHH2x")
+_NODE: Final = struct.Struct("<IHH")
+_BRANCH: Final = 1
+_LEAF: Final = 2
+
+
+class _Node(NamedTuple):
+    """A subtree with its lowest key and its page, or a record with its key and its bytes."""
+
+    key: bytes
+    number: int
+    is_first: bool = False
+    """The record is the first version of its key."""
+
+
+def sample_tree(fd: int, tree: bytes, page_bytes: int) -> list[Bucket]:
+    """See Engine.estimate. `tree` is the description of a database in LMDB's main database.
+
+    For a file of another format or with a damaged page, the result is one bucket with the size of the whole database.
+    """
+    depth, leaf_pages, overflow_pages, records, root = _TREE.unpack(tree)
+    if not records:
+        return []
+    try:
+        return _Tree(fd, page_bytes).sample(root, depth)
+    except (ValueError, OverflowError, struct.error):
+        return [Bucket(b"", int((leaf_pages * PAGE_FILL + overflow_pages) * page_bytes), records, records, True)]
+
+
+class _Tree:
+    """Reads pages. The `height` of a node is 0 for a record, 1 for a leaf, and so on."""
+
+    def __init__(self, fd: int, page_bytes: int) -> None:
+        self._fd: Final = fd
+        self._page_bytes: Final = page_bytes
+        if int.from_bytes(os.pread(fd, 4, _PAGE.size), "little") != MAGIC:
+            raise ValueError("the file does not have the format of LMDB 0.9")
+
+    def sample(self, root: int, height: int) -> list[Bucket]:
+        level = [_Node(b"", root)]
+        while height and len(level) <= ESTIMATE_BUCKETS_MAX:
+            level = [child for node in level for child in self._children(node, height)]
+            height -= 1
+        step = -(-len(level) // ESTIMATE_BUCKETS_MAX)
+        return [self._estimate(level[at : at + step], height) for at in range(0, len(level), step)]
+
+    def _estimate(self, group: list[_Node], height: int) -> Bucket:
+        start, factor = group[0].key, 1
+        for above in range(height, 0, -1):
+            factor *= len(group)
+            group = self._children(group[len(group) // 2], above)
+        size_bytes, keys = sum([node.number for node in group]), sum([node.is_first for node in group])
+        return Bucket(start, factor * size_bytes, factor * len(group), factor * keys, True)
+
+    def _children(self, parent: _Node, height: int) -> list[_Node]:
+        page = os.pread(self._fd, self._page_bytes, parent.number * self._page_bytes)
+        number, flags, end = _PAGE.unpack_from(page)
+        if number != parent.number or not flags & (_LEAF if height == 1 else _BRANCH) or end < _PAGE.size + 2:
+            raise ValueError(f"page {parent.number} is not a page of the tree")
+        nodes: list[_Node] = []
+        for offset in struct.unpack_from(f"<{(end - _PAGE.size) // 2}H", page, _PAGE.size):
+            low, high, key_bytes = _NODE.unpack_from(page, offset)
+            key = page[offset + _NODE.size : offset + _NODE.size + key_bytes]
+            if height > 1:
+                nodes.append(_Node(key if nodes else parent.key, high << 32 | low))
+            else:
+                is_first = not nodes or nodes[-1].key[:-TS_BYTES] != key[:-TS_BYTES]
+                nodes.append(_Node(key, key_bytes + low - CHECKSUM_BYTES, is_first))
+        if height == 1 and len(nodes) > 1:  # the record before the first one is in another leaf
+            nodes[0] = _Node(nodes[0].key, nodes[0].number, nodes[len(nodes) // 2].is_first)
+        return nodes

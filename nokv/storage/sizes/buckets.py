@@ -1,0 +1,197 @@
+"""Divides the keys of an engine into buckets, and counts the bytes, records and keys in each. The engine reports every
+change of WRITE and DEFAULT, so the counts do not drift, whichever code writes.
+
+- The buckets cover all keys. A bucket begins at an encoded key, or between two versions of a key that has very many.
+- A key is counted in the bucket that contains its encoded key, which sorts before all of its versions.
+- A bucket that is not `estimated` has exactly the counts that a scan would find.
+
+Each checkpoint stores the changed buckets in the same transaction as the data, together with the transaction's number.
+If a program without buckets, such as an older version, has changed the data, the numbers differ. The buckets are then
+replaced by the engine's estimate.
+
+Format in META (keys.py): the stamp, and pages. A page is a MessagePack array of consecutive Buckets.
+"""
+
+from bisect import bisect_left, bisect_right
+from typing import Final
+
+import msgspec
+
+from nokv.storage.engine import COUNTED_FAMILIES, Bucket, ColumnFamily, CorruptionError, Engine
+from nokv.storage.keys import BUCKET_PAGE_PREFIX, BUCKETS_KEY, TS_BYTES, prefix_bounds
+
+BUCKET_RECORDS_MAX: Final = 8192
+"""A bucket with more records is large, and must be cut. A scan of this many records takes about 3 ms."""
+BUCKET_BYTES_MAX: Final = 8 << 20
+"""The same limit for buckets with long values."""
+PAGE_BUCKETS: Final = 32
+"""Number of buckets in a new page. A page is divided when it has twice as many. Random writes change most buckets
+between two checkpoints, so a record for each bucket would double the number of writes."""
+
+_META: Final = ColumnFamily.META
+_STAMP: Final = b"1 %d"
+"""Version of the format, and the transaction whose data the buckets match."""
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(list[Bucket]).decode
+
+
+def buckets_of(engine: Engine) -> "Buckets":
+    """The buckets of an engine. The first call opens them, and should come before the first write."""
+    tally = engine.tally()
+    return tally if isinstance(tally, Buckets) else Buckets(engine)
+
+
+class Buckets:
+    """The buckets of one engine, in key order. This class is the engine's Tally."""
+
+    __slots__ = ("_changed", "_engine", "_pages", "_starts", "items", "large")
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine: Final = engine
+        self._pages: Final[list[bytes]] = []
+        """The lowest key of each stored page. A page has the buckets that start below the next page."""
+        stored = self._load()
+        self.items: Final = stored or _estimate(engine)
+        self._starts: Final = [bucket.start for bucket in self.items]
+        self._changed: Final[set[bytes]] = set() if stored else set(self._starts)
+        """Starts of the buckets that were changed, added or removed since the last checkpoint."""
+        self.large: Final = {bucket.start for bucket in self.items if is_large(bucket)}
+        """Starts of the buckets that may be large."""
+        engine.count(self)
+
+    def index(self, key: bytes) -> int:
+        """Index of the bucket that contains a stored key."""
+        return bisect_right(self._starts, key) - 1
+
+    def span(self, low: bytes, high: bytes) -> tuple[int, int]:
+        """Slice of the buckets with low <= start < high (b"" as high: unbounded)."""
+        return bisect_left(self._starts, low), bisect_left(self._starts, high) if high else len(self._starts)
+
+    def end(self, at: int) -> bytes:
+        """The end of a bucket; b"" for the last one."""
+        return self._starts[at + 1] if at + 1 < len(self._starts) else b""
+
+    def replace(self, at: int, *parts: Bucket) -> None:
+        """Replace a bucket by buckets that cover the same range."""
+        assert parts[0].start == self._starts[at]
+        starts = [part.start for part in parts]
+        self.items[at : at + 1], self._starts[at : at + 1] = parts, starts
+        self._changed.update(starts)
+        self.large.update(part.start for part in parts if is_large(part))
+
+    def join(self, at: int) -> None:
+        """Join a bucket with the next one."""
+        following = self.items.pop(at + 1)
+        self._changed.add(self._starts.pop(at + 1))
+        self.replace(at, joined(self.items[at], following))
+
+    # ---- Tally -------------------------------------------------------------------------------------------------------
+
+    def added(self, key: bytes, size_bytes: int, is_first: bool) -> None:
+        """See Tally."""
+        bucket = self.items[bisect_right(self._starts, key) - 1]
+        bucket.size_bytes += size_bytes
+        bucket.records += 1
+        self._changed.add(bucket.start)
+        if bucket.records > BUCKET_RECORDS_MAX or bucket.size_bytes > BUCKET_BYTES_MAX:
+            self.large.add(bucket.start)
+        if is_first:
+            if bucket.start > key[:-TS_BYTES]:
+                bucket = self._bucket_of_key(key)
+            bucket.keys += 1
+
+    def removed(self, key: bytes, size_bytes: int, *, was_last: bool, estimated: bool) -> None:
+        """See Tally."""
+        at = self.index(key)
+        bucket = self.items[at]
+        self._changed.add(bucket.start)
+        if was_last:
+            owner = bucket if bucket.start <= key[:-TS_BYTES] else self._bucket_of_key(key)
+            owner.keys = max(owner.keys - 1, 0)
+        bucket.estimated |= estimated
+        if bucket.records > 1:
+            bucket.size_bytes = max(bucket.size_bytes - size_bytes, 0)
+            bucket.records -= 1
+            return
+        # Empty neighbours are joined, so that a range whose replica has left this engine leaves no buckets behind.
+        bucket.size_bytes = bucket.records = 0
+        if self.end(at) and not self.items[at + 1].records:
+            self.join(at)
+        if at and not self.items[at - 1].records:
+            self.join(at - 1)
+
+    def _bucket_of_key(self, key: bytes) -> Bucket:
+        """The bucket that counts the key of a record. The caller changes the bucket."""
+        bucket = self.items[self.index(key[:-TS_BYTES])]
+        self._changed.add(bucket.start)
+        return bucket
+
+    # ---- storage -----------------------------------------------------------------------------------------------------
+
+    def before_checkpoint(self) -> None:
+        """Store the changed pages, and the number of the transaction to which they belong."""
+        pages = self._pages
+        if not pages:
+            pages.append(b"")
+        for number in sorted({bisect_right(pages, start) - 1 for start in self._changed}, reverse=True):
+            self._store_page(number)
+        self._changed.clear()
+        self._engine.put(_META, BUCKETS_KEY, _STAMP % self._engine.transaction())
+
+    def _store_page(self, number: int) -> None:
+        """Write a page. An empty page is deleted, and a full page is divided."""
+        engine, pages = self._engine, self._pages
+        low = pages[number]
+        first, last = self.span(low, pages[number + 1] if number + 1 < len(pages) else b"")
+        if first == last:
+            engine.delete(_META, BUCKET_PAGE_PREFIX + pages.pop(number))
+            return
+        while last - first >= 2 * PAGE_BUCKETS:
+            at = last - PAGE_BUCKETS
+            pages.insert(number + 1, self._starts[at])
+            engine.put(_META, BUCKET_PAGE_PREFIX + self._starts[at], _encode(self.items[at:last]))
+            last = at
+        engine.put(_META, BUCKET_PAGE_PREFIX + low, _encode(self.items[first:last]))
+
+    def _load(self) -> list[Bucket]:
+        """The stored buckets if they match the data. Otherwise they are deleted, and the result is empty."""
+        engine = self._engine
+        records = list(engine.scan(_META, *prefix_bounds(BUCKETS_KEY)))
+        if not records or records[0] != (BUCKETS_KEY, _STAMP % (engine.transaction() - 1)) or engine.dirty_bytes():
+            for key, _raw in records:
+                engine.delete(_META, key)
+            return []
+        self._pages.extend(key.removeprefix(BUCKET_PAGE_PREFIX) for key, _raw in records[1:])
+        try:
+            return [bucket for _key, raw in records[1:] for bucket in _decode(raw)]
+        except msgspec.DecodeError as error:
+            raise CorruptionError(f"stored sizes of key ranges: {error}") from error
+
+
+def is_large(bucket: Bucket) -> bool:
+    """Whether a scan of the bucket would take too long."""
+    return bucket.records > BUCKET_RECORDS_MAX or bucket.size_bytes > BUCKET_BYTES_MAX
+
+
+def joined(left: Bucket, right: Bucket) -> Bucket:
+    """One bucket with the start of `left` and the counts of both."""
+    return Bucket(
+        left.start,
+        left.size_bytes + right.size_bytes,
+        left.records + right.records,
+        left.keys + right.keys,
+        left.estimated or right.estimated,
+    )
+
+
+def _estimate(engine: Engine) -> list[Bucket]:
+    """Buckets for data that was not counted when it was written."""
+    has_data = any(engine.seek_key(family, b"") is not None for family in COUNTED_FAMILIES)
+    by_start = {b"": Bucket(b"", estimated=has_data)}
+    for family in COUNTED_FAMILIES if has_data else ():
+        for part in engine.estimate(family):
+            start = part.start[:-TS_BYTES]
+            keys = part.keys if family is ColumnFamily.WRITE else 0
+            bucket = Bucket(start, part.size_bytes, part.records, keys, estimated=True)
+            by_start[start] = joined(bucket, by_start[start]) if start in by_start else bucket
+    return [by_start[start] for start in sorted(by_start)]

@@ -34,6 +34,7 @@ from nokv.cli.tables.cells import line_of, unmarked
 from nokv.cli.tables.json_rows import read_json_rows
 from nokv.cli.tables.rows import HeaderError, is_blank, read_table
 from nokv.cli.tables.text import TextError, read_lines
+from nokv.client._sync.split_ahead import SplitAhead
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNEXPECTED
 
 if TYPE_CHECKING:
@@ -304,6 +305,7 @@ class _Import:
         self._ttl = ttl
         self._skip = skip
         self._total = total
+        self._split_ahead = SplitAhead(db.cluster)
         self._written = 0
         self._batch: list[tuple[int, Pair]] = []
         """Rows that are not written yet, with their lines."""
@@ -319,6 +321,7 @@ class _Import:
                 self._batch.append((line, pair))
                 batch_bytes += len(pair[0]) + len(pair[1])
                 if len(self._batch) >= BATCH_KEYS or batch_bytes >= BATCH_BYTES:
+                    self._split_ahead.before_writing([key for _, (key, _value) in self._batch], batch_bytes)
                     self._write_batch()
                     batch_bytes = 0
             self._write_batch()

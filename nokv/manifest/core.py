@@ -73,6 +73,7 @@ _client_decoders: Final[dict[int, "msgspec.msgpack.Decoder[object]"]] = {
     Kind.MOVE_WORKER: msgspec.msgpack.Decoder(moves.MoveWorkerRequest),
     Kind.OPERATIONS: msgspec.msgpack.Decoder(scheduling.OperationsRequest),
     Kind.SCHEDULERS: msgspec.msgpack.Decoder(scheduling.SchedulersRequest),
+    Kind.PREPARE_LOAD: msgspec.msgpack.Decoder(scheduling.PrepareLoadRequest),
     Kind.JOIN: msgspec.msgpack.Decoder(stores.JoinRequest),
     Kind.STORE_LIST: msgspec.msgpack.Decoder(stores.StoresRequest),
     Kind.DECOMMISSION: msgspec.msgpack.Decoder(stores.DecommissionRequest),
@@ -385,7 +386,7 @@ class ManifestCore:
                 self._answer(address, frame, self._store_lifecycle.list_stores(request, now_ms))
             case moves.MoveWorkerRequest():
                 self._answer(address, frame, self.moves.request(request, now_ms))
-            case scheduling.OperationsRequest() | scheduling.SchedulersRequest():
+            case scheduling.OperationsRequest() | scheduling.SchedulersRequest() | scheduling.PrepareLoadRequest():
                 self._answer(address, frame, self._scheduler.answer(request, now_ms))
             case control.RoutesRequest():
                 self._answer(address, frame, self._routes(request))

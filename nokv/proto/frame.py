@@ -109,6 +109,8 @@ class Kind(IntEnum):
     OPERATIONS = 68
     """Requests the scheduler operations. Group 0's leader answers OPERATIONS and SCHEDULERS."""
     SCHEDULERS = 69
+    PREPARE_LOAD = 70
+    """Sent to group 0's leader: creates and places the regions for a bulk load."""
 
     MOVE_WORKER = 72
     """Sent to a store's manifest: moves the store's replica of a region to another worker of the node."""

@@ -18,7 +18,7 @@ import zlib
 from collections.abc import Iterator, Sequence
 from mmap import mmap
 from struct import Struct as Layout
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from google_crc32c import extend
@@ -62,6 +62,14 @@ def encode_end(changes: int) -> bytes:
     return _END.pack(0, changes, extend(0, count))
 
 
+class Position(NamedTuple):
+    """The end of a block: its last key, its offset in the file, and the number of changes up to it."""
+
+    last_key: bytes
+    offset: int
+    changes: int
+
+
 class Scan:
     """Reads the blocks in a file's content.
 
@@ -82,6 +90,10 @@ class Scan:
                 self.good_bytes = 0  # truncated before the first block
                 return
             raise BackupDamagedError(f"{name} does not begin with the header of a backup of format {FORMAT}")
+
+    def skip_to(self, position: Position) -> None:
+        """Begin the iteration after a block that an earlier scan of the same content has read."""
+        self.good_bytes, self.changes = position.offset, position.changes
 
     def __iter__(self) -> Iterator[list[Change]]:
         """The changes of each complete block. If the file is truncated, the iteration ends without an error.
@@ -105,8 +117,9 @@ class Scan:
             body = content[at + _HEAD.size : end]
             if extend(0, body) != checksum:
                 raise self._damaged(at, "a block fails its checksum")
-            yield self._decoded(at, body)
+            changes = self._decoded(at, body)
             self.good_bytes = at = end
+            yield changes
 
     def _decoded(self, at: int, body: bytes) -> list[Change]:
         try:

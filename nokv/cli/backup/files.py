@@ -4,7 +4,9 @@ A part is synced before the index lists it as done. The index is replaced by a r
 """
 
 import os
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from functools import reduce
 from hashlib import sha256
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
@@ -12,10 +14,12 @@ from typing import Final
 
 import msgspec
 
-from nokv.cli.backup.blocks import FILE_HEAD, BackupDamagedError, Change, Scan, encode_block, encode_end
+from nokv.cli.backup.blocks import FILE_HEAD, BackupDamagedError, Change, Position, Scan, encode_block, encode_end
 from nokv.cli.backup.index import BOOK_NAME, CHAIN_MAX, BackupIndex, Part, decode, encode
 
 HASH_BYTES: Final = 1 << 20
+POSITION_BYTES: Final = 1 << 20
+"""Distance between the remembered positions in a file."""
 
 
 class Directory:
@@ -23,6 +27,8 @@ class Directory:
 
     def __init__(self, path: Path) -> None:
         self.path: Final = path
+        self._positions: dict[str, list[Position]] = {}
+        """File name -> ends of some of its blocks. `verify` finds them, so that `blocks` can begin in the middle."""
 
     @property
     def index_path(self) -> Path:
@@ -75,25 +81,35 @@ class Directory:
         finally:
             os.close(handle)
 
-    def blocks(self, part: Part) -> Iterator[list[Change]]:
-        """The changes of a complete part, block by block.
+    def blocks(self, part: Part, start: bytes = b"") -> Iterator[list[Change]]:
+        """The changes of a complete part, block by block. Blocks before the key `start` may be left out.
 
         Raises:
             BackupDamagedError: it is damaged.
             OSError: the disk failed.
         """
         scan = Scan(str(self.path / part.file), self._content(part))
+        positions = self._positions.get(part.file, [])
+        if skipped := bisect_left(positions, start, key=lambda position: position.last_key):
+            scan.skip_to(positions[skipped - 1])
+        return self._complete(scan, part)
+
+    def _complete(self, scan: Scan, part: Part) -> Iterator[list[Change]]:
         yield from scan
         if not scan.complete or scan.changes != part.changes:
             raise BackupDamagedError(f"{self.path / part.file} is truncated after {scan.changes} changes")
 
     def verify(self, part: Part) -> None:
         """Check a complete part against its hash and all checksums. Raises like `blocks`."""
-        found = sha256(self._content(part)).hexdigest()
+        content = self._content(part)
+        found = sha256(content).hexdigest()
         if found != part.sha256:
             raise BackupDamagedError(f"{self.path / part.file} has changed since the backup (sha256 {found})")
-        for _changes in self.blocks(part):
-            pass
+        scan, positions = Scan(str(self.path / part.file), content), list[Position]()
+        for _changes in self._complete(scan, part):
+            if scan.last_key and scan.good_bytes >= (positions[-1].offset if positions else 0) + POSITION_BYTES:
+                positions.append(Position(scan.last_key, scan.good_bytes, scan.changes))
+        self._positions[part.file] = positions
 
     def _content(self, part: Part) -> bytes | mmap:
         try:
@@ -188,9 +204,11 @@ def changes_in(directory: Directory, index: BackupIndex, start: bytes, end: byte
         low, high = part.bounds()
         if (high and high <= start) or (end and low >= end):
             continue
-        for changes in directory.blocks(part):
+        for changes in directory.blocks(part, start):
             for change in changes:
-                if change[0] >= start and (not end or change[0] < end):
+                if end and change[0] >= end:
+                    return
+                if change[0] >= start:
                     yield change
 
 
@@ -198,9 +216,7 @@ def state_in(
     indexes: Sequence[tuple[Directory, BackupIndex]], start: bytes, end: bytes
 ) -> Iterator[tuple[bytes, bytes, int]]:
     """Keys, values and expiry times of a chain of backups in a key range, in key order, without deleted keys."""
-    merged: Iterator[Change] = iter(())
-    for directory, index in indexes:
-        merged = overlay(merged, changes_in(directory, index, start, end))
+    merged = reduce(overlay, (changes_in(directory, index, start, end) for directory, index in indexes))
     return ((key, value, expire_ms) for key, value, expire_ms in merged if value is not None)
 
 

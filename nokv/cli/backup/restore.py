@@ -1,15 +1,18 @@
 """Restores a backup: it checks every block first, then writes batches of one region each, several at once.
 
 Damage that is found half way would leave a cluster that is neither empty nor complete, so nothing is written before the
-whole chain is checked. Batches follow the regions as they were at the start; a batch that a split divides is written as
-a transaction. The order of batches does not matter, because each key is written once.
+whole chain is checked. Then the cluster creates and places the regions for the data (layout.py). The backup is read at
+several keys in turn, so that several regions are written at once. Batches follow the regions as they were at the start;
+a batch that a split divides is written as a transaction. The order of batches does not matter, because each key is
+written once.
 
 The oracle is moved above the backup before the first write, because a later jump would expire the restored values.
 """
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections import deque
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -19,6 +22,7 @@ from nokv.cli.backup.clocks import cluster_time, source_time_ms
 from nokv.cli.backup.dump import PAGE, BackupRefusedError, Pair, Progress
 from nokv.cli.backup.files import Directory, chain, state_in
 from nokv.cli.backup.index import BackupIndex
+from nokv.cli.backup.layout import prepared_regions
 from nokv.cli.common.output import duration
 from nokv.proto.ids import Ts, physical_ms, ts_of
 
@@ -96,10 +100,9 @@ async def restore(
     jump_ms = source_ms - target_ms + 1 if now.ts <= newest.ts and not reset_clock else 0
     expired = 0
 
-    def live_pairs() -> Iterator[Pair]:
+    def live_pairs(start: bytes = b"", end: bytes = b"") -> Iterator[Pair]:
         nonlocal expired
-        expired = 0
-        for pair in state_in(indexes, b"", b""):
+        for pair in state_in(indexes, start, end):
             if 0 < pair[2] <= source_ms:
                 expired += 1
             else:
@@ -110,13 +113,11 @@ async def restore(
         await _advance_oracle(db, ts_of(source_ms))
     deleted = await _delete(db, _extra_keys(db, live_pairs())) if replace else 0
 
-    borders = [route.region.start for route in await db.cluster.regions()]
     report = progress or (lambda _file, _changes, _bytes: None)
-    source = batches(live_pairs(), borders)
     shift_ms = 0 if jump_ms else target_ms - source_ms
     keys = value_bytes = expired_meanwhile = 0
 
-    async def work() -> None:
+    async def work(source: Iterator[list[Pair]]) -> None:
         nonlocal keys, value_bytes, expired_meanwhile
         for batch in source:
             written = await _write(db, batch, shift_ms)
@@ -125,9 +126,13 @@ async def restore(
             value_bytes += sum(len(key) + len(value) for key, value, _expire_ms in batch)
             report("restore", keys, value_bytes)
 
-    async with asyncio.TaskGroup() as group:
-        for _ in range(jobs):
-            group.create_task(work())
+    async with prepared_regions(db, live_pairs()):
+        borders = [route.region.start for route in await db.cluster.regions()]
+        expired = 0  # only the pass that writes counts
+        source = in_turn(batches(live_pairs(start, end), borders) for start, end in lanes(borders, jobs))
+        async with asyncio.TaskGroup() as group:
+            for _ in range(jobs):
+                group.create_task(work(source))
     timestamps = tuple(index.ts for _directory, index in indexes)
     return Restored(keys, value_bytes, expired + expired_meanwhile, timestamps, kept, deleted, jump_ms)
 
@@ -204,6 +209,25 @@ async def _holds_keys(db: "nokv.AsyncClient") -> bool:
     async for _pair in db.scan(limit=1, keys_only=True):
         return True
     return False
+
+
+# ---- batches --------------------------------------------------------------------------------------------------------
+
+
+def lanes(borders: Sequence[bytes], count: int) -> list[tuple[bytes, bytes]]:
+    """Divide the key space into at most `count` ranges (start, end) with about equally many regions."""
+    starts = sorted({b"", *(borders[at * len(borders) // count] for at in range(count))})
+    return list(zip(starts, [*starts[1:], b""], strict=True))
+
+
+def in_turn(sources: Iterable[Iterator[list[Pair]]]) -> Iterator[list[Pair]]:
+    """One batch of each source after the other, until all sources have ended."""
+    waiting = deque(sources)
+    while waiting:
+        source = waiting.popleft()
+        if (batch := next(source, None)) is not None:
+            waiting.append(source)
+            yield batch
 
 
 def batches(pairs: Iterator[Pair], borders: Sequence[bytes]) -> Iterator[list[Pair]]:

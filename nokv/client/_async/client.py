@@ -139,8 +139,8 @@ class AsyncClient:
 
         # These parts also begin calls.
         self._txn_parts = TxnParts(self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks)
-        self._loader_parts = LoaderParts(self._begin, sender, oracle, resolver)
         self.cluster = AsyncCluster(self._begin, sender)
+        self._loader_parts = LoaderParts(self._begin, sender, oracle, resolver, self.cluster)
         self.locks = AsyncLocks(self._begin, sender, oracle, resolver)
         self._watches = AsyncWatches(self._begin, sender, oracle, reads, resolver)
         self._closed = False

@@ -8,13 +8,16 @@ rounds of ROUND_PAIRS. Each request of a round commits up to 1,024 keys of one r
 - A request without an answer is repeated with the same start timestamp and the same keys (after a split, a subset of
   them), so the store recognises the retry. Requests of one round may share a timestamp, because their keys are
   distinct.
+- A load of ascending keys continues in a new region whenever it has filled one (split_ahead.py).
 """
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
+from nokv.client._async.cluster import AsyncCluster
 from nokv.client._async.locks import LockResolver
 from nokv.client._async.request_sender import RequestSender
+from nokv.client._async.split_ahead import SplitAhead
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import current_owner
@@ -39,6 +42,7 @@ class LoaderParts(NamedTuple):
     sender: RequestSender
     oracle: AsyncOracle
     resolver: LockResolver
+    cluster: AsyncCluster
 
 
 class _Group:
@@ -60,6 +64,7 @@ class AsyncLoader:
         self._parts = parts
         self._pairs: Iterator[tuple[BytesLike, BytesLike]] = iter(pairs)
         self._ttl_ms = ttl_ms
+        self._split_ahead = SplitAhead(parts.cluster)
 
         # Volatile
         self.written = 0
@@ -95,7 +100,7 @@ class AsyncLoader:
             if not self._parts.sender.session.knows_limits:
                 with self._parts.begin("load") as ctx:
                     await self._parts.oracle.get_timestamp(ctx)  # connects, so that the cluster's limits apply
-            while self._groups or self._take_round():
+            while self._groups or await self._take_round():
                 with self._parts.begin("load") as ctx:
                     await self._write_round(ctx)
                 self.written += self._taken
@@ -110,7 +115,7 @@ class AsyncLoader:
             self._owner = None
         return self.written
 
-    def _take_round(self) -> bool:
+    async def _take_round(self) -> bool:
         """Take the next pairs. Returns False if there are none."""
         if self._source_failed:
             raise UsageError("the source of the pairs has failed: continue after `written` with a new loader")
@@ -132,6 +137,8 @@ class AsyncLoader:
         self._source_failed = False
         self._taken = taken
         self._groups = [_Group(list(puts.values()), Ts(0), maybe_applied=False)] if puts else []
+        if puts:
+            await self._split_ahead.before_writing(puts, size_bytes)
         return bool(puts)
 
     async def _write_round(self, ctx: CallContext) -> None:
@@ -188,14 +195,23 @@ class AsyncLoader:
             if not group.start_ts or (self._ttl_ms and not group.maybe_applied):  # the TTL may count from start_ts
                 now_ts = now_ts or await parts.oracle.get_timestamp(ctx)
                 group.start_ts = now_ts
-            by_key = {put.key: put for put in group.puts}
-            for route, keys in await parts.sender.group_by_region(ctx, by_key):
+            for route, in_region in await self._by_region(ctx, group.puts):
                 store_id, endpoint = await parts.sender.leader_for(ctx, route)
-                for puts in _chunks([by_key[key] for key in keys], parts.sender.session.limits.txn_keys_max):
+                for puts in _chunks(in_region, parts.sender.session.limits.txn_keys_max):
                     part = _Group(puts, group.start_ts, maybe_applied=group.maybe_applied)
                     addressed.append((part, route, store_id, endpoint))
         self._groups = [group for group, _, _, _ in addressed]
         return addressed
+
+    async def _by_region(self, ctx: CallContext, puts: list[Mutation]) -> list[tuple[RegionRoute, list[Mutation]]]:
+        """The puts of each region. Ascending keys are mostly in one region, and then need no lookup for each key."""
+        sender = self._parts.sender
+        keys = [put.key for put in puts]
+        route = sender.cache.lookup(keys[0])
+        if route is not None and route.region.covers_all(keys):
+            return [(route, puts)]
+        by_key = dict(zip(keys, puts, strict=True))
+        return [(route, [by_key[key] for key in own]) for route, own in await sender.group_by_region(ctx, keys)]
 
 
 def _chunks(puts: list[Mutation], keys_max: int) -> Iterator[list[Mutation]]:

@@ -142,8 +142,8 @@ class Client:
 
         # These parts also begin calls.
         self._txn_parts = TxnParts(self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks)
-        self._loader_parts = LoaderParts(self._begin, sender, oracle, resolver)
         self.cluster = Cluster(self._begin, sender)
+        self._loader_parts = LoaderParts(self._begin, sender, oracle, resolver, self.cluster)
         self.locks = Locks(self._begin, sender, oracle, resolver)
         self._watches = BlockingWatches(self._begin, sender, oracle, reads, resolver)
         self._closed = False

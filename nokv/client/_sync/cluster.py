@@ -16,7 +16,7 @@ from nokv.client._sync.request_sender import RequestSender
 from nokv.client.call_context import CallContext
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.net import Request
-from nokv.client.errors import UsageError, error_of
+from nokv.client.errors import ProtocolError, UsageError, error_of
 from nokv.client.results import ClusterStatus, NodeView
 from nokv.proto.control import RegionRoute, StatusReply, StatusRequest, StoreInfo, TsoReply, TsoRequest
 from nokv.proto.errors import decode_error
@@ -25,6 +25,8 @@ from nokv.proto.ids import GROUP_ZERO, StoreId, Ts
 from nokv.proto.placement.scheduling import (
     OperationsReply,
     OperationsRequest,
+    PrepareLoadReply,
+    PrepareLoadRequest,
     SchedulersReply,
     SchedulersRequest,
     SchedulerStatus,
@@ -42,7 +44,10 @@ from nokv.proto.stores import (
 
 STATUS_S: Final = 3.0
 """How long to wait for the status of a node."""
+PREPARE_POLL_S: Final = 0.05
+"""Interval for polling the progress of a load's regions."""
 
+_decode_prepare: Final = msgspec.msgpack.Decoder(PrepareLoadReply).decode
 _decode_operations: Final = msgspec.msgpack.Decoder(OperationsReply).decode
 _decode_schedulers: Final = msgspec.msgpack.Decoder(SchedulersReply).decode
 _decode_timestamps: Final = msgspec.msgpack.Decoder(TsoReply).decode
@@ -202,6 +207,40 @@ class Cluster:
         with self._begin("switch_scheduler") as ctx:
             body = encode_body(SchedulersRequest(name, on))
             return (self._sender.call_control(ctx, Kind.SCHEDULERS, body, _decode_schedulers)).schedulers
+
+    def prepare_load(self, *starts: bytes, patience: float = 0.0) -> PrepareLoadReply:
+        """Announce that regions beginning at `starts` will soon be filled. Loaders, imports and restores do this.
+
+        The schedulers create the regions with automatic borders, move them to the workers and nodes with the least data
+        while they are empty, and do not merge them for a minute. The reply says how much to write into each region, and
+        how many regions are still `pending`. If `region_bytes` is 0, the cluster does not split regions by size, or is
+        too old, and nothing happens.
+
+        Args:
+            patience: wait until all regions are ready, or none has become ready for this many seconds.
+
+        Raises:
+            LimitError: a key is too long, or there are more than 1,024 keys.
+            NokvError: as for a write.
+        """
+        body = encode_body(PrepareLoadRequest(starts))
+        reply = self._request_preparation(body)
+        pending, progress_s = reply.pending, self._net.now()
+        while reply.pending and self._net.now() - progress_s < patience:
+            self._net.sleep(PREPARE_POLL_S)
+            reply = self._request_preparation(body)
+            if reply.pending < pending:
+                pending, progress_s = reply.pending, self._net.now()
+        return reply
+
+    def _request_preparation(self, body: bytes) -> PrepareLoadReply:
+        with self._begin("prepare_load") as ctx:
+            try:
+                return self._sender.call_control(ctx, Kind.PREPARE_LOAD, body, _decode_prepare)
+            except ProtocolError as error:
+                if error.code != "unknown_kind":
+                    raise
+                return PrepareLoadReply()
 
     # ---- regions ----------------------------------------------------------------------------------------------------
 

@@ -11,13 +11,16 @@ rounds of ROUND_PAIRS. Each request of a round commits up to 1,024 keys of one r
 - A request without an answer is repeated with the same start timestamp and the same keys (after a split, a subset of
   them), so the store recognises the retry. Requests of one round may share a timestamp, because their keys are
   distinct.
+- A load of ascending keys continues in a new region whenever it has filled one (split_ahead.py).
 """
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
+from nokv.client._sync.cluster import Cluster
 from nokv.client._sync.locks import LockResolver
 from nokv.client._sync.request_sender import RequestSender
+from nokv.client._sync.split_ahead import SplitAhead
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import current_owner
@@ -42,6 +45,7 @@ class LoaderParts(NamedTuple):
     sender: RequestSender
     oracle: BlockingOracle
     resolver: LockResolver
+    cluster: Cluster
 
 
 class _Group:
@@ -63,6 +67,7 @@ class Loader:
         self._parts = parts
         self._pairs: Iterator[tuple[BytesLike, BytesLike]] = iter(pairs)
         self._ttl_ms = ttl_ms
+        self._split_ahead = SplitAhead(parts.cluster)
 
         # Volatile
         self.written = 0
@@ -135,6 +140,8 @@ class Loader:
         self._source_failed = False
         self._taken = taken
         self._groups = [_Group(list(puts.values()), Ts(0), maybe_applied=False)] if puts else []
+        if puts:
+            self._split_ahead.before_writing(puts, size_bytes)
         return bool(puts)
 
     def _write_round(self, ctx: CallContext) -> None:
@@ -191,14 +198,23 @@ class Loader:
             if not group.start_ts or (self._ttl_ms and not group.maybe_applied):  # the TTL may count from start_ts
                 now_ts = now_ts or parts.oracle.get_timestamp(ctx)
                 group.start_ts = now_ts
-            by_key = {put.key: put for put in group.puts}
-            for route, keys in parts.sender.group_by_region(ctx, by_key):
+            for route, in_region in self._by_region(ctx, group.puts):
                 store_id, endpoint = parts.sender.leader_for(ctx, route)
-                for puts in _chunks([by_key[key] for key in keys], parts.sender.session.limits.txn_keys_max):
+                for puts in _chunks(in_region, parts.sender.session.limits.txn_keys_max):
                     part = _Group(puts, group.start_ts, maybe_applied=group.maybe_applied)
                     addressed.append((part, route, store_id, endpoint))
         self._groups = [group for group, _, _, _ in addressed]
         return addressed
+
+    def _by_region(self, ctx: CallContext, puts: list[Mutation]) -> list[tuple[RegionRoute, list[Mutation]]]:
+        """The puts of each region. Ascending keys are mostly in one region, and then need no lookup for each key."""
+        sender = self._parts.sender
+        keys = [put.key for put in puts]
+        route = sender.cache.lookup(keys[0])
+        if route is not None and route.region.covers_all(keys):
+            return [(route, puts)]
+        by_key = dict(zip(keys, puts, strict=True))
+        return [(route, [by_key[key] for key in own]) for route, own in sender.group_by_region(ctx, keys)]
 
 
 def _chunks(puts: list[Mutation], keys_max: int) -> Iterator[list[Mutation]]:

@@ -25,6 +25,7 @@ from nokv.control.schedulers.repair import impaired_regions
 from nokv.control.schedulers.replica_count import underreplicated_regions
 from nokv.control.state import ControlState
 from nokv.control.steps import MoveToWorker, SplitAt, Step, StepRequest, TransferLeader, new_voters
+from nokv.manifest.group_zero.bulk_loads import BulkLoads
 from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.proto import errors
 from nokv.proto.frame import Frame, Kind, encode, encode_body
@@ -37,6 +38,8 @@ from nokv.proto.placement.scheduling import (
     OperationsRequest,
     OperationState,
     OperationStep,
+    PrepareLoadReply,
+    PrepareLoadRequest,
     RegionLoad,
     SchedulersReply,
     SchedulersRequest,
@@ -98,6 +101,7 @@ class SchedulerDriver:
         self._epochs: dict[RegionId, tuple[RegionEpoch, int]] = {}
         self._last_move_ms: dict[StoreId, int] = {}
         self._copy_timeout_ms: dict[StoreId, int] = {}
+        self._bulk_loads: Final = BulkLoads()
         self._changes: Final = ChangeDetector()
         self._skip_until_ms = 0
         self.missing: tuple[MissingReplicas, ...] = ()
@@ -116,6 +120,7 @@ class SchedulerDriver:
         assert queue is not None
         if self._applied_settings is not self.settings:
             self._apply_settings(queue, now_ms)
+        self._prepare_loads(queue, effects, now_ms)
         if now_ms < self._next_check_ms:
             return
         settings = self._applied_settings
@@ -139,6 +144,17 @@ class SchedulerDriver:
         for operation, request in queue.tick(view, now_ms):
             self._send_step(operation, request, effects, now_ms)
         self.missing = explain_missing_replicas(view, settings, self._enabled, queue.pending())
+
+    def _prepare_loads(self, queue: OperationQueue, effects: Effects, now_ms: int) -> None:
+        """Plan and advance operations between the regular passes, while a bulk load waits for its regions."""
+        if not self._bulk_loads.begin_pass(now_ms, interval_ms_min=INTERVAL_MS_PER_REGION * len(self._state.directory)):
+            return
+        view, enabled = self._view(now_ms), {name for name, on in self._enabled.items() if on}
+        for plan in self._bulk_loads.plan(queue.expected_view(view), self._applied_settings, enabled):
+            if queue.offer(plan, now_ms) is not None:
+                self._plan_counts[plan.scheduler] += 1
+        for operation, request in queue.tick(view, now_ms):
+            self._send_step(operation, request, effects, now_ms)
 
     def _depends_on_loads(self) -> bool:
         """Whether the result of an enabled scheduler depends on loads, which always change.
@@ -183,6 +199,7 @@ class SchedulerDriver:
         self._epochs.clear()
         self._last_move_ms.clear()
         self._copy_timeout_ms.clear()
+        self._bulk_loads.clear()
 
     def _apply_settings(self, queue: OperationQueue, now_ms: int) -> None:
         """Use new settings. If an administrator has switched a scheduler on or off, that choice stays until the
@@ -200,6 +217,8 @@ class SchedulerDriver:
         if not on:
             own = [one.id for one in queue.pending() if one.plan.scheduler == name]
             queue.cancel(own, "its scheduler was switched off", now_ms)
+            if name == "split-by-size":
+                self._bulk_loads.clear()
 
     def _operation_ended(self, operation: Operation) -> None:
         for step in operation.plan.steps:
@@ -283,7 +302,7 @@ class SchedulerDriver:
         loads: Mapping[RegionId, RegionLoad] = stores[leader].loads if leader in stores else NO_LOAD
         load = loads.get(region.id)
         return RegionView(
-            region,
+            self._bulk_loads.held(region),
             leader,
             age_ms=now_ms - (self._since_ms if seen is None else seen.seen_ms),
             epoch_age_ms=now_ms - known[1],
@@ -339,9 +358,9 @@ class SchedulerDriver:
     # ---- administrators ---------------------------------------------------------------------------------------------
 
     def answer(
-        self, request: OperationsRequest | SchedulersRequest, now_ms: int
-    ) -> OperationsReply | SchedulersReply | errors.ErrorDetail:
-        """Answer an administrator: list the operations, or list and switch the schedulers."""
+        self, request: OperationsRequest | SchedulersRequest | PrepareLoadRequest, now_ms: int
+    ) -> OperationsReply | SchedulersReply | PrepareLoadReply | errors.ErrorDetail:
+        """Answer a client: list the operations, list and switch the schedulers, or prepare a bulk load."""
         queue = self._queue
         if not self._replica.leads:
             return self._replica.not_leader()
@@ -350,6 +369,10 @@ class SchedulerDriver:
         if isinstance(request, OperationsRequest):
             operations = queue.statuses(now_ms, history=request.history)
             return OperationsReply(operations, queue.queue_status(now_ms), self.missing)
+        if isinstance(request, PrepareLoadRequest):
+            if not self._enabled["split-by-size"]:
+                return PrepareLoadReply()
+            return self._bulk_loads.announce(request, self._applied_settings, now_ms)
         if request.name and request.name not in SCHEDULERS:
             return errors.InvalidArgument("name", f"{request.name!r:.80} is none of {', '.join(SCHEDULERS)}")
         if request.name:

@@ -163,6 +163,38 @@ class SchedulersReply(Struct, array_like=True, frozen=True):
     schedulers: tuple[SchedulerStatus, ...]
 
 
+# ---- bulk loads -----------------------------------------------------------------------------------------------------
+
+LOAD_STARTS_MAX: Final = 1024
+"""Maximum number of keys in a PrepareLoadRequest. The regions of a larger restore are split further by size."""
+LOAD_HOLD_MS: Final = 60_000
+"""Time after a PrepareLoadRequest for which its regions are expected to be filled, and so are not merged."""
+PAIR_OVERHEAD_BYTES: Final = 48
+"""About this many bytes of a region's size belong to each pair besides its key and value."""
+
+
+class PrepareLoadRequest(Struct, array_like=True, frozen=True):
+    """Ask group 0's leader for regions that begin at `starts`, placed where the least data is. A repeated request
+    returns the progress and renews the hold. A request without keys only asks for the size of regions."""
+
+    starts: tuple[bytes, ...] = ()
+
+
+class PrepareLoadReply(Struct, array_like=True, frozen=True):
+    """How much a load should write into one region; 0: the cluster does not split regions. `pending`: number of the
+    requested regions that do not exist yet, or may still move."""
+
+    region_bytes: int = 0
+    region_keys: int = 0
+    pending: int = 0
+
+    def share_of(self, keys: int, size_bytes: int) -> float:
+        """The share of a region that pairs fill, by the size of their keys and values. 0 if regions are not split."""
+        if not self.region_bytes or not self.region_keys:
+            return 0.0
+        return max((size_bytes + keys * PAIR_OVERHEAD_BYTES) / self.region_bytes, keys / self.region_keys)
+
+
 # ---- between stores, one-way ----------------------------------------------------------------------------------------
 
 

@@ -1,0 +1,94 @@
+"""Has the cluster create and place the regions of a restore before anything is written.
+
+A region of the cluster that would get more data than the cluster wants in one region is divided into equal parts, as
+few as possible. The preparation is only an optimisation: after an error, the restore uses the existing regions.
+"""
+
+import asyncio
+from bisect import bisect_right
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from itertools import groupby
+from math import ceil
+from typing import Final
+
+import nokv
+from nokv.cli.backup.dump import Pair
+from nokv.proto.placement.scheduling import LOAD_HOLD_MS, LOAD_STARTS_MAX, PrepareLoadReply
+
+SAMPLES_PER_REGION: Final = 64
+"""Keys that are candidates for a border, for each region's worth of data."""
+UNDIVIDED_SHARE: Final = 1.25
+"""A region is not divided up to this multiple of the wanted size, which is still below the limit for a split."""
+ANNOUNCED_SHARE_MIN: Final = 0.5
+"""A region that gets less than this share of the wanted size is not worth moving."""
+PATIENCE_S: Final = 10.0
+"""The restore begins when no further region has become ready for this long."""
+
+Sample = tuple[bytes, float]
+"""A key, and the share of a region that the pairs from this key to the next sample fill."""
+
+
+@asynccontextmanager
+async def prepared_regions(db: "nokv.AsyncClient", pairs: Iterable[Pair]) -> AsyncIterator[None]:
+    """Prepare the regions for `pairs`, which are in key order, and keep them from being merged during the block."""
+    starts: list[bytes] = []
+    with suppress(nokv.NokvError):
+        sizes = await db.cluster.prepare_load()
+        if sizes.region_bytes:
+            borders = [route.region.start for route in await db.cluster.regions()]
+            starts = await asyncio.to_thread(region_starts, pairs, borders, sizes)
+        if starts:
+            await db.cluster.prepare_load(*starts, patience=PATIENCE_S)
+    renewal = asyncio.create_task(_renew(db, starts))
+    try:
+        yield
+    finally:
+        renewal.cancel()
+        await asyncio.wait((renewal,))
+
+
+async def _renew(db: "nokv.AsyncClient", starts: Sequence[bytes]) -> None:
+    while starts:
+        await asyncio.sleep(LOAD_HOLD_MS / 1000 / 4)
+        with suppress(nokv.NokvError):
+            await db.cluster.prepare_load(*starts)
+
+
+def region_starts(pairs: Iterable[Pair], borders: Sequence[bytes], sizes: PrepareLoadReply) -> list[bytes]:
+    """The start keys of the regions that `pairs` will fill. `borders`: those of the existing regions, in key order."""
+    starts: list[bytes] = []
+    samples = _samples(pairs, borders, sizes)
+    for after, inside in groupby(samples, key=lambda sample: bisect_right(borders, sample[0])):
+        starts += _divide(borders[after - 1], list(inside))
+    return starts[:: ceil(len(starts) / LOAD_STARTS_MAX) or 1]
+
+
+def _samples(pairs: Iterable[Pair], borders: Sequence[bytes], sizes: PrepareLoadReply) -> Iterator[Sample]:
+    """Samples of the pairs. The pairs of one sample are in one region."""
+    keys_max, bytes_max = sizes.region_keys // SAMPLES_PER_REGION, sizes.region_bytes // SAMPLES_PER_REGION
+    first, end, keys, size_bytes = b"", b"", 0, 0
+    for key, value, _expire_ms in pairs:
+        if keys and (keys >= keys_max or size_bytes >= bytes_max or b"" < end <= key):
+            yield first, sizes.share_of(keys, size_bytes)
+            keys = size_bytes = 0
+        if not keys:
+            after = bisect_right(borders, key)
+            first, end = key, borders[after] if after < len(borders) else b""
+        keys += 1
+        size_bytes += len(key) + len(value)
+    if keys:
+        yield first, sizes.share_of(keys, size_bytes)
+
+
+def _divide(start: bytes, samples: Sequence[Sample]) -> list[bytes]:
+    """The start keys of the parts of the region that begins at `start`."""
+    total = sum(share for _key, share in samples)
+    if total <= UNDIVIDED_SHARE:
+        return [start] if total >= ANNOUNCED_SHARE_MIN else []
+    starts, filled, part = [start], 0.0, total / ceil(total)
+    for key, share in samples:
+        if filled + share / 2 >= len(starts) * part and key != samples[0][0]:
+            starts.append(key)
+        filled += share
+    return starts

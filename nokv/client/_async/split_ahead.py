@@ -1,0 +1,88 @@
+"""Lets a stream of ascending keys continue in a new, empty region whenever it has filled one.
+
+The cluster would split a full region by itself, but must then copy half of it to another worker or node. An empty
+region moves for nearly nothing. The loader and `nokv import` call `before_writing` for each batch.
+
+- Keys in another order cause no split here. The total size is unknown, so a split by size is the earliest one that is
+  certainly needed.
+- The preparation is only an optimisation. Its errors are logged, and the stream waits only briefly.
+"""
+
+from collections import deque
+from collections.abc import Collection
+from typing import Final, NamedTuple
+
+from nokv.client._async.cluster import AsyncCluster
+from nokv.client.deadline import deadline
+from nokv.client.errors import NokvError
+from nokv.client.routing.retry import net_log
+from nokv.proto.placement.scheduling import PrepareLoadReply
+
+SMALL_BYTES: Final = 256 << 10
+"""A load of at most this size sends no request for its preparation."""
+ASK_AGAIN_BYTES: Final = 64 << 20
+"""After this many bytes, the size of regions is requested again: the request may have failed, or settings changed."""
+WAIT_S: Final = 3.0
+"""Longest wait for a new region. A region that is not ready by then is moved while it is written."""
+
+
+class _Batch(NamedTuple):
+    first_key: bytes
+    share: float
+    """The share of a region that the batch fills."""
+
+
+class SplitAhead:
+    """Follows the batches of one load."""
+
+    def __init__(self, cluster: AsyncCluster) -> None:
+        self._cluster = cluster
+        self._sizes = PrepareLoadReply()
+        self._bytes_until_asking = SMALL_BYTES
+        self._last_key = b""
+        self._batches: deque[_Batch] = deque()
+        """The ascending batches since the last known border."""
+        self._share = 0.0
+        """The sum of their shares."""
+
+    async def before_writing(self, keys: Collection[bytes], size_bytes: int) -> None:
+        """Begin a new region at a batch that does not fit into the current region. `size_bytes`: of keys and values."""
+        first_key = min(keys)
+        if first_key < self._last_key:
+            self._forget_before(None)
+        self._last_key = max(keys)
+        self._bytes_until_asking -= size_bytes
+        try:
+            if self._bytes_until_asking < 0:
+                self._bytes_until_asking = ASK_AGAIN_BYTES
+                with deadline(WAIT_S):
+                    self._sizes = await self._cluster.prepare_load()
+            share = self._sizes.share_of(len(keys), size_bytes)
+            if self._is_full(share):
+                await self._begin_region(first_key, share)
+        except NokvError as error:
+            net_log.info("the load continues without a prepared region: %s", error)
+            self._forget_before(None)
+            return
+        if share:
+            self._batches.append(_Batch(first_key, share))
+            self._share += share
+
+    def _is_full(self, next_share: float) -> bool:
+        return bool(self._batches) and self._share + next_share > 1
+
+    async def _begin_region(self, key: bytes, next_share: float) -> None:
+        """Have a region begin at `key`, unless the load has passed another border meanwhile."""
+        with deadline(WAIT_S):
+            starts = [route.region.start for route in await self._cluster.regions()]
+        self._forget_before(max((start for start in starts if start <= key), default=b""))
+        if self._is_full(next_share):
+            self._forget_before(None)
+            with deadline(2 * WAIT_S):
+                self._sizes = await self._cluster.prepare_load(key, patience=WAIT_S)
+
+    def _forget_before(self, border: bytes | None) -> None:
+        """Forget the batches that begin before `border`. None: all batches."""
+        while self._batches and (border is None or self._batches[0].first_key < border):
+            self._batches.popleft()
+        self._share = sum(batch.share for batch in self._batches)

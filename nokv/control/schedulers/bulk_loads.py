@@ -1,0 +1,161 @@
+"""Creates and places regions for a bulk load or a restore before the data arrives.
+
+Splitting an empty range and moving an empty replica cost nearly nothing, while written data must be copied. So a client
+that is about to write much announces the keys at which regions should begin (`PrepareLoadRequest`).
+
+- An announced region counts as filled (`filled_bytes`) when stores and workers are compared.
+- A replica moves only while its region is nearly empty, and only if its new place has at least half of a filled region
+  less data than its old place would have without it. So the differences shrink with each move, and the moves end.
+- The plans carry the names of the schedulers whose work they anticipate, and are made only if these are on.
+"""
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Collection, Container, Iterable
+from typing import Final, NamedTuple
+
+from nokv.config import ScheduleSection
+from nokv.control.cluster_view import ClusterView, RegionView
+from nokv.control.operations import OperationPlan
+from nokv.control.schedulers.common import BATCH, accepts_replicas, has_room, is_fresh, settled_regions
+from nokv.control.steps import AddLearner, MoveToWorker, Replace, SplitAt, Step, worker_of
+from nokv.proto.ids import StoreId, WorkerId
+from nokv.proto.placement.scheduling import OperationKind
+from nokv.region.split import SPLIT_KEYS_MAX
+
+FILLED_SHARE: Final = 0.75
+"""A load fills a region up to this share of the limits for a split, which leaves space for later writes."""
+EMPTY_SHARE: Final = 0.125
+"""A region counts as empty up to this share of `split_bytes`. A loader does not wait long for its region."""
+WHY: Final = "a bulk load or restore is about to write there"
+
+
+class Preparation(NamedTuple):
+    """The next operations, and the announced keys whose regions need no further operation."""
+
+    plans: list[OperationPlan]
+    ready: set[bytes]
+
+
+def filled_bytes(settings: ScheduleSection) -> int:
+    """The size up to which a load fills a region."""
+    return max(1, int(settings.split_bytes * FILLED_SHARE))
+
+
+def filled_keys(settings: ScheduleSection) -> int:
+    """The number of keys up to which a load fills a region."""
+    return max(1, int(settings.split_keys * FILLED_SHARE))
+
+
+def prepare_loads(
+    view: ClusterView,
+    settings: ScheduleSection,
+    *,
+    announced: Container[bytes],
+    pending: Collection[bytes],
+    enabled: Container[str],
+) -> Preparation:
+    """Plan the splits and moves for the `pending` keys.
+
+    Args:
+        announced: the start keys of all regions that loads are going to fill, including the `pending` keys.
+        enabled: the names of the schedulers that are on.
+    """
+    settled = {region.description.start: region for region in settled_regions(view)}
+    plans = _splits(settled, pending)
+    ready: set[bytes] = set()
+    placement = _Placement(view, settings, announced, enabled)
+    plans_max = BATCH - sum(region.busy and region.description.start in pending for region in view.regions.values())
+    for start in sorted(pending):
+        if len(plans) >= plans_max:
+            break
+        region = settled.get(start)
+        is_split = any(plan.region_id == region.id for plan in plans) if region else False
+        if region is None or is_split or not _is_measured(region, view):
+            continue
+        plan = placement.plan(region) if region.size_bytes <= settings.split_bytes * EMPTY_SHARE else None
+        if plan is None:
+            ready.add(start)
+        else:
+            plans.append(plan)
+    return Preparation(plans, ready)
+
+
+def _splits(settled: dict[bytes, RegionView], keys: Iterable[bytes]) -> list[OperationPlan]:
+    """Split the regions that have some of the keys inside. `settled`: regions by their start keys, in key order."""
+    starts = list(settled)
+    inside: dict[bytes, list[bytes]] = {}
+    for key in sorted(keys):
+        at = bisect_right(starts, key) - 1
+        if at >= 0 and key != starts[at] and settled[starts[at]].description.covers(key):
+            inside.setdefault(starts[at], []).append(key)
+    return [
+        OperationPlan(
+            OperationKind.SPLIT, settled[start].id, (SplitAt(tuple(cuts[:SPLIT_KEYS_MAX])),), "split-by-size", WHY
+        )
+        for start, cuts in inside.items()
+    ][:BATCH]
+
+
+def _is_measured(region: RegionView, view: ClusterView) -> bool:
+    """Whether the size of a region is known, and each of its running stores has reported the worker of its replica."""
+    running = (id_ for id_ in region.stores if id_ in view.stores and is_fresh(view.stores[id_]))
+    return region.size_bytes >= 0 and all(worker_of(region.id, id_, view) is not None for id_ in running)
+
+
+class _Placement:
+    """The bytes that stores and workers will have after the loads, and the moves that make them more equal."""
+
+    def __init__(
+        self, view: ClusterView, settings: ScheduleSection, announced: Container[bytes], enabled: Container[str]
+    ) -> None:
+        self._view: Final = view
+        self._enabled: Final = enabled
+        self._filled_bytes: Final = filled_bytes(settings)
+        self._store_bytes: Final = Counter[StoreId]()
+        self._worker_bytes: Final = Counter[tuple[StoreId, WorkerId | None]]()
+        for region in view.regions.values():
+            size_bytes = max(region.size_bytes, self._filled_bytes if region.description.start in announced else 0)
+            for store_id in region.stores:
+                self._store_bytes[store_id] += size_bytes
+                self._worker_bytes[store_id, worker_of(region.id, store_id, view)] += size_bytes
+
+    def plan(self, region: RegionView) -> OperationPlan | None:
+        """The next move of an empty, announced region: first to other stores, then to other workers."""
+        if "balance-replicas" in self._enabled and (steps := self._to_other_stores(region)):
+            return OperationPlan(OperationKind.REPLACE_PEER, region.id, steps, "balance-replicas", WHY)
+        if "balance-workers" in self._enabled and (steps := self._to_other_workers(region)):
+            return OperationPlan(OperationKind.MOVE_WORKER, region.id, steps, "balance-workers", WHY)
+        return None
+
+    def _to_other_stores(self, region: RegionView) -> tuple[Step, ...]:
+        held, stores = self._store_bytes, self._view.stores
+        if not all(id_ in stores and is_fresh(stores[id_]) for id_ in region.stores):
+            return ()  # a change of members could endanger the majority
+        others = (store for store in stores.values() if store.id not in region.stores)
+        targets = [store.id for store in others if accepts_replicas(store) and has_room(store, region)]
+        fullest = sorted(region.voters, key=lambda id_: (-held[id_], id_ == region.leader, id_))
+        steps: list[Step] = []
+        for source, target in zip(fullest, sorted(targets, key=lambda id_: (held[id_], id_)), strict=False):
+            if self._helps(held[source], held[target]):
+                held[source] -= self._filled_bytes
+                held[target] += self._filled_bytes
+                steps += [AddLearner(target), Replace(target, source)]
+        return tuple(steps)
+
+    def _to_other_workers(self, region: RegionView) -> tuple[Step, ...]:
+        held = self._worker_bytes
+        steps: list[Step] = []
+        for store in self._view.stores.values():
+            if store.id not in region.stores or store.workers < 2 or not accepts_replicas(store):
+                continue
+            source = store.id, worker_of(region.id, store.id, self._view)
+            target = min(((store.id, WorkerId(index)) for index in range(store.workers)), key=lambda one: held[one])
+            if self._helps(held[source], held[target]):
+                held[source] -= self._filled_bytes
+                held[target] += self._filled_bytes
+                steps.append(MoveToWorker(*target))
+        return tuple(steps)
+
+    def _helps(self, source_bytes: int, target_bytes: int) -> bool:
+        return source_bytes - self._filled_bytes - target_bytes >= self._filled_bytes / 2

@@ -1,0 +1,75 @@
+"""Remembers the regions that bulk loads and restores have announced to the leader of group 0.
+
+A client waits for its regions, so they are prepared at short intervals between the passes of the other schedulers
+(`nokv.control.schedulers.bulk_loads` has the rules). Nothing here is replicated: clients repeat their request, so a new
+leader learns the keys again.
+"""
+
+from collections.abc import Container
+from typing import Final
+
+import msgspec
+
+from nokv.config import ScheduleSection
+from nokv.control.cluster_view import ClusterView
+from nokv.control.operations import OperationPlan
+from nokv.control.schedulers.bulk_loads import filled_bytes, filled_keys, prepare_loads
+from nokv.proto import errors
+from nokv.proto.placement.scheduling import LOAD_HOLD_MS, LOAD_STARTS_MAX, PrepareLoadReply, PrepareLoadRequest
+from nokv.proto.region import KEY_BYTES_MAX, Region
+
+ANNOUNCED_MAX: Final = 4 * LOAD_STARTS_MAX
+"""Maximum number of keys of all loads together, which limits the memory and the time of a pass."""
+INTERVAL_MS: Final = 100
+"""Time between two passes while a region is not ready, unless the cluster has so many regions that passes are slow."""
+
+
+class BulkLoads:
+    """The announced regions, by their start keys. Times are monotonic milliseconds."""
+
+    def __init__(self) -> None:
+        self._until_ms: dict[bytes, int] = {}
+        self._pending: set[bytes] = set()
+        self._next_pass_ms = 0
+
+    def clear(self) -> None:
+        """Forget all announcements."""
+        self._until_ms.clear()
+        self._pending.clear()
+
+    def announce(
+        self, request: PrepareLoadRequest, settings: ScheduleSection, now_ms: int
+    ) -> PrepareLoadReply | errors.ErrorDetail:
+        """Record or renew the keys of a request, and say how many of their regions are not ready."""
+        if len(request.starts) > LOAD_STARTS_MAX:
+            return errors.LimitExceeded("load_starts_max", LOAD_STARTS_MAX, len(request.starts))
+        if (key_bytes := max(map(len, request.starts), default=0)) > KEY_BYTES_MAX:
+            return errors.LimitExceeded("key_bytes_max", KEY_BYTES_MAX, key_bytes)
+        new = set(request.starts).difference(self._until_ms)
+        if (count := len(self._until_ms) + len(new)) > ANNOUNCED_MAX:
+            return errors.LimitExceeded("announced_regions_max", ANNOUNCED_MAX, count)
+        self._pending |= new
+        self._until_ms.update(dict.fromkeys(request.starts, now_ms + LOAD_HOLD_MS))
+        pending = len(self._pending.intersection(request.starts))
+        return PrepareLoadReply(filled_bytes(settings), filled_keys(settings), pending)
+
+    def held(self, region: Region) -> Region:
+        """A region as the schedulers see it: an announced border counts as fixed, so it is not merged away."""
+        if region.automatic_start and region.start in self._until_ms:
+            return msgspec.structs.replace(region, automatic_start=False)
+        return region
+
+    def begin_pass(self, now_ms: int, *, interval_ms_min: int) -> bool:
+        """Forget the announcements that were not renewed. Returns whether `plan` should be called now."""
+        if not self._until_ms or now_ms < self._next_pass_ms:
+            return False
+        self._next_pass_ms = now_ms + max(INTERVAL_MS, interval_ms_min)
+        self._until_ms = {key: until_ms for key, until_ms in self._until_ms.items() if until_ms > now_ms}
+        self._pending.intersection_update(self._until_ms)
+        return bool(self._pending)
+
+    def plan(self, view: ClusterView, settings: ScheduleSection, enabled: Container[str]) -> list[OperationPlan]:
+        """The next operations. A region that has been ready once is left to the other schedulers."""
+        plans, ready = prepare_loads(view, settings, announced=self._until_ms, pending=self._pending, enabled=enabled)
+        self._pending -= ready
+        return plans

@@ -41,8 +41,8 @@ SHOWN_LINES = 60
 CLUSTER_TESTS = (".venv/bin/python", "-m", "ops.cluster_tests")
 SHORT_LOGS = ("raft.log_lag_bytes_max=2097152", "raft.log_retain_bytes=1048576", "raft.log_retain_entries=64")
 """Settings with which a store needs a snapshot after it has missed a few megabytes."""
-SMALL_GROWTH = ("--megabytes=40", "--split-mib=2", "--rate=50", "--quiet-s=10", "--watch-s=0", "--p99-ratio=0")
-"""Enough regions to fill four nodes evenly, and no limit for latency."""
+SMALL_GROWTH = ("--megabytes=24", "--split-mib=2", "--rate=50", "--quiet-s=10", "--watch-s=0")
+"""Enough regions to fill four nodes evenly."""
 
 Command = tuple[str, ...]
 Kind = Callable[[Random], Iterator[Command]]
@@ -118,7 +118,7 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("split-pauses", "--splits", "5", *seed),
             ("idle-cost", "--regions", "200", "--settle", "5", "--seconds", "15"),
             ("hot-region", "--seconds", "200"),
-            ("growth", *SMALL_GROWTH),
+            ("growth", *SMALL_GROWTH, "--timeout-s=30", "--p99-ratio=0"),
             ("worker-counts", "--keys", "20000", "--regions", "16", "--counts", "4,2,4"),
         ]
         rng.shuffle(programs)

@@ -13,6 +13,7 @@ The run passes if:
 - all acknowledged writes and a sample of the loaded keys can be read, and all replicas are equal.
 
 Sizes are those of the loaded keys and values. The default size needs about 20 GB of disk space below /tmp.
+After an error or an interrupt, the data and logs stay there.
 """
 
 import time
@@ -33,7 +34,7 @@ from nokv.proto.placement.scheduling import OperationState, OperationStatus
 from nokv.testing.cluster import LocalCluster
 from ops.cluster_tests.growth import data
 from ops.cluster_tests.growth.data import MB, PAIR_BYTES, PROGRESS_S, Distribution
-from ops.cluster_tests.growth.steady_load import Latency, SteadyLoad, latency_of
+from ops.cluster_tests.growth.steady_load import TIMEOUT_S_MAX, Latency, SteadyLoad, latency_of
 from ops.cluster_tests.load import SHOWN
 from ops.cluster_tests.program import SETTINGS, Log, Program, settings_of
 
@@ -58,6 +59,7 @@ class Options(Struct, frozen=True):
     split_mib: Annotated[int, Meta(gt=0)] = DEFAULTS.split_bytes // MIB
     workers: Annotated[int, Meta(gt=0)] = 2
     rate: Annotated[float, Meta(ge=1)] = 200.0
+    timeout_s: Annotated[float, Meta(gt=0, le=TIMEOUT_S_MAX)] = 5.0
     quiet_s: Annotated[float, Meta(gt=0)] = 20.0
     watch_s: float = 660.0
     rest_s: float = 600.0
@@ -299,7 +301,7 @@ def run(options: Options, *, log: Log) -> Report:
         report = Report(options.megabytes, round(data.load(cluster.url, keys, log), 1))
         with (
             nokv.Client(cluster.url, timeout=data.LOAD_TIMEOUT_S) as db,
-            SteadyLoad(cluster.url, keys, options.rate) as load,
+            SteadyLoad(cluster.url, keys, options.rate, options.timeout_s) as load,
         ):
             growth = Growth(cluster, db, load, options, report, log)
             growth.grow()
@@ -318,6 +320,7 @@ PROGRAM: Final = Program(
         "split_mib": {"help": "the setting schedule.split_bytes, in MiB"},
         "workers": {"help": "of each node"},
         "rate": {"help": "calls per second; half of them are puts"},
+        "timeout_s": {"help": "of each call"},
         "quiet_s": {"help": "least length of a quiet phase, in which the schedulers do nothing"},
         "watch_s": {"help": "least time for which the run continues after the last join"},
         "rest_s": {"help": "limit for the time from the last join to the end of the last operation"},

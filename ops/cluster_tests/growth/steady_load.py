@@ -26,7 +26,8 @@ from ops.cluster_tests.growth.data import VALUE_BYTES, key_of, value_of
 
 PROCESSES: Final = 2
 PUT_SHARE: Final = 0.5
-REWRITE_S: Final = 120.0
+TIMEOUT_S_MAX: Final = 60.0
+REWRITE_S: Final = 2 * TIMEOUT_S_MAX
 """Time between two puts of one key. It exceeds the timeout of a call, so a key has at most one put in progress."""
 ANSWER_S: Final = 120.0
 """Time in which a process must answer its parent. It includes reading the keys back."""
@@ -62,12 +63,12 @@ def latency_of(calls: Iterable[Call]) -> Latency:
 class SteadyLoad:
     """The processes of the load. They run inside a `with` block, or until `finish`."""
 
-    def __init__(self, url: str, keys: int, rate: float) -> None:
+    def __init__(self, url: str, keys: int, rate: float, timeout_s: float) -> None:
         """`keys`: the number of loaded keys. `rate`: calls per second of all processes together."""
         context = multiprocessing.get_context("spawn")
         self._pipes = [context.Pipe() for _ in range(PROCESSES)]
         self._processes = [
-            context.Process(target=_run_process, args=(theirs, url, keys, rate / PROCESSES, index))
+            context.Process(target=_run_process, args=(theirs, url, keys, rate / PROCESSES, timeout_s, index))
             for index, (_ours, theirs) in enumerate(self._pipes)
         ]
         self.calls: list[Call] = []
@@ -122,11 +123,11 @@ class _Caller:
         self._own_keys = cycle(
             key_of(self._random.randrange(keys)) + b"/%d/%d" % (index, at) for at in range(int(rate * REWRITE_S) + 1)
         )
-        self._ledger = Ledger()
+        self.ledger = Ledger()
         self._calls: list[Call] = []
 
-    async def run(self, parent: Connection) -> None:
-        """Make calls and answer the parent, until it asks to stop."""
+    async def run(self, parent: Connection) -> list[Call]:
+        """Make calls and answer the parent, until it asks to stop. Returns the calls that the parent has not got."""
         due_s = time.monotonic() + self._random.random() / self._rate
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -138,7 +139,7 @@ class _Caller:
                         break
                     parent.send((self._calls, 0))
                     self._calls.clear()
-        parent.send((self._calls, len(await read_back(self._db, self._ledger))))
+        return self._calls
 
     async def _call(self) -> None:
         is_put, began_s, failure = self._random.random() < PUT_SHARE, time.monotonic(), ""
@@ -152,20 +153,23 @@ class _Caller:
         self._calls.append(Call(began_s, time.monotonic() - began_s, is_put, failure))
 
     async def _put(self, key: bytes) -> None:
-        version = self._ledger.attempt(key)
+        version = self.ledger.attempt(key)
         try:
             await self._db.put(key, encode_version(version, VALUE_BYTES))
         except nokv.NokvError as error:
-            record = self._ledger.lose_sight if error.outcome == "unknown" else self._ledger.refuse
+            record = self.ledger.lose_sight if error.outcome == "unknown" else self.ledger.refuse
             record(key, version)
             raise
-        self._ledger.acknowledge(key, version)
+        self.ledger.acknowledge(key, version)
 
 
-def _run_process(parent: Connection, url: str, keys: int, rate: float, index: int) -> None:
+def _run_process(parent: Connection, url: str, keys: int, rate: float, timeout_s: float, index: int) -> None:
     async def run() -> None:
-        async with nokv.AsyncClient(url) as db:
-            await _Caller(db, keys, rate, index).run(parent)
+        async with nokv.AsyncClient(url, timeout=timeout_s) as db:
+            caller = _Caller(db, keys, rate, index)
+            calls = await caller.run(parent)
+        async with nokv.AsyncClient(url, timeout=TIMEOUT_S_MAX) as db:
+            parent.send((calls, len(await read_back(db, caller.ledger))))
 
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # after Ctrl+C, the parent ends this process
     uvloop.run(run())

@@ -91,7 +91,7 @@ class OtherNode:
 
     def _load(self, one: Region) -> RegionLoad:
         rate = self._random.uniform(5, 15)
-        load = RegionLoad(one.id, WorkerId(self._random.randrange(WORKERS)), cost_us_per_s=100 * rate)
+        load = RegionLoad(one.id, WorkerId(one.id % WORKERS), cost_us_per_s=100 * rate)
         if not self._leads(one):
             return load
         sizes = {"size_bytes": REGION_BYTES, "keys": REGION_BYTES // 1000, "middle_key": one.start + b"5"}

@@ -382,9 +382,9 @@ class GcSection(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
-    """Changes of regions that the cluster makes by itself. By default it adds missing replicas, replaces lost ones,
-    and spreads leaders. The node that leads the control plane decides by its own settings, so they must be the same
-    on all nodes."""
+    """Changes of regions that the cluster makes by itself. By default it keeps three replicas, splits and merges
+    regions, and spreads load and data. The node that leads the control plane decides by its own settings, so they must
+    be the same on all nodes."""
 
     interval_ms: int = 1000
     """Time between two checks of the cluster."""
@@ -393,19 +393,22 @@ class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     burst: int = 4
     """Operations that begin in one check. A low number leaves time to stop them."""
     cooldown_ms: int = 5000
-    """Least time between two operations of one kind on one region."""
+    """Least time between two operations of one kind on one region. Loads are measured for this long after a change, and
+    a worker must be overloaded for twice as long before it is relieved."""
     max_leaders: int = 0
     """Regions that a node may lead; it hands further ones over. 0: no limit."""
     spread_leaders: bool = True
-    """Let all nodes lead equally many regions. `schedule.balance_leaders` takes the place of this if it is on."""
+    """Let all nodes lead equally many regions, as far as that overloads no worker. `schedule.balance_leaders` takes the
+    place of this if it is on."""
     balance_leaders: bool = False
     """Let all nodes lead equally many regions or, once they are busy, be equally busy."""
-    balance_replicas: bool = False
+    balance_replicas: bool = True
     """Let all nodes store equally many bytes."""
-    balance_workers: bool = False
-    """Let all workers of a node be equally busy."""
-    worker_busy_min: float = 0.3
-    """CPUs that a worker must use before regions are moved away from it, and that all nodes together must use before
+    balance_workers: bool = True
+    """Let all workers be equally busy, and the workers of a node store equally many bytes. Load goes to other nodes as
+    leaderships if `schedule.spread_leaders` is on, and as replicas if `schedule.balance_replicas` is on."""
+    worker_busy_min: float = 0.2
+    """CPUs that a worker must use before its regions are split or moved, and that all nodes together must use before
     `schedule.balance_leaders` looks at load."""
     repair: bool = True
     """Replace the replicas of nodes that are gone, and move those of nodes that leave."""
@@ -414,29 +417,32 @@ class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     nothing."""
     replicas: int = 3
     """Voting replicas that each region should have. Regions with fewer get more once there are nodes for them, six
-    times `schedule.cooldown_ms` after their last change; none are removed. A topology file that asks for another number
-    sets it. 0: regions stay as they are."""
-    split_by_size: bool = False
+    times `schedule.cooldown_ms` after their replicas changed; none are removed. A topology file that asks for another
+    number sets it. 0: regions stay as they are."""
+    split_by_size: bool = True
     """Split regions with more than `schedule.split_bytes` or `schedule.split_keys` in the middle."""
-    split_bytes: int = 96 * MIB
+    split_bytes: int = 256 * MIB
     """Keys and values of a region that `schedule.split_by_size` allows. A region of this size is copied to another node
     in seconds."""
-    split_keys: int = 1_000_000
+    split_keys: int = 4_000_000
     """Keys of a region that `schedule.split_by_size` allows, however small they are."""
-    split_by_load: bool = False
-    """Split regions with more than `schedule.split_requests_per_s` so that each part gets half of the requests."""
-    split_requests_per_s: float = 3000.0
-    """Requests to a region that `schedule.split_by_load` allows: about half of what one worker can do."""
-    merge_small: bool = False
-    """Merge neighbouring regions that are small and have hardly any requests."""
-    merge_bytes: int = 16 * MIB
-    """Keys and values that two regions merged by `schedule.merge_small` may have together. It is far below
+    split_by_load: bool = True
+    """Split a region of an overloaded worker if another worker has room. Each part gets half of the requests."""
+    split_requests_per_s: float = 0.0
+    """Above 0, `schedule.split_by_load` splits the regions with more requests than this, however busy workers are."""
+    merge_small: bool = True
+    """Merge neighbouring regions that are small and have little load, if a scheduler has made their border."""
+    merge_fixed: bool = False
+    """Let `schedule.merge_small` also remove the borders of operators, topology files and earlier versions."""
+    merge_bytes: int = 128 * MIB
+    """Keys and values that two regions merged by `schedule.merge_small` may have together. It is at most half of
     `schedule.split_bytes`, so that merges and splits do not undo each other."""
-    merge_requests_per_s: float = 10.0
+    merge_requests_per_s: float = 1000.0
     """Requests that two regions merged by `schedule.merge_small` may have together; above it an interruption would be
     noticed."""
-    merge_after_s: float = 3600.0
-    """Time for which regions stay as they are after their range or their replicas have changed."""
+    merge_after_s: float = 60.0
+    """Time before a merge in which the range and the replicas of both regions have not changed, and their load was
+    low."""
 
 
 class CurveSection(Struct, frozen=True, forbid_unknown_fields=True):
@@ -638,6 +644,7 @@ _ZERO_ALLOWED: Final = frozenset(
         "schedule.max_leaders",
         "schedule.queue_max",
         "schedule.replicas",
+        "schedule.split_requests_per_s",
     }
 )
 
@@ -802,8 +809,9 @@ def _check_schedule(schedule: ScheduleSection) -> None:
     _at_most("schedule.replicas", schedule.replicas, REPLICAS_MAX, "each replica stores every write")
     why = "half of schedule.split_bytes, or merges and splits undo each other"
     _at_most("schedule.merge_bytes", schedule.merge_bytes, schedule.split_bytes // 2, why)
-    why = "half of schedule.split_requests_per_s, or merges and splits undo each other"
-    _at_most("schedule.merge_requests_per_s", schedule.merge_requests_per_s, schedule.split_requests_per_s / 2, why)
+    if schedule.split_requests_per_s:
+        why = "half of schedule.split_requests_per_s, or merges and splits undo each other"
+        _at_most("schedule.merge_requests_per_s", schedule.merge_requests_per_s, schedule.split_requests_per_s / 2, why)
 
 
 def _check_log(log: LogSection) -> None:

@@ -76,6 +76,13 @@ def contention(rng: Random) -> Iterator[Command]:
         yield "./run", "sim", "--workload", "contention", *seeds, "--jobs", "1", "--quiet"
 
 
+def loads(rng: Random) -> Iterator[Command]:
+    """Simulate large clusters on virtual time, whose schedulers must spread a load."""
+    while True:
+        load = rng.choice(("uniform", "zipf", "moving", "sequential"))
+        yield "./run", "sim", "--load", load, "--seeds", str(rng.randrange(SEED_MAX)), "--jobs", "1"
+
+
 def impaired(rng: Random) -> Iterator[Command]:
     """Simulate whole clusters on virtual time, with one store or link that stays broken for long."""
     while True:
@@ -174,6 +181,7 @@ COMPUTING: Mapping[str, Kind] = {
     "simulator": simulator,
     "contention": contention,
     "impaired": impaired,
+    "loads": loads,
     "raft": raft,
     "properties": properties,
     "long computations": long_computations,

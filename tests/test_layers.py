@@ -160,6 +160,7 @@ PURE = [
     "workers.hibernation.hibernation",
     "workers.hibernation.legacy",
     "workers.hibernation.store_heartbeats",
+    "workers.metrics.key_samples",
     "workers.metrics.load_watch",
     "workers.metrics.meter",
     "workers.metrics.region_reports",

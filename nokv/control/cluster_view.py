@@ -10,7 +10,7 @@ can run schedulers on any cluster.
 
 from collections.abc import Iterable, Mapping
 from functools import cached_property
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -24,7 +24,18 @@ INFINITE_MS: Final = 1 << 62
 NO_LOAD: Final[Mapping[RegionId, RegionLoad]] = {}
 
 
-class StoreView(Struct, frozen=True):
+class Worker(NamedTuple):
+    """A worker process of the cluster."""
+
+    store: StoreId
+    id: WorkerId
+
+    def describe(self) -> str:
+        """The worker as a text for administrators."""
+        return f"worker {self.id} of store {self.store}"
+
+
+class StoreView(Struct, frozen=True, dict=True):
     """A store. `age_ms`: time since its last heartbeat. `leaving`: all of its replicas must be moved away.
 
     `free_bytes`: -1 if unknown. `loads`: the measured loads of the store's replicas, as far as they are reported.
@@ -38,8 +49,8 @@ class StoreView(Struct, frozen=True):
     disk_full: bool = False
     loads: Mapping[RegionId, RegionLoad] = NO_LOAD
     last_move_age_ms: int = INFINITE_MS
-    """Time since an operation moved a replica between the store's workers, or a leadership to or from the store. Loads
-    that were measured before this operation are out of date."""
+    """Time since an operation moved a leadership to or from the store. Loads that were measured before this operation
+    are out of date."""
     copy_timeout_age_ms: int = INFINITE_MS
     """Time since the store failed to create a replica in time. INFINITE_MS if the store has created another replica
     since."""
@@ -51,6 +62,17 @@ class StoreView(Struct, frozen=True):
     leaderships to other stores."""
     lossy_network: bool = False
     """Whether the store's network loses packets. Such a store transfers its leaderships too."""
+    other_version: bool = False
+    """Whether the store runs another version than group 0's leader, as during an upgrade."""
+
+    @cached_property
+    def worker_costs(self) -> Mapping[WorkerId, float]:
+        """The CPU time that the replicas of each worker use, in microseconds per second."""
+        costs = {WorkerId(index): 0.0 for index in range(self.workers)}
+        for load in self.loads.values():
+            if load.worker_id in costs:
+                costs[load.worker_id] += load.cost_us_per_s
+        return costs
 
 
 class RegionView(Struct, frozen=True):
@@ -66,6 +88,12 @@ class RegionView(Struct, frozen=True):
     epoch_age_ms: int = INFINITE_MS
     busy: bool = False
     load: RegionLoad | None = None
+    members_age_ms: int = INFINITE_MS
+    """Time since the replicas were first seen as they are."""
+    peak_us_per_s: float = 0.0
+    """The highest recent CPU time of the leader (see load_history); 0 if it is negligible."""
+    abandoned: tuple[StoreId, ...] = ()
+    """The stores with a learner that a scheduler has added. Unless the region is busy, the operation was lost."""
 
     @property
     def id(self) -> RegionId:
@@ -113,6 +141,12 @@ class ClusterView(Struct, frozen=True, dict=True):
 
     stores: Mapping[StoreId, StoreView]
     regions: Mapping[RegionId, RegionView]
+    overloaded: frozenset[Worker] = frozenset()
+    """The workers that have been overloaded for some time (see load_history)."""
+    unmeasured: frozenset[Worker] = frozenset()
+    """The workers whose measurements do not show their present replicas yet (see load_history)."""
+    is_at_rest: bool = True
+    """Whether no worker has been unmeasured for a while."""
 
     @cached_property
     def leader_counts(self) -> Mapping[StoreId, int]:
@@ -139,8 +173,7 @@ class ClusterView(Struct, frozen=True, dict=True):
 
     def with_changed_region(self, changed: RegionView) -> "ClusterView":
         """Replace one region. The order of the regions stays the same."""
-        regions = {id_: changed if id_ == changed.id else region for id_, region in self.regions.items()}
-        return ClusterView(self.stores, regions)
+        return msgspec.structs.replace(self, regions={**self.regions, changed.id: changed})
 
     def with_leader(self, region_id: RegionId, store_id: StoreId) -> "ClusterView":
         """Change the leader of a region."""
@@ -162,25 +195,24 @@ class ClusterView(Struct, frozen=True, dict=True):
         changed = msgspec.structs.replace(region, description=description, leader=leader)
         receiver = self.stores.get(new)
         stores = self.stores if receiver is None else {**self.stores, new: after_copy(receiver, region)}
-        return ClusterView(stores, self.regions).with_changed_region(changed)
+        return msgspec.structs.replace(self, stores=stores).with_changed_region(changed)
 
     def with_replica_on_worker(self, region_id: RegionId, store_id: StoreId, worker_id: WorkerId) -> "ClusterView":
-        """Move a store's replica of a region to another worker of the same store."""
-        store = self.stores.get(store_id)
-        load = None if store is None else store.loads.get(region_id)
-        if store is None or load is None:
+        """Move a store's replica of a region to another worker of the same store. The replica may not exist yet."""
+        store, region = self.stores.get(store_id), self.regions.get(region_id)
+        if store is None or region is None:
             return self
-        loads = {**store.loads, region_id: msgspec.structs.replace(load, worker_id=worker_id)}
-        return ClusterView({**self.stores, store_id: msgspec.structs.replace(store, loads=loads)}, self.regions)
+        unmeasured = self.unmeasured | {Worker(store_id, worker_id)} if region.peak_us_per_s else self.unmeasured
+        if (load := store.loads.get(region_id)) is not None:
+            loads = {**store.loads, region_id: msgspec.structs.replace(load, worker_id=worker_id)}
+            store = msgspec.structs.replace(store, loads=loads)
+        return msgspec.structs.replace(self, stores={**self.stores, store_id: store}, unmeasured=unmeasured)
 
     def with_busy_regions(self, region_ids: Iterable[RegionId]) -> "ClusterView":
         """Mark regions as busy."""
-        busy = frozenset(region_ids)
-        regions = {
-            id_: msgspec.structs.replace(region, busy=True) if id_ in busy else region
-            for id_, region in self.regions.items()
-        }
-        return ClusterView(self.stores, regions)
+        regions = self.regions
+        busy = {id_: msgspec.structs.replace(regions[id_], busy=True) for id_ in region_ids if id_ in regions}
+        return msgspec.structs.replace(self, regions={**regions, **busy})
 
 
 REPLICA_BYTES: Final = 1 << 20

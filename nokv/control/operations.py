@@ -39,7 +39,7 @@ HISTORY_MAX: Final = 256
 TIMEOUT_MS: Final[dict[OperationKind, int]] = {
     OperationKind.TRANSFER_LEADER: 10_000,
     OperationKind.SPLIT: 30_000,
-    OperationKind.MERGE: 120_000,
+    OperationKind.MERGE: 600_000,  # may copy the data of the smaller region
     OperationKind.REPLACE_PEER: 1_800_000,  # copies the data of a region
     OperationKind.REMOVE_PEER: 120_000,
     OperationKind.MOVE_WORKER: 120_000,

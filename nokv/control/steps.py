@@ -63,13 +63,15 @@ class RemovePeer(Struct, frozen=True):
 
 
 class MergeInto(Struct, frozen=True):
-    """The region is merged into its neighbour `target`, as long as the border between them is automatic.
+    """The region is merged into its neighbour `target`, as long as the border between them is automatic or
+    `even_if_fixed` is set.
 
     The request has the epochs of the view in which the border is automatic. A border that becomes fixed raises an
     epoch, so a request on its way has no effect.
     """
 
     target: RegionId
+    even_if_fixed: bool = False
 
 
 class MoveToWorker(Struct, frozen=True):
@@ -145,7 +147,7 @@ def step_fault(step: Step, region_id: RegionId, view: ClusterView) -> str:
             if step.target not in view.regions:
                 return f"region {step.target} is gone"
             right = max(region, view.regions[step.target], key=lambda one: one.description.start)
-            if not right.automatic_start:
+            if not (right.automatic_start or step.even_if_fixed):
                 return f"the border at {printable(right.description.start)} is fixed"
         case MoveToWorker():
             if step.store not in region.stores:

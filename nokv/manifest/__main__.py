@@ -47,10 +47,6 @@ from nokv.workers.transport.connection_monitor import ConnectionMonitor
 from nokv.workers.transport.connections import Transport
 from nokv.workers.transport.sockets import MANIFEST_IDENTITY, open_context, open_link, open_peer_sender
 
-REGIONS_PER_WORKER: Final = 2
-"""Regions per worker in a cluster that is founded without a topology file. With two, a busy worker can move one region
-to another worker."""
-
 ANY_HOST: Final = ("0.0.0.0:", "*:")
 """Prefixes of addresses that bind all interfaces. Other nodes cannot connect to such an address."""
 
@@ -178,7 +174,7 @@ def read_founding(config: NodeConfig) -> Founding:
     if joined is not None and not config.node.topology:
         return Founding(joined.cluster_id, (own,), (), joined=joined, start=start)
     if not config.node.topology:
-        topology = presplit(ClusterId(1), (own,), regions=REGIONS_PER_WORKER * config.node.workers)
+        topology = presplit(ClusterId(1), (own,), regions=1)
         return _founding(topology, ClusterId(0), None, start)
     try:
         topology = parse(Path(config.node.topology).read_bytes())

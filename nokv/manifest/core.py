@@ -554,6 +554,7 @@ class ManifestCore:
             start=self.processes.start,
             locations=(*self._bound_address, *self._addresses.unregistered()),
             logs=self._log_positions(node),
+            added_learners=self._scheduler.learners.all(),
         )
         body = encode_body(self._heartbeat_delta.outgoing(heartbeat, now_ms))
         frame = encode(Kind.STORE_HEARTBEAT, 0, GROUP_ZERO, body)

@@ -56,6 +56,11 @@ def _free_bytes_resume(values: Values, default: int) -> int:
     return default if default >= min_bytes else min_bytes + 128 * MIB
 
 
+def _merge_requests(values: Values, default: float) -> float:
+    split_per_s: float = values["schedule.split_requests_per_s"]
+    return min(default, split_per_s / 2) if split_per_s else default
+
+
 def _at_least(path: str) -> Rule:
     return lambda values, default: max(default, values[path])
 
@@ -84,6 +89,6 @@ RULES: Final[Mapping[str, Rule]] = {
     "storage.free_bytes_resume": _free_bytes_resume,
     "manifest.down_after_ms": _above("manifest.heartbeat_ms", 3),
     "schedule.merge_bytes": lambda values, default: min(default, max(1, values["schedule.split_bytes"] // 2)),
-    "schedule.merge_requests_per_s": lambda values, default: min(default, values["schedule.split_requests_per_s"] / 2),
+    "schedule.merge_requests_per_s": _merge_requests,
 }
 """The rule of each dependent setting. A rule comes after those of the settings whose result it needs."""

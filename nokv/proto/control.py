@@ -398,6 +398,8 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
     logs: tuple[LogExtent, ...] = ()
     """Lengths of the logs of the manifest and of each worker. If other stores remember longer logs, the disk of the
     sender was reverted to an earlier state."""
+    added_learners: tuple[tuple[RegionId, StoreId], ...] = ()
+    """The learners that the sender's schedulers have added (nokv.control.added_learners)."""
 
 
 STATUS_PAGE_PATH: Final = "/api/v1/self"

@@ -3,6 +3,7 @@ names. A missing process is listed with the state "down" and pid 0. nokv.manifes
 these values."""
 
 from collections.abc import Mapping
+from enum import IntEnum
 from typing import Final
 
 from msgspec import Struct
@@ -253,6 +254,16 @@ class RegionTraffic(Struct, array_like=True, frozen=True, gc=False):
     conflicts: int = 0
 
 
+class Skew(IntEnum):
+    """Why no split can divide the requests of a region. The values of this enum must not change."""
+
+    NONE = 0
+    HOT_KEY = 1
+    """One key gets most requests."""
+    MOVING_KEYS = 2
+    """The requests move on to ever new keys, so one part would soon get them all."""
+
+
 class HotKey(Struct, array_like=True, frozen=True):
     """A key that gets a large share of a region's requests, estimated from a sample. `key` is the key in readable
     form."""
@@ -355,3 +366,5 @@ class NodeSummary(Struct, array_like=True, frozen=True):
     """The keys with the most requests, the busiest one first."""
     disk_total_bytes: int = 0
     """Size of the file system with the node's data, 0 = unknown."""
+    skewed: tuple[tuple[RegionId, Skew], ...] = ()
+    """Busy regions whose requests no split can divide, with the reason."""

@@ -3,12 +3,13 @@
 Format (unknown fields are refused)::
 
     topology := {"cluster_id": int > 0, "stores": [store+], "regions": [region+]}
-              | {"cluster_id": int > 0, "stores": [store+], "presplit": {"regions": int > 0, "replicas": int?}}
+              | {"cluster_id": int > 0, "stores": [store+], "presplit": {"regions": int > 0?, "replicas": int?}?}
     store    := {"id", "client": "host:port", "peer": "host:port", "http"?: "host:port", "server_key"?: Z85 text}
     region   := {"id", "start", "end", "epoch"?: {"version", "conf_ver"}, "peers": [peer+], "leader"?: store id}
     peer     := {"store": store id, "peer": peer id, "role"?: "voter" | "learner"}
     key      := plain text, or "hex:" and hexadecimal digits; "" = unbounded
 
+- Without `regions` and `presplit`, the cluster begins with one region.
 - The regions cover every key exactly once. Ids are unique and above 0. Every peer's store is listed. A leader is a
   voter of its region.
 - Once a store has started, its own data determine regions and members. The file then supplies only the address of each
@@ -104,7 +105,7 @@ class _Region(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _Presplit(Struct, frozen=True, forbid_unknown_fields=True):
-    regions: int
+    regions: int = 1
     replicas: int = 0
 
 
@@ -135,11 +136,10 @@ def parse(data: bytes | str) -> Topology:
         raise TopologyError("", f"not JSON: {error}") from error
     _require(0 < document.cluster_id < 1 << 63, "cluster_id", f"{document.cluster_id} is outside 1 to 2**63 - 1")
     stores = _stores(document.stores)
-    if document.presplit is not None:
-        _require(document.regions is None, "presplit", "regions is given too: give only one of the two")
-        return _from_presplit(ClusterId(document.cluster_id), stores, document.presplit)
-    _require(document.regions is not None, "regions", "missing; give regions or presplit")
-    return _from_regions(ClusterId(document.cluster_id), stores, document.regions or [])
+    if document.regions is None:
+        return _from_presplit(ClusterId(document.cluster_id), stores, document.presplit or _Presplit())
+    _require(document.presplit is None, "presplit", "regions is given too: give only one of the two")
+    return _from_regions(ClusterId(document.cluster_id), stores, document.regions)
 
 
 def encode(topology: Topology) -> bytes:

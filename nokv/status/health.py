@@ -194,7 +194,8 @@ def assess_health(
     if len(reports) > REPORTS_MAX:
         faults.append(f"{len(reports) - REPORTS_MAX} further problem{'s' if len(reports) - REPORTS_MAX > 1 else ''}")
     if not faults:
-        sentence = f"{len(rows)} node{'s' if len(rows) != 1 else ''} up, {len(routes)} regions, all with a leader"
+        regions = f"{len(routes)} region{'s' if len(routes) != 1 else ''}"
+        sentence = f"{len(rows)} node{'s' if len(rows) != 1 else ''} up, {regions}, all with a leader"
         return ClusterHealth(HealthState.HEALTHY, sentence, rows, len(routes), 0, 0, 0, ready=True)
     sound = frozenset(row.store_id for row in rows if row.state == "up")
     fail = (

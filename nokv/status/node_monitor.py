@@ -211,6 +211,7 @@ class NodeMonitor:
             events=tuple(events)[-SUMMARY_EVENTS_MAX:],
             http_addr=self._http_addr,
             hot=tuple(hot),
+            skewed=tuple(one for worker in metrics for one in worker.skewed),
             disk_total_bytes=disk_total_bytes,
         )
 

@@ -16,8 +16,8 @@ from msgspec import Struct, field
 from msgspec.structs import asdict
 
 from nokv.proto.errors import ErrorDetail, tag_of
-from nokv.proto.ids import StoreId, WorkerId
-from nokv.proto.stats import ChildStatus, Event, Histogram, HotKey, RegionTraffic, RouterStats, WorkerStats
+from nokv.proto.ids import RegionId, StoreId, WorkerId
+from nokv.proto.stats import ChildStatus, Event, Histogram, HotKey, RegionTraffic, RouterStats, Skew, WorkerStats
 
 TRAFFIC_REGIONS_MAX: Final = 2048
 """Maximum number of regions in the status of a worker; those with the most traffic are chosen. Each takes about 40
@@ -147,6 +147,7 @@ class WorkerMetrics(Struct, array_like=True, frozen=True, tag=1):
     log: LogMetrics = LogMetrics()
     hot: tuple[HotKey, ...] = ()
     dials: DialMetrics = DialMetrics()
+    skewed: tuple[tuple[RegionId, Skew], ...] = ()
 
 
 class LinkMetrics(Struct, array_like=True, frozen=True, gc=False):

@@ -35,6 +35,11 @@ from nokv.testing.slow_network import SlowNetwork, has_socket, socket_name
 
 READY_TIMEOUT_S: Final = 60.0
 REGIONS_PER_WORKER: Final = 2
+FIXED_LAYOUT: Final = {
+    f"schedule.{name}": False
+    for name in ("split_by_size", "split_by_load", "merge_small", "balance_replicas", "balance_workers")
+}
+"""Settings with which regions keep their borders, nodes and workers."""
 LOOK_TIMEOUT_MS: Final = 500
 ROUTES_TIMEOUT_S: Final = 10.0
 """Timeout for the directory: after its manifest process has died, a node answers again within one or two seconds."""
@@ -61,11 +66,12 @@ class LocalCluster:
         keep: bool = False,
         relayed: bool = False,
         clocks: bool = False,
+        fixed_layout: bool = True,
     ) -> None:
         """Reserve ports and write the topology file. Nothing is started yet.
 
         Args:
-            regions: number of initial regions; by default enough for every worker.
+            regions: number of initial regions; by default enough for every worker, or one without `fixed_layout`.
             ports: a (client, peer) pair for each node instead of reserved ports.
             http: serve status pages at each node's `http_addr`.
             data_dir: directory for data and logs, which is kept, instead of a temporary one.
@@ -75,6 +81,8 @@ class LocalCluster:
             relayed: all connections to these nodes pass through relays in this process, so that `network` can delay
                 them.
             clocks: the wall clocks of these nodes can be set wrong with `clocks`.
+            fixed_layout: regions are not split, merged or moved unless `settings` switch that on. False: the nodes
+                have the default settings.
         """
         assert nodes > 0
         assert workers > 0
@@ -95,12 +103,13 @@ class LocalCluster:
         self.data_root.mkdir(parents=True, exist_ok=True)
         self.keys = make_keys(self.data_root, nodes) if curve else None
         self.topology_path = self.data_root / "topology.json"
-        self.topology = self._topology(ports, regions or max(1, REGIONS_PER_WORKER * workers * min(nodes, 2)))
-        self._settings = dict(settings or {})
+        usual_regions = REGIONS_PER_WORKER * workers * min(nodes, 2) if fixed_layout else 1
+        self.topology = self._topology(ports, regions or usual_regions)
+        self._settings = {**(FIXED_LAYOUT if fixed_layout else {}), **(settings or {})}
         self._joined_leases: list[PortLease] = []
         self._relay_lease: PortLease | None = None
         self._store_of: dict[int, int] = {}  # by process id
-        self.nodes = [self._node(store, settings or {}) for store in self.topology.stores]
+        self.nodes = [self._node(store, self._settings) for store in self.topology.stores]
         self.admin = AdminClient(self.keys.client if self.keys is not None else None)
         self.network = self._relays() if relayed else None
         self.clocks = self._node_clocks() if clocks else {}

@@ -432,6 +432,7 @@ class Loop:
         """Update the resource usage of this process, write its status file and log slow requests."""
         meter = self._core.host.meter
         meter.cpu_us_total, meter.rss_bytes = self._environment.used()
+        meter.cpu_read_ms = self._boot_ms()
         lags = self._lag_tracker.update(self._core.host.awake.values(), self._boot_ms())
         meter.dials = structs.replace(self._transport.update(), lags=lags)
         if self._publish is not None:

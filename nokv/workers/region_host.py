@@ -217,6 +217,11 @@ class RegionHost(ReplicaHost):
         return self.changes.moves.receiving or super().receives_data
 
     @property
+    def copies_data(self) -> bool:
+        """See ReplicaHost."""
+        return self.changes.moves.under_way or super().copies_data
+
+    @property
     def wants_sync(self) -> bool:
         """See ReplicaHost."""
         return self.changes.moves.wants_sync or super().wants_sync

@@ -338,6 +338,11 @@ class ReplicaHost:
         return self.snapshots.receiver.receiving
 
     @property
+    def copies_data(self) -> bool:
+        """Whether the data of a replica arrives or is sent."""
+        return self.receives_data or len(self.snapshots.sender) > 0
+
+    @property
     def wants_sync(self) -> bool:
         """Whether a message waits for the sync in progress. If no message waits, the end of the sync need not wake the
         loop."""

@@ -31,174 +31,6 @@ data:
         {
           "id": 1,
           "start": "",
-          "end": "2",
-          "epoch": {
-            "version": 1,
-            "conf_ver": 1
-          },
-          "peers": [
-            {
-              "store": 1,
-              "peer": 9
-            },
-            {
-              "store": 2,
-              "peer": 10
-            },
-            {
-              "store": 3,
-              "peer": 11
-            }
-          ],
-          "leader": 1
-        },
-        {
-          "id": 2,
-          "start": "2",
-          "end": "7",
-          "epoch": {
-            "version": 1,
-            "conf_ver": 1
-          },
-          "peers": [
-            {
-              "store": 1,
-              "peer": 12
-            },
-            {
-              "store": 2,
-              "peer": 13
-            },
-            {
-              "store": 3,
-              "peer": 14
-            }
-          ],
-          "leader": 2
-        },
-        {
-          "id": 3,
-          "start": "7",
-          "end": "E",
-          "epoch": {
-            "version": 1,
-            "conf_ver": 1
-          },
-          "peers": [
-            {
-              "store": 1,
-              "peer": 15
-            },
-            {
-              "store": 2,
-              "peer": 16
-            },
-            {
-              "store": 3,
-              "peer": 17
-            }
-          ],
-          "leader": 3
-        },
-        {
-          "id": 4,
-          "start": "E",
-          "end": "W",
-          "epoch": {
-            "version": 1,
-            "conf_ver": 1
-          },
-          "peers": [
-            {
-              "store": 1,
-              "peer": 18
-            },
-            {
-              "store": 2,
-              "peer": 19
-            },
-            {
-              "store": 3,
-              "peer": 20
-            }
-          ],
-          "leader": 1
-        },
-        {
-          "id": 5,
-          "start": "W",
-          "end": "dA",
-          "epoch": {
-            "version": 1,
-            "conf_ver": 1
-          },
-          "peers": [
-            {
-              "store": 1,
-              "peer": 21
-            },
-            {
-              "store": 2,
-              "peer": 22
-            },
-            {
-              "store": 3,
-              "peer": 23
-            }
-          ],
-          "leader": 2
-        },
-        {
-          "id": 6,
-          "start": "dA",
-          "end": "o",
-          "epoch": {
-            "version": 1,
-            "conf_ver": 1
-          },
-          "peers": [
-            {
-              "store": 1,
-              "peer": 24
-            },
-            {
-              "store": 2,
-              "peer": 25
-            },
-            {
-              "store": 3,
-              "peer": 26
-            }
-          ],
-          "leader": 3
-        },
-        {
-          "id": 7,
-          "start": "o",
-          "end": "hex:a0",
-          "epoch": {
-            "version": 1,
-            "conf_ver": 1
-          },
-          "peers": [
-            {
-              "store": 1,
-              "peer": 27
-            },
-            {
-              "store": 2,
-              "peer": 28
-            },
-            {
-              "store": 3,
-              "peer": 29
-            }
-          ],
-          "leader": 1
-        },
-        {
-          "id": 8,
-          "start": "hex:a0",
           "end": "",
           "epoch": {
             "version": 1,
@@ -207,18 +39,18 @@ data:
           "peers": [
             {
               "store": 1,
-              "peer": 30
+              "peer": 2
             },
             {
               "store": 2,
-              "peer": 31
+              "peer": 3
             },
             {
               "store": 3,
-              "peer": 32
+              "peer": 4
             }
           ],
-          "leader": 2
+          "leader": 1
         }
       ]
     }

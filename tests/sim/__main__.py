@@ -13,6 +13,7 @@ from tests.sim.impairments.kinds import IMPAIRMENTS, impairments_of
 from tests.sim.mutants import MUTANTS
 from tests.sim.options import SECONDS
 from tests.sim.runner import Job, hunt, many, one
+from tests.sim.scaling import LOADS
 from tests.sim.world import Report
 
 EXIT_FAILED = 3
@@ -32,6 +33,12 @@ def main() -> int:
         help='instead of faults: each seed impairs one store or link for a long time ("all", or some of '
         + f"{', '.join(IMPAIRMENTS)}), and every region must accept writes meanwhile",
     )
+    parser.add_argument(
+        "--load",
+        default="",
+        choices=LOADS,
+        help="instead of faults: 5 nodes with 8 workers each must spread this load, and merge their regions afterwards",
+    )
     parser.add_argument("--seconds", type=int, default=SECONDS, help="virtual seconds until the faults end")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="number of processes")
     parser.add_argument("--hash-seed", type=int, default=0, help="PYTHONHASHSEED of these processes")
@@ -46,7 +53,9 @@ def main() -> int:
     seeds = range(int(first), int(end) if end else int(first) + 1)
     kinds_of(arguments.faults)
     impairments_of(arguments.impair)
-    job = Job(arguments.workload, arguments.faults, arguments.seconds, arguments.mutant, arguments.impair)
+    job = Job(
+        arguments.workload, arguments.faults, arguments.seconds, arguments.mutant, arguments.impair, arguments.load
+    )
     if arguments.mutants:
         return find_mutants(arguments.jobs)
     if arguments.trace:
@@ -92,6 +101,8 @@ def replay(seed: int, job: Job) -> str:
         words.append(f"--faults {job.faults}")
     if job.impaired:
         words.append(f"--impair {job.impaired}")
+    if job.load:
+        words.append(f"--load {job.load}")
     if job.mutant:
         words.append(f"--mutant {job.mutant}")
     if job.seconds != SECONDS:

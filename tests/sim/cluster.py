@@ -84,6 +84,7 @@ class Cluster:
             clock=clock,
             turn_us=options.turn_us[at],
             sync_us=options.sync_us[at],
+            call_us=options.call_us,
             sites=self.sites,
         )
 

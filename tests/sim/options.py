@@ -46,7 +46,7 @@ SECONDS: Final = 20
 USUAL: Final = ("registers", "hot", "lists", "lists", "bank", "counter", "ring", "scans")
 """The workloads from which a seed chooses."""
 SCHEDULED_SHARE: Final = 0.25
-"""Probability that schedulers are enabled."""
+"""Probability that the schedulers have other settings than the defaults."""
 PATIENT_SHARE: Final = 0.2
 """Probability that one store has other timeouts than the rest."""
 COLLECTED_SHARE: Final = 0.2
@@ -77,6 +77,8 @@ class Options(Struct, frozen=True):
     patient: int = 0
     """The store with twice as many `election_ticks` as the other stores, as while an operator changes this setting. 0
     means no store."""
+    call_us: int = 0
+    """The CPU time that workers report for a call. With a high value, few clients overload a worker."""
 
     def describe(self) -> str:
         """The options in one line."""
@@ -134,7 +136,10 @@ def draw(
     )
     if options.workload == Contention.name:
         options = _with_hot_keys(options)
-    return msgspec.structs.replace(options, patient=_slow_voter(options), config=_with_replicas(options))
+    call_us = Random(f"cpu {seed}").choice((20, 20 * MS))
+    return msgspec.structs.replace(
+        options, patient=_slow_voter(options), config=_with_replicas(options), call_us=call_us
+    )
 
 
 def _with_hot_keys(options: Options) -> Options:
@@ -177,12 +182,11 @@ def _with_hibernation(seed: int, config: NodeConfig) -> NodeConfig:
 
 
 def _with_schedulers(seed: int, config: NodeConfig) -> NodeConfig:
-    """Enable schedulers in a quarter of the seeds, with short delays. With short delays, schedulers react within
-    seconds to leaders, sizes and stores that are down."""
+    """Give the schedulers short delays and low limits in a quarter of the seeds. Then they react within seconds to
+    leaders, loads, sizes and stores that are down."""
     rng = Random(f"schedule {seed}")
     if rng.random() >= SCHEDULED_SHARE:
-        still = msgspec.structs.replace(config.schedule, balance_leaders=False)  # only faults move leaders
-        return msgspec.structs.replace(config, schedule=still)
+        return config
     schedule = ScheduleSection(
         interval_ms=rng.choice((200, 1000)),
         queue_max=rng.choice((0, 2, 64)),
@@ -199,6 +203,7 @@ def _with_schedulers(seed: int, config: NodeConfig) -> NodeConfig:
         merge_bytes=rng.choice((200, 1000)),
         merge_requests_per_s=1000.0,
         merge_after_s=2.0,
+        merge_fixed=True,
     )
     config = msgspec.structs.replace(config, schedule=schedule)
     check(config)

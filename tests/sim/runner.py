@@ -25,6 +25,7 @@ from tests.sim.impairments.availability import ImpairedWorld, draw_healthy
 from tests.sim.impairments.kinds import impairments_of
 from tests.sim.mutants import SEEDS_MAX, Mutant, applied
 from tests.sim.options import SECONDS, draw
+from tests.sim.scaling import ScalingWorld, draw_cluster
 from tests.sim.trace import TraceLog
 from tests.sim.world import Report, World, run
 
@@ -39,6 +40,8 @@ class Job(Struct, frozen=True):
     impaired: str = ""
     """Impairments, as a list of names or "all". Each seed chooses one impairment instead of faults. "" means a run
     with faults."""
+    load: str = ""
+    """A pattern of load that the schedulers must spread, instead of faults (scaling.py)."""
 
 
 def one(seed: int, job: Job, *, trace: bool = False) -> Report:
@@ -57,6 +60,8 @@ def one(seed: int, job: Job, *, trace: bool = False) -> Report:
 
 
 def _world(seed: int, job: Job, out: Callable[[str], None] | None) -> World:
+    if job.load:
+        return ScalingWorld(draw_cluster(seed), job.load, out)
     if job.impaired:
         impairment = Random(f"draw {seed}").choice(impairments_of(job.impaired))
         return ImpairedWorld(draw_healthy(seed, job.workload), impairment, out)

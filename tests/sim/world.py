@@ -75,6 +75,8 @@ class Report(Struct, frozen=True):
     anomalies: tuple[str, ...] = ()
     outage_us: int = 0
     """The longest time without an accepted write to some region during an impairment."""
+    results: tuple[str, ...] = ()
+    """What a run under load has measured (scaling.py)."""
 
     def describe(self) -> str:
         """The result in one line."""
@@ -83,6 +85,8 @@ class Report(Struct, frozen=True):
         )
         if self.outage_us:
             verdict += f" with {', '.join(self.faults)}, at most {self.outage_us / 1e6:.2f} s without a write"
+        if self.results:
+            verdict += f" ({'; '.join(self.results)})"
         return (
             f"seed {self.seed:6} {self.fingerprint} {verdict}: {self.succeeded}/{self.operations} operations, "
             f"{self.unknown} unknown, {sum(self.faults.values())} faults, served {self.healed_in_us / 1e6:.2f} s after "
@@ -108,6 +112,7 @@ class World:
         self.outage_us = 0
         """The longest time without an accepted write to some region. Only runs with an impairment measure it
         (impairments/availability.py)."""
+        self.results: Final[list[str]] = []
         self._waits_for = "nothing"
 
     def run(self) -> Report:
@@ -222,6 +227,7 @@ class World:
             compared=self.watch.compared,
             anomalies=anomalies,
             outage_us=self.outage_us,
+            results=tuple(self.results),
         )
 
     def _void(self, operations: int, succeeded: int) -> str:
@@ -254,6 +260,7 @@ def calm(
             turn_us=(200,) * stores,
             sync_us=(1 * MS,) * stores,
             drift_ppm=(0,) * stores,
+            call_us=0,
             config=NodeConfig(storage=StorageSection(checkpoint_ms=300), schedule=schedule or ScheduleSection()),
         )
     )

@@ -30,7 +30,7 @@ from nokv.status.status_file import StatusFileReader, names
 VARS_PATH = "/debug/vars"
 ANSWER_BYTES_MAX = 1 << 20
 """Maximum size of the counters of a Redis gateway, which are some hundred bytes."""
-OF_REGIONS = re.compile(r"(^|\.)(region|traffic|hot)\.")
+OF_REGIONS = re.compile(r"(^|\.)(region|traffic|hot|skewed)\.")
 
 
 @click.command("stats")

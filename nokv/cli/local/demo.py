@@ -69,9 +69,7 @@ class Report(Struct):
 @click.command("demo")
 @click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True)
 @click.option("--workers", type=click.IntRange(1, 64), default=2, show_default=True, help="Workers of each node.")
-@click.option(
-    "--regions", type=click.IntRange(1, 4096), help="Initial number of regions.  [default: enough for every worker]"
-)
+@click.option("--regions", type=click.IntRange(1, 4096), help="Initial number of regions.  [default: 1]")
 @click.option("--load", type=click.Choice(["put", "none"]), default="put", show_default=True)
 @click.option("--chaos/--no-chaos", default=True, show_default=True, help="Kill the node that leads most regions.")
 @click.option(
@@ -108,7 +106,10 @@ def demo(
     began = time.monotonic()
     try:
         pairs = choose_ports(nodes, ports)
-        with LocalCluster(nodes, workers, regions=regions, ports=pairs, http=True, data_dir=data_dir) as cluster:
+        made = LocalCluster(
+            nodes, workers, regions=regions, ports=pairs, http=True, data_dir=data_dir, fixed_layout=False
+        )
+        with made as cluster:
             report = Report(nodes, workers, time.monotonic() - began)
             addresses = ", ".join(node.client_addr for node in cluster.nodes)
             say(f"demo        {nodes} nodes x {workers} workers on {addresses}     ready in {report.ready_s:.1f} s")

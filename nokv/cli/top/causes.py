@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from nokv.cli.top.rows import RegionRow, WorkerRow
+from nokv.config import ScheduleSection
 
 SILENT_MS: Final = 2_500
 """The worker has missed two heartbeats. Its process is stuck or stopped, or gets no CPU."""
@@ -22,6 +23,8 @@ QUEUE_LONG: Final = 2_000
 SKEW_SHARE: Final = 0.6
 """If one of several workers has more than this share of all requests and is busy, the load is called uneven."""
 SKEW_LOOP_SHARE: Final = 0.5
+BUSY_CPU_SHARE: Final = ScheduleSection().worker_busy_min
+"""From this share of a CPU on, the schedulers spread the load of a worker if they can."""
 
 
 def causes(workers: Sequence[WorkerRow], regions: Sequence[RegionRow]) -> dict[tuple[int, int], str]:
@@ -36,11 +39,12 @@ def causes(workers: Sequence[WorkerRow], regions: Sequence[RegionRow]) -> dict[t
 
 def cause_of(row: WorkerRow, workers: Sequence[WorkerRow], regions: Sequence[RegionRow]) -> str:
     """The most severe cause that applies to a worker, or ""."""
+    indivisible = _indivisible(row, workers, regions)
     for rule in RULES:
         text = rule(row)
         if text:
-            return text
-    return _skew(row, workers, regions)
+            return indivisible if indivisible and rule is _full else text
+    return indivisible or _skew(row, workers, regions)
 
 
 def _stopped(row: WorkerRow) -> str:
@@ -120,6 +124,18 @@ RULES: Final[tuple[Callable[[WorkerRow], str], ...]] = (
     _behind,
     _map_full,
 )
+
+
+def _indivisible(row: WorkerRow, workers: Sequence[WorkerRow], regions: Sequence[RegionRow]) -> str:
+    """A busy worker keeps its load although others are idle, because the keys of a region cannot be spread."""
+    if row.cpu_share < BUSY_CPU_SHARE or all(other.cpu_share > row.cpu_share / 2 for other in workers):
+        return ""
+    own = [r for r in regions if r.leader_store == row.store_id and r.worker_id == row.worker_id]
+    busiest = max(own, key=lambda region: region.reads_per_s + region.writes_per_s, default=None)
+    if busiest is None or not busiest.skew:
+        return ""
+    key = f" ({busiest.hot})" if busiest.hot else ""
+    return f"uses {row.cpu_share:.0%} of a CPU, and region {busiest.id} cannot be split: {busiest.skew}{key}"
 
 
 def _skew(row: WorkerRow, workers: Sequence[WorkerRow], regions: Sequence[RegionRow]) -> str:

@@ -64,6 +64,8 @@ def _region(row: RegionRow) -> str:
     )
     if row.hot:
         lines.append(f"  its busiest key: {row.hot}")
+    if row.skew:
+        lines.append(f"  no split can spread its load: {row.skew}")
     if row.problem:
         lines.append(f"  {row.problem}")
     return "\n".join(lines)

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from nokv.proto.control import RegionRoute, RegionStatus, StatusReply, StoreInfo
 from nokv.proto.region import Region, printable
-from nokv.proto.stats import NodeStatus, NodeSummary, RegionTraffic, WorkerStats, WorkerStatus, WorkerSummary
+from nokv.proto.stats import NodeStatus, NodeSummary, RegionTraffic, Skew, WorkerStats, WorkerStatus, WorkerSummary
 from nokv.status.buckets import percentile_us
 from nokv.status.health import ClusterHealth, assess_health, has_quorum, reply_of
 
@@ -134,7 +134,15 @@ class RegionRow(Struct, frozen=True):
     problem: str
     hot: str = ""
     """The key with the most requests of the region, and their number per second. "": no key stands out."""
+    skew: str = ""
+    """Why no split can spread the requests of the region, with the remedy; "" if a split can."""
 
+
+SKEWS: Final = {
+    Skew.NONE: "",
+    Skew.HOT_KEY: "one key gets most requests; divide it into several keys, or cache it",
+    Skew.MOVING_KEYS: "its keys only grow, so one part would get all requests; begin them with a hash or shard number",
+}
 
 RATES: Final = tuple(
     name for name in WorkerRow.__struct_fields__ if name.endswith(("_per_s", "_share")) or name == "sync_us_mean"
@@ -389,10 +397,12 @@ def region_rows(before: ClusterSample, after: ClusterSample, seconds: float) -> 
     }
     hot = _hottest(after)
     ordered = sorted(known.values(), key=lambda region: (region.start, region.id))
-    return tuple(
+    rows = (
         _region_row(one, hints.get(one.id, 0), old, new, seconds, served.get(one.id), hot.get(one.id, ""))
         for one in ordered
     )
+    skews = {int(id_): SKEWS[skew] for summary in after.summaries().values() for id_, skew in summary.skewed}
+    return tuple(msgspec.structs.replace(row, skew=skews[row.id]) if row.id in skews else row for row in rows)
 
 
 def _hottest(after: ClusterSample) -> dict[int, str]:

@@ -12,12 +12,16 @@ A scheduler is called as `scheduler(view, settings) -> plans`, and must keep to 
 `tests/server/control/test_schedulers.py` runs the schedulers on model clusters and checks that they converge.
 
 `repair` replaces replicas on stores that are gone or leaving, and `replica_count` adds replicas up to the configured
-number. `leader_balance`, `replica_balance` and `worker_balance` spread the load. `splits` and `merges` change regions.
+number. `leader_balance`, `replica_balance` and `worker_balance` spread the load, of which `worker_loads` has the
+picture. `splits` and `merges` change regions.
 `missing_replicas` explains why `repair` and `add-replicas` have not given a region its replicas yet.
 """
 
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from math import inf
+from typing import Any, Final
+
+from msgspec.structs import replace
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView
@@ -29,20 +33,22 @@ from nokv.control.schedulers.replica_balance import balance_replicas
 from nokv.control.schedulers.replica_count import add_replicas
 from nokv.control.schedulers.splits import split_by_load, split_by_size
 from nokv.control.schedulers.worker_balance import balance_workers
+from nokv.control.schedulers.worker_loads import cool_us_per_s
+from nokv.proto.placement.scheduling import RegionLoad
 
 Scheduler = Callable[[ClusterView, ScheduleSection], Sequence[OperationPlan]]
 
 SCHEDULERS: Final[dict[str, Scheduler]] = {
     "repair": repair,
+    "split-by-size": split_by_size,
     "add-replicas": add_replicas,
     "limit-leaders": limit_leaders,
-    "split-by-size": split_by_size,
     "split-by-load": split_by_load,
+    "balance-workers": balance_workers,
+    "merge-small": merge_small,
     "balance-replicas": balance_replicas,
     "balance-leaders": balance_leaders,
     "spread-leaders": spread_leaders,
-    "balance-workers": balance_workers,
-    "merge-small": merge_small,
 }
 """The schedulers in the order in which they are called. Each one sees the plans of the earlier ones as done."""
 
@@ -51,13 +57,13 @@ DESCRIPTIONS: Final[dict[str, str]] = {
     "repair": "replaces replicas on stores that are silent for schedule.store_gone_s or leaving",
     "add-replicas": "adds replicas until regions have schedule.replicas of them",
     "balance-replicas": "makes stores hold equal amounts of data",
-    "balance-workers": "makes the workers of a node equally busy",
-    "merge-small": "merges neighbouring regions of less than schedule.merge_bytes",
+    "balance-workers": "relieves busy workers, and spreads the data of a node over its workers",
+    "merge-small": "merges neighbours with little load and less than schedule.merge_bytes",
     "limit-leaders": "keeps stores from leading more than schedule.max_leaders regions",
     "spread-leaders": "makes stores lead equally many regions, unless balance-leaders is on",
     "balance-leaders": "makes stores lead equally many regions, or equally busy ones in a busy cluster",
     "split-by-size": "splits regions of more than schedule.split_bytes",
-    "split-by-load": "splits regions with more than schedule.split_requests_per_s",
+    "split-by-load": "splits regions of busy workers if another worker has room",
 }
 """Descriptions for `nokv-node ctl schedulers`."""
 assert set(DESCRIPTIONS) == set(SCHEDULERS)
@@ -71,3 +77,22 @@ def configured_on(name: str, settings: ScheduleSection) -> bool:
         return settings.replicas > 0
     value: bool = getattr(settings, name.replace("-", "_"))
     return value
+
+
+def needs_attention(loads: Iterable[RegionLoad], settings: ScheduleSection) -> bool:
+    """Whether a replica is so busy or large that the schedulers must look at it without delay."""
+    cool, most_per_s = cool_us_per_s(settings), settings.split_requests_per_s or inf
+    return any(
+        load.cost_us_per_s >= cool
+        or load.size_bytes > settings.split_bytes
+        or load.keys > settings.split_keys
+        or load.reads_per_s + load.writes_per_s > most_per_s
+        for load in loads
+    )
+
+
+def with_switches(settings: ScheduleSection, enabled: Mapping[str, bool]) -> ScheduleSection:
+    """The settings with the switches that an administrator has set, so that each scheduler knows which others run."""
+    fields = {name.replace("-", "_"): on for name, on in enabled.items()}
+    switched: dict[str, Any] = {name: on for name, on in fields.items() if hasattr(settings, name)}
+    return replace(settings, **switched)

@@ -1,6 +1,6 @@
 """Rules that all schedulers share: which regions may be changed, and which stores accept replicas."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from nokv.config import ScheduleSection
@@ -32,6 +32,11 @@ LEARNER_STAYS_MS: Final = TIMEOUT_MS[OperationKind.REPLACE_PEER]
 """A region with a learner is left alone for this long after its last change, because the learner may belong to a
 replacement in progress. After this time the learner counts as left over or intentional, and the region may be
 changed."""
+
+BYTES_SLACK: Final = 20
+"""Two amounts of data may differ by the larger one divided by this number, because sizes are estimates."""
+
+US_PER_S: Final = 1_000_000
 
 
 def settled_regions(view: ClusterView) -> Iterator[RegionView]:
@@ -73,6 +78,11 @@ def accepts_replicas(store: StoreView) -> bool:
     return store.seen and is_fresh(store) and not (store.leaving or store.disk_full or had_copy_timeout(store))
 
 
+def accepts_leaders(store: StoreView) -> bool:
+    """Whether a store accepts leaders. A store with a slow disk or lossy network would transfer them away at once."""
+    return accepts_replicas(store) and not (store.slow_disk or store.lossy_network)
+
+
 def had_copy_timeout(store: StoreView) -> bool:
     """Whether the store has lately failed to create a replica in time."""
     return store.copy_timeout_age_ms < COPY_TIMEOUT_PAUSE_MS
@@ -101,19 +111,9 @@ def _settled(region: RegionView) -> bool:
     return not region.description.joint and region.epoch_age_ms >= LEARNER_STAYS_MS
 
 
-SETTLE_MS: Final = 10_000
-"""Time after a move until the measured loads include its effect."""
-MIN_GAP: Final = 0.2
-"""Load is moved only if the busiest and the idlest process differ by at least this share of the higher load. Smaller
-differences are noise."""
-MIN_GAIN: Final = 0.03
-"""Smallest improvement that justifies a move, as a share of the higher load."""
-US_PER_S: Final = 1_000_000
-
-
-def cpu_by_store(stores: Iterable[StoreView]) -> dict[StoreId, float]:
-    """CPU time that the replicas of each store use, in microseconds per second."""
-    return {store.id: sum(load.cost_us_per_s for load in store.loads.values()) for store in stores}
+def evens_bytes(size_bytes: int, source_bytes: int, target_bytes: int) -> bool:
+    """Whether moving `size_bytes` makes two amounts of data clearly more equal, so that they never move back."""
+    return source_bytes - target_bytes > size_bytes * 3 // 2 + source_bytes // BYTES_SLACK
 
 
 def format_cores(us_per_s: float) -> str:

@@ -8,25 +8,26 @@ in an idle cluster and the CPU time in a busy one.
   leaders than the source had, so the sum of the squared leader counts never rises and the transfers come to an end.
 - The cluster's total CPU time decides whether leaders are balanced by count or by CPU time. Transfers do not change
   this total, so the two modes cannot undo each other's work.
+- Transfers by number leave a busy region where it is if `balance-workers` would bring it back.
 """
 
+from typing import Final
+
 from nokv.config import ScheduleSection
-from nokv.control.cluster_view import ClusterView, RegionView, StoreView
+from nokv.control.cluster_view import ClusterView, RegionView, Worker
 from nokv.control.operations import OperationPlan
-from nokv.control.schedulers.common import (
-    BATCH,
-    MIN_GAIN,
-    MIN_GAP,
-    SETTLE_MS,
-    US_PER_S,
-    accepts_replicas,
-    cpu_by_store,
-    format_cores,
-    settled_regions,
-)
+from nokv.control.schedulers.common import BATCH, US_PER_S, accepts_leaders, format_cores, settled_regions
+from nokv.control.schedulers.worker_loads import WorkerLoads
 from nokv.control.steps import TransferLeader
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
+
+SETTLE_MS: Final = 10_000
+"""Time after a transfer until the measured loads include its effect."""
+MIN_GAP: Final = 0.2
+"""Load is moved only if two stores differ by at least this share of the higher load. Smaller differences are noise."""
+MIN_GAIN: Final = 0.03
+"""Smallest improvement that justifies a transfer, as a share of the higher load."""
 
 
 def limit_leaders(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
@@ -46,21 +47,21 @@ def limit_leaders(view: ClusterView, settings: ScheduleSection) -> list[Operatio
     return plans
 
 
-def spread_leaders(view: ClusterView, _settings: ScheduleSection) -> list[OperationPlan]:
-    """Spread leaders evenly by number. Not used together with `balance_leaders`."""
-    return _by_count(view, "spread-leaders")
+def spread_leaders(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
+    """Spread leaders evenly by number, unless `balance_leaders` takes the place of this scheduler."""
+    return [] if settings.balance_leaders else _by_count(view, settings, "spread-leaders")
 
 
 def balance_leaders(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
     """Spread leaders evenly, by CPU time in a busy cluster and by number in an idle one."""
-    costs = cpu_by_store(view.stores.values())
+    costs = {id_: sum(load.cost_us_per_s for load in store.loads.values()) for id_, store in view.stores.items()}
     total = sum(costs.values())
     if total >= settings.worker_busy_min * US_PER_S:
         return _by_cost(view, costs, settings.max_leaders)
-    return _by_count(view, "balance-leaders") if is_idle(total, settings) else []
+    return _by_count(view, settings, "balance-leaders") if _is_idle(total, settings) else []
 
 
-def is_idle(cost_us_per_s: float, settings: ScheduleSection) -> bool:
+def _is_idle(cost_us_per_s: float, settings: ScheduleSection) -> bool:
     """Whether the total CPU time of all regions is so low that leaders are balanced by number.
 
     The limit is half of `worker_busy_min`. Between this limit and `worker_busy_min` nothing is transferred. Otherwise a
@@ -82,7 +83,7 @@ def _by_cost(view: ClusterView, costs: dict[StoreId, float], most: int) -> list[
         best: tuple[float, RegionView, StoreId] | None = None
         for region in settled_regions(view):
             for target in set(region.voters) - {source} if region.leader == source else ():
-                if target in full or target not in costs or not _takes_leaders(view.stores[target]):
+                if target in full or target not in costs or not accepts_leaders(view.stores[target]):
                     continue
                 gap = costs[source] - costs[target]
                 more = _leading_costs(region, target, view)
@@ -104,15 +105,16 @@ def _leading_costs(region: RegionView, target: StoreId, view: ClusterView) -> fl
     return 0.0 if here is None or there is None else here.cost_us_per_s - there.cost_us_per_s
 
 
-def _by_count(view: ClusterView, scheduler: str) -> list[OperationPlan]:
+def _by_count(view: ClusterView, settings: ScheduleSection, scheduler: str) -> list[OperationPlan]:
     """Transfer leaders between stores whose leader counts differ by at least two."""
     leads = dict(view.leader_counts)
-    lowest = min((leads[id_] for id_, store in view.stores.items() if _takes_leaders(store)), default=None)
+    lowest = min((leads[id_] for id_, store in view.stores.items() if accepts_leaders(store)), default=None)
     if lowest is None or max(leads.values()) - lowest < 2:
         return []  # the usual case, checked before visiting thousands of regions
     plans: list[OperationPlan] = []
     regions = [region for region in settled_regions(view) if leads[region.leader] - lowest >= 2]
     touched: set[int] = set()
+    loads = WorkerLoads(view, settings)
     while len(plans) < BATCH:
         best: tuple[int, RegionView, StoreId] | None = None
         for region in regions:
@@ -120,7 +122,7 @@ def _by_count(view: ClusterView, scheduler: str) -> list[OperationPlan]:
             if target is None:
                 continue
             gap = leads[region.leader] - leads[target]
-            if gap >= 2 and (best is None or gap > best[0]):
+            if gap >= 2 and (best is None or gap > best[0]) and not _disturbs(region, target, view, loads):
                 best = (gap, region, target)
         if best is None:
             break
@@ -128,19 +130,25 @@ def _by_count(view: ClusterView, scheduler: str) -> list[OperationPlan]:
         touched.add(region.id)
         why = f"store {region.leader} leads {leads[region.leader]} regions, store {target} {leads[target]}"
         plans.append(_transfer(region, target, leads, scheduler, why))
+        if region.peak_us_per_s and settings.balance_workers:
+            break  # the next plan needs the new loads
     return plans
 
 
-def _takes_leaders(store: StoreView) -> bool:
-    """Whether a store accepts leaders. A store with a slow disk or lossy network would transfer them away at once."""
-    return accepts_replicas(store) and not (store.slow_disk or store.lossy_network)
+def _disturbs(region: RegionView, target: StoreId, view: ClusterView, loads: WorkerLoads) -> bool:
+    """Whether a transfer could overload the worker that gets the leadership."""
+    here, there = (view.stores[store_id].loads.get(region.id) for store_id in (region.leader, target))
+    if here is None or there is None or not region.peak_us_per_s:
+        return False
+    source, receiver = Worker(region.leader, here.worker_id), Worker(target, there.worker_id)
+    return loads.disturbs(region.peak_us_per_s - there.cost_us_per_s, source, receiver)
 
 
 def _least_loaded_voter(region: RegionView, view: ClusterView, leads: dict[StoreId, int]) -> StoreId | None:
     """Of the stores with a voter of the region, the one with the fewest leaders. The current leader's store is
     excluded. None if there is no other store."""
     others = [store_id for store_id in region.voters if store_id != region.leader and store_id in view.stores]
-    others = [store_id for store_id in others if _takes_leaders(view.stores[store_id])]
+    others = [store_id for store_id in others if accepts_leaders(view.stores[store_id])]
     return min(others, key=lambda store_id: (leads[store_id], store_id), default=None)
 
 

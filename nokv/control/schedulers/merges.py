@@ -1,65 +1,122 @@
-"""Merges small neighbouring regions with few requests.
+"""Merges neighbouring regions whose border is no longer justified by their size or their load.
 
 Every region costs heartbeats, memory and an entry in each table, even if it is empty. Two neighbours are merged if
 
-- the border between them is automatic;
-- they have their replicas on the same stores, and all of these stores have sent a heartbeat lately: each of these
-  stores is asked before the merge begins;
+- the border between them is automatic, or `merge_fixed` is on;
 - they were measured and have not changed for `merge_after_s`;
-- together they are far below the limits at which a region is split again.
+- together they are far below the limits at which a region is split again, and have been so for some time;
+- all of their stores have sent a heartbeat lately: each store is asked before the merge begins.
 
-The smaller region is merged into the larger one. Before that, its replicas move to the workers of the larger one,
-because a merge happens inside one process.
+The smaller region is merged into the larger one. Before that, its replicas move to the stores and workers of the larger
+one, because a merge happens inside one process.
 """
 
 from itertools import pairwise
+from typing import Final
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView
 from nokv.control.operations import OperationPlan
-from nokv.control.schedulers.common import BATCH, is_fresh, settled_regions
-from nokv.control.steps import MergeInto, MoveToWorker, Step, worker_of
+from nokv.control.schedulers.common import (
+    BATCH,
+    COPIES_MAX,
+    US_PER_S,
+    accepts_replicas,
+    has_room,
+    is_fresh,
+    pending_copies,
+    settled_regions,
+)
+from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, Replace, Step, worker_of
+from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind
-from nokv.region.merge import merge_fault
+from nokv.proto.region import RegionState
+from nokv.region.merge import merge_fault, touches
+
+MERGE_COST_MAX: Final = 1 / 3
+"""Share of `schedule.worker_busy_min` that the leaders of two regions may have used lately, together."""
+MERGE_WAIT_MS_MAX: Final = 120_000
+"""Longest time for which a coming merge keeps other schedulers from moving a region."""
 
 
 def merge_small(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
-    """Merge adjacent regions whose combined size and request rate are low."""
-    unchanged = {region.id for region in settled_regions(view) if _is_unchanged(region, settings)}
-    taken: set[int] = set()
+    """Merge adjacent regions whose combined size and load are low."""
+    pairs = unneeded_borders(view, settings)
+    if not pairs:
+        return []
+    unchanged = {one.id for one in settled_regions(view) if one.epoch_age_ms >= settings.merge_after_s * 1000}
+    copies_left = COPIES_MAX // 2 - pending_copies(view)
+    taken: set[RegionId] = set()
     plans: list[OperationPlan] = []
-    for left, right in pairwise(view.regions.values()):
+    for left, right in pairs:
         if len(plans) >= BATCH:
             break
-        if left.id not in unchanged or right.id not in unchanged or {left.id, right.id} & taken:
+        if not {left.id, right.id} <= unchanged - taken:
             continue
-        plan = _merge(left, right, view, settings)
-        if plan is not None:
-            plans.append(plan)
-            taken |= {left.id, right.id}
+        source, target = sorted((left, right), key=lambda region: (region.size_bytes, region.id))
+        steps = _steps_to_join(source, target, view)
+        copies = len(set(target.stores) - set(source.stores))
+        if steps is None or (copies and copies_left <= 0):
+            continue
+        why = f"{left.size_bytes + right.size_bytes} bytes together with region {target.id}"
+        merge = MergeInto(target.id, even_if_fixed=settings.merge_fixed)
+        plans.append(OperationPlan(OperationKind.MERGE, source.id, (*steps, merge), "merge-small", why))
+        taken |= {left.id, right.id}
+        copies_left -= copies
     return plans
 
 
-def _is_unchanged(region: RegionView, settings: ScheduleSection) -> bool:
-    return region.size_bytes >= 0 and region.epoch_age_ms >= settings.merge_after_s * 1000
+def unneeded_borders(view: ClusterView, settings: ScheduleSection) -> list[tuple[RegionView, RegionView]]:
+    """The neighbours that are merged as soon as they have not changed for long enough."""
+    return [
+        (left, right)
+        for left, right in pairwise(view.regions.values())
+        if (right.automatic_start or settings.merge_fixed) and _are_small(left, right, settings)
+    ]
 
 
-def _merge(left: RegionView, right: RegionView, view: ClusterView, settings: ScheduleSection) -> OperationPlan | None:
-    size_bytes = left.size_bytes + right.size_bytes
-    if not right.automatic_start or merge_fault(left.description, right.description):
-        return None
+def merging_soon(view: ClusterView, settings: ScheduleSection) -> set[RegionId]:
+    """The regions that only wait for `merge_after_s` to pass. Moving them would be a waste, and delay their merge."""
+    pairs = unneeded_borders(view, settings) if settings.merge_small else []
+    waited_ms = min(settings.merge_after_s * 2000, MERGE_WAIT_MS_MAX)
+    return {one.id for pair in pairs if min(each.epoch_age_ms for each in pair) < waited_ms for one in pair}
+
+
+def _are_small(left: RegionView, right: RegionView, settings: ScheduleSection) -> bool:
+    if min(left.size_bytes, right.size_bytes) < 0 or left.size_bytes + right.size_bytes > settings.merge_bytes:
+        return False
     if left.keys + right.keys > settings.split_keys // 2:
-        return None  # split-by-size also counts keys
-    if size_bytes > settings.merge_bytes or left.requests_per_s + right.requests_per_s > settings.merge_requests_per_s:
+        return False  # split-by-size also counts keys
+    if left.requests_per_s + right.requests_per_s > settings.merge_requests_per_s:
+        return False
+    if not settings.split_by_load or settings.split_requests_per_s:
+        return True
+    return left.peak_us_per_s + right.peak_us_per_s <= MERGE_COST_MAX * settings.worker_busy_min * US_PER_S
+
+
+def _steps_to_join(source: RegionView, target: RegionView, view: ClusterView) -> list[Step] | None:
+    """The steps that bring the replicas of `source` to those of `target`. None if that is not possible now."""
+    if any(id_ not in view.stores or not is_fresh(view.stores[id_]) for id_ in (*source.stores, *target.stores)):
         return None
-    source, target = sorted((left, right), key=lambda region: (region.size_bytes, region.id))
+    gone, new = sorted(set(source.stores) - set(target.stores)), sorted(set(target.stores) - set(source.stores))
+    if not (_can_follow(source, target) if gone or new else not merge_fault(source.description, target.description)):
+        return None
+    if not all(accepts_replicas(view.stores[id_]) and has_room(view.stores[id_], source) for id_ in new):
+        return None
     steps: list[Step] = []
-    for store_id in sorted(source.stores):
+    for gone_id, new_id in zip(gone, new, strict=True):
+        steps += (AddLearner(new_id), Replace(new_id, gone_id))
+    for store_id in sorted(target.stores):
         here, there = worker_of(source.id, store_id, view), worker_of(target.id, store_id, view)
-        if here is None or there is None or not is_fresh(view.stores[store_id]):
+        if there is None or (here is None and store_id not in new):
             return None
         if here != there:
             steps.append(MoveToWorker(store_id, there))
-    steps.append(MergeInto(target.id))
-    why = f"{size_bytes} bytes together with region {target.id}"
-    return OperationPlan(OperationKind.MERGE, source.id, tuple(steps), "merge-small", why)
+    return steps
+
+
+def _can_follow(source: RegionView, target: RegionView) -> bool:
+    """Whether replacing voters of `source` gives it the replicas of `target`."""
+    counts = {len(stores) for region in (source, target) for stores in (region.voters, region.stores)}
+    running = all(region.description.state is RegionState.RUNNING for region in (source, target))
+    return len(counts) == 1 and running and touches(source.description, target.description)

@@ -9,6 +9,7 @@ administrator.
 - A learner that an interrupted replacement has left behind takes the place of the lost replica. A learner is not
   removed for its age alone, because copying can take hours, and some learners are permanent. But if its store has not
   even begun to copy in time, and another store accepts a replica, the learner is removed.
+- A learner that a scheduler has added is removed if its operation was lost and the region has all its voters.
 """
 
 from collections.abc import Mapping, Set
@@ -54,7 +55,10 @@ def repair(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
         if not can_change(region, view) or region.description.joint:
             continue
         has_learner = len(region.voters) < len(region.stores)
-        plan = _learner_plan(region, bad, stores) if has_learner else _replacement_plan(region, bad, stores, weights)
+        if has_learner:
+            plan = _learner_plan(region, bad, stores) or _cleanup_plan(region, bad, settings)
+        else:
+            plan = _replacement_plan(region, bad, stores, weights)
         if plan is not None:
             plans.append(plan)
     return plans
@@ -105,6 +109,14 @@ def possible_stores(
     """The stores that accept another replica of a region."""
     possible = [id_ for id_, store in stores.items() if accepts_replicas(store) and id_ not in bad]
     return [store_id for store_id in possible if store_id not in region.stores and has_room(stores[store_id], region)]
+
+
+def _cleanup_plan(region: RegionView, bad: Mapping[StoreId, str], settings: ScheduleSection) -> OperationPlan | None:
+    """Remove a learner that a lost operation has left behind, unless the region needs another voter."""
+    if not region.abandoned or len(region.voters) < settings.replicas or not bad.keys().isdisjoint(region.voters):
+        return None
+    why = f"the operation that added the learner on store {region.abandoned[0]} has ended"
+    return OperationPlan(OperationKind.REMOVE_PEER, region.id, (RemovePeer(region.abandoned[0]),), "repair", why)
 
 
 def _learner_plan(

@@ -1,34 +1,42 @@
 """Moves replicas so that all stores hold about the same amount of data.
 
 The fullest disk limits how much a cluster can hold, and a new store is useful only when it has data. A replica moves
-only if the difference between the two stores is more than twice its size, with some slack. So the source store still
-holds more afterwards, and no replica ever moves back. Learners stay where they are.
+only if the difference between the two stores becomes clearly smaller, so no replica ever moves back. Learners stay
+where they are, and so do regions that will soon be merged, and busy replicas that `balance-workers` would bring back.
 """
 
 from collections.abc import Mapping
-from typing import Final
 
 from nokv.config import ScheduleSection
-from nokv.control.cluster_view import ClusterView, RegionView, StoreView, after_copy, replica_weight
+from nokv.control.cluster_view import REPLICA_BYTES, ClusterView, RegionView, StoreView, after_copy, replica_weight
 from nokv.control.operations import OperationPlan
-from nokv.control.schedulers.common import COPIES_MAX, accepts_replicas, has_room, pending_copies, settled_regions
+from nokv.control.schedulers.common import (
+    COPIES_MAX,
+    accepts_replicas,
+    evens_bytes,
+    has_room,
+    pending_copies,
+    settled_regions,
+)
+from nokv.control.schedulers.merges import merging_soon
+from nokv.control.schedulers.worker_loads import WorkerLoads
 from nokv.control.steps import AddLearner, Replace
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
 
-SLACK: Final = 20
-"""The slack is the data on the source store divided by this number. Slack is needed because sizes are estimates."""
 
-
-def balance_replicas(view: ClusterView, _settings: ScheduleSection) -> list[OperationPlan]:
+def balance_replicas(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
     """Move replicas from stores with more data to stores with less."""
     plans: list[OperationPlan] = []
     weights = {id_: score for id_, score in view.replica_bytes.items() if accepts_replicas(view.stores[id_])}
-    candidates = list(settled_regions(view))
+    if len(weights) < 2 or not evens_bytes(REPLICA_BYTES, max(weights.values()), min(weights.values())):
+        return []  # the usual case, checked before visiting thousands of regions
+    merging, loads = merging_soon(view, settings), WorkerLoads(view, settings)
+    candidates = [region for region in settled_regions(view) if region.id not in merging]
     room = COPIES_MAX // 2 - pending_copies(view)
     stores = dict(view.stores)
-    while len(plans) < room and len(weights) > 1:
-        move = _best(candidates, weights, stores)
+    while len(plans) < room:
+        move = _best(candidates, weights, stores, loads)
         if move is None:
             break
         region, source, target = move
@@ -43,7 +51,7 @@ def balance_replicas(view: ClusterView, _settings: ScheduleSection) -> list[Oper
 
 
 def _best(
-    candidates: list[RegionView], weights: dict[StoreId, int], stores: Mapping[StoreId, StoreView]
+    candidates: list[RegionView], weights: dict[StoreId, int], stores: Mapping[StoreId, StoreView], loads: WorkerLoads
 ) -> tuple[RegionView, StoreId, StoreId] | None:
     """The largest replica that can move from the fullest store, as (region, from, to). Followers move before
     leaders."""
@@ -58,7 +66,7 @@ def _best(
             if target is None:
                 continue
             size = replica_weight(region)
-            if weights[source] - weights[target] <= 2 * size + weights[source] // SLACK:
+            if not evens_bytes(size, weights[source], weights[target]) or loads.disturbs_store(region, source, target):
                 continue
             rank = (region.leader != source, size, -region.id)
             if best is None or rank > best[0]:

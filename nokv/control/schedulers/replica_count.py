@@ -6,11 +6,10 @@ they get replicas.
 - Replicas are only added, never removed.
 - The number of voters grows to the next odd number in one operation. Two voters survive no more failures than one, and
   fail more often. So the new replicas first copy the data as learners and then become voters together.
-- A region that has just changed is left alone, because an administrator may be working on it.
+- A region whose replicas have just changed is left alone, because an administrator may be working on it.
 - An existing learner is promoted first. Such a learner remains when a change of group 0's leader interrupts an
   operation.
-- A region whose size is not known yet counts as empty. Measuring a large region takes many minutes, and the region
-  would have no fault tolerance until then.
+- A region whose size is not known yet counts as empty, so that its fault tolerance never waits for a measurement.
 - Regions with a replica on a store that is gone or leaving are left to `repair`.
 """
 
@@ -35,8 +34,8 @@ from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
 
 COOLDOWNS: Final = 6
-"""A region gets replicas only if it has not changed for this many times `schedule.cooldown_ms`: by default half a
-minute."""
+"""A region gets replicas only if its replicas have not changed for this many times `schedule.cooldown_ms`: by
+default half a minute."""
 
 
 def add_replicas(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
@@ -66,7 +65,7 @@ def add_replicas(view: ClusterView, settings: ScheduleSection) -> list[Operation
 
 def has_just_changed(region: RegionView, settings: ScheduleSection) -> bool:
     """Whether a region must stay unchanged for longer before it gets replicas."""
-    return region.epoch_age_ms < COOLDOWNS * settings.cooldown_ms
+    return region.members_age_ms < COOLDOWNS * settings.cooldown_ms
 
 
 def underreplicated_regions(view: ClusterView, settings: ScheduleSection) -> list[RegionView]:

@@ -1,19 +1,36 @@
-"""Splits regions that are too large or get too many requests.
+"""Splits regions that are too large, or too busy for one worker.
 
-A region has one log and uses one core. Two regions can use two cores and two stores.
+A region has one log and uses one core. Two regions can use two cores and two stores. But each log entry has a fixed
+cost, and the same writes need more entries in more regions. So a region is split by load only if its worker is
+overloaded, no whole replica can move instead, and another worker has room for a part.
 
-- A region is split only at a key that its leader has measured (nokv.workers.metrics.load_watch), with half of the data
-  or of the requests on each side. If one single key gets most requests, there is no such key, and a split would not
-  help.
+- A region is split only at a key that its leader has measured, with half of the data or of the requests on each side.
+  If one key gets most requests, or the requests move on to ever new keys, there is no such key
+  (nokv.workers.metrics.key_samples).
 - The new regions are measured before they are split again, so there are no unnecessary splits.
 """
 
+from collections.abc import Iterator
+from typing import Final
+
 from nokv.config import ScheduleSection
-from nokv.control.cluster_view import ClusterView, RegionView
+from nokv.control.cluster_view import ClusterView, RegionView, Worker
 from nokv.control.operations import OperationPlan
-from nokv.control.schedulers.common import BATCH, settled_regions
+from nokv.control.schedulers.common import BATCH, US_PER_S, format_cores, settled_regions
+from nokv.control.schedulers.worker_balance import useful_shifts
+from nokv.control.schedulers.worker_loads import Shift, WorkerLoads
 from nokv.control.steps import SplitAt
+from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind
+
+SPLIT_COST_MIN: Final = 0.75
+"""A region is split by load only if its leader uses this share of `schedule.worker_busy_min`. That is more than twice
+the load of two regions that are merged (merges.MERGE_COST_MAX), so splits and merges do not undo each other."""
+SPLIT_GAIN_MIN: Final = 0.05
+"""Smallest share of a worker's load that a split must take away, since the second region has a cost too."""
+OTHER_NODE_FACTOR: Final = 3
+"""If only other nodes have room, the worker must use this many times `schedule.worker_busy_min`. These nodes apply all
+writes as it is, so they relieve a worker less than another worker of its node does."""
 
 
 def split_by_size(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
@@ -30,13 +47,60 @@ def split_by_size(view: ClusterView, settings: ScheduleSection) -> list[Operatio
 
 
 def split_by_load(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
-    """Split regions with more than `split_requests_per_s`, the busiest first."""
-    hot = [region for region in settled_regions(view) if region.requests_per_s > settings.split_requests_per_s]
+    """Split regions of overloaded workers if another worker has room for a part.
+
+    If `split_requests_per_s` is set, split the regions with more requests instead, the busiest first.
+    """
+    if settings.split_requests_per_s:
+        return _split_by_requests(view, settings.split_requests_per_s)
+    ready = view.overloaded - view.unmeasured
+    if not ready or any(store.other_version for store in view.stores.values()):
+        return []  # older versions would make the borders fixed
+    loads, movable = WorkerLoads(view, settings), {region.id for region in settled_regions(view)}
+    plans: list[OperationPlan] = []
+    for source in filter(ready.__contains__, loads.overloaded()):
+        if len(plans) >= BATCH:
+            break
+        if settings.balance_workers and useful_shifts(source, loads, movable):
+            continue
+        shifts = _shifts_of_parts(source, loads, movable, settings)
+        shift = max(shifts, key=lambda one: (loads.gain(one) / one.effort, -one.region.id), default=None)
+        if shift is not None and shift.region.load is not None:
+            ours, theirs = format_cores(loads.costs[source]), format_cores(loads.costs[shift.target])
+            why = f"{source.describe()} uses {ours}, {shift.target.describe()} {theirs}"
+            step = SplitAt((shift.region.load.load_key,))
+            plans.append(OperationPlan(OperationKind.SPLIT, shift.region.id, (step,), "split-by-load", why))
+            loads.apply(shift)  # the room of the target is taken
+            movable.remove(shift.region.id)
+    return plans
+
+
+def _shifts_of_parts(
+    source: Worker, loads: WorkerLoads, movable: set[RegionId], settings: ScheduleSection
+) -> Iterator[Shift]:
+    """The shifts that would relieve a worker if one of its regions were split."""
+    busy, cost = settings.worker_busy_min * US_PER_S, loads.costs[source]
+    for region, load in loads.replicas(source):
+        key = b"" if region.load is None else region.load.load_key
+        if region.id not in movable or not _cuts(region, key) or region.peak_us_per_s < SPLIT_COST_MIN * busy:
+            continue
+        if load.cost_us_per_s < SPLIT_COST_MIN * busy / 2:
+            continue
+        # If no worker has room for a half, a second split makes a quarter.
+        shares = (0.5, 0.25) if region.peak_us_per_s >= 2 * SPLIT_COST_MIN * busy else (0.5,)
+        for shift in (shift for share in shares for shift in loads.shifts(source, region, load, share=share)):
+            is_worth_it = shift.target.store == source.store or cost >= OTHER_NODE_FACTOR * busy
+            if is_worth_it and loads.gain(shift) >= SPLIT_GAIN_MIN * cost:
+                yield shift
+
+
+def _split_by_requests(view: ClusterView, most_per_s: float) -> list[OperationPlan]:
+    hot = [region for region in settled_regions(view) if region.requests_per_s > most_per_s]
     plans = []
     for region in sorted(hot, key=lambda region: (-region.requests_per_s, region.id)):
         key = b"" if region.load is None else region.load.load_key
         if _cuts(region, key):
-            why = f"{region.requests_per_s:.0f} requests/s, the limit is {settings.split_requests_per_s:.0f}"
+            why = f"{region.requests_per_s:.0f} requests/s, the limit is {most_per_s:.0f}"
             plans.append(OperationPlan(OperationKind.SPLIT, region.id, (SplitAt((key,)),), "split-by-load", why))
     return plans[:BATCH]
 

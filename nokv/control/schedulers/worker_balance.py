@@ -1,61 +1,120 @@
-"""Spreads the load of each node over its worker processes.
+"""Spreads load over the workers of the cluster, and data over the workers of each node.
 
-One process serves a region, so a node with one busy worker and three idle ones uses a single core.
+One process serves a replica, so a node with one busy worker and three idle ones uses a single core.
 
 - CPU time is compared and not the number of requests, because requests differ in cost.
-- On each node one replica moves at a time, and the next plan waits until the new load is measured.
-- The target worker stays below the load that the busiest worker had. So the sum of the squared loads falls with each
-  move, and the moves come to an end.
+- An overloaded worker gives load away in the way that gains most for its effort: a leadership, a replica to another
+  worker of its node, or a replica to another node (`worker_loads`).
+- A short peak moves nothing, and workers whose replicas have changed are measured again first (`load_history`).
 - A replica that causes the whole load of a worker does not move. `splits` divides its region instead.
+- The parts of a split stay on their worker. So cool replicas are spread by bytes, before any load needs them elsewhere.
 """
 
-from nokv.config import ScheduleSection
-from nokv.control.cluster_view import ClusterView, StoreView
+from typing import Final
+
+from nokv.config import MIB, ScheduleSection
+from nokv.control.cluster_view import ClusterView, StoreView, Worker
 from nokv.control.operations import OperationPlan
-from nokv.control.schedulers.common import MIN_GAIN, MIN_GAP, SETTLE_MS, US_PER_S, format_cores, is_fresh
-from nokv.control.steps import MoveToWorker
-from nokv.proto.ids import RegionId, WorkerId
+from nokv.control.schedulers.common import (
+    BATCH,
+    COPIES_MAX,
+    evens_bytes,
+    format_cores,
+    is_fresh,
+    pending_copies,
+    settled_regions,
+)
+from nokv.control.schedulers.worker_loads import Shift, WorkerLoads, cool_us_per_s
+from nokv.control.steps import MoveToWorker, TransferLeader
+from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind
+
+GAIN_MIN: Final = 0.02
+"""Smallest gain of a shift, as a share of the source's load. A worker that has no such shift, because it serves very
+many regions, takes any shift that gains all that it sheds."""
+GAP_BYTES_MIN: Final = 128 * MIB
+"""Workers whose data differ by less than this are equal: if load comes, that much is moved within seconds."""
 
 
 def balance_workers(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
-    """On each node, move one replica from the busiest worker to the idlest one, if that helps."""
-    busy_with = {store_id for region in view.regions.values() if region.busy for store_id in region.stores}
-    plans: list[OperationPlan] = []
-    taken: set[RegionId] = set()
+    """Relieve overloaded workers. If no worker is overloaded, move data from full workers to empty ones."""
+    loads = WorkerLoads(view, settings)
+    overloaded = loads.overloaded()
+    plans = _by_load(view, settings, loads) if overloaded else []
+    taken = {plan.region_id for plan in plans}
     for store in view.stores.values():
-        if store.workers < 2 or not is_fresh(store) or store.id in busy_with or store.last_move_age_ms < SETTLE_MS:
+        if all(worker.store != store.id for worker in overloaded) and (plan := _by_bytes(store, view, settings, taken)):
+            plans.append(plan)
+            taken.add(plan.region_id)
+    return plans[:BATCH]
+
+
+def useful_shifts(source: Worker, loads: WorkerLoads, movable: set[RegionId]) -> list[Shift]:
+    """The shifts of whole replicas that relieve a worker, the best first."""
+    least = GAIN_MIN * loads.costs[source]
+    replicas = [(region, load) for region, load in loads.replicas(source) if region.id in movable]
+    shifts = [shift for region, load in replicas for shift in loads.shifts(source, region, load)]
+    useful = [shift for shift in shifts if loads.gain(shift) >= least]
+    if not useful and all(load.cost_us_per_s < least for _region, load in replicas):
+        useful = [shift for shift in shifts if 0 < shift.shed <= loads.gain(shift)]
+    return sorted(useful, key=lambda shift: (-loads.gain(shift) / shift.effort, shift.region.id, shift.target))
+
+
+def _by_load(view: ClusterView, settings: ScheduleSection, loads: WorkerLoads) -> list[OperationPlan]:
+    movable = {region.id for region in settled_regions(view)}
+    copies_left = COPIES_MAX // 2 - pending_copies(view)
+    plans: list[OperationPlan] = []
+
+    def is_possible(shift: Shift) -> bool:
+        if settings.balance_leaders and isinstance(shift.steps[-1], TransferLeader):
+            return False  # that scheduler chooses the leaders
+        return shift.target not in view.unmeasured and (shift.kind != OperationKind.REPLACE_PEER or copies_left > 0)
+
+    ready = view.overloaded - view.unmeasured
+    while len(plans) < BATCH and (source := next(filter(ready.__contains__, loads.overloaded()), None)):
+        shift = next(filter(is_possible, useful_shifts(source, loads, movable)), None)
+        if shift is None:
+            ready -= {source}
             continue
-        move = _best(store, view, taken, settings.worker_busy_min * US_PER_S)
-        if move is not None:
-            region_id, source, target, loads = move
-            most, least = format_cores(loads[source]), format_cores(loads[target])
-            why = f"on store {store.id} worker {source} uses {most}, worker {target} {least}"
-            taken.add(region_id)
-            step = MoveToWorker(store.id, target)
-            plans.append(OperationPlan(OperationKind.MOVE_WORKER, region_id, (step,), "balance-workers", why))
+        ours, theirs = format_cores(loads.costs[source]), format_cores(loads.costs[shift.target])
+        why = f"{source.describe()} uses {ours}, {shift.target.describe()} {theirs}"
+        plans.append(OperationPlan(shift.kind, shift.region.id, shift.steps, "balance-workers", why))
+        loads.apply(shift)
+        movable.remove(shift.region.id)
+        copies_left -= shift.kind == OperationKind.REPLACE_PEER
     return plans
 
 
-def _best(
-    store: StoreView, view: ClusterView, taken: set[RegionId], busy_us: float
-) -> tuple[RegionId, WorkerId, WorkerId, dict[WorkerId, float]] | None:
-    """The replica whose move makes the two workers most equal, as (region, from, to, loads). Regions in `taken` are
-    left out."""
-    loads = {WorkerId(index): 0.0 for index in range(store.workers)}
-    for load in store.loads.values():
-        if load.worker_id in loads:
-            loads[load.worker_id] += load.cost_us_per_s
-    source = max(loads, key=lambda worker: (loads[worker], -worker))
-    target = min(loads, key=lambda worker: (loads[worker], worker))
-    gap = loads[source] - loads[target]
-    if loads[source] < busy_us or gap < MIN_GAP * loads[source]:
+def _by_bytes(
+    store: StoreView, view: ClusterView, settings: ScheduleSection, taken: set[RegionId]
+) -> OperationPlan | None:
+    """Move the largest replica that helps from the fullest worker of a node to the emptiest. A node moves one replica
+    at a time, and none while it sends or receives one."""
+    if store.workers < 2 or not is_fresh(store):
         return None
-    best: tuple[float, RegionId] | None = None
-    for region_id, load in sorted(store.loads.items()):
-        region = None if region_id in taken else view.regions.get(region_id)
-        gain = min(load.cost_us_per_s, gap - load.cost_us_per_s)
-        movable = load.worker_id == source and region is not None and store.id in region.stores
-        if movable and gain >= MIN_GAIN * loads[source] and (best is None or gain > best[0]):
-            best = gain, region_id
-    return None if best is None else (best[1], source, target, loads)
+    replicas = [(view.regions[id_], load) for id_, load in store.loads.items() if id_ in view.regions]
+    held = dict.fromkeys(store.worker_costs, 0)
+    for region, load in replicas:
+        if region.busy:
+            return None
+        if load.worker_id in held:
+            held[load.worker_id] += max(0, region.size_bytes)
+    source, target = max(held, key=held.__getitem__), min(held, key=held.__getitem__)
+    if held[source] - held[target] < GAP_BYTES_MIN:
+        return None
+    loads, cool = WorkerLoads(view, settings), cool_us_per_s(settings)
+    movable = {region.id for region in settled_regions(view) if store.id in region.stores} - taken
+    ranked = [
+        (region.peak_us_per_s < cool, region.size_bytes, -region.id)
+        for region, load in replicas
+        if load.worker_id == source
+        and region.id in movable
+        and region.size_bytes >= GAP_BYTES_MIN // 8
+        and evens_bytes(region.size_bytes, held[source], held[target])
+        and not loads.disturbs(load.cost_us_per_s, Worker(store.id, source), Worker(store.id, target))
+    ]
+    if not ranked:
+        return None
+    why = f"on store {store.id} worker {source} holds {held[source] >> 20} MiB, worker {target} {held[target] >> 20}"
+    step = MoveToWorker(store.id, target)
+    return OperationPlan(OperationKind.MOVE_WORKER, RegionId(-max(ranked)[2]), (step,), "balance-workers", why)

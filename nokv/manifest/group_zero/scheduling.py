@@ -12,19 +12,22 @@ from typing import Final
 
 import msgspec
 
-from nokv.config import NodeConfig
+from nokv import __version__
+from nokv.config import NodeConfig, ScheduleSection
+from nokv.control.added_learners import AddedLearners
 from nokv.control.change_detector import ChangeDetector
 from nokv.control.cluster_view import INFINITE_MS, NO_LOAD, ClusterView, RegionView, StoreView
 from nokv.control.heartbeats import Heartbeats
+from nokv.control.load_history import LoadHistory
 from nokv.control.operations import Operation, OperationQueue
-from nokv.control.schedulers import DESCRIPTIONS, SCHEDULERS, configured_on
+from nokv.control.schedulers import DESCRIPTIONS, SCHEDULERS, configured_on, needs_attention, with_switches
 from nokv.control.schedulers.common import FRESH_MS, has_replica, stores_to_vacate
-from nokv.control.schedulers.leader_balance import is_idle
+from nokv.control.schedulers.merges import unneeded_borders
 from nokv.control.schedulers.missing_replicas import explain_missing_replicas
 from nokv.control.schedulers.repair import impaired_regions
 from nokv.control.schedulers.replica_count import underreplicated_regions
 from nokv.control.state import ControlState
-from nokv.control.steps import MoveToWorker, SplitAt, Step, StepRequest, TransferLeader, new_voters
+from nokv.control.steps import AddLearner, MoveToWorker, SplitAt, Step, StepRequest, TransferLeader, new_voters
 from nokv.manifest.group_zero.bulk_loads import BulkLoads
 from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.proto import errors
@@ -47,7 +50,7 @@ from nokv.proto.placement.scheduling import (
     decode_outcome,
     decode_step,
 )
-from nokv.proto.region import Region, RegionEpoch
+from nokv.proto.region import FIRST_EPOCH, Region, RegionEpoch
 from nokv.proto.region_changes import ChangeRefusalReason
 from nokv.proto.stores import StoreInfo, StoreState
 from nokv.workers.effects import Effects
@@ -58,11 +61,12 @@ TERM_SHIFT: Final = 24
 """The high bits of an operation id are the leader's term, so no two leaders use the same id."""
 STEP_SHIFT: Final = 8
 """The number of a step has the operation id in its high bits and the step's index in its low bits."""
-IMPAIRED_INTERVAL_MS: Final = 10_000
-"""Time between scheduler passes while a region has a problem that `repair` or `add-replicas` might solve. It applies if
-only these two schedulers are on and nothing has changed."""
+WAITING_INTERVAL_MS: Final = 10_000
+"""Time between scheduler passes in an idle cluster while a region waits for a replica or a merge."""
 HEALTHY_INTERVAL_MS: Final = 60_000
-"""Like IMPAIRED_INTERVAL_MS, but for a cluster in which no region has a problem."""
+"""Like WAITING_INTERVAL_MS, but if no region waits."""
+LEARNER_LIST_MS_MAX: Final = 60_000
+"""Age of a heartbeat up to which a new leader takes over its list of learners."""
 INTERVAL_MS_PER_REGION: Final = 1
 """The interval between scheduler passes is at least this value times the number of regions. A pass takes about 10 us
 per region, and no timestamps are issued during a pass."""
@@ -89,6 +93,7 @@ class SchedulerDriver:
         self._replica: Final = replica
         self._heartbeats: Final = heartbeats
         self._moves: Final = moves
+        self.learners: Final = AddedLearners()
 
         # State of one leadership
         self._applied_settings = self.settings
@@ -98,7 +103,9 @@ class SchedulerDriver:
         self._next_check_ms = 0
         self._enabled: dict[str, bool] = {}
         self._plan_counts: dict[str, int] = {}
-        self._epochs: dict[RegionId, tuple[RegionEpoch, int]] = {}
+        self._epochs: dict[RegionId, tuple[RegionEpoch, int, int]] = {}
+        """The epoch of each region, since when it is known, and since when its `conf_ver` is known."""
+        self._history = LoadHistory()
         self._last_move_ms: dict[StoreId, int] = {}
         self._copy_timeout_ms: dict[StoreId, int] = {}
         self._bulk_loads: Final = BulkLoads()
@@ -111,6 +118,7 @@ class SchedulerDriver:
 
     def tick(self, effects: Effects, now_ms: int) -> None:
         """Run the schedulers if it is time, and send the requests that are due."""
+        self.learners.forget_ended(self._state.directory.get, now_ms)
         if not self._replica.serves_reads:
             self._queue, self.missing = None, ()
             return
@@ -123,24 +131,20 @@ class SchedulerDriver:
         self._prepare_loads(queue, effects, now_ms)
         if now_ms < self._next_check_ms:
             return
-        settings = self._applied_settings
+        settings = with_switches(self._applied_settings, self._enabled)
         self._next_check_ms = now_ms + settings.interval_ms
-        depends_on_loads = self._depends_on_loads()
-        if self._can_skip(queue, now_ms, depends_on_loads=depends_on_loads):
+        if self._can_skip(queue, settings, now_ms):
             return
         self._next_check_ms = now_ms + max(settings.interval_ms, INTERVAL_MS_PER_REGION * len(self._state.directory))
-        view = self._view(now_ms)
-        if not depends_on_loads:  # otherwise no pass is skipped
-            vacated = stores_to_vacate(view, settings)
-            has_work = impaired_regions(view, vacated) or underreplicated_regions(view, settings)
-            interval_ms = IMPAIRED_INTERVAL_MS if has_work else HEALTHY_INTERVAL_MS
-            self._skip_until_ms = now_ms + (0 if vacated else interval_ms)  # a gone store may return any time
+        pending = {operation.plan.region_id for operation in queue.pending()}
+        view = self._history.annotate(self._view(now_ms), pending, settings, now_ms)
+        self._skip_until_ms = now_ms + self._pause_ms(view, settings)
+        expected = queue.expected_view(view)
         for name, scheduler in SCHEDULERS.items():
-            if not self._enabled[name] or (name == "spread-leaders" and self._enabled["balance-leaders"]):
-                continue
-            for plan in scheduler(queue.expected_view(view), settings):
-                if queue.offer(plan, now_ms) is not None:
-                    self._plan_counts[name] += 1
+            plans = scheduler(expected, settings) if self._enabled[name] else ()
+            if accepted := sum(queue.offer(plan, now_ms) is not None for plan in plans):
+                self._plan_counts[name] += accepted
+                expected = queue.expected_view(view)
         for operation, request in queue.tick(view, now_ms):
             self._send_step(operation, request, effects, now_ms)
         self.missing = explain_missing_replicas(view, settings, self._enabled, queue.pending())
@@ -156,32 +160,33 @@ class SchedulerDriver:
         for operation, request in queue.tick(view, now_ms):
             self._send_step(operation, request, effects, now_ms)
 
-    def _depends_on_loads(self) -> bool:
-        """Whether the result of an enabled scheduler depends on loads, which always change.
+    def _pause_ms(self, view: ClusterView, settings: ScheduleSection) -> int:
+        """For how long passes may be skipped if no region or store changes and no load needs attention. Some plans
+        only wait for time to pass."""
+        vacated = stores_to_vacate(view, settings)
+        if vacated or not self._history.is_cool:
+            return 0  # a gone store may return any time
+        waits = impaired_regions(view, vacated) or underreplicated_regions(view, settings)
+        if waits or (settings.merge_small and unneeded_borders(view, settings)):
+            return min(WAITING_INTERVAL_MS, int(settings.merge_after_s * 1000))
+        return HEALTHY_INTERVAL_MS
 
-        In an idle cluster, `balance-leaders` depends only on the number of leaders.
-        """
-        on = {name for name, on in self._enabled.items() if on} - {"repair", "add-replicas", "spread-leaders"}
-        if on != {"balance-leaders"}:
-            return bool(on)
-        last_heartbeats = (self._heartbeats.store(info.id) for info in self._state.stores())
-        cost = sum(load.cost_us_per_s for seen in last_heartbeats if seen is not None for load in seen.heartbeat.loads)
-        return not is_idle(cost, self._applied_settings)
-
-    def _can_skip(self, queue: OperationQueue, now_ms: int, *, depends_on_loads: bool) -> bool:
+    def _can_skip(self, queue: OperationQueue, settings: ScheduleSection, now_ms: int) -> bool:
         """Whether the schedulers would return the same plans as in their last pass. A pass over many regions is
         expensive."""
+        lately_ms = now_ms - min(FRESH_MS, int(settings.store_gone_s * 1000))
         stores = self._state.stores()
-        changes = self._state.directory.changes
-        same = self._changes.unchanged("cluster", changes, len(stores), self._term, self._applied_settings)
-        if not same or depends_on_loads or now_ms >= self._skip_until_ms or queue.pending():
-            return False
-        lately_ms = now_ms - min(FRESH_MS, int(self._applied_settings.store_gone_s * 1000))
         last_heartbeats = (self._heartbeats.store(info.id) for info in stores)
+        fresh = [seen.heartbeat for seen in last_heartbeats if seen is not None and seen.seen_ms > lately_ms]
+        counts = (count for heartbeat in fresh for count in (len(heartbeat.loads), len(heartbeat.node.workers)))
+        changes = self._state.directory.changes
+        same = self._changes.unchanged("cluster", changes, self._term, self._applied_settings, *counts)
+        new = [one.loads for one in fresh if not self._changes.unchanged(one.store.id, one.loads)]
+        if not same or now_ms >= self._skip_until_ms or queue.pending() or len(fresh) < len(stores):
+            return False
         records = (self._state.store_record(info.id) for info in stores)
-        return all(seen is not None and seen.seen_ms > lately_ms for seen in last_heartbeats) and all(
-            record is None or (record.state is StoreState.UP and not record.disk_reverted) for record in records
-        )
+        are_up = all(one is None or (one.state is StoreState.UP and not one.disk_reverted) for one in records)
+        return are_up and not any(needs_attention(loads, settings) for loads in new)
 
     def _begin(self, now_ms: int) -> None:
         settings, term = self.settings, self._replica.term
@@ -200,6 +205,11 @@ class SchedulerDriver:
         self._last_move_ms.clear()
         self._copy_timeout_ms.clear()
         self._bulk_loads.clear()
+        self._history = LoadHistory()
+        for info in self._state.stores():
+            seen = self._heartbeats.store(info.id)
+            if seen is not None and now_ms - seen.seen_ms <= LEARNER_LIST_MS_MAX:
+                self.learners.add(seen.heartbeat.added_learners, now_ms)
 
     def _apply_settings(self, queue: OperationQueue, now_ms: int) -> None:
         """Use new settings. If an administrator has switched a scheduler on or off, that choice stays until the
@@ -222,9 +232,7 @@ class SchedulerDriver:
 
     def _operation_ended(self, operation: Operation) -> None:
         for step in operation.plan.steps:
-            if isinstance(step, MoveToWorker):
-                self._last_move_ms[step.store] = operation.ended_ms
-            elif isinstance(step, TransferLeader):
+            if isinstance(step, TransferLeader):
                 region = self._state.directory.get(operation.plan.region_id)
                 for peer in () if region is None else region.peers:
                     self._last_move_ms[peer.store_id] = operation.ended_ms
@@ -255,6 +263,9 @@ class SchedulerDriver:
         regions = {
             region.id: self._region_view(before_split.get(region.id, region), stores, now_ms) for region in directory
         }
+        for region_id, store_ids in self.learners.existing().items():
+            if region_id in regions:  # if its operation is still pending, the region is busy
+                regions[region_id] = msgspec.structs.replace(regions[region_id], abandoned=store_ids)
         self._epochs = {id_: seen for id_, seen in self._epochs.items() if id_ in regions}
         return ClusterView(dict(sorted(stores.items())), regions)
 
@@ -291,6 +302,7 @@ class SchedulerDriver:
             copy_timeout_age_ms=copy_timeout_age_ms,
             slow_disk=any(one.stats.slow_disk for one in workers),
             lossy_network=any(one.stats.lossy_network for one in workers),
+            other_version=seen.heartbeat.node.version != __version__,
         )
 
     def _region_view(self, region: Region, stores: Mapping[StoreId, StoreView], now_ms: int) -> RegionView:
@@ -298,7 +310,8 @@ class SchedulerDriver:
         seen = self._heartbeats.region(region.id)
         known = self._epochs.get(region.id)
         if known is None or known[0] != region.epoch:
-            known = self._epochs[region.id] = region.epoch, now_ms
+            members_ms = known[2] if known is not None and known[0].conf_ver == region.epoch.conf_ver else now_ms
+            known = self._epochs[region.id] = region.epoch, now_ms, members_ms
         loads: Mapping[RegionId, RegionLoad] = stores[leader].loads if leader in stores else NO_LOAD
         load = loads.get(region.id)
         return RegionView(
@@ -307,11 +320,14 @@ class SchedulerDriver:
             age_ms=now_ms - (self._since_ms if seen is None else seen.seen_ms),
             epoch_age_ms=now_ms - known[1],
             load=load if load is not None and load.leads else None,
+            members_age_ms=INFINITE_MS if region.epoch.conf_ver == FIRST_EPOCH.conf_ver else now_ms - known[2],
         )
 
     # ---- steps ------------------------------------------------------------------------------------------------------
 
     def _send_step(self, operation: Operation, request: StepRequest, effects: Effects, now_ms: int) -> None:
+        if isinstance(current := operation.plan.steps[operation.step_index], AddLearner):
+            self.learners.add([(operation.plan.region_id, current.store)], now_ms)
         number = operation.id << STEP_SHIFT | operation.step_index
         step = OperationStep(self._store_id, number, request.kind, request.body, operation.plan.region_id)
         self._send(request.store_id, encode(Kind.OPERATION_STEP, 0, request.region_id, encode_body(step)), effects)

@@ -40,7 +40,7 @@ class ControlMachine:
         self.is_releasing = False
         """Whether this process has proposed the release of its window in this term, and has not applied it yet."""
 
-        self.commands = 0
+        self.commands = self.mutations = 0
         self.refused = 0
 
     def apply(self, origin: Origin, data: bytes, *, answer: bool) -> list[Result]:

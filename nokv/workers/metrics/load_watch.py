@@ -1,88 +1,105 @@
 """LoadWatch measures the load of each region for the schedulers, which split, merge and move regions.
 
 CPU time limits what a worker can do. So the load of a region is the region's share of the worker's CPU
-time. LoadWatch also finds a key that halves a region by load, and the keys with the most requests. It reports the
-sizes from SizeWatch together with the loads.
+time, by the work that its replica has done. LoadWatch also samples the keys of requests (key_samples.py), and reports
+the sizes from SizeWatch together with the loads.
 
-- Only one in about SAMPLE_EVERY requests is examined. For all other requests, a counter is decremented.
+- Only about SAMPLES_PER_S requests are examined per second. For all other requests, a counter is decremented.
 - Measurements are not stored. After a restart all values are measured again, and are reported as unknown until
   then.
 """
 
-from collections import Counter, deque
-from collections.abc import Iterator, Sequence
 from heapq import nlargest
 from operator import attrgetter
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
 from nokv.mvcc.validate import keys_of, range_of
 from nokv.proto.frame import DECODE_ERRORS, Frame
 from nokv.proto.ids import RegionId, WorkerId
 from nokv.proto.kv import READ_KINDS, REQUEST_DECODERS
 from nokv.proto.placement.scheduling import RegionLoad
-from nokv.proto.region import Region, RegionEpoch, printable
-from nokv.proto.stats import HotKey
+from nokv.proto.region import printable
+from nokv.proto.stats import HotKey, Skew
 from nokv.workers.change_tracker import Change
+from nokv.workers.metrics.key_samples import KeySamples
 from nokv.workers.metrics.size_watch import SizeWatch
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
 
-SAMPLE_EVERY: Final = 48
-"""Mean number of requests between two samples. The distance is random, so that periodic requests are sampled fairly."""
-SAMPLES_MAX: Final = 128
-"""Number of the newest sampled keys that are kept per region."""
-SAMPLES_MIN: Final = 48
-"""Minimum number of samples for choosing a split key."""
-PART_MIN: Final = 0.25
-"""Minimum share of the requests for each part when a region is split by load. With a smaller share, the other part
-would be nearly as busy as before."""
-
+SAMPLES_PER_S: Final = 80
+"""Number of requests that a worker examines per second. The distance between two of them is random, so that periodic
+requests are sampled fairly."""
+KEYS_PER_SAMPLE_MAX: Final = 4
+"""Number of keys that are taken from a request with many keys."""
 HOT_KEYS_MAX: Final = 8
 """Maximum number of hot keys that a worker reports."""
 HOT_REGIONS_MAX: Final = 8
-"""Number of the busiest regions in which hot keys are searched."""
-HOT_SHARE_MIN: Final = 0.1
-"""A key is hot if it gets at least this share of its region's requests. Random variation alone does not reach this
-share."""
+"""Number of the busiest regions in which hot keys are searched, and whose skew is reported."""
 
 MEASURE_MS: Final = 900
 """Minimum time over which rates are measured, which is about a heartbeat interval."""
 MEASURES_PER_S: Final = 250
 """Number of replicas that are measured per second, at about 15 us each. If more replicas are active, each one is
 measured less often."""
-SMOOTH_MS: Final = 3000
+SMOOTH_MS: Final = 5000
 """Time constant of the smoothed rates, so that a short peak does not move regions."""
 NEGLIGIBLE: Final = 0.1
 """If the sum of rates and cost is below this value, all of them are reported as 0."""
-WRITE_COSTS: Final = 2.0
-"""Cost of a proposed write, in reads. The cost of applying a write is counted separately, on every replica."""
+COPY_LINGERS_MS: Final = 5000
+"""Time after a copy in which its CPU time is still being measured, or the old replica is being deleted."""
+
+WORK_US: Final = 50.0
+"""CPU time of a read that arrives alone. A worker assumes it until it has measured its own."""
+WRITE_WORK: Final = 2.0
+MUTATION_WORK: Final = 2.0
+ENTRY_WORK: Final = 8.0
+BYTE_WORK: Final = 0.001
+"""The work of a proposed write, an applied mutation, a log entry, and a byte of a request or reply, in reads. An entry
+counts twice for the leader."""
+
+
+class _Counts(NamedTuple):
+    """What a replica has done since the process started."""
+
+    reads: int
+    writes: int
+    bytes: int
+    mutations: int
+    entries: int
+
+    @classmethod
+    def of(cls, replica: Replica) -> "_Counts":
+        traffic = replica.traffic
+        return cls(traffic.reads, traffic.writes, traffic.bytes, replica.machine.mutations, replica.applied)
 
 
 class _Known:
-    """The measurements of one replica."""
+    """The measurements of one replica, since it has had its present range and role."""
 
     __slots__ = (
-        "commands", "cost_us_per_s", "epoch", "load", "reads", "reads_per_s", "samples", "writes", "writes_per_s",
+        "cost_us_per_s", "counts", "leads", "load", "measured_ms", "reads_per_s", "samples", "skew", "version",
+        "writes_per_s",
     )  # fmt: skip
 
     def __init__(self, replica: Replica) -> None:
-        self.epoch: RegionEpoch = replica.region.epoch
-        self.reads, self.writes, self.commands = replica.traffic.reads, replica.traffic.writes, replica.machine.commands
-        self.cost_us_per_s = self.reads_per_s = self.writes_per_s = 0.0
-        self.load: RegionLoad | None = None
-        self.samples: deque[tuple[bytes, bool]] = deque(maxlen=SAMPLES_MAX)
-        """(key, whether it was written)"""
+        self.version: Final = replica.region.epoch.version
+        self.leads: Final = replica.leads
+        self.samples: Final = KeySamples()
 
-    def hot(self, region_id: RegionId) -> Iterator[HotKey]:
-        """The hot keys of the region. A region without load has no hot keys."""
-        rate = (self.reads_per_s + self.writes_per_s) / len(self.samples)
-        if rate:
-            writes = Counter(key for key, is_write in self.samples if is_write)
-            for key, count in Counter(key for key, _is_write in self.samples).items():
-                if count >= HOT_SHARE_MIN * len(self.samples):
-                    reads_per_s = round((count - writes[key]) * rate, 1)
-                    yield HotKey(printable(key), region_id, reads_per_s, round(writes[key] * rate, 1))
+        self.counts = _Counts.of(replica)
+        self.measured_ms = 0
+        self.cost_us_per_s = self.reads_per_s = self.writes_per_s = 0.0
+        self.skew = Skew.NONE
+        self.load: RegionLoad | None = None
+
+    def describes(self, replica: Replica) -> bool:
+        """Whether the replica still has the range and the role that were measured."""
+        return self.version == replica.region.epoch.version and self.leads == replica.leads
+
+    def weight(self, passed_ms: int) -> float:
+        """The weight of the newest measurement. The first rates are plain means, so they are right at once."""
+        return min(1.0, passed_ms / max(1, min(SMOOTH_MS, self.measured_ms)))
 
 
 class LoadWatch:
@@ -96,17 +113,25 @@ class LoadWatch:
         rng: Random,
     ) -> None:
         self._worker_id: Final = worker_id
+        self._host: Final = host
         self._replicas: Final = host.replicas
         self._sizes: Final = sizes
         self._meter: Final = host.meter
         self._rng: Final = rng
         self._used: Final = host.tracker.subscribe(Change.VISITED, Change.READ)
 
-        self.countdown = SAMPLE_EVERY
-        """Requests until the next sample."""
+        self.countdown = self._distance = self._mean_distance = 1
+        """Requests until the next sample, from the last one to the next one, and between two samples on average."""
+        self._requests = 0
+        """Requests since the last measurement."""
         self._known: dict[RegionId, _Known] = {}
         self._measured_ms = 0
-        self._cpu_us = 0
+        self._cpu_us = self._cpu_read_ms = 0
+        self._cpu_us_per_s = 0.0
+        self._us_per_work = 0.0
+        self._usual_us_per_work = WORK_US
+        """The CPU time of a unit of work when the worker last copied nothing."""
+        self._copied_ago_ms = COPY_LINGERS_MS
         self._loads: tuple[RegionLoad, ...] = ()
         self._reported: tuple[RegionLoad, ...] = ()
         self._load_changed: dict[RegionId, Replica] = {}
@@ -115,11 +140,15 @@ class LoadWatch:
     # ---- requests ----------------------------------------------------------------------------------------------------
 
     def sample(self, frame: Frame) -> None:
-        """Record the key of a request."""
-        self.countdown = 1 + self._rng.randrange(2 * SAMPLE_EVERY - 1)
+        """Record keys of a request."""
+        self._requests += self._distance
+        self.countdown = self._distance = 1 + self._rng.randrange(2 * self._mean_distance - 1)
+        if self._requests > 2 * SAMPLES_PER_S * self._mean_distance:
+            self._mean_distance *= 2  # the load has risen since the last measurement
         region_id = RegionId(frame.region_id)
         known, decoder = self._known.get(region_id), REQUEST_DECODERS.get(frame.kind)
-        if known is None or decoder is None or region_id not in self._replicas:
+        replica = self._replicas.get(region_id)
+        if known is None or decoder is None or replica is None:
             return
         try:
             request = decoder.decode(frame.body)
@@ -127,21 +156,30 @@ class LoadWatch:
             return  # admission refuses and counts an invalid request
         bounds = range_of(request)
         keys = keys_of(request) if bounds is None else (bounds[0],)
-        if keys:
-            key = keys[0] if len(keys) == 1 else keys[self._rng.randrange(len(keys))]
-            known.samples.append((key, frame.kind not in READ_KINDS))
-            known.load = None
-            self._load_changed[region_id] = self._replicas[region_id]
+        for key in keys if len(keys) <= KEYS_PER_SAMPLE_MAX else self._rng.sample(keys, KEYS_PER_SAMPLE_MAX):
+            if replica.region.covers(key):
+                known.samples.add(key, is_write=frame.kind not in READ_KINDS)
+        known.load = None
+        self._load_changed[region_id] = replica
 
     def hot(self) -> tuple[HotKey, ...]:
         """The keys with the most requests, the busiest first. Rates of keys are estimated from the samples."""
-        busy = nlargest(
-            HOT_REGIONS_MAX,
-            (one for one in self._known.items() if len(one[1].samples) >= SAMPLES_MIN),
-            key=lambda one: one[1].reads_per_s + one[1].writes_per_s,
-        )
-        found = [key for region_id, known in busy for key in known.hot(region_id)]
+        found = [
+            HotKey(printable(key), region_id, round(reads * rate, 1), round(writes * rate, 1))
+            for rate, region_id in self._busiest()
+            for key, reads, writes in self._known[region_id].samples.hot_keys()
+        ]
         return tuple(nlargest(HOT_KEYS_MAX, found, key=attrgetter("requests_per_s")))
+
+    def skewed(self) -> tuple[tuple[RegionId, Skew], ...]:
+        """The busiest regions whose requests no split can divide, with the reason."""
+        return tuple((id_, skew) for _rate, id_ in self._busiest() if (skew := self._known[id_].skew))
+
+    def _busiest(self) -> list[tuple[float, RegionId]]:
+        """The regions with the most requests, each after its requests per second."""
+        known = ((self._known.get(region_id), region_id) for region_id in self._load_changed)
+        rates = ((one.reads_per_s + one.writes_per_s, region_id) for one, region_id in known if one is not None)
+        return nlargest(HOT_REGIONS_MAX, (rate for rate in rates if rate[0]))
 
     # ---- loads -------------------------------------------------------------------------------------------------------
 
@@ -181,60 +219,75 @@ class LoadWatch:
             del self._known[region_id]
         for region_id in [region_id for region_id, replica in active.items() if replicas.get(region_id) is not replica]:
             del active[region_id]
-        share = min(1.0, passed_ms / SMOOTH_MS)
         work = {
-            region_id: self._work(replica, passed_ms, share)
+            region_id: self._work(replica, passed_ms)
             for region_id, replica in active.items()
             if not self._is_idle(replica)
         }
         if len(work) < len(active):
             self._load_changed = {region_id: active[region_id] for region_id in work}
-        cpu_us = self._meter.cpu_us_total
-        spent_us_per_s = (cpu_us - self._cpu_us) * 1000 / passed_ms
-        self._cpu_us = cpu_us
-        total = sum(work.values())
+        self._measure_worker(sum(work.values()) * 1000 / passed_ms, passed_ms)
         for region_id, done in work.items():
             known = self._known[region_id]
-            cost = spent_us_per_s * done / total if total else 0.0
-            known.cost_us_per_s += (cost - known.cost_us_per_s) * share
+            cost = self._us_per_work * done * 1000 / passed_ms
+            known.cost_us_per_s += (cost - known.cost_us_per_s) * known.weight(passed_ms)
             if known.reads_per_s + known.writes_per_s + known.cost_us_per_s < NEGLIGIBLE:
                 known.reads_per_s = known.writes_per_s = known.cost_us_per_s = 0.0
             known.load = self._load(replicas[region_id])
         if work or removed:
             self._loads = tuple(load for id_ in sorted(self._known) if (load := self._known[id_].load) is not None)
 
+    def _measure_worker(self, work_per_s: float, passed_ms: int) -> None:
+        """Update the CPU time of a unit of work, and the distance between samples.
+
+        Copying a replica needs CPU time too, but is no load of any region. Meanwhile a unit of work gets no dearer.
+        """
+        meter = self._meter
+        if meter.cpu_read_ms != self._cpu_read_ms:
+            self._cpu_us_per_s = (meter.cpu_us_total - self._cpu_us) * 1000 / (meter.cpu_read_ms - self._cpu_read_ms)
+            self._cpu_us, self._cpu_read_ms = meter.cpu_us_total, meter.cpu_read_ms
+        self._copied_ago_ms = 0 if self._host.copies_data else self._copied_ago_ms + passed_ms
+        if passed_ms < MEASURE_MS:
+            return  # replicas have come or gone, and the time is too short for a rate
+        if work_per_s:
+            measured = self._cpu_us_per_s / work_per_s
+            copies = self._copied_ago_ms < COPY_LINGERS_MS
+            self._us_per_work = min(measured, self._usual_us_per_work) if copies else measured
+            if not copies:
+                self._usual_us_per_work = measured
+        self._mean_distance = max(1, self._requests * 1000 // passed_ms // SAMPLES_PER_S)
+        self._requests = 0
+        self.countdown = self._distance = min(self.countdown, 2 * self._mean_distance)
+
     def _is_idle(self, replica: Replica) -> bool:
         """Whether a replica was idle at the last measurement and has done nothing since."""
         known = self._known.get(replica.region_id)
-        if known is None or known.load is None or known.load.cost_us_per_s or known.load.leads != replica.leads:
+        if known is None or known.load is None or not known.describes(replica):
             return False
-        traffic, commands = replica.traffic, replica.machine.commands
-        same = (known.reads, known.writes, known.commands) == (traffic.reads, traffic.writes, commands)
-        return (
-            same and not known.load.reads_per_s and not known.load.writes_per_s and known.epoch == replica.region.epoch
+        return not (known.cost_us_per_s or known.reads_per_s or known.writes_per_s) and known.counts == _Counts.of(
+            replica
         )
 
-    def _work(self, replica: Replica, passed_ms: int, share: float) -> float:
+    def _work(self, replica: Replica, passed_ms: int) -> float:
         """Update the rates of a replica. Returns the replica's work since the last measurement, in reads."""
         known = self._known.get(replica.region_id)
-        if known is None:
+        if known is None or not known.describes(replica):
             self._known[replica.region_id] = _Known(replica)
-            return 0.0
-        if known.epoch != replica.region.epoch:
-            known.epoch = replica.region.epoch
-            known.samples.clear()
-        traffic, commands = replica.traffic, replica.machine.commands
-        reads, writes, applied = traffic.reads - known.reads, traffic.writes - known.writes, commands - known.commands
-        known.reads, known.writes, known.commands = traffic.reads, traffic.writes, commands
-        known.reads_per_s += (reads * 1000 / passed_ms - known.reads_per_s) * share
-        known.writes_per_s += (writes * 1000 / passed_ms - known.writes_per_s) * share
-        return reads + WRITE_COSTS * writes + applied
+            return 0.0 if known is None else _work_between(known.counts, _Counts.of(replica), leads=known.leads)
+        old, new = known.counts, _Counts.of(replica)
+        known.counts, known.measured_ms = new, known.measured_ms + passed_ms
+        weight = known.weight(passed_ms)
+        known.reads_per_s += ((new.reads - old.reads) * 1000 / passed_ms - known.reads_per_s) * weight
+        known.writes_per_s += ((new.writes - old.writes) * 1000 / passed_ms - known.writes_per_s) * weight
+        known.samples.end_period()
+        return _work_between(old, new, leads=known.leads)
 
     def _load(self, replica: Replica) -> RegionLoad:
         known = self._known[replica.region_id]
         if not replica.leads:
             return RegionLoad(replica.region_id, self._worker_id, known.cost_us_per_s)
         size = self._sizes.size_of(replica)
+        load_key, known.skew = known.samples.division()
         return RegionLoad(
             replica.region_id,
             self._worker_id,
@@ -245,19 +298,13 @@ class LoadWatch:
             size_bytes=size.size_bytes,
             keys=size.keys,
             middle_key=size.middle_key,
-            load_key=halving_key([key for key, _is_write in known.samples], replica.region),
+            load_key=load_key,
         )
 
 
-def halving_key(samples: Sequence[bytes], region: Region) -> bytes:
-    """The key that splits the sampled requests of a region into halves. Empty if there is no such key.
-
-    A single key with nearly all requests cannot be split.
-    """
-    keys = sorted(key for key in samples if region.covers(key))
-    if len(keys) < SAMPLES_MIN:
-        return b""
-    borders = [at for at in range(1, len(keys)) if keys[at] != keys[at - 1]]
-    best = min(borders, key=lambda at: (abs(at - len(keys) / 2), at), default=0)
-    fair = PART_MIN * len(keys) <= best <= (1 - PART_MIN) * len(keys)
-    return keys[best] if best and fair and keys[best] > region.start else b""
+def _work_between(old: _Counts, new: _Counts, *, leads: bool) -> float:
+    """The work of a replica between two counts, in reads."""
+    served = new.reads - old.reads + WRITE_WORK * (new.writes - old.writes) + BYTE_WORK * (new.bytes - old.bytes)
+    mutations = new.mutations - old.mutations
+    entries = min(new.entries - old.entries, mutations)  # a snapshot skips entries
+    return served + MUTATION_WORK * mutations + ENTRY_WORK * (1 + leads) * entries

@@ -84,11 +84,13 @@ class Traffic:
 class Meter(Registry):
     """The metrics of one ReplicaHost, and the clock for durations. Times are microseconds of a monotonic clock."""
 
-    __slots__ = ("_slow_ones", "applied", "dials", "latencies", "now_us", "outcomes", "slow_us", "txns")
+    __slots__ = ("_slow_ones", "applied", "cpu_read_ms", "dials", "latencies", "now_us", "outcomes", "slow_us", "txns")
 
     def __init__(self) -> None:
         super().__init__()
         self.now_us = 0
+        self.cpu_read_ms = 0
+        """Time of the boot clock at which `cpu_us_total` was read."""
         self.applied = False
         """Whether this half of the pass has applied entries. Set by the host."""
 

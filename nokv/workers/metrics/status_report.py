@@ -160,6 +160,7 @@ class WorkerReporter:
             oldest_lock_ms=self._locks.oldest_ms,
             log=self._log_metrics(),
             hot=self._loads.hot(),
+            skewed=self._loads.skewed(),
             dials=meter.dials,
         )
 

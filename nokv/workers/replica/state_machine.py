@@ -27,6 +27,8 @@ from nokv.proto.kv import (
     ChangesRequest,
     GcReply,
     GcRequest,
+    OnePhaseRequest,
+    PrewriteRequest,
     ReadRequest,
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region, RegionState
@@ -63,6 +65,8 @@ class StateMachine(Protocol):
     """The region as of the last applied entry."""
     commands: int
     """Number of commands that were applied since the process started."""
+    mutations: int
+    """Like `commands`, but a command that writes several keys counts once for each key."""
     refused: int
     """Number of entries that were refused because they are invalid."""
     split_off: tuple[Region, ...]
@@ -128,7 +132,7 @@ class RegionStateMachine:
         self.merging: Merging | None = merge_entries.read_merging(engine, region.id)
         """The planned merge of this region into a neighbour, while the region is frozen."""
 
-        self.commands = 0
+        self.commands = self.mutations = 0
         self.refused = 0
         self._txns: Final = txns
 
@@ -236,6 +240,7 @@ class RegionStateMachine:
             request = decoder.decode(frame.body)
         except DECODE_ERRORS as error:
             return MalformedFrame(str(error))
+        self.mutations += len(request.mutations) if isinstance(request, (OnePhaseRequest, PrewriteRequest)) else 1
         counted = answer and frame.kind in TWO_PHASE
         ends = counted and ends_primary(self._engine, request)
         outcome = evaluate(

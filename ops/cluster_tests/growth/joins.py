@@ -296,7 +296,7 @@ def node_settings(options: Options) -> dict[str, object]:
 def run(options: Options, *, log: Log) -> Report:
     """Run on a new cluster. Raises ClusterError."""
     keys = options.megabytes * MB // PAIR_BYTES
-    with LocalCluster(nodes=1, workers=options.workers, regions=1, settings=node_settings(options)) as cluster:
+    with LocalCluster(nodes=1, workers=options.workers, fixed_layout=False, settings=node_settings(options)) as cluster:
         log(f"== loading {keys:,} keys; data and logs are in {cluster.data_root}")
         report = Report(options.megabytes, round(data.load(cluster.url, keys, log), 1))
         with (

@@ -25,7 +25,7 @@ from nokv.cli.top.views import REGIONS as REGION_VIEW
 from nokv.proto.control import RegionRoute
 from nokv.proto.ids import PeerId, StoreId, WorkerId
 from nokv.proto.region import Peer, PeerRole, RegionEpoch
-from nokv.proto.stats import Event, Histogram, HotKey, NodeSummary, RegionTraffic, WorkerSummary
+from nokv.proto.stats import Event, Histogram, HotKey, NodeSummary, RegionTraffic, Skew, WorkerSummary
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.lost_writes.writers import key_of
 from tests.cli.top.sample_maker import REGIONS, node, replica, sample, worker
@@ -195,6 +195,21 @@ def test_a_worker_that_gets_all_requests_is_named_with_its_busiest_region() -> N
 
     board = compare(at(0.0, requests=0, commit=0), at(1.0, requests=3000, commit=500))
     assert causes(board.workers, board.regions) == {(1, 0): "takes 100% of all requests, most of it in region 1"}
+
+
+@pytest.mark.parametrize("cpu_us", [300_000, 990_000])
+@pytest.mark.parametrize(("skew", "words"), [(Skew.HOT_KEY, "one key gets most"), (Skew.MOVING_KEYS, "keys only grow")])
+def test_a_busy_worker_says_why_its_region_is_not_split(skew: Skew, words: str, cpu_us: int) -> None:
+    first = REGIONS[0]
+
+    def at(second: int) -> ClusterSample:
+        busy = worker(0, requests=second * 900, loop_busy_us_total=second * cpu_us, cpu_us_total=second * cpu_us)
+        regions, summary = (replica(first, 1, role="leader"),), NodeSummary(1, skewed=((first.id, skew),))
+        return sample(second, node(1, busy, worker(1, pid=101), regions=regions, summary=summary))
+
+    board = compare(at(0), at(1))
+    (text,) = causes(board.workers, board.regions).values()
+    assert "region 1 cannot be split" in text and words in text
 
 
 def test_an_idle_worker_is_not_called_slow() -> None:

@@ -83,7 +83,7 @@ def test_only_the_enabled_schedulers_act() -> None:
 
 
 def test_large_regions_are_split_only_if_this_is_enabled() -> None:
-    """With the default settings, the size of a region has no effect."""
+    """In a cluster for tests, the size of a region has no effect."""
     settings = {"schedule.split_bytes": 200_000, "schedule.merge_bytes": 100_000, "schedule.spread_leaders": False}
     with (
         LocalCluster(nodes=3, workers=1, regions=1, settings=settings) as cluster,

@@ -5,22 +5,23 @@ Keys have eight bytes. Data is spread evenly over the key space, and `spots` say
 """
 
 from collections.abc import Sequence
-from copy import deepcopy
+from copy import copy
 from random import Random
 
 import msgspec
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import INFINITE_MS, ClusterView, RegionView, StoreView
+from nokv.control.load_history import LoadHistory
 from nokv.control.operations import Operation, OperationQueue
-from nokv.control.schedulers import SCHEDULERS
+from nokv.control.schedulers import SCHEDULERS, with_switches
 from nokv.control.steps import StepRequest
 from nokv.proto.control import TransferLeaderRequest
 from nokv.proto.frame import Kind
 from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.placement.moves import MoveWorkerRequest
 from nokv.proto.placement.scheduling import RegionLoad
-from nokv.proto.region import Peer, PeerRole, Region, RegionEpoch
+from nokv.proto.region import Peer, PeerRole, Region, RegionEpoch, RegionState
 from nokv.proto.region_changes import (
     PeerChange,
     PeerChangeKind,
@@ -28,10 +29,13 @@ from nokv.proto.region_changes import (
     decode_merge_request,
     decode_split_request,
 )
+from nokv.region.merge import merged
 from nokv.region.split import ids_needed, split
 
 KEY_BYTES = 8
 TICK_MS = 1000
+CORE = 10_000.0
+"""Requests per second that cost a leader one CPU."""
 
 
 def key_at(share: float) -> bytes:
@@ -58,6 +62,10 @@ class Model:
         self.bytes_total = 0.0
         self.spots: list[tuple[float, float, float]] = []
         """Ranges of the key space with their requests: (from, to, requests a second)."""
+        self.noise = 0.0
+        """Standard deviation of the measured CPU time of a worker, as a share. An error lasts for five seconds."""
+        self._errors: dict[tuple[StoreId, WorkerId], float] = {}
+        self._history = LoadHistory()
         self._seen: tuple[object, ClusterView] | None = None
         borders = [b"", *(key_at(number / regions) for number in range(1, regions)), b""]
         for number in range(regions):
@@ -115,7 +123,7 @@ class Model:
         """The cluster as group 0's leader sees it. Computed again only after changes."""
         state = (self.regions, self.leaders, self.workers, self.stores, self.bytes_total, self.spots)
         if self._seen is None or self._seen[0] != state:
-            self._seen = (deepcopy(state), self._view())
+            self._seen = (tuple(map(copy, state)), self._view())
         return self._seen[1]
 
     def _view(self) -> ClusterView:
@@ -136,6 +144,25 @@ class Model:
             for region in ordered
         }
         return ClusterView(stores, regions)
+
+    def _measured(self) -> ClusterView:
+        """The view with the errors of measurement."""
+        view = self.view()
+        if not self.noise:
+            return view
+        if self.now_ms % (5 * TICK_MS) == 0:
+            workers = ((id_, worker_id) for id_, store in view.stores.items() for worker_id in store.worker_costs)
+            self._errors = {worker: self.rng.gauss(1.0, self.noise) for worker in workers}
+
+        def wrong(store_id: StoreId, load: RegionLoad) -> RegionLoad:
+            cost = load.cost_us_per_s * self._errors.get((store_id, load.worker_id), 1.0)
+            return msgspec.structs.replace(load, cost_us_per_s=cost)
+
+        stores = {
+            id_: msgspec.structs.replace(store, loads={one: wrong(id_, load) for one, load in store.loads.items()})
+            for id_, store in view.stores.items()
+        }
+        return ClusterView(stores, view.regions)
 
     # ---- what is done -----------------------------------------------------------------------------------------------
 
@@ -166,7 +193,6 @@ class Model:
         assert 0 <= wanted.worker_id < self.stores[store_id].workers
         assert (wanted.region_id, store_id) in self.workers
         self.workers[wanted.region_id, store_id] = wanted.worker_id
-        self.stores[store_id] = msgspec.structs.replace(self.stores[store_id], last_move_age_ms=0)
 
     def _change(self, region: Region, body: bytes) -> None:
         wanted = decode_change_request(body)
@@ -206,9 +232,7 @@ class Model:
             return
         for peer in source.peers:
             assert self.workers[source.id, peer.store_id] == self.workers[target.id, peer.store_id]
-        start, end = (source.start, target.end) if source.end == target.start else (target.start, source.end)
-        epoch = RegionEpoch(max(source.epoch.version, target.epoch.version) + 1, target.epoch.conf_ver)
-        self.regions[target.id] = msgspec.structs.replace(target, start=start, end=end, epoch=epoch)
+        self.regions[target.id] = merged(target, msgspec.structs.replace(source, state=RegionState.MERGING))
         del self.regions[source.id], self.leaders[source.id]
 
     def _split(self, region: Region, body: bytes) -> None:
@@ -236,12 +260,14 @@ class Model:
         ended: list[Operation] = []
         queue.observers.append(ended.append)
         last = 0
+        settings = with_switches(settings, {name: name in names for name in SCHEDULERS})
         for tick in range(1, ticks + 1):
             self.now_ms += TICK_MS
             for id_, store in self.stores.items():
                 if store.last_move_age_ms < INFINITE_MS:
                     self.stores[id_] = msgspec.structs.replace(store, last_move_age_ms=store.last_move_age_ms + TICK_MS)
-            view = self.view()
+            pending = {operation.plan.region_id for operation in queue.pending()}
+            view = self._history.annotate(self._measured(), pending, settings, self.now_ms)
             for name in names:
                 for wanted in SCHEDULERS[name](queue.expected_view(view), settings):
                     assert queue.offer(wanted, self.now_ms) is not None or queue.queue_status(self.now_ms).dropped

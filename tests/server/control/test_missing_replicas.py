@@ -71,7 +71,7 @@ def test_a_store_that_accepts_no_replica_is_named(fields: dict[str, object], rea
         (without_a_follower(cluster(4, 3)), False, "the scheduler repair is off", True),
         (without_a_follower(cluster(3, 3)), True, "no further store can take a replica", True),
         (cluster(3, 1, age_ms=60_000), True, "no leader has reported", True),
-        (cluster(3, 1, epoch_age_ms=0), True, "30 s after the last change", False),
+        (cluster(3, 1, members_age_ms=0), True, "30 s after the last change", False),
         (cluster(3, 1), True, "other regions come first", False),
     ],
 )

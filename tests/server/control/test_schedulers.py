@@ -527,8 +527,8 @@ def test_existing_learners_are_promoted_first_once_a_region_has_not_changed() ->
         return [step for one in plan for step in one.steps]
 
     other = next(store for store in model.stores if store != spare and region.peer_on(store) is None)
-    assert planned(epoch_age_ms=6000) == [AddLearner(other), GiveVotes((spare, other))]
-    for changed in ({"epoch_age_ms": 5999}, {"busy": True}, {"leader": StoreId(0)}, {"age_ms": FRESH_MS + 1}):
+    assert planned(members_age_ms=6000, epoch_age_ms=0) == [AddLearner(other), GiveVotes((spare, other))]
+    for changed in ({"members_age_ms": 5999}, {"busy": True}, {"leader": StoreId(0)}, {"age_ms": FRESH_MS + 1}):
         assert planned(**changed) == []
     view = view_with(view, spare, copy_timeout_age_ms=0)
     assert planned() == [AddLearner(other), GiveVotes((spare, other))], "it is only slow"
@@ -598,7 +598,7 @@ def test_small_neighbours_with_few_requests_are_merged(seed: int) -> None:
 
 def test_regions_with_requests_or_recent_changes_are_not_merged() -> None:
     model = Model(1, stores=3, regions=4, replicas=3)
-    model.bytes_total, model.spots = 4.0 * MIB, [(0.0, 1.0, 400.0)]
+    model.bytes_total, model.spots = 4.0 * MIB, [(0.0, 1.0, 4000.0)]
     assert settle(model, "merge-small") == []
     model.spots = []
     view = model.view()
@@ -635,8 +635,8 @@ def test_all_schedulers_together_come_to_rest(seed: int) -> None:
     settle(model, *names, lost=0.2, ticks=600, max_leaders=20)
 
 
-def test_by_default_replicas_are_repaired_and_leaders_spread() -> None:
-    on = [name for name in SCHEDULERS if configured_on(name, ScheduleSection())]
-    assert on == ["repair", "add-replicas", "spread-leaders"]
+def test_by_default_regions_are_repaired_split_merged_and_spread() -> None:
+    off = [name for name in SCHEDULERS if not configured_on(name, ScheduleSection())]
+    assert off == ["limit-leaders", "balance-leaders"]
     assert not configured_on("add-replicas", ScheduleSection(replicas=0))
     assert configured_on("limit-leaders", ScheduleSection(max_leaders=3))

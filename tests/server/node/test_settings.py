@@ -378,7 +378,7 @@ def test_defaults_that_a_file_lists_unchanged_follow_too() -> None:
 def test_defaults_follow_changes_of_a_running_node_and_chosen_values_stay() -> None:
     config = with_changes(NodeConfig(), {"schedule.split_bytes": "8MiB"})
     assert with_changes(config, {"schedule.split_bytes": "2MiB"}).schedule.merge_bytes == 1 << 20
-    assert with_changes(config, {"schedule.split_bytes": "96MiB"}) == NodeConfig()
+    assert with_changes(config, {"schedule.split_bytes": "256MiB"}) == NodeConfig()
     chosen = with_changes(config, {"schedule.merge_bytes": "3MiB"})
     assert with_changes(chosen, {"schedule.split_bytes": "96MiB"}).schedule.merge_bytes == 3 << 20
 

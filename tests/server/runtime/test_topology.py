@@ -105,11 +105,11 @@ def test_other_documents_are_refused(text: str) -> None:
         parse(text)
 
 
-def test_regions_or_presplit_must_be_given() -> None:
+def test_without_regions_and_presplit_a_cluster_begins_with_one_region() -> None:
     neither = document()
     del neither["regions"]
-    with pytest.raises(TopologyError, match="regions or presplit"):
-        parse(json.dumps(neither))
+    topology = parse(json.dumps(neither))
+    assert topology == presplit(topology.cluster_id, topology.stores, regions=1)
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,7 @@ from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_RETIRED, EXIT_UNEXPECTED
 from nokv.storage.engine import CorruptionError, Engine, StorageError
 from nokv.storage.wal.log import Wal
 from nokv.workers.loop import Core, Loop
+from nokv.workers.metrics.meter import Meter
 from nokv.workers.process_setup import mvcc_limits
 from nokv.workers.transport.connections import Transport
 from nokv.workers.worker import Worker
@@ -82,6 +83,7 @@ class Node:
         clock: NodeClock,
         turn_us: int,
         sync_us: int,
+        call_us: int,
         sites: Sites,
     ) -> None:
         self._events: Final = loop
@@ -94,6 +96,7 @@ class Node:
         self.clock: Final = clock
         self._sites: Final = sites
         self.turn_us = turn_us
+        self._call_us: Final = call_us
         self.pace: Final = DiskPace(loop, Random(rng.getrandbits(64)), sync_us=sync_us)
         self.names = names_of(config.node.workers)
         self.parts: Final = {name: Part(loop, self.pace) for name in self.names[1:]}
@@ -344,7 +347,10 @@ class Node:
         link = SimLink(
             lambda parts: self._to_router(process, identity, parts), process.arrived, receive_max=receive_max
         )
-        surroundings = SimSurroundings(self._events, self.clock, self.pace, process.ready, process.wake_now)
+        work_us = partial(_work_us, core.host.meter, self._call_us)
+        surroundings = SimSurroundings(
+            self._events, self.clock, self.pace, process.ready, process.wake_now, work_us=work_us
+        )
         surroundings.guard = part.engine.guard = process.guard
         open_pipe = self._open_pipe(process)
         transport = Transport(self.config, core.hello_to, open_pipe)  # type: ignore[arg-type]
@@ -423,6 +429,11 @@ class Node:
     def processes(self) -> list[LoopProcess]:
         """The manifest and the workers that are running."""
         return [child for child in self.children.values() if isinstance(child, LoopProcess) and child.core is not None]
+
+
+def _work_us(meter: Meter, call_us: int) -> int:
+    """The CPU time of all work of a process. The weights differ from those that the workers assume, as real ones do."""
+    return call_us * (meter.reads + 3 * meter.writes // 2 + meter.applied_commands + 3 * meter.applied_entries)
 
 
 def node_config(base: NodeConfig, store_id: int, workers: int) -> NodeConfig:

@@ -157,8 +157,19 @@ class SimSurroundings:
     """The environment of the loop of one process: its clocks, its syncer and its wake-up objects."""
 
     def __init__(
-        self, loop: VirtualLoop, clock: NodeClock, pace: DiskPace, ready: set[int], wake: Callable[[], None]
+        self,
+        loop: VirtualLoop,
+        clock: NodeClock,
+        pace: DiskPace,
+        ready: set[int],
+        wake: Callable[[], None],
+        *,
+        work_us: Callable[[], int],
     ) -> None:
+        """`work_us`: the CPU time that the work of the process since its start would need."""
+        self._work_us: Final = work_us
+        self._charged_us = self._cpu_us = 0
+        self._read_us = loop.now_us
         self._loop: Final = loop
         self._pace: Final = pace
         self._ready: Final = ready
@@ -193,8 +204,11 @@ class SimSurroundings:
         return self.last_syncer
 
     def used(self) -> tuple[int, int]:
-        """Do nothing."""
-        return 0, 0
+        """The CPU time for the work so far, but at most one CPU, and no memory. The work takes no virtual time."""
+        work_us, now_us = self._work_us(), self._loop.now_us
+        self._cpu_us += min(work_us - self._charged_us, now_us - self._read_us)
+        self._charged_us, self._read_us = work_us, now_us
+        return self._cpu_us, 0
 
     def _synced(self) -> None:
         self._ready.add(SYNC_FD)

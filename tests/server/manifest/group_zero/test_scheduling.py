@@ -43,6 +43,7 @@ from nokv.workers.effects import Effects
 from tests.server.control.builders import region, store
 
 OWN = StoreId(2)
+OFF = ("spread_leaders", "balance_replicas", "balance_workers", "split_by_size", "split_by_load", "merge_small")
 
 
 class SchedulingManifest:
@@ -50,7 +51,7 @@ class SchedulingManifest:
 
     def __init__(self, count: int = 6, *, stores: tuple[int, ...] = (1, 2, 3), **settings: Any) -> None:
         """`stores`: the stores with a replica, for each region."""
-        schedule = ScheduleSection(**{"max_leaders": 2, "spread_leaders": False, **settings})
+        schedule = ScheduleSection(**{"max_leaders": 2, **dict.fromkeys(OFF, False), **settings})
         config = NodeConfig(schedule=schedule)
         config = msgspec.structs.replace(config, node=msgspec.structs.replace(config.node, store_id=int(OWN)))
         state = ControlState(MemoryEngine())
@@ -101,7 +102,9 @@ class SchedulingManifest:
                 )
                 for id_ in here
             )
-            self.heartbeats.record(StoreHeartbeat(info, Incarnation(1), leads, node, loads=loads), self.now_ms)
+            learners = self.scheduling.learners.all() if info.id == OWN else ()
+            heartbeat = StoreHeartbeat(info, Incarnation(1), leads, node, loads=loads, added_learners=learners)
+            self.heartbeats.record(heartbeat, self.now_ms)
         for region_id, leader in self.lead.items():
             self.directory.note_leader(region_id, leader, Term(self.now_ms))
         effects = Effects({})
@@ -283,9 +286,35 @@ def test_a_store_that_cannot_be_reached_does_not_delay_copies_on_others() -> Non
     assert manifest.repair(REPORT_TIMEOUT_MS // 1000) == []
 
 
+def test_a_new_leader_removes_the_learners_of_lost_operations_but_not_those_of_an_administrator() -> None:
+    manifest = SchedulingManifest(2, max_leaders=0, balance_replicas=True)
+    manifest.infos = tuple(store(id_) for id_ in range(1, 5))
+    ((_to, moved, step),) = manifest.tick()
+    manifest.carry_out(step, moved)
+    manifest.carry_out(step, 3 - moved)  # an administrator adds a learner to the other region
+    manifest.tick()
+    config = NodeConfig(schedule=ScheduleSection(**dict.fromkeys(OFF, False)))
+    manifest.scheduling = SchedulerDriver(
+        config, manifest.listed, manifest.replica, manifest.heartbeats, manifest.moves
+    )
+    manifest.scheduling.tick(Effects({}), manifest.now_ms)
+    manifest.repair(15)
+    assert [one.id for one in manifest.regions if one.peer_on(StoreId(4))] == [3 - moved]
+    assert manifest.scheduling.learners.all() == ()
+
+
+def test_a_store_that_joins_an_idle_cluster_gets_replicas_at_once() -> None:
+    manifest = SchedulingManifest(max_leaders=0, balance_replicas=True)
+    assert not any(manifest.tick() for _ in range(5))
+    manifest.infos, manifest.silent = tuple(store(id_) for id_ in range(1, 5)), {4}
+    assert not manifest.tick()
+    manifest.silent = set()
+    assert manifest.tick()
+
+
 def test_schedulers_rarely_run_in_an_idle_cluster() -> None:
     """A pass over thousands of regions delays the oracle, which is in the same process."""
-    manifest = SchedulingManifest(9, max_leaders=0, balance_leaders=True)
+    manifest = SchedulingManifest(9, max_leaders=0, balance_leaders=True, **dict.fromkeys(OFF, True))
     looks = manifest.count_looks()
     for _ in range(60):
         for _to, region_id, step in manifest.tick():

@@ -11,7 +11,9 @@ from nokv.proto.ids import LATEST, RegionId, Ts, WorkerId
 from nokv.proto.kv import GetRequest, Mutation, MutationOp, OnePhaseRequest
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.proto.region import FIRST_EPOCH
-from nokv.workers.metrics.load_watch import PART_MIN, SAMPLES_MIN, LoadWatch, halving_key
+from nokv.proto.stats import Skew
+from nokv.workers.metrics.load_watch import SAMPLES_PER_S, LoadWatch
+from nokv.workers.metrics.meter import Meter
 from tests.server.workers.cluster import Cluster, region
 from tests.server.workers.region_changes.members import ADD, MemberCluster
 
@@ -21,6 +23,15 @@ ONE = RegionId(1)
 def watch_of(cluster: Cluster, store_id: int) -> LoadWatch:
     core = cluster.core(store_id)
     return LoadWatch(WorkerId(0), core.host, core.sizes, Random(1))
+
+
+def sample_get(watch: LoadWatch, key: bytes) -> None:
+    body = encode_body(GetRequest(FIRST_EPOCH, key, LATEST))
+    watch.sample(next(split(encode(Kind.KV_GET, 1, 1, body, deadline_ms=100))))
+
+
+def use_cpu(meter: Meter, cpu_us: int, until_ms: int) -> None:
+    meter.cpu_us_total, meter.cpu_read_ms = meter.cpu_us_total + cpu_us, until_ms
 
 
 def written(values: dict[bytes, bytes]) -> tuple[Cluster, int]:
@@ -40,7 +51,7 @@ def test_followers_report_no_sizes_and_cost_what_they_apply() -> None:
     for number in range(10):
         cluster.answer(cluster.put(leader, b"k%d" % number, b"v"))
     cluster.run(500)
-    meter.cpu_us_total = 500_000
+    use_cpu(meter, 500_000, 3000)
     (load,) = watch.loads(3000)
     assert (load.leads, load.size_bytes, load.writes_per_s) == (False, UNKNOWN_BYTES, 0.0)
     assert load.cost_us_per_s > 0
@@ -66,7 +77,7 @@ def test_rates_and_costs_follow_the_load() -> None:
     for second in range(1, 11):
         for _ in range(20):
             cluster.answer(cluster.get(leader, b"a"))
-        meter.cpu_us_total += 300_000
+        use_cpu(meter, 300_000, second * 1000)
         (load,) = watch.loads(second * 1000)
     assert load.reads_per_s == pytest.approx(20, rel=0.1)
     assert load.cost_us_per_s == pytest.approx(300_000, rel=0.1)
@@ -80,40 +91,63 @@ def test_the_split_key_halves_the_sampled_requests() -> None:
     watch = watch_of(cluster, leader)
     watch.loads(0)
     rng = Random(2)
-    for _ in range(400):
-        body = encode_body(GetRequest(FIRST_EPOCH, b"k%03d" % rng.randrange(200), LATEST))
-        watch.sample(next(split(encode(Kind.KV_GET, 1, 1, body, deadline_ms=100))))
-        assert watch.countdown > 0
-    (load,) = watch.loads(1000)
-    assert b"k060" < load.load_key < b"k140"
+    for second in range(1, 6):
+        for _ in range(40):
+            sample_get(watch, b"k%03d" % rng.randrange(200))
+            assert watch.countdown > 0
+        (load,) = watch.loads(second * 1000)
+    assert b"k070" < load.load_key < b"k130"
 
 
-def test_the_busiest_keys_are_reported() -> None:
+@pytest.mark.parametrize("requests_per_s", [50, 5000, 200_000])
+def test_a_worker_examines_about_equally_many_requests_at_any_rate(requests_per_s: int) -> None:
+    cluster, leader = written({b"a": b"1"})
+    watch = watch_of(cluster, leader)
+    for second in range(4):
+        watch.loads(second * 1000)
+        left, examined = requests_per_s, 0
+        while left >= watch.countdown:
+            left, examined = left - watch.countdown, examined + 1
+            sample_get(watch, b"a")
+        assert examined < 15 * SAMPLES_PER_S
+    assert examined == pytest.approx(min(requests_per_s, SAMPLES_PER_S), rel=0.4)
+
+
+def test_the_busiest_keys_and_the_regions_that_they_make_indivisible_are_reported() -> None:
     """A key is hot if its share of the samples is high and the region is under load."""
     cluster, leader = written({b"a": b"1"})
     watch = watch_of(cluster, leader)
     watch.loads(0)
-    for number in range(100):
-        key = b"hot" if number % 2 else b"k%03d" % number
-        body = encode_body(GetRequest(FIRST_EPOCH, key, LATEST))
-        watch.sample(next(split(encode(Kind.KV_GET, 1, 1, body, deadline_ms=100))))
-        if number % 10 == 0:
-            put = (Mutation(MutationOp.PUT, b"busy", b"v"),)
-            write = encode_body(OnePhaseRequest(FIRST_EPOCH, put, Ts(5), blind=True))
-            watch.sample(next(split(encode(Kind.KV_ONE_PHASE, 1, 1, write, deadline_ms=100))))
-    assert watch.hot() == (), "keys of refused requests must not be reported"
-    for second in range(1, 20):
-        for _ in range(22):
+    put = encode_body(OnePhaseRequest(FIRST_EPOCH, (Mutation(MutationOp.PUT, b"busy", b"v"),), Ts(5), blind=True))
+    for second in range(1, 5):
+        for number in range(36):
+            sample_get(watch, b"hot" if number else b"rare")
+        for _ in range(4):
+            watch.sample(next(split(encode(Kind.KV_ONE_PHASE, 1, 1, put, deadline_ms=100))))
+        watch.loads(second * 1000)
+    assert watch.hot() == watch.skewed() == (), "keys of refused requests must not be reported"
+    for second in range(5, 30):
+        for _ in range(20):
             cluster.answer(cluster.get(leader, b"a"))
         watch.loads(second * 1000)
-    hot, *rest = watch.hot()
-    assert (hot.key, hot.region_id, hot.writes_per_s) == ('"hot"', ONE, 0.0)
-    assert hot.reads_per_s == pytest.approx(10, rel=0.1)
-    assert rest == [], "a key is reported only if it gets a tenth of the requests"
-    for _ in range(5):
-        watch.sample(next(split(encode(Kind.KV_ONE_PHASE, 1, 1, write, deadline_ms=100))))
-    assert [one.key for one in watch.hot()] == ['"hot"', '"busy"']
-    assert watch.hot()[1].writes_per_s > 0 and not watch.hot()[1].reads_per_s
+    hot, busy = watch.hot()
+    assert (hot.key, hot.region_id, hot.reads_per_s, hot.writes_per_s) == ('"hot"', ONE, pytest.approx(17.5, 0.1), 0.0)
+    assert (busy.key, busy.reads_per_s, busy.writes_per_s) == ('"busy"', 0.0, pytest.approx(2, 0.1))
+    assert watch.skewed() == ((ONE, Skew.HOT_KEY),)
+
+
+def test_the_cpu_time_of_a_copy_is_no_load_of_a_region(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the schedulers would split the regions of each worker that sends a snapshot."""
+    cluster, leader = written({b"a": b"1"})
+    host = cluster.core(leader).host
+    watch = watch_of(cluster, leader)
+    watch.loads(0)
+    for second in range(1, 21):
+        monkeypatch.setattr(type(host), "copies_data", second > 10)
+        cluster.answer(cluster.get(leader, b"a"))
+        use_cpu(host.meter, 900_000 if second > 10 else 10_000, second * 1000)
+        (load,) = watch.loads(second * 1000)
+    assert load.cost_us_per_s == pytest.approx(10_000, rel=0.1)
 
 
 def test_undecodable_requests_are_not_sampled() -> None:
@@ -123,24 +157,6 @@ def test_undecodable_requests_are_not_sampled() -> None:
     for kind, region_id in ((Kind.KV_GET, 1), (Kind.STATUS, 1), (Kind.KV_GET, 9)):
         watch.sample(next(split(encode(kind, 1, region_id, b"\xc1", deadline_ms=100))))
     assert watch.loads(1000)[0].load_key == b""
-
-
-def test_a_split_key_needs_enough_samples_and_two_parts() -> None:
-    assert halving_key([b"k%d" % number for number in range(SAMPLES_MIN - 1)], region()) == b""
-    assert halving_key([b"hot"] * 100, region()) == b""
-    assert halving_key([b"hot"] * 90 + [b"warm"] * 10, region()) == b""
-    assert halving_key([b"a"] * 50 + [b"b"] * 50, region()) == b"b"
-    inside = region(1, b"b", b"")
-    assert halving_key([b"a"] * 50 + [b"b"] * 100, inside) == b"", "keys outside the region do not count"
-
-
-def test_each_part_gets_a_quarter_of_the_samples_or_more() -> None:
-    rng = Random(3)
-    for _ in range(500):
-        samples = [b"%02d" % min(99, int(rng.expovariate(rng.choice((0.01, 0.1, 1.0))))) for _ in range(100)]
-        key = halving_key(samples, region())
-        below = sum(sample < key for sample in samples)
-        assert not key or PART_MIN * 100 <= below <= (1 - PART_MIN) * 100
 
 
 def test_a_heartbeat_contains_changed_loads() -> None:

@@ -1,0 +1,104 @@
+"""Remembers how the loads of workers and regions have developed, so that schedulers do not act on one measurement.
+
+Group 0's leader passes each view of the cluster through `LoadHistory.annotate`, which adds:
+
+- `ClusterView.overloaded`: workers that have been overloaded for two cooldowns. A short peak moves nothing.
+- `ClusterView.unmeasured`: workers whose load has been changed by a split, a merge, a move or a transfer within the
+  last cooldown, or will be changed by a pending operation. Their measurements are out of date.
+- `ClusterView.is_at_rest`: whether the last such change is long ago.
+- `RegionView.peak_us_per_s`: the highest recent load. A pause in the load merges nothing.
+
+Changes are found by comparing views, so changes by administrators and by failures count too.
+"""
+
+from collections.abc import Set
+from typing import Final
+
+from msgspec.structs import replace
+
+from nokv.config import ScheduleSection
+from nokv.control.cluster_view import ClusterView, RegionView, Worker
+from nokv.control.schedulers.worker_loads import WorkerLoads, cool_us_per_s
+from nokv.proto.ids import RegionId
+
+OVERLOAD_COOLDOWNS: Final = 2
+"""A worker must be overloaded for this many times `schedule.cooldown_ms`: by default 10 s."""
+REST_COOLDOWNS: Final = 6
+"""The cluster is at rest if all workers have been measured for this many cooldowns."""
+PEAK_HALVINGS: Final = 4
+"""A peak is halved this often in `schedule.merge_after_s`. By then the peak of a full core no longer prevents a
+merge."""
+
+Role = tuple[RegionId, int, bool]
+"""A replica as far as it determines the load of its worker: its region, the version of the range, and whether it
+leads."""
+
+
+class LoadHistory:
+    """The history of one leader of group 0. Times are monotonic milliseconds."""
+
+    def __init__(self) -> None:
+        self._seen_ms = self._rests_from_ms = 0
+        self._peaks: dict[RegionId, float] = {}
+        """The regions that are not cool, with their peaks."""
+        self._roles: dict[Worker, set[Role]] = {}
+        self._changed_ms: dict[Worker, int] = {}
+        self._overloaded_since_ms: dict[Worker, int] = {}
+
+    @property
+    def is_cool(self) -> bool:
+        """Whether all regions are cool, so that time alone changes no annotation."""
+        return not self._peaks
+
+    def annotate(
+        self, view: ClusterView, pending: Set[RegionId], settings: ScheduleSection, now_ms: int
+    ) -> ClusterView:
+        """Record a view, and return it with its history. `pending`: the regions that have an operation."""
+        before = self._peaks
+        self._update_peaks(view, settings, now_ms)
+        self._update_roles(view, before.keys() & self._peaks.keys() | before.keys() - view.regions.keys(), now_ms)
+        self._changed_ms.update(
+            (worker, now_ms) for worker, roles in self._roles.items() if any(role[0] in pending for role in roles)
+        )
+        self._changed_ms = {one: at for one, at in self._changed_ms.items() if now_ms - at < settings.cooldown_ms}
+        if self._changed_ms:
+            self._rests_from_ms = now_ms + REST_COOLDOWNS * settings.cooldown_ms
+        view = replace(view, is_at_rest=now_ms >= self._rests_from_ms)
+        since = self._overloaded_since_ms
+        since = {worker: since.get(worker, now_ms) for worker in WorkerLoads(view, settings).overloaded()}
+        self._overloaded_since_ms = since
+        long_ago_ms = now_ms - OVERLOAD_COOLDOWNS * settings.cooldown_ms
+        regions = {id_: replace(view.regions[id_], peak_us_per_s=peak) for id_, peak in self._peaks.items()}
+        return replace(
+            view,
+            regions={**view.regions, **regions},
+            overloaded=frozenset(worker for worker, since_ms in since.items() if since_ms <= long_ago_ms),
+            unmeasured=frozenset(self._changed_ms),
+        )
+
+    def _update_peaks(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> None:
+        fading = 0.5 ** (PEAK_HALVINGS * (now_ms - self._seen_ms) / max(1.0, settings.merge_after_s * 1000))
+        cool, old = cool_us_per_s(settings), self._peaks
+        peaks = ((id_, max(_cost(region), fading * old.get(id_, 0.0))) for id_, region in view.regions.items())
+        self._peaks = {id_: peak for id_, peak in peaks if peak >= cool}
+        self._seen_ms = now_ms
+
+    def _update_roles(self, view: ClusterView, lasting: Set[RegionId], now_ms: int) -> None:
+        """Find the workers whose replicas have changed. `lasting`: the regions that were not cool in the last view, and
+        have not become cool since. A region that only warms up or cools down changes no worker."""
+        roles: dict[Worker, set[Role]] = {}
+        for region_id in self._peaks:
+            region = view.regions[region_id]
+            for store_id in region.stores:
+                load = view.stores[store_id].loads.get(region_id) if store_id in view.stores else None
+                if load is not None:
+                    role = region_id, region.description.epoch.version, load.leads
+                    roles.setdefault(Worker(store_id, load.worker_id), set()).add(role)
+        for worker in roles.keys() | self._roles.keys():
+            if any(role[0] in lasting for role in roles.get(worker, set()) ^ self._roles.get(worker, set())):
+                self._changed_ms[worker] = now_ms
+        self._roles = roles
+
+
+def _cost(region: RegionView) -> float:
+    return 0.0 if region.load is None else region.load.cost_us_per_s

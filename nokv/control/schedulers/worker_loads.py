@@ -1,0 +1,188 @@
+"""The CPU time of all workers of the cluster, and the ways in which load can go from one worker to another.
+
+`balance-workers` and `split-by-load` use the same ways, so a region is split only if a part of it will be moved. The
+schedulers that balance numbers or bytes ask `disturbs`, so that they do not undo the work of these two.
+
+- A worker is *overloaded* if it uses at least `schedule.worker_busy_min` CPUs, and clearly more than the mean.
+- A shift leaves both workers below the load that the source had. So the sum of the squared loads falls with each
+  shift, and the shifts come to an end.
+"""
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from nokv.config import MIB, ScheduleSection
+from nokv.control.cluster_view import ClusterView, RegionView, Worker
+from nokv.control.schedulers.common import US_PER_S, accepts_leaders, accepts_replicas, has_room, is_fresh
+from nokv.control.steps import AddLearner, MoveToWorker, Replace, Step, TransferLeader
+from nokv.proto.ids import StoreId
+from nokv.proto.placement.scheduling import OperationKind, RegionLoad
+
+ABOVE_MEAN: Final = 1.17
+ABOVE_MEAN_AT_REST: Final = 1.27
+"""A worker is overloaded only above this multiple of the mean: removing smaller differences would need many more
+regions. The limit is higher once the cluster is at rest, so that noise starts no new changes."""
+ERROR_SHARE: Final = 0.05
+"""Assumed error of the difference between two loads, as a share of the higher load."""
+COOL_SHARE: Final = 0.02
+"""A replica is *cool* if it uses less than this share of `schedule.worker_busy_min`. Cool replicas are placed by number
+and bytes, and all others by load."""
+COPY_BYTES: Final = 64 * MIB
+"""A shift that copies this many bytes must gain twice as much as a shift that copies nothing to be preferred."""
+
+
+class Shift(NamedTuple):
+    """A change of one region that takes `shed` from the worker `source` and gives `added` to the worker `target`, in
+    microseconds per second. `copies`: how often the region's data is copied."""
+
+    region: RegionView
+    source: Worker
+    target: Worker
+    shed: float
+    added: float
+    kind: OperationKind
+    steps: tuple[Step, ...]
+    copies: int
+
+    @property
+    def effort(self) -> float:
+        """The effort of the shift, in transfers of a leadership."""
+        return 1 + self.copies * (0.25 + max(0, self.region.size_bytes) / COPY_BYTES)
+
+
+def cool_us_per_s(settings: ScheduleSection) -> float:
+    """The CPU time below which a replica is cool."""
+    return COOL_SHARE * settings.worker_busy_min * US_PER_S
+
+
+class WorkerLoads:
+    """The loads of the workers of all stores that send heartbeats. `apply` changes them as a planned shift will."""
+
+    def __init__(self, view: ClusterView, settings: ScheduleSection) -> None:
+        self._view: Final = view
+        self._settings: Final = settings
+        self._busy: Final = settings.worker_busy_min * US_PER_S
+        self._cool: Final = cool_us_per_s(settings)
+
+        self._workers: Final = {
+            store.id: [Worker(store.id, worker_id) for worker_id in store.worker_costs]
+            for store in view.stores.values()
+            if store.workers and is_fresh(store)
+        }
+        self.costs: Final = {
+            worker: view.stores[store_id].worker_costs[worker.id]
+            for store_id, workers in self._workers.items()
+            for worker in workers
+        }
+        self._leader_counts: Final = dict(view.leader_counts)
+        mean = sum(self.costs.values()) / max(1, len(self.costs))
+        self._limit: Final = max(self._busy, mean * (ABOVE_MEAN_AT_REST if view.is_at_rest else ABOVE_MEAN))
+
+    def overloaded(self) -> list[Worker]:
+        """The overloaded workers, the busiest first."""
+        found = [worker for worker, cost in self.costs.items() if cost >= self._limit]
+        return sorted(found, key=lambda worker: (-self.costs[worker], worker))
+
+    def replicas(self, worker: Worker) -> Iterator[tuple[RegionView, RegionLoad]]:
+        """The replicas of a worker that are not cool, by region id."""
+        for load in self._view.stores[worker.store].loads.values():
+            if load.worker_id == worker.id and load.cost_us_per_s >= self._cool:
+                region = self._view.regions.get(load.region_id)
+                if region is not None and worker.store in region.stores:
+                    yield region, load
+
+    def shifts(self, source: Worker, region: RegionView, load: RegionLoad, *, share: float = 1.0) -> Iterator[Shift]:
+        """The ways in which a replica can relieve its worker, as far as the settings allow them.
+
+        `share`: only a part of the region with this share of the load moves.
+        """
+        cost = share * load.cost_us_per_s
+        target = self._idlest(source.store)
+        if target != source:
+            move = MoveToWorker(target.store, target.id)
+            yield Shift(region, source, target, cost, cost, OperationKind.MOVE_WORKER, (move,), 1)
+        settings = self._settings
+        if region.leader == source.store and (settings.spread_leaders or settings.balance_leaders):
+            yield from self._transfers(source, region, cost, share)
+        if settings.balance_replicas and source.store in region.voters and len(region.voters) == len(region.stores):
+            yield from self._replacements(source, region, cost)
+
+    def gain(self, shift: Shift) -> float:
+        """By how much a shift lowers the higher load of its two workers, even if the measurements are a bit wrong."""
+        source = (1 - ERROR_SHARE) * self.costs[shift.source]
+        return min(shift.shed, source - self.costs[shift.target] - shift.added)
+
+    def apply(self, shift: Shift) -> None:
+        """Change the loads as a shift will change them."""
+        self.costs[shift.source] -= shift.shed
+        self.costs[shift.target] += shift.added
+        if isinstance(shift.steps[-1], TransferLeader):
+            self._leader_counts[shift.source.store] -= 1
+            self._leader_counts[shift.target.store] += 1
+
+    def disturbs(self, cost: float, source: Worker, target: Worker) -> bool:
+        """Whether moving `cost` could overload the target, and so make `balance-workers` act."""
+        if cost < self._cool or not self._settings.balance_workers:
+            return False
+        if not self._view.unmeasured.isdisjoint((source, target)):
+            return True
+        after = self.costs.get(target, 0.0) + cost
+        return after >= self._busy and after > self.costs.get(source, 0.0) - cost
+
+    def disturbs_store(self, region: RegionView, source: StoreId, target: StoreId) -> bool:
+        """Like `disturbs`, for a new replica, which any worker of the target may get. A replica with much data may go
+        to a busy store if its present store is busier."""
+        load = self._view.stores[source].loads.get(region.id)
+        cost = 0.0 if load is None else load.cost_us_per_s
+        if cost < self._cool or not self._settings.balance_workers or not {source, target} <= self._workers.keys():
+            return False
+        if not self._view.unmeasured.isdisjoint(self._workers[target]):
+            return True
+        busiest = max(self.costs[worker] for worker in self._workers[target])
+        is_justified = region.size_bytes >= COPY_BYTES and self._evens_stores(cost, source, target)
+        return busiest + cost >= self._busy and not is_justified
+
+    # ---- between stores ---------------------------------------------------------------------------------------------
+
+    def _transfers(self, source: Worker, region: RegionView, cost: float, share: float) -> Iterator[Shift]:
+        """Another voter leads, on the worker that has it now or on the idlest worker of its node."""
+        for store_id in region.voters:
+            if store_id == source.store or not self._takes_leader(store_id):
+                continue
+            follower = self._view.stores[store_id].loads.get(region.id)
+            if follower is None or Worker(store_id, follower.worker_id) not in self.costs:
+                continue
+            more, transfer = cost - share * follower.cost_us_per_s, TransferLeader(store_id)
+            present, idlest = Worker(store_id, follower.worker_id), self._idlest(store_id)
+            yield Shift(region, source, present, more, more, OperationKind.TRANSFER_LEADER, (transfer,), 0)
+            if idlest != present:
+                steps = (MoveToWorker(store_id, idlest.id), transfer)
+                yield Shift(region, source, idlest, more, cost, OperationKind.MOVE_WORKER, steps, 1)
+
+    def _replacements(self, source: Worker, region: RegionView, cost: float) -> Iterator[Shift]:
+        """The replica goes to the idlest worker of a less busy store, with its leadership if it has that."""
+        leads = region.leader == source.store
+        for store_id in self._workers:
+            store = self._view.stores[store_id]
+            if store_id in region.stores or not accepts_replicas(store) or not has_room(store, region):
+                continue
+            if (leads and not self._takes_leader(store_id)) or not self._evens_stores(cost, source.store, store_id):
+                continue
+            target = self._idlest(store_id)
+            steps: tuple[Step, ...] = (AddLearner(store_id), Replace(store_id, source.store))
+            steps += (MoveToWorker(store_id, target.id), *([TransferLeader(store_id)] if leads else []))
+            yield Shift(region, source, target, cost, cost, OperationKind.REPLACE_PEER, steps, 3)
+
+    def _takes_leader(self, store_id: StoreId) -> bool:
+        if store_id not in self._workers or not accepts_leaders(self._view.stores[store_id]):
+            return False
+        return not 0 < self._settings.max_leaders <= self._leader_counts[store_id]
+
+    def _evens_stores(self, cost: float, source: StoreId, target: StoreId) -> bool:
+        """Whether the mean worker of `target` is less busy with `cost` than that of `source` is now."""
+        ours, theirs = self._workers[source], self._workers[target]
+        after = (sum(self.costs[worker] for worker in theirs) + cost) / len(theirs)
+        return after < sum(self.costs[worker] for worker in ours) / len(ours)
+
+    def _idlest(self, store_id: StoreId) -> Worker:
+        return min(self._workers[store_id], key=lambda worker: (self.costs[worker], worker))

@@ -1,0 +1,155 @@
+"""The default schedulers together, on model clusters: they spread load with few regions, rest, and merge again."""
+
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from nokv.config import MIB, ScheduleSection
+from nokv.control.operations import Operation
+from nokv.control.schedulers import SCHEDULERS, configured_on
+from nokv.proto.ids import StoreId
+from nokv.proto.placement.scheduling import OperationKind
+from tests.server.control.model import CORE, Model
+
+DEFAULTS = [name for name in SCHEDULERS if configured_on(name, ScheduleSection())]
+
+
+def run(model: Model, seconds: int, *, rest: int = 0, **settings: object) -> list[Operation]:
+    """Run the default schedulers. They must plan nothing in the last `rest` seconds."""
+    section = ScheduleSection(**settings)  # type: ignore[arg-type]
+    ended, last = model.run([name for name in DEFAULTS if configured_on(name, section)], section, ticks=seconds)
+    assert last <= seconds - rest, f"still at work after {last} s: {ended[-1].plan}"
+    return ended
+
+
+def costs(model: Model) -> list[float]:
+    """The CPUs of all workers, in ascending order."""
+    return sorted(cost / 1e6 for store in model.view().stores.values() for cost in store.worker_costs.values())
+
+
+def node(workers: int = 4) -> Model:
+    return Model(1, stores=1, regions=1, replicas=1, workers=workers)
+
+
+def test_a_saturated_node_gets_one_region_for_each_worker() -> None:
+    model = node(8)
+    model.spots = [(0.0, 1.0, 6.4 * CORE)]
+    run(model, 120, rest=40)
+    assert costs(model) == pytest.approx([0.8] * 8)
+    assert len(model.regions) == 8
+
+
+def test_a_load_uses_no_more_workers_than_it_keeps_busy() -> None:
+    model = node(8)
+    model.spots = [(0.0, 1.0, 0.36 * CORE)]
+    run(model, 90, rest=60)
+    assert costs(model) == pytest.approx([0.0] * 6 + [0.18] * 2)
+
+
+@pytest.mark.parametrize(
+    ("stores", "workers", "spot"),
+    [
+        pytest.param(1, 4, (0.0, 1.0, 0.15 * CORE), id="the worker is not busy"),
+        pytest.param(1, 1, (0.0, 1.0, CORE), id="there is no other worker"),
+        pytest.param(1, 4, (0.3, 0.3 + 1e-15, CORE), id="one key"),
+        pytest.param(3, 1, (0.0, 1.0, 0.5 * CORE), id="only followers have room"),
+    ],
+)
+def test_nothing_is_split_without_a_gain(stores: int, workers: int, spot: tuple[float, float, float]) -> None:
+    model = Model(1, stores=stores, regions=1, replicas=stores, workers=workers)
+    model.spots = [spot]
+    assert run(model, 60) == []
+
+
+def test_a_short_peak_changes_nothing() -> None:
+    model = node()
+    model.spots = [(0.0, 1.0, CORE)]
+    assert run(model, 9) == []
+
+
+def test_nothing_is_split_by_load_during_an_upgrade() -> None:
+    """An older version would make the border fixed."""
+    model = Model(1, stores=3, regions=1, replicas=3, workers=2)
+    model.stores[StoreId(3)] = replace(model.stores[StoreId(3)], other_version=True)
+    model.spots = [(0.0, 1.0, CORE)]
+    assert run(model, 60) == []
+
+
+def test_a_saturated_leader_shares_its_load_with_its_followers() -> None:
+    model = Model(1, stores=3, regions=1, replicas=3)
+    model.spots = [(0.0, 1.0, CORE)]
+    run(model, 120, rest=60)
+    assert max(costs(model)) <= 0.72
+    assert len(model.regions) <= 3
+
+
+def test_leaders_stay_if_no_scheduler_may_move_them() -> None:
+    model = Model(1, stores=3, regions=6, replicas=3, workers=2)
+    model.leaders = dict.fromkeys(model.regions, StoreId(1))
+    model.spots = [(0.0, 1.0, 2 * CORE)]
+    done = run(model, 120, rest=30, spread_leaders=False)
+    assert set(model.leaders.values()) == {1}
+    assert {one.plan.kind for one in done} == {OperationKind.MOVE_WORKER}
+
+
+def test_a_worker_with_very_many_regions_is_relieved() -> None:
+    """No single replica has a noticeable share of its load."""
+    model = Model(1, stores=1, regions=80, replicas=1, workers=2)
+    model.spots = [(0.0, 1.0, CORE)]
+    run(model, 90, rest=20, merge_small=False)
+    assert max(costs(model)) <= 0.6
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("seed", range(8))
+def test_a_noisy_load_is_spread_over_nodes_and_workers_and_regions_merge_afterwards(seed: int) -> None:
+    stores, workers = (4, 2) if seed == 0 else (5, 8)
+    model = Model(seed, stores=stores, regions=1, replicas=3, workers=workers)
+    cores = 0.3 * stores * workers
+    model.spots = (
+        [(0.0, 1.0, cores * CORE)] if seed % 2 else [(0.0, 1.0, cores * CORE / 2), (0.6, 0.61, cores * CORE / 2)]
+    )
+    model.bytes_total, model.noise = 50.0 * MIB, 0.03
+    run(model, 200 if seed == 0 else 600, rest=60 if seed == 0 else 200)
+    assert max(costs(model)) <= 1.3 * sum(costs(model)) / (stores * workers)
+    assert len(model.regions) <= 2 * stores * workers
+    model.spots, model.noise = [], 0.0
+    run(model, 400)
+    assert len(model.regions) == 1
+
+
+def test_a_pause_in_the_load_merges_nothing() -> None:
+    model = node()
+    model.spots = [(0.0, 1.0, 3 * CORE)]
+    run(model, 80)
+    model.spots = []
+    assert run(model, 40) == []
+
+
+def test_fixed_borders_stay_unless_the_operator_allows_their_removal() -> None:
+    model = Model(1, stores=3, regions=4, replicas=3)
+    model.regions = {id_: replace(region, automatic_start=id_ == 3) for id_, region in model.regions.items()}
+    run(model, 30)
+    assert len(model.regions) == 3
+    run(model, 30, merge_fixed=True)
+    assert len(model.regions) == 1
+
+
+def test_data_is_spread_over_idle_workers() -> None:
+    model = node()
+    model.bytes_total = 3000.0 * MIB
+    done = run(model, 120, rest=60)
+    assert Counter(model.workers[id_, StoreId(1)] for id_ in model.regions) == dict.fromkeys(range(4), 4)
+    assert sum(one.plan.kind is OperationKind.MOVE_WORKER for one in done) <= 12
+
+
+@pytest.mark.parametrize("cores", [0.0, 0.1, 2.0])
+@pytest.mark.parametrize("regions", [12, 13, 16])
+def test_a_node_that_joins_gets_its_share_under_any_load(regions: int, cores: float) -> None:
+    model = Model(regions, stores=3, regions=regions, replicas=3, workers=2)
+    model.bytes_total, model.spots = 3000.0 * MIB, [(0.0, 1.0, cores * CORE)]
+    model.stores[StoreId(4)] = replace(model.stores[StoreId(1)], id=StoreId(4))
+    run(model, 240, rest=60)
+    held = model.view().replica_bytes.values()
+    assert max(held) <= 1.3 * min(held)

@@ -1,0 +1,61 @@
+"""The key that divides the requests of a region, and the reasons why there may be none."""
+
+from collections.abc import Callable
+from random import Random
+
+import pytest
+
+from nokv.proto.stats import Skew
+from nokv.workers.metrics.key_samples import PERIOD_SAMPLES_MAX, PERIODS, PERIODS_MIN, KeySamples
+
+
+def sampled(key_at: Callable[[int], int], periods: int = PERIODS) -> KeySamples:
+    """The samples of a load whose request number n has the key `key_at(n)`."""
+    samples = KeySamples()
+    for number in range(periods * PERIOD_SAMPLES_MAX):
+        samples.add(b"%06d" % key_at(number), is_write=number % 4 == 0)
+        if (number + 1) % PERIOD_SAMPLES_MAX == 0:
+            samples.end_period()
+    return samples
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_evenly_spread_requests_are_divided_in_the_middle(seed: int) -> None:
+    rng = Random(seed)
+    key, skew = sampled(lambda _number: rng.randrange(1000)).division()
+    assert (400 < int(key) < 600, skew) == (True, Skew.NONE)
+
+
+def test_two_busy_keys_are_separated() -> None:
+    assert sampled(lambda number: 5 + number % 2).division() == (b"000006", Skew.NONE)
+
+
+@pytest.mark.parametrize("hot", [0, 500, 999])
+def test_a_key_with_most_requests_prevents_a_split(hot: int) -> None:
+    rng = Random(hot)
+    samples = sampled(lambda number: hot if number % 10 else rng.randrange(1000))
+    assert samples.division() == (b"", Skew.HOT_KEY)
+    ((key, reads, writes),) = samples.hot_keys()
+    assert (int(key), reads, writes) == (hot, pytest.approx(0.7, abs=0.02), pytest.approx(0.2, abs=0.02))
+
+
+@pytest.mark.parametrize("jitter", [1, 50])
+@pytest.mark.parametrize("step", [1, -1])
+def test_keys_that_only_grow_or_fall_prevent_a_split(step: int, jitter: int) -> None:
+    rng = Random(1)
+    assert sampled(lambda number: 1000 + step * number + rng.randrange(jitter)).division() == (b"", Skew.MOVING_KEYS)
+
+
+@pytest.mark.parametrize("streams", [2, 3, 8])
+def test_several_growing_streams_are_separated(streams: int) -> None:
+    key, _skew = sampled(lambda number: number % streams * 10_000 + number).division()
+    assert 0 < int(key) < streams * 10_000
+
+
+def test_a_short_measurement_has_no_result() -> None:
+    assert sampled(lambda number: number % 7, PERIODS_MIN - 1).division() == (b"", Skew.NONE)
+
+
+def test_old_samples_are_forgotten() -> None:
+    samples = sampled(lambda number: number % 2 if number >= 5 * PERIOD_SAMPLES_MAX else 77, 5 + PERIODS)
+    assert samples.division() == (b"000001", Skew.NONE)

@@ -279,7 +279,10 @@ class NodeStatusBoard:
         self, now_ms: int, control: GroupZeroStatus, peers: Iterable[StoreId] = (), *, regions: bool = False
     ) -> StatusReply:
         """The answer to a StatusRequest."""
-        return StatusReply(self.node(now_ms, control, peers), self.regions(now_ms) if regions else ())
+        node = self.node(now_ms, control, peers)
+        if not regions:
+            return StatusReply(node)
+        return StatusReply(node, self.regions(now_ms), loads=tuple(load for load in self.loads(now_ms) if load.leads))
 
     def _worker_status(self, worker_id: WorkerId, now_ms: int) -> WorkerStatus:
         worker = self._workers[worker_id]

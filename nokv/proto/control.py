@@ -163,6 +163,8 @@ class StatusReply(Struct, array_like=True, frozen=True):
     node: NodeStatus
     regions: tuple[RegionStatus, ...] = ()
     summary: NodeSummary | None = None
+    loads: tuple[RegionLoad, ...] = ()
+    """The loads and sizes of the regions that the node leads. They are present together with `regions`."""
 
 
 class TransferLeaderRequest(Struct, array_like=True, frozen=True):

@@ -147,6 +147,8 @@ class Registry:
     checkpoint: Latency = histogram("nokv_lmdb_commit_duration_seconds", "Duration of a checkpoint of the database.")
     map_bytes: int = gauge("nokv_lmdb_map_size_bytes", "Size of the LMDB map.")
     map_used_bytes: int = gauge("nokv_lmdb_map_used_bytes", "Used bytes of the LMDB map.")
+    data_bytes: int = gauge("nokv_data_bytes", "Bytes of the keys and values of all versions in a worker's replicas.")
+    data_keys: int = gauge("nokv_data_keys", "Keys in a worker's replicas, including deleted keys that have versions.")
     readers: int = gauge("nokv_lmdb_readers", "Open read transactions of LMDB.")
     free_bytes: int = gauge("nokv_disk_free_bytes", "Free space of the file system.")
 

@@ -49,7 +49,7 @@ The sub-packages:
     region_changes/  splits, merges, changes of members, and moves of replicas between the workers of a store
     snapshots/       snapshots for replicas whose log entries are already truncated
     gc/              garbage collection of old versions and abandoned locks
-    metrics/         counters, loads and reports
+    metrics/         counters, loads, sizes and reports
 
 All modules of this package follow these rules:
 

@@ -22,8 +22,10 @@ from nokv.proto.region import Region
 from nokv.region.split import FIRST_INDEX
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily
+from nokv.storage.sizes.buckets import Buckets
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
+from tests.server.storage.sizes.true_size import true_size
 from tests.sim.cluster import Cluster
 from tests.sim.environment.loop import US_PER_S
 from tests.sim.environment.process import LoopProcess
@@ -179,6 +181,7 @@ class Watch:
             if not replica.applied or applied.count(replica.applied) < 2 or process.core.host.checkpoint.blocks_engine:
                 continue
             state = state_of(process, replica.region)
+            check_size(process, replica.region)
             other = seen.setdefault(replica.applied, (store_id, state))
             self.compared += 1
             if other[1] != state:
@@ -278,6 +281,19 @@ def _check_places(region_id: int, replicas: list[tuple[int, LoopProcess, Replica
     for before, after in pairwise(replicas):
         if before[0] == after[0]:
             raise Broken(f"r{region_id} has two replicas on n{after[0]}: {before[1].name} and {after[1].name}")
+
+
+def check_size(process: LoopProcess, region: Region) -> None:
+    """Check that the counted size of a replica is that of its records. The check changes no bucket."""
+    buckets, (low, high) = process.core.engine.tally(), keys.encode_bounds(region.start, region.end)
+    if not isinstance(buckets, Buckets):
+        return
+    inside = buckets.items[slice(*buckets.span(low, high))]
+    if any(buckets.items[buckets.index(key)].start != key for key in (low, high)) or any(b.estimated for b in inside):
+        return
+    counted = sum(bucket.size_bytes for bucket in inside), sum(bucket.keys for bucket in inside)
+    if counted != (found := true_size(process.core.engine, region.start, region.end)):
+        raise Broken(f"r{region.id} on {process.name} counts {counted} bytes and keys, but has {found}")
 
 
 def state_of(process: LoopProcess, region: Region) -> object:

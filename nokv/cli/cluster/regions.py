@@ -6,14 +6,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+import msgspec
 from msgspec import Struct
 
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option, wait_option
 from nokv.cli.common.output import emit_json, key_from_argument, table
-from nokv.cli.common.reach import Reach
+from nokv.cli.common.reach import Reach, reported_sizes
 from nokv.cli.inspect.offline import read_catalog
 from nokv.proto.control import RegionRoute, RegionStatus, StatusReply
+from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region, printable
 from nokv.proto.stores import StoreState, StoreView
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE
@@ -21,6 +23,7 @@ from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE
 if TYPE_CHECKING:
     from nokv import Client
 
+MIB: Final = 1 << 20
 LISTED_S: Final = 3.0
 """Longest time that a command waits until the directory shows its change. The directory learns of it with the next
 heartbeats, about a second later."""
@@ -42,11 +45,19 @@ class RegionRow(Struct, frozen=True):
     leader: int
     replicas: tuple[dict[str, object], ...] = ()
     automatic_start: bool = False
+    size_bytes: int | None = None
+    keys: int | None = None
+    """None: no leader has reported the size."""
 
     @property
     def border(self) -> str:
         """The kind of the border at which the region begins, as text."""
         return "-" if self.start == "-inf" else "automatic" if self.automatic_start else "fixed"
+
+    @property
+    def size(self) -> tuple[str, str]:
+        """The MiB and the keys as text."""
+        return ("-", "-") if self.size_bytes is None else (f"{self.size_bytes / MIB:.1f}", str(self.keys))
 
     @property
     def epoch(self) -> str:
@@ -79,7 +90,8 @@ def list_all(ctx: click.Context) -> None:
     """List all regions in key order.
 
     BORDER describes the border at START: a fixed border stays until you merge the regions, and the cluster removes an
-    automatic border when it is no longer needed.
+    automatic border when it is no longer needed. MIB and KEYS include old versions and deleted keys until garbage
+    collection removes them.
     """
     load, as_json = ctx.obj
     rows: list[RegionRow] = load()
@@ -98,11 +110,12 @@ def list_all(ctx: click.Context) -> None:
             f"v{row.version} c{row.conf_ver}",
             row.leader or "-",
             row.border,
+            *row.size,
             " ".join(row.peers),
         )
         for row in rows
     ]
-    click.echo(table(("ID", "STATE", "START", "END", "EPOCH", "LEADER", "BORDER", "PEERS"), cells))
+    click.echo(table(("ID", "STATE", "START", "END", "EPOCH", "LEADER", "BORDER", "MIB", "KEYS", "PEERS"), cells))
 
 
 @regions.command("show")
@@ -428,11 +441,12 @@ def read(url: str, topology: str, data_dir: Path | None, *, timeout_ms: int) -> 
             if isinstance(answer, StatusReply)
             for status in answer.regions
         ]
-        return [online_row(route, replicas) for route in cluster.routes]
+        sizes = reported_sizes(answers.values())
+        return [online_row(route, replicas, sizes.get(route.region.id)) for route in cluster.routes]
 
 
-def online_row(route: RegionRoute, replicas: Iterable[tuple[int, RegionStatus]]) -> RegionRow:
-    """A region with the reports of its replicas."""
+def online_row(route: RegionRoute, replicas: Iterable[tuple[int, RegionStatus]], load: RegionLoad | None) -> RegionRow:
+    """A region with the reports of its replicas, and the size that its leader reports."""
     own = [(store_id, status) for store_id, status in replicas if status.region.id == route.region.id]
     reports = tuple(
         {
@@ -449,7 +463,8 @@ def online_row(route: RegionRoute, replicas: Iterable[tuple[int, RegionStatus]])
         }
         for store_id, status in sorted(own, key=lambda pair: pair[0])
     )
-    return row_of(route.region, route.leader_store, reports, state=route.region.state.name.lower())
+    row = row_of(route.region, route.leader_store, reports, state=route.region.state.name.lower())
+    return row if load is None else msgspec.structs.replace(row, size_bytes=load.size_bytes, keys=load.keys)
 
 
 def row_of(region: Region, leader: int, replicas: tuple[dict[str, object], ...], *, state: str) -> RegionRow:

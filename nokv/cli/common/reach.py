@@ -5,6 +5,7 @@ answer lists all nodes, because stores join and leave. A node that does not answ
 for their status over HTTP, which does not wait behind requests, and over the client port if HTTP fails.
 """
 
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +20,7 @@ from nokv.node.http_queries import page_address, read_pages, status_of
 from nokv.node.settings import read_topology
 from nokv.proto.control import RegionRoute, RoutesReply, StatusPage, StatusReply, StoreInfo
 from nokv.proto.ids import StoreId
+from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.router.curve import KeyFileError, read_key_file
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.runtime.topology import with_listed_addresses
@@ -134,3 +136,9 @@ class Reach:
 def address_of(store: StoreInfo) -> Address:
     """The client address of a store."""
     return Address(store.client_addr, store.server_key)
+
+
+def reported_sizes(answers: Iterable[StatusReply | str]) -> dict[int, RegionLoad]:
+    """The loads with a known size in the answers of the nodes, by region id."""
+    loads = (load for answer in answers if isinstance(answer, StatusReply) for load in answer.loads)
+    return {load.region_id: load for load in loads if load.size_bytes != UNKNOWN_BYTES}

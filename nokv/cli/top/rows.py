@@ -12,7 +12,9 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from nokv.cli.common.reach import reported_sizes
 from nokv.proto.control import RegionRoute, RegionStatus, StatusReply, StoreInfo
+from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region, printable
 from nokv.proto.stats import NodeStatus, NodeSummary, RegionTraffic, Skew, WorkerStats, WorkerStatus, WorkerSummary
 from nokv.status.buckets import percentile_us
@@ -136,6 +138,9 @@ class RegionRow(Struct, frozen=True):
     """The key with the most requests of the region, and their number per second. "": no key stands out."""
     skew: str = ""
     """Why no split can spread the requests of the region, with the remedy; "" if a split can."""
+    size_bytes: int = 0
+    keys: int = 0
+    """Both are 0 if no leader has reported the size."""
 
 
 SKEWS: Final = {
@@ -402,7 +407,13 @@ def region_rows(before: ClusterSample, after: ClusterSample, seconds: float) -> 
         for one in ordered
     )
     skews = {int(id_): SKEWS[skew] for summary in after.summaries().values() for id_, skew in summary.skewed}
-    return tuple(msgspec.structs.replace(row, skew=skews[row.id]) if row.id in skews else row for row in rows)
+    sizes = reported_sizes(after.answers.values())
+    return tuple(_with_load(row, skews.get(row.id, ""), sizes.get(row.id)) for row in rows)
+
+
+def _with_load(row: RegionRow, skew: str, load: RegionLoad | None) -> RegionRow:
+    size_bytes, keys = (0, 0) if load is None else (load.size_bytes, load.keys)
+    return msgspec.structs.replace(row, skew=skew, size_bytes=size_bytes, keys=keys)
 
 
 def _hottest(after: ClusterSample) -> dict[int, str]:

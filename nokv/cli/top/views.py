@@ -138,6 +138,8 @@ REGIONS: Final = View(
         Column("wait", "WAIT", lambda row: row.waiting, 0, big=True),
         Column("lag", "LAG", lambda row: row.lag_entries, 0, big=True),
         Column("log", "LOG", lambda row: row.log_entries, 0, big=True),
+        Column("size", "SIZEMiB", lambda row: row.size_bytes / MIB, 0, big=True),
+        Column("keys", "KEYS", lambda row: row.keys, 0, big=True),
         Column("up", "UP", lambda row: row.replicas_up),
         Column("of", "OF", lambda row: row.replicas),
         Column("epoch", "EPOCH", lambda row: row.epoch, None),

@@ -15,7 +15,7 @@ from msgspec import Struct
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 
 UNKNOWN_BYTES: Final = -1
-"""Size of a region that was not measured yet."""
+"""Size of a region that its leader has not reported."""
 
 
 class RegionLoad(Struct, array_like=True, frozen=True):
@@ -31,8 +31,9 @@ class RegionLoad(Struct, array_like=True, frozen=True):
     reads_per_s: float = 0.0
     writes_per_s: float = 0.0
     size_bytes: int = UNKNOWN_BYTES
-    """Bytes of keys and values of all versions, at the last count."""
+    """Bytes of keys and values of all versions."""
     keys: int = 0
+    """Keys with at least one version. A deleted key counts until garbage collection removes it."""
     middle_key: bytes = b""
     """About half of the bytes are below this key; b"": no such key was found."""
     load_key: bytes = b""

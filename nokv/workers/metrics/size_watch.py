@@ -38,7 +38,7 @@ SEARCH_INTERVAL_MS: Final = 1000
 
 
 class _Visit(NamedTuple):
-    """The result of the last visit of a replica."""
+    """The result of the last visit of a replica. The metrics of the worker are the sums of these sizes."""
 
     size: RangeSize
     region: Region
@@ -51,6 +51,7 @@ class SizeWatch:
     def __init__(self, host: ReplicaHost, engine: Engine, clock_ms: Callable[[], int]) -> None:
         self._replicas: Final = host.replicas
         self._checkpoint: Final = host.checkpoint
+        self._meter: Final = host.meter
         self._clock_ms: Final = clock_ms
         self._map: Final = SizeMap(engine)
         self._used: Final = host.tracker.subscribe(Change.VISITED)
@@ -63,8 +64,6 @@ class SizeWatch:
 
         self.due_ms = 0
         """Time from which on `step` should be called."""
-        self.size_bytes = self.keys = 0
-        """Sums over all replicas, as of their last visits."""
 
     @property
     def counting(self) -> bool:
@@ -126,11 +125,11 @@ class SizeWatch:
             self._changed[region.id] = replica
         self._forget(region.id)
         self._visits[region.id] = _Visit(size, region, replica.applied)
-        self.size_bytes += max(size.size_bytes, 0)
-        self.keys += size.keys
+        self._meter.data_bytes += max(size.size_bytes, 0)
+        self._meter.data_keys += size.keys
 
     def _forget(self, region_id: RegionId) -> None:
         last = self._visits.pop(region_id, None)
         if last is not None:
-            self.size_bytes -= max(last.size.size_bytes, 0)
-            self.keys -= last.size.keys
+            self._meter.data_bytes -= max(last.size.size_bytes, 0)
+            self._meter.data_keys -= last.size.keys

@@ -9,11 +9,12 @@ import msgspec
 import pytest
 from click import BadParameter
 
-from nokv.cli.cluster.regions import need_keys_inside, need_store, row_of, wait_until_listed
+from nokv.cli.cluster.regions import need_keys_inside, need_store, online_row, row_of, wait_until_listed
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import encode, key_from_argument
 from nokv.proto.control import RegionRoute, StoreInfo
-from nokv.proto.ids import StoreId
+from nokv.proto.ids import StoreId, WorkerId
+from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import printable
 from nokv.proto.stores import StoreState, StoreView
 from tests.cli.fake_node import FakeNode
@@ -47,6 +48,12 @@ BORDERS = (
 def test_the_list_shows_which_borders_are_fixed() -> None:
     rows = [row_of(one, 0, (), state="running") for one in BORDERS]
     assert [row.border for row in rows] == ["-", "fixed", "automatic", "automatic", "fixed"]
+
+
+def test_the_list_shows_the_size_that_the_leader_reports() -> None:
+    route = RegionRoute(BORDERS[0], StoreId(1))
+    load = RegionLoad(route.region.id, WorkerId(0), leads=True, size_bytes=3 << 19, keys=7)
+    assert [online_row(route, (), one).size for one in (load, None)] == [("1.5", "7"), ("-", "-")]
 
 
 @pytest.mark.parametrize("region_id", [2, 3, 4])

@@ -24,6 +24,7 @@ from nokv.cli.top.views import NODES, VIEWS, WORKERS, FilterError, arrange, as_c
 from nokv.cli.top.views import REGIONS as REGION_VIEW
 from nokv.proto.control import RegionRoute
 from nokv.proto.ids import PeerId, StoreId, WorkerId
+from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Peer, PeerRole, RegionEpoch
 from nokv.proto.stats import Event, Histogram, HotKey, NodeSummary, RegionTraffic, Skew, WorkerSummary
 from nokv.testing.cluster import LocalCluster
@@ -145,6 +146,15 @@ def test_the_traffic_of_a_region_comes_from_its_leader() -> None:
     after = sample(1.0, node(1, summary=idle), node(2, summary=busy), node(3, summary=idle))
     row = compare(sample(0.0, node(1)), after).regions[0]
     assert (row.reads_per_s, row.writes_per_s, row.conflicts_per_s) == (7, 5, 1)
+
+
+def test_a_region_is_shown_with_the_size_that_its_leader_reports() -> None:
+    loads = (
+        RegionLoad(REGIONS[0].id, WorkerId(0), leads=True, size_bytes=4096, keys=7),
+        RegionLoad(REGIONS[1].id, WorkerId(0), leads=True),
+    )
+    board = compare(sample(0.0, node(1)), sample(1.0, node(1), msgspec.structs.replace(node(2), loads=loads)))
+    assert [(row.size_bytes, row.keys) for row in board.regions[:2]] == [(4096, 7), (0, 0)]
 
 
 def test_a_region_is_shown_with_its_busiest_key() -> None:

@@ -72,7 +72,7 @@ def test_the_first_reports_after_a_split_have_the_sizes_and_middles_of_the_parts
         assert int(load.middle_key[1:]) == pytest.approx(middle, abs=load.keys / 20)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 12))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 12))])
 def test_all_replicas_know_their_sizes_after_any_operations(seed: int) -> None:
     cluster, rng = Cluster(seed=seed), Random(seed)
     for _ in range(25):
@@ -106,7 +106,7 @@ def test_all_replicas_know_their_sizes_after_any_operations(seed: int) -> None:
     cluster.run(2000)
     for store_id in cluster.stores:
         core = cluster.core(store_id)
-        assert (core.sizes.size_bytes, core.sizes.keys) == true_size(core.engine)
+        assert (core.host.meter.data_bytes, core.host.meter.data_keys) == true_size(core.engine)
 
 
 def test_a_replica_knows_its_size_after_a_snapshot() -> None:

@@ -226,10 +226,9 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         Raises:
             NokvError: the request has failed, the deadline has passed, or the client was closed.
         """
-        loop = self._net.loop
         if ctx.deadline - ctx.started < TIME_LEFT_S_MIN:
             return await self._send_one(ctx, item)
-        call: _Call[T, R] = _Call(ctx, key, item, loop.create_future())
+        call: _Call[T, R] = _Call(ctx, key, item, self._net.loop.create_future())
         self._waiting.append(call)
         self._calls_in_progress += 1
         if not self._flush_scheduled:
@@ -248,10 +247,20 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         finally:
             self._calls_in_progress -= 1
             if call.round is self._round:
-                self._round.unfinished -= 1
-                self._last_call_s = loop.time() - self._round.began_s
-                if not self._round.unfinished and self._wait_timer is not None:
-                    self._schedule_flush()
+                self._leave_round((call,))
+
+    def _leave_round(self, calls: "Sequence[_Call[T, R]]") -> None:
+        """Record that these calls have their results. Calls of earlier rounds delay nothing."""
+        current = self._round
+        unfinished = current.unfinished
+        for call in calls:
+            if call.round is current:
+                call.round = None
+                current.unfinished -= 1
+        if current.unfinished < unfinished:
+            self._last_call_s = self._net.now() - current.began_s
+            if not current.unfinished and self._wait_timer is not None:
+                self._schedule_flush()
 
     def _schedule_flush(self) -> None:
         """Send the waiting calls at the end of this iteration of the loop, unless they wait for the last round."""
@@ -314,6 +323,9 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
                     batch.remove_key(refused.key)
                 else:
                     batch.succeed(results)
+                    # The callers continue before the next flush. Their next calls need no timer to wait for each other.
+                    self._leave_round(batch.calls)
+                    batch.calls = []
                     return
         except asyncio.CancelledError:
             error = ClientClosedError("the client was closed")

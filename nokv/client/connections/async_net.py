@@ -87,6 +87,7 @@ class AsyncNet(Forkable):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = math.inf
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._kept_tasks: dict[asyncio.Task[None], None] = {}
 
     # ---- checks and clock -------------------------------------------------------------------------------------------
 
@@ -407,9 +408,8 @@ class AsyncNet(Forkable):
 
     def keep_task(self, task: "asyncio.Task[None]") -> None:
         """Cancel a background task when the net is closed."""
-        name = f"task {id(task)}"
-        self._tasks[name] = task
-        task.add_done_callback(lambda _: self._tasks.pop(name, None))
+        self._kept_tasks[task] = None
+        task.add_done_callback(self._kept_tasks.pop)
 
     def call_started(self, call: object) -> None:
         """Count a call of the user."""
@@ -447,7 +447,7 @@ class AsyncNet(Forkable):
         await asyncio.sleep(0)  # calls that still waited get their errors now
 
     def _end(self) -> None:
-        for task in list(self._tasks.values()):
+        for task in (*self._tasks.values(), *self._kept_tasks):
             task.cancel()
         if self._timer is not None:
             self._timer.cancel()

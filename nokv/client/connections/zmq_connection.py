@@ -10,9 +10,11 @@ messages, because sending may have consumed the edge. This works with asyncio an
 import asyncio
 
 import zmq
+from zmq.backend import Socket
 
 from nokv.client.connections.connection import Endpoint, Listener
 from nokv.client.connections.zmq_socket import (
+    NOBLOCK,
     POLLIN,
     POLLOUT,
     CurveKey,
@@ -101,7 +103,7 @@ class ZmqConnection:
         if self._closed:
             return True  # the listener knows that the connection has ended, so nobody waits for this message
         try:
-            self._dealer.send(message, zmq.NOBLOCK)
+            Socket.send(self._dealer, message, NOBLOCK)
         except zmq.Again:
             self._waits_to_write = True
             return False
@@ -124,11 +126,16 @@ class ZmqConnection:
             return
         dealer, received = self._dealer, self._listener.received
         try:
-            events = events_of(dealer)
+            events = POLLIN  # the descriptor nearly always signals a message, so the socket is not asked first
             while events & POLLIN:
-                received(dealer.recv(zmq.NOBLOCK))
+                try:
+                    message = dealer.recv(NOBLOCK)
+                except zmq.Again:
+                    pass
+                else:
+                    received(message)
                 # The listener may have closed the connection.
-                events = 0 if dealer.closed else events_of(dealer)
+                events = 0 if self._closed else events_of(dealer)
         except zmq.ZMQError:
             raise
         except BaseException:  # a signal handler may raise at any point

@@ -94,6 +94,10 @@ class RegionView(Struct, frozen=True):
     """The highest recent CPU time of the leader (see load_history); 0 if it is negligible."""
     abandoned: tuple[StoreId, ...] = ()
     """The stores with a learner that a scheduler has added. Unless the region is busy, the operation was lost."""
+    announced: bool = False
+    """Whether a bulk load or a restore is going to fill the region."""
+    expected_bytes: int = UNKNOWN_BYTES
+    """The size that an announced region will have, once it is in its place."""
 
     @property
     def id(self) -> RegionId:
@@ -122,8 +126,8 @@ class RegionView(Struct, frozen=True):
 
     @property
     def size_bytes(self) -> int:
-        """The last measured size, or UNKNOWN_BYTES if there is none."""
-        return UNKNOWN_BYTES if self.load is None else self.load.size_bytes
+        """The last measured size, or UNKNOWN_BYTES if there is none. At least `expected_bytes`."""
+        return max(UNKNOWN_BYTES if self.load is None else self.load.size_bytes, self.expected_bytes)
 
     @property
     def keys(self) -> int:

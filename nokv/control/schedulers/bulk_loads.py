@@ -3,7 +3,8 @@
 Splitting an empty range and moving an empty replica cost nearly nothing, while written data must be copied. So a client
 that is about to write much announces the keys at which regions should begin (`PrepareLoadRequest`).
 
-- An announced region counts as filled (`filled_bytes`) when stores and workers are compared.
+- An announced region counts as filled (`filled_bytes`) when stores and workers are compared. The other schedulers count
+  it so only once it is ready. Until then, they could move a region with data instead of the empty one.
 - A replica moves only while its region is nearly empty, and only if its new place has at least half of a filled region
   less data than its old place would have without it. So the differences shrink with each move, and the moves end.
 - The plans carry the names of the schedulers whose work they anticipate, and are made only if these are on.
@@ -11,7 +12,7 @@ that is about to write much announces the keys at which regions should begin (`P
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Collection, Container, Iterable
+from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from nokv.config import ScheduleSection
@@ -47,31 +48,21 @@ def filled_keys(settings: ScheduleSection) -> int:
     return max(1, int(settings.split_keys * FILLED_SHARE))
 
 
-def prepare_loads(
-    view: ClusterView,
-    settings: ScheduleSection,
-    *,
-    announced: Container[bytes],
-    pending: Collection[bytes],
-    enabled: Container[str],
-) -> Preparation:
-    """Plan the splits and moves for the `pending` keys.
-
-    Args:
-        announced: the start keys of all regions that loads are going to fill, including the `pending` keys.
-        enabled: the names of the schedulers that are on.
-    """
+def prepare_loads(view: ClusterView, settings: ScheduleSection, pending: Collection[bytes]) -> Preparation:
+    """Plan the splits and moves for `pending`, the start keys of the announced regions that are not ready."""
+    if any(store.other_version for store in view.stores.values()):
+        return Preparation([], set(pending))  # older versions would make the borders fixed
     settled = {region.description.start: region for region in settled_regions(view)}
     plans = _splits(settled, pending)
+    being_split = {plan.region_id for plan in plans}
     ready: set[bytes] = set()
-    placement = _Placement(view, settings, announced, enabled)
+    placement = _Placement(view, settings)
     plans_max = BATCH - sum(region.busy and region.description.start in pending for region in view.regions.values())
     for start in sorted(pending):
         if len(plans) >= plans_max:
             break
         region = settled.get(start)
-        is_split = any(plan.region_id == region.id for plan in plans) if region else False
-        if region is None or is_split or not _is_measured(region, view):
+        if region is None or region.id in being_split or not _is_measured(region, view):
             continue
         plan = placement.plan(region) if region.size_bytes <= settings.split_bytes * EMPTY_SHARE else None
         if plan is None:
@@ -106,25 +97,23 @@ def _is_measured(region: RegionView, view: ClusterView) -> bool:
 class _Placement:
     """The bytes that stores and workers will have after the loads, and the moves that make them more equal."""
 
-    def __init__(
-        self, view: ClusterView, settings: ScheduleSection, announced: Container[bytes], enabled: Container[str]
-    ) -> None:
+    def __init__(self, view: ClusterView, settings: ScheduleSection) -> None:
         self._view: Final = view
-        self._enabled: Final = enabled
+        self._settings: Final = settings
         self._filled_bytes: Final = filled_bytes(settings)
         self._store_bytes: Final = Counter[StoreId]()
         self._worker_bytes: Final = Counter[tuple[StoreId, WorkerId | None]]()
         for region in view.regions.values():
-            size_bytes = max(region.size_bytes, self._filled_bytes if region.description.start in announced else 0)
+            size_bytes = max(region.size_bytes, self._filled_bytes if region.announced else 0)
             for store_id in region.stores:
                 self._store_bytes[store_id] += size_bytes
                 self._worker_bytes[store_id, worker_of(region.id, store_id, view)] += size_bytes
 
     def plan(self, region: RegionView) -> OperationPlan | None:
         """The next move of an empty, announced region: first to other stores, then to other workers."""
-        if "balance-replicas" in self._enabled and (steps := self._to_other_stores(region)):
+        if self._settings.balance_replicas and (steps := self._to_other_stores(region)):
             return OperationPlan(OperationKind.REPLACE_PEER, region.id, steps, "balance-replicas", WHY)
-        if "balance-workers" in self._enabled and (steps := self._to_other_workers(region)):
+        if self._settings.balance_workers and (steps := self._to_other_workers(region)):
             return OperationPlan(OperationKind.MOVE_WORKER, region.id, steps, "balance-workers", WHY)
         return None
 

@@ -5,6 +5,7 @@ Every region costs heartbeats, memory and an entry in each table, even if it is 
 - the border between them is automatic, or `merge_fixed` is on;
 - they were measured and have not changed for `merge_after_s`;
 - together they are far below the limits at which a region is split again, and have been so for some time;
+- no bulk load has announced one of them;
 - all of their stores have sent a heartbeat lately: each store is asked before the merge begins.
 
 The smaller region is merged into the larger one. Before that, its replicas move to the stores and workers of the larger
@@ -83,6 +84,8 @@ def merging_soon(view: ClusterView, settings: ScheduleSection) -> set[RegionId]:
 
 
 def _are_small(left: RegionView, right: RegionView, settings: ScheduleSection) -> bool:
+    if left.announced or right.announced:
+        return False
     if min(left.size_bytes, right.size_bytes) < 0 or left.size_bytes + right.size_bytes > settings.merge_bytes:
         return False
     if left.keys + right.keys > settings.split_keys // 2:

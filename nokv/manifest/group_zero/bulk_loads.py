@@ -5,18 +5,23 @@ A client waits for its regions, so they are prepared at short intervals between 
 leader learns the keys again.
 """
 
-from collections.abc import Container
 from typing import Final
 
 import msgspec
 
 from nokv.config import ScheduleSection
-from nokv.control.cluster_view import ClusterView
+from nokv.control.cluster_view import ClusterView, RegionView
 from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.bulk_loads import filled_bytes, filled_keys, prepare_loads
 from nokv.proto import errors
-from nokv.proto.placement.scheduling import LOAD_HOLD_MS, LOAD_STARTS_MAX, PrepareLoadReply, PrepareLoadRequest
-from nokv.proto.region import KEY_BYTES_MAX, Region
+from nokv.proto.placement.scheduling import (
+    LOAD_HOLD_MS,
+    LOAD_STARTS_MAX,
+    UNKNOWN_BYTES,
+    PrepareLoadReply,
+    PrepareLoadRequest,
+)
+from nokv.proto.region import KEY_BYTES_MAX
 
 ANNOUNCED_MAX: Final = 4 * LOAD_STARTS_MAX
 """Maximum number of keys of all loads together, which limits the memory and the time of a pass."""
@@ -31,6 +36,11 @@ class BulkLoads:
         self._until_ms: dict[bytes, int] = {}
         self._pending: set[bytes] = set()
         self._next_pass_ms = 0
+
+    @property
+    def announced(self) -> int:
+        """The number of announced regions."""
+        return len(self._until_ms)
 
     def clear(self) -> None:
         """Forget all announcements."""
@@ -53,11 +63,19 @@ class BulkLoads:
         pending = len(self._pending.intersection(request.starts))
         return PrepareLoadReply(filled_bytes(settings), filled_keys(settings), pending)
 
-    def held(self, region: Region) -> Region:
-        """A region as the schedulers see it: an announced border counts as fixed, so it is not merged away."""
-        if region.automatic_start and region.start in self._until_ms:
-            return msgspec.structs.replace(region, automatic_start=False)
-        return region
+    def annotate(self, view: ClusterView, settings: ScheduleSection) -> ClusterView:
+        """Mark the announced regions in a view."""
+        if not self._until_ms:
+            return view
+        regions = {id_: self._annotated(region, settings) for id_, region in view.regions.items()}
+        return msgspec.structs.replace(view, regions=regions)
+
+    def _annotated(self, region: RegionView, settings: ScheduleSection) -> RegionView:
+        start = region.description.start
+        if start not in self._until_ms:
+            return region
+        expected_bytes = UNKNOWN_BYTES if start in self._pending else filled_bytes(settings)
+        return msgspec.structs.replace(region, announced=True, expected_bytes=expected_bytes)
 
     def begin_pass(self, now_ms: int, *, interval_ms_min: int) -> bool:
         """Forget the announcements that were not renewed. Returns whether `plan` should be called now."""
@@ -68,8 +86,8 @@ class BulkLoads:
         self._pending.intersection_update(self._until_ms)
         return bool(self._pending)
 
-    def plan(self, view: ClusterView, settings: ScheduleSection, enabled: Container[str]) -> list[OperationPlan]:
+    def plan(self, view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
         """The next operations. A region that has been ready once is left to the other schedulers."""
-        plans, ready = prepare_loads(view, settings, announced=self._until_ms, pending=self._pending, enabled=enabled)
+        plans, ready = prepare_loads(view, settings, self._pending)
         self._pending -= ready
         return plans

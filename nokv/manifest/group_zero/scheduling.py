@@ -153,8 +153,8 @@ class SchedulerDriver:
         """Plan and advance operations between the regular passes, while a bulk load waits for its regions."""
         if not self._bulk_loads.begin_pass(now_ms, interval_ms_min=INTERVAL_MS_PER_REGION * len(self._state.directory)):
             return
-        view, enabled = self._view(now_ms), {name for name, on in self._enabled.items() if on}
-        for plan in self._bulk_loads.plan(queue.expected_view(view), self._applied_settings, enabled):
+        view, settings = self._view(now_ms), with_switches(self._applied_settings, self._enabled)
+        for plan in self._bulk_loads.plan(queue.expected_view(view), settings):
             if queue.offer(plan, now_ms) is not None:
                 self._plan_counts[plan.scheduler] += 1
         for operation, request in queue.tick(view, now_ms):
@@ -164,7 +164,7 @@ class SchedulerDriver:
         """For how long passes may be skipped if no region or store changes and no load needs attention. Some plans
         only wait for time to pass."""
         vacated = stores_to_vacate(view, settings)
-        if vacated or not self._history.is_cool:
+        if vacated or self._bulk_loads.announced or not self._history.is_cool:
             return 0  # a gone store may return any time
         waits = impaired_regions(view, vacated) or underreplicated_regions(view, settings)
         if waits or (settings.merge_small and unneeded_borders(view, settings)):
@@ -267,7 +267,7 @@ class SchedulerDriver:
             if region_id in regions:  # if its operation is still pending, the region is busy
                 regions[region_id] = msgspec.structs.replace(regions[region_id], abandoned=store_ids)
         self._epochs = {id_: seen for id_, seen in self._epochs.items() if id_ in regions}
-        return ClusterView(dict(sorted(stores.items())), regions)
+        return self._bulk_loads.annotate(ClusterView(dict(sorted(stores.items())), regions), self._applied_settings)
 
     def _regions_before_split(self) -> dict[RegionId, Region]:
         """The earlier descriptions of regions whose new parts are not listed yet. The parts are reported one after the
@@ -315,7 +315,7 @@ class SchedulerDriver:
         loads: Mapping[RegionId, RegionLoad] = stores[leader].loads if leader in stores else NO_LOAD
         load = loads.get(region.id)
         return RegionView(
-            self._bulk_loads.held(region),
+            region,
             leader,
             age_ms=now_ms - (self._since_ms if seen is None else seen.seen_ms),
             epoch_age_ms=now_ms - known[1],

@@ -3,14 +3,16 @@
 from collections import Counter
 from collections.abc import Sequence
 
+import msgspec
 import pytest
 
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import StoreView
 from nokv.control.operations import Operation, OperationQueue
+from nokv.control.schedulers import SCHEDULERS
 from nokv.manifest.group_zero.bulk_loads import ANNOUNCED_MAX, INTERVAL_MS, BulkLoads
 from nokv.proto import errors
-from nokv.proto.ids import RegionId
+from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import (
     LOAD_HOLD_MS,
     LOAD_STARTS_MAX,
@@ -22,15 +24,14 @@ from nokv.proto.placement.scheduling import (
 from nokv.proto.region import KEY_BYTES_MAX
 from tests.server.control.model import Model, key_at
 
-SETTINGS = ScheduleSection(split_bytes=256 * MIB, split_keys=1_000_000)
-ALL = frozenset({"split-by-size", "balance-replicas", "balance-workers"})
+SETTINGS = ScheduleSection()
 
 
 def starts_of(regions: int) -> list[bytes]:
     return [b"", *(key_at(number / regions) for number in range(1, regions))]
 
 
-def prepare(model: Model, starts: Sequence[bytes], enabled: frozenset[str] = ALL) -> list[Operation]:
+def prepare(model: Model, starts: Sequence[bytes], settings: ScheduleSection = SETTINGS) -> list[Operation]:
     """Announce regions to a new leader until they are ready. Returns the operations."""
     loads, queue = BulkLoads(), OperationQueue(queue_max=64, burst=4, cooldown_ms=5000)
     ended: list[Operation] = []
@@ -42,8 +43,8 @@ def prepare(model: Model, starts: Sequence[bytes], enabled: frozenset[str] = ALL
             assert not reply.pending and not queue.pending()
             assert all(operation.state is OperationState.DONE for operation in ended)
             return ended
-        view = model.view()
-        for plan in loads.plan(queue.expected_view(view), SETTINGS, enabled):
+        view = loads.annotate(model.view(), settings)
+        for plan in loads.plan(queue.expected_view(view), settings):
             queue.offer(plan, now_ms)
         for _operation, request in queue.tick(view, now_ms):
             model.do(request)
@@ -87,7 +88,7 @@ def test_a_region_with_data_is_not_moved() -> None:
 
 def test_nothing_moves_if_the_balancing_schedulers_are_off() -> None:
     model = Model(1, stores=4, regions=1, replicas=3, workers=2)
-    done = prepare(model, starts_of(4), frozenset({"split-by-size"}))
+    done = prepare(model, starts_of(4), ScheduleSection(balance_replicas=False, balance_workers=False))
     assert [operation.plan.kind for operation in done] == [OperationKind.SPLIT]
 
 
@@ -98,16 +99,39 @@ def test_no_replica_moves_to_a_store_that_is_leaving() -> None:
     assert [operation.plan.kind for operation in prepare(model, starts_of(4))] == [OperationKind.SPLIT]
 
 
-def test_an_announced_border_counts_as_fixed_until_the_load_stops_renewing_it() -> None:
-    region = Model(1, stores=1, regions=2, replicas=1).regions[RegionId(2)]
+def test_nothing_is_prepared_while_a_node_has_another_version() -> None:
+    model = Model(1, stores=3, regions=1, replicas=3)
+    model.stores[StoreId(2)] = msgspec.structs.replace(model.stores[StoreId(2)], other_version=True)
+    assert prepare(model, starts_of(4)) == []
+
+
+@pytest.mark.parametrize("merge_fixed", [False, True])
+def test_an_announced_region_is_not_merged_until_the_load_stops_renewing_it(merge_fixed: bool) -> None:
+    model, settings = Model(1, stores=1, regions=2, replicas=1), ScheduleSection(merge_fixed=merge_fixed)
     loads = BulkLoads()
-    assert loads.held(region).automatic_start
+
+    def is_merged(now_ms: int) -> bool:
+        loads.begin_pass(now_ms, interval_ms_min=0)
+        return bool(SCHEDULERS["merge-small"](loads.annotate(model.view(), settings), settings))
+
     for now_ms in (0, LOAD_HOLD_MS // 2):
-        loads.announce(PrepareLoadRequest((region.start,)), SETTINGS, now_ms)
-    loads.begin_pass(LOAD_HOLD_MS, interval_ms_min=0)
-    assert not loads.held(region).automatic_start
-    assert not loads.begin_pass(2 * LOAD_HOLD_MS, interval_ms_min=0)
-    assert loads.held(region).automatic_start
+        loads.announce(PrepareLoadRequest((key_at(0.5),)), settings, now_ms)
+    assert not is_merged(LOAD_HOLD_MS)
+    assert is_merged(2 * LOAD_HOLD_MS)
+
+
+def test_no_data_is_moved_to_a_worker_that_a_restore_is_going_to_fill() -> None:
+    model, loads = Model(1, stores=1, regions=1, replicas=1, workers=2), BulkLoads()
+    prepare(model, starts_of(4))
+    loads.announce(PrepareLoadRequest(tuple(starts_of(4))), SETTINGS, 0)
+    assert loads.plan(loads.annotate(model.view(), SETTINGS), SETTINGS) == []
+    view = model.view()
+    for region in view.regions.values():
+        if region.load is not None and region.load.worker_id == 0:
+            filled = msgspec.structs.replace(region.load, size_bytes=192 * MIB)
+            view = view.with_changed_region(msgspec.structs.replace(region, load=filled))
+    assert SCHEDULERS["balance-workers"](view, SETTINGS)
+    assert SCHEDULERS["balance-workers"](loads.annotate(view, SETTINGS), SETTINGS) == []
 
 
 def test_too_many_or_too_long_keys_are_refused() -> None:

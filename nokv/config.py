@@ -163,16 +163,17 @@ class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Maximum bytes of the applied entries that the log of a region always keeps. It matters if entries are large."""
     log_lag_entries_max: int = 100_000
     """Entries that the log of a region keeps for a follower that is behind or down. Then the log is cut, and the
-    follower gets a snapshot."""
+    follower gets a snapshot. Eight times as many are kept while a follower gets a snapshot and catches up."""
     log_lag_bytes_max: int = 128 * MIB
     """Bytes that the log of a region keeps for a follower that is behind or down. This is enough for the restart of a
-    node, and bounds the log if a node is gone for good."""
+    node, and bounds the log if a node is gone for good. Eight times as much is kept while a follower gets a snapshot
+    and catches up."""
     snapshot_piece_bytes: int = 128 * KIB
-    """Size of the chunks in which a snapshot is sent. Reading a chunk takes 1 to 2 ms, in which the worker's other
-    requests wait."""
-    snapshot_bytes_per_s: int = 16 * MIB
-    """Rate at which a worker sends snapshots, all together, and at which it applies received ones. The default is a
-    third of what two cores can do, so that writes continue."""
+    """Size of the chunks in which a replica is copied. Reading or writing a chunk takes about 1 ms, in which the
+    worker's other requests wait."""
+    snapshot_bytes_per_s: int = 1024 * MIB
+    """Highest rate at which a worker sends snapshots, all together, and at which it applies received ones. Snapshots
+    slow down by themselves while a node serves requests. Set a lower rate to leave room on a slow network."""
     peer_message_bytes_max: int = 8 * MIB
     """Largest message to another node; more data goes into further messages."""
 

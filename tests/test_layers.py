@@ -166,6 +166,7 @@ PURE = [
     "workers.metrics.region_reports",
     "workers.metrics.size_watch",
     "workers.metrics.status_report",
+    "workers.pacing",
     "workers.region_changes.moves.move_record",
     "workers.region_changes.moves.moves",
     "workers.region_changes.moves.source",

@@ -42,7 +42,7 @@ TIMEOUT_MS: Final[dict[OperationKind, int]] = {
     OperationKind.MERGE: 600_000,  # may copy the data of the smaller region
     OperationKind.REPLACE_PEER: 1_800_000,  # copies the data of a region
     OperationKind.REMOVE_PEER: 120_000,
-    OperationKind.MOVE_WORKER: 120_000,
+    OperationKind.MOVE_WORKER: 600_000,  # copies the data of a region, after the other moves of its node
     OperationKind.ADD_PEER: 1_800_000,  # copies the data of a region
 }
 """Longest duration of an operation. If the change is still needed after this time, a scheduler plans it again."""

@@ -66,6 +66,7 @@ class Processes:
         self.stores = stores
         self.blocked: tuple[StoreId, ...] = ()
         self._degraded_disks: tuple[StoreId, ...] = ()
+        self._serving: set[WorkerId] = set()
         self.removed_store_keys: tuple[str, ...] = ()
         self.nonces: tuple[tuple[StoreId, bytes], ...] = ()
         self.runs: tuple[tuple[StoreId, StoreStart], ...] = ()
@@ -127,7 +128,7 @@ class Processes:
         self._send_stores(effects)
 
     def _send_stores(self, effects: Effects) -> None:
-        stores = control.Stores(self.stores, self.blocked, self._degraded_disks)
+        stores = control.Stores(self.stores, self.blocked, self._degraded_disks, serving=bool(self._serving))
         for worker in range(self._workers):
             self._send(worker, Kind.STORES, stores, effects)
 
@@ -204,6 +205,7 @@ class Processes:
         has undone. If the engine is not `writable` because of a checkpoint, the catalog is not updated. A skipped
         update is no problem, because the next heartbeat contains the same information.
         """
+        self._note_serving(heartbeat, effects)
         if not self._status.record_worker(heartbeat, now_ms) or not writable:
             return False
         changed = False
@@ -222,6 +224,16 @@ class Processes:
         if changed:
             self.push_routing(effects)
         return changed
+
+    def _note_serving(self, heartbeat: control.WorkerHeartbeat, effects: Effects) -> None:
+        """Tell all workers when the node begins or ceases to serve requests (nokv.workers.pacing)."""
+        was_serving = bool(self._serving)
+        if heartbeat.serving:
+            self._serving.add(heartbeat.worker_id)
+        else:
+            self._serving.discard(heartbeat.worker_id)
+        if bool(self._serving) != was_serving:
+            self._send_stores(effects)
 
     def _record_removed(self, heartbeat: control.WorkerHeartbeat) -> bool:
         """Write the tombstones of removed replicas to the catalog. Returns whether any of them was new."""

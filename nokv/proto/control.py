@@ -479,6 +479,8 @@ class Stores(Struct, array_like=True, frozen=True):
     degraded_disks: tuple[StoreId, ...] = ()
     """Stores whose disks are nearly full, or much slower than others. Other stores should lead the regions of these
     stores."""
+    serving: bool = False
+    """Whether a worker of this node serves requests, so that copies of replicas must yield."""
 
 
 class Routing(Struct, array_like=True, frozen=True):
@@ -526,6 +528,8 @@ class WorkerHeartbeat(Struct, array_like=True, frozen=True):
     """Load of the sender's replicas, ordered by region id."""
     full: bool = True
     """Whether all replicas and all loads are listed. If False, only changed replicas and loads are listed."""
+    serving: bool = False
+    """Whether the worker has lately served requests."""
 
 
 class RouterReport(Struct, array_like=True, frozen=True):

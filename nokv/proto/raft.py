@@ -7,7 +7,7 @@ core, the log and the transport share these types, so none of them needs a separ
 
 Snapshot chunks: a lagging replica receives the state of its region in chunks, numbered from 0. Each acknowledgement has
 the number of the next chunk that the receiver needs. After an acknowledgement, the sender may send up to
-SNAPSHOT_WINDOW chunks from the acknowledged number on, and forgets all earlier ones. nokv.storage.snapshot makes the
+a window of chunks from the acknowledged number on, and forgets all earlier ones. nokv.storage.snapshot makes the
 chunks, nokv.workers.snapshots sends them.
 """
 
@@ -242,8 +242,10 @@ def decode_conf_change(kind: EntryType, data: bytes) -> ConfChange | ConfChangeV
 
 
 SNAPSHOT_WINDOW: Final = 4
-"""Maximum number of chunks without an acknowledgement. The window is large enough to keep sending during a round trip,
-and limits the chunks that a receiver must buffer while its engine makes a checkpoint."""
+"""Number of chunks without an acknowledgement that every receiver buffers. It is enough to keep sending during a round
+trip."""
+SNAPSHOT_WINDOW_MAX: Final = 32
+"""Largest window that a receiver may offer. It is enough to keep sending while the receiver writes a checkpoint."""
 
 
 class SnapshotHead(Struct, array_like=True, frozen=True):
@@ -271,13 +273,14 @@ class SnapshotChunk(Struct, array_like=True, frozen=True):
 
 class SnapshotAck(Struct, array_like=True, frozen=True):
     """The receiver has all chunks below `wanted`. `refused`: the reason why the receiver does not accept the snapshot,
-    or "" if it does."""
+    or "" if it does. `window`: how many chunks from `wanted` on the sender may send."""
 
     to_peer: PeerId
     sender: PeerId
     id: int
     wanted: int
     refused: str = ""
+    window: Annotated[int, Meta(ge=1, le=SNAPSHOT_WINDOW_MAX)] = SNAPSHOT_WINDOW
 
 
 decode_chunk: Final = msgspec.msgpack.Decoder(SnapshotChunk).decode

@@ -251,6 +251,11 @@ def on_timeout_now(raft: "Raft", message: Message) -> None:
             f"{raft.id:x} [term {raft.term}] received MsgTimeoutNow from {message.sender:x} and starts an election to "
             "get leadership."
         )
+    start_as_successor(raft)
+
+
+def start_as_successor(raft: "Raft") -> None:
+    """Campaign with the consent of the leader of this term."""
     _hup(raft, Campaign.TRANSFER)
 
 

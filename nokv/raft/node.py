@@ -67,6 +67,11 @@ class RawNode:
         """Start an election now, if this node is allowed to."""
         election.start(self._raft)
 
+    def campaign_as_successor(self) -> None:
+        """Start an election like the target of a leadership transfer: without a pre-vote, and voters vote although they
+        have lately heard from the leader. REQUIRES: the leader of this term no longer relies on a lease."""
+        election.start_as_successor(self._raft)
+
     def propose(self, data: bytes) -> None:
         """Propose an entry, which may be committed or lost.
 
@@ -128,6 +133,11 @@ class RawNode:
         assert context, "a read is known by its context"
         entry = Entry(term=NO_TERM, index=NO_INDEX, data=context)
         self._raft.step(Message(type=MessageType.READ_INDEX, entries=(entry,)))
+
+    def send_heartbeats(self) -> None:
+        """As the leader, send heartbeats now. Peers that respond get the entries or the snapshot that they lack."""
+        if self._raft.role is Role.LEADER:
+            replication.broadcast_heartbeat(self._raft, self._raft.leading.reads.last_context())
 
     def transfer_leader(self, target: PeerId) -> None:
         """Try to transfer the leadership to `target`. The attempt ends after an election timeout."""

@@ -12,7 +12,7 @@ checkpoints. After a crash the Raft log replays what the transaction has lost.
   while the checkpoint is being synced.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from typing import Final, Protocol
 
@@ -122,7 +122,8 @@ class EngineStatistics(Struct, frozen=True):
 
 class Watcher(Protocol):
     """Receives all changes of a column family, to maintain derived data. A watcher may read the engine in every call.
-    It may write only in `before_checkpoint`, and only to other column families."""
+    It may write only in `before_checkpoint`, and only to other column families. The changes of `put_run` and
+    `delete_run` may be reported when all of them are made."""
 
     def written(self, key: bytes, value: bytes) -> None:
         """The open transaction contains this new value."""
@@ -160,6 +161,16 @@ class Tally(Protocol):
     def removed(self, key: bytes, size_bytes: int, *, was_last: bool, estimated: bool) -> None:
         """A record was removed. `was_last`: it was the last record of its user key in WRITE. `estimated`: the size is
         not exact, because reading the value would have taken too long."""
+        ...
+
+    def added_run(self, keys: Sequence[bytes], sizes: Sequence[int], are_first: Sequence[bool]) -> None:
+        """`added` for each of these ascending keys."""
+        ...
+
+    def removed_run(
+        self, keys: Sequence[bytes], sizes: Sequence[int], were_last: Sequence[bool], *, estimated: bool
+    ) -> None:
+        """`removed` for each of these ascending keys."""
         ...
 
     def before_checkpoint(self) -> None:
@@ -210,6 +221,16 @@ class Engine(Reader, Protocol):
 
     def delete(self, cf: ColumnFamily, key: bytes) -> bool:
         """Remove `key`; True if it was there."""
+        ...
+
+    def put_run(self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Set many keys. REQUIRES: there is at least one key, and the keys ascend. If no stored key lies between them,
+        this is several times as fast as `put`."""
+        ...
+
+    def delete_run(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int) -> int:
+        """Remove the first `records_max` keys with start <= key < end (b"" as end: no bound), and return how many there
+        were. Long values are not read, because reading a thousand of them would take seconds."""
         ...
 
     def dirty_bytes(self) -> int:

@@ -5,6 +5,7 @@ engine. So does the simulator, which must lose exactly what a power failure lose
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from typing import Any, Final, NoReturn
 
 from sortedcontainers import SortedDict
@@ -179,6 +180,29 @@ class MemoryEngine(_Tables):
         if cf is self._watched and self._watcher is not None:
             self._watcher.removed(key)
         return True
+
+    def put_run(self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Set ascending keys. As in LMDB, the watcher is told afterwards."""
+        assert keys and list(keys) == sorted(keys)
+        watcher, self._watcher = self._watcher, None
+        for key, value in zip(keys, values, strict=True):
+            self.put(cf, key, value)
+        self._watcher = watcher
+        if cf is self._watched and watcher is not None:
+            for key, value in zip(keys, values, strict=True):
+                watcher.written(key, value)
+
+    def delete_run(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int) -> int:
+        """Remove the first keys of a range, and return their number. As in LMDB, the watcher is told afterwards."""
+        keys = list(islice(self.tables[cf].irange(start, end or None, inclusive=(True, False)), records_max))
+        watcher, self._watcher = self._watcher, None
+        for key in keys:
+            self.delete(cf, key)
+        self._watcher = watcher
+        if cf is self._watched and watcher is not None:
+            for key in keys:
+                watcher.removed(key)
+        return len(keys)
 
     def watch(self, cf: ColumnFamily, watcher: Watcher) -> None:
         """Tell `watcher` of each change of a column family from now on."""

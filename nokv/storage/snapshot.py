@@ -16,11 +16,17 @@ install them. From then on the replica's state is the staged one. `SnapshotInsta
 deletes the records in the extent, then writes the staged ones. The transaction of each step also records the progress.
 So after a crash there is either the old state, without a decision, or the new one, whose installation continues.
 
+A replica that has never had a state has nothing to keep. Its chunks are installed as they arrive (`install_chunk`), so
+they are written only once. The progress record then says that all received chunks are installed. The records count as
+the replica's state only after the decision. If the transfer fails, they remain until the next snapshot or the removal
+of the replica deletes its range.
+
 - Records are in order of column family and key. So a chunk begins where the previous one ended, and can be read again.
 - Nothing outside the given range is changed.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
+from operator import lt
 from struct import Struct as Layout
 from typing import Final, NamedTuple
 
@@ -42,9 +48,9 @@ Extent = tuple[tuple[ColumnFamily, bytes, bytes], ...]
 """(column family, first key, end) of all parts of a group's state, in the order in which they are sent."""
 
 RECORD: Final = Layout(">BHI")
-CHUNK_RECORDS_MAX: Final = 256
-"""Most records of one chunk, however small they are. Each record takes about 5 µs to read or write, and blocks the
-worker's loop for that time."""
+CHUNK_RECORDS_MAX: Final = 512
+"""Most records of one chunk, however small they are. Each record takes about 1 µs to read and 2 µs to write, and blocks
+the worker's loop for that time."""
 STEP_BYTES: Final = 4 << 10
 """Chunks with fewer bytes are installed together, because a step takes a pass of the loop, and a checkpoint may follow
 each step."""
@@ -61,6 +67,14 @@ class Position(NamedTuple):
 
 BEGIN: Final = Position(0, b"")
 END: Final = Position(1 << 30, b"")
+
+
+class Run(NamedTuple):
+    """Consecutive records of a chunk that belong to one column family."""
+
+    family: ColumnFamily
+    keys: list[bytes]
+    values: list[bytes]
 
 
 def extent_of(region: Region) -> Extent:
@@ -111,6 +125,11 @@ class Staged(Struct, array_like=True, frozen=True):
     merged: tuple[Region, ...] = ()
     """Replicas of regions that were merged into the snapshot's region, and that the snapshot replaces."""
 
+    @property
+    def in_place(self) -> bool:
+        """Whether the old records are deleted and all received chunks are installed."""
+        return self.cleared and self.installed == self.chunks
+
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(Staged).decode
@@ -156,6 +175,13 @@ def write_staged(engine: Engine, region_id: RegionId, staged: Staged) -> None:
 def stage_chunk(engine: Engine, region_id: RegionId, staged: Staged, data: bytes) -> None:
     """Stage a received chunk with the number `staged.chunks`."""
     engine.put(_META, keys.staged_chunk_key(region_id, staged.chunks), data)
+
+
+def install_chunk(engine: Engine, staged: Staged, runs: Iterable[Run]) -> Staged:
+    """Install the received chunk with the number `staged.chunks` without staging it, and return the progress."""
+    assert staged.in_place
+    put_runs(engine, runs)
+    return msgspec.structs.replace(staged, installed=staged.installed + 1)
 
 
 def drop_staged(engine: Engine, region_id: RegionId, staged: Staged) -> None:
@@ -207,7 +233,7 @@ class SnapshotInstaller:
         """
         staged, self.step_bytes = self.staged, 0
         if not staged.cleared:
-            if not self._clear(records):
+            if not self._clear(self._replaced, records):
                 self._note(cleared=True)
                 site("snapshot.cleared")
             return False
@@ -218,6 +244,9 @@ class SnapshotInstaller:
                 installed += 1
             self._note(installed=installed)
             site("snapshot.taken")
+            return False
+        # a merged replica may have come to this worker after `install_chunk` had begun, but only beside the snapshot
+        if self._clear((region for region in staged.merged if not region.overlaps(staged.head.region)), records):
             return False
         for key in record_keys(self._region_id):
             self._engine.delete(_META, key)
@@ -232,66 +261,65 @@ class SnapshotInstaller:
         data = self._engine.get(_META, key)
         if data is None:
             raise CorruptionError(f"chunk {number} of the staged snapshot of region {self._region_id} is missing")
-        put_records(self._engine, data)
+        put_runs(self._engine, runs_of(data))
         self._engine.delete(_META, key)
         self.step_bytes += len(data)
 
-    def _clear(self, records: int) -> bool:
+    def _clear(self, regions: Iterable[Region], records: int) -> bool:
         """Delete some records of the extents. False: there are none left."""
-        for region in self._replaced:
-            for family, low, high in extent_of(region):
-                if delete_records(self._engine, family, low, high, records):
-                    return True
-        return False
+        return any(clear_extent(self._engine, extent_of(region), records) for region in regions)
 
     def _note(self, **changes: object) -> None:
         self.staged = msgspec.structs.replace(self.staged, **changes)
         write_staged(self._engine, self._region_id, self.staged)
 
 
-def chunk_fault(data: bytes, extent: Extent) -> str:
-    """Why bytes from another store are not a valid chunk for this extent, "" if they are."""
-    bounds = {family: (low, high) for family, low, high in extent}
-    try:
-        for family, key, _value in records_of(data):
-            if family not in bounds:
-                return f"column family {family} is not part of the snapshot"
-            low, high = bounds[ColumnFamily(family)]
-            if not 0 < len(key) <= keys.ENGINE_KEY_BYTES_MAX or key < low or (high and key >= high):
-                return f"key {key[:64].hex()} lies outside the snapshot's range"
-    except ValueError as error:
-        return str(error)
-    return ""
+def clear_extent(engine: Engine, extent: Extent, records_max: int) -> bool:
+    """Delete up to `records_max` records of an extent. False: there were none left."""
+    return any(engine.delete_run(family, low, high, records_max) for family, low, high in extent)
 
 
-def put_records(engine: Engine, data: bytes) -> None:
-    """Write the records of a chunk that `chunk_fault` has accepted."""
-    for family, key, value in records_of(data):
-        engine.put(ColumnFamily(family), key, value)
-
-
-def delete_records(engine: Engine, family: ColumnFamily, low: bytes, high: bytes, records: int) -> int:
-    """Delete up to `records` records with low <= key < high (b"": unbounded), and return how many there were. The
-    values are not read, because reading a thousand long values would take seconds."""
-    for deleted in range(records):
-        key = engine.seek_key(family, low)
-        if key is None or (high and key >= high):
-            return deleted
-        engine.delete(family, key)
-    return records
-
-
-def records_of(data: bytes) -> Iterator[tuple[int, bytes, bytes]]:
-    """(column family, key, value) of each record. Raises ValueError if the bytes are malformed."""
-    at, size = 0, len(data)
+def runs_of(data: bytes) -> list[Run]:
+    """The records of a chunk. Raises ValueError if the bytes are malformed."""
+    runs: list[Run] = []
+    at, size, current = 0, len(data), -1
     unpack, head_bytes = RECORD.unpack_from, RECORD.size
-    while at < size:
-        if size - at < head_bytes:
-            raise ValueError("the chunk ends in the middle of a record")
+    run_keys: list[bytes] = []
+    run_values: list[bytes] = []
+    while at + head_bytes <= size:
         family, key_bytes, value_bytes = unpack(data, at)
-        at += head_bytes
-        end = at + key_bytes + value_bytes
-        if end > size:
-            raise ValueError("the chunk ends in the middle of a record")
-        yield family, data[at : at + key_bytes], data[at + key_bytes : end]
-        at = end
+        if family != current:
+            current, run_keys, run_values = family, [], []
+            runs.append(Run(ColumnFamily(family), run_keys, run_values))
+        key_at = at + head_bytes
+        value_at = key_at + key_bytes
+        at = value_at + value_bytes
+        run_keys.append(data[key_at:value_at])
+        run_values.append(data[value_at:at])
+    if at != size:
+        raise ValueError("the chunk ends in the middle of a record")
+    return runs
+
+
+def checked_runs(data: bytes, extent: Extent) -> list[Run]:
+    """The records of a chunk from another store. Raises ValueError if it is not a valid chunk for this extent."""
+    bounds = {family: (low, high) for family, low, high in extent}
+    runs = runs_of(data)
+    for run in runs:
+        if run.family not in bounds:
+            raise ValueError(f"column family {run.family.name} is not part of the snapshot")
+        if not all(map(lt, run.keys, run.keys[1:])):
+            raise ValueError("the keys of the chunk are not in order")
+        low, high = bounds[run.family]
+        first, last = run.keys[0], run.keys[-1]
+        if first < low or (high and last >= high):
+            raise ValueError(f"keys {first[:64].hex()} to {last[:64].hex()} are not all in the snapshot's range")
+        if not first or max(map(len, run.keys)) > keys.ENGINE_KEY_BYTES_MAX:
+            raise ValueError(f"a key is empty or longer than {keys.ENGINE_KEY_BYTES_MAX} bytes")
+    return runs
+
+
+def put_runs(engine: Engine, runs: Iterable[Run]) -> None:
+    """Write the records of a valid chunk."""
+    for run in runs:
+        engine.put_run(run.family, run.keys, run.values)

@@ -156,6 +156,10 @@ class Environment(Protocol):
         """CPU time in microseconds and resident memory in bytes of this process."""
         ...
 
+    def cpu_times(self) -> tuple[int, int]:
+        """Microseconds in which the calling thread ran, and in which it waited for a CPU. Zeros if they are unknown."""
+        ...
+
 
 class EventFd:
     """A `WakeUp` that signal handlers and other threads may set."""
@@ -194,3 +198,12 @@ class RealEnvironment:
         with open("/proc/self/statm", "rb") as statm:
             pages = int(statm.read().split()[1])
         return time.process_time_ns() // 1000, pages * PAGE_BYTES
+
+    def cpu_times(self) -> tuple[int, int]:
+        """See Environment."""
+        try:
+            with open("/proc/thread-self/schedstat", "rb") as schedstat:
+                running_ns, waiting_ns = schedstat.read().split()[:2]
+        except OSError:  # the kernel was built without these statistics
+            return 0, 0
+        return int(running_ns) // 1000, int(waiting_ns) // 1000

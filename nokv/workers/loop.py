@@ -40,13 +40,9 @@ log = logging.getLogger("nokv.loop")
 DISK_CHECK_MS: Final = 1000
 """Time between two checks of the free disk space."""
 SMALL_CHECKPOINT_DIVISOR: Final = 8
-"""Factor by which checkpoints are smaller while a replica's data arrives. They are smaller because every log sync on
-the same disk waits for the whole checkpoint.
-
-Checkpoints are also smaller while the disk is nearly full. The data file was allocated for checkpoints of full size, so
-small checkpoints seldom need more space, and the free space stays available for the logs. With checkpoints of full
-size, deletes and garbage collection would need 50 to 80 MiB per worker.
-"""
+"""Factor by which checkpoints are smaller while the disk is nearly full. The data file was allocated for checkpoints of
+full size, so small checkpoints seldom need more space, and the free space stays available for the logs. With
+checkpoints of full size, deletes and garbage collection would need 50 to 80 MiB per worker."""
 CHECKPOINT_RETRY_MS: Final = 1000
 """Time until the next attempt after a checkpoint failed because the disk was full."""
 COLLECT_PAUSE_FACTOR: Final = 10
@@ -383,10 +379,8 @@ class Loop:
         core, storage = self._core, self._config.storage
         dirty_bytes = core.engine.dirty_bytes()
         limit_bytes = min(storage.checkpoint_bytes, TRANSACTION_BYTES_MAX)
-        is_large = dirty_bytes >= limit_bytes // SMALL_CHECKPOINT_DIVISOR and (
-            dirty_bytes >= limit_bytes or self._disk_full or core.host.receives_data
-        )
-        is_wanted = is_large or core.wants_checkpoint
+        is_large = dirty_bytes >= (limit_bytes // SMALL_CHECKPOINT_DIVISOR if self._disk_full else limit_bytes)
+        is_wanted = is_large or core.wants_checkpoint or now_ms >= core.host.pacer.checkpoint_due_ms
         if now_ms >= self._next_checkpoint_ms:
             is_due = is_wanted or dirty_bytes > 0
         else:
@@ -433,6 +427,7 @@ class Loop:
         meter = self._core.host.meter
         meter.cpu_us_total, meter.rss_bytes = self._environment.used()
         meter.cpu_read_ms = self._boot_ms()
+        self._core.host.pacer.note_cpu(*self._environment.cpu_times())
         lags = self._lag_tracker.update(self._core.host.awake.values(), self._boot_ms())
         meter.dials = structs.replace(self._transport.update(), lags=lags)
         if self._publish is not None:

@@ -27,7 +27,7 @@ from nokv.workers.hibernation.legacy import CompatibleHibernation
 from nokv.workers.region_changes.coordinator import Operation, RegionChanges
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
-from nokv.workers.replica.states import Activity
+from nokv.workers.replica.states import Activity, State
 from nokv.workers.replica.stored_state import stored_region
 from nokv.workers.replica_host import READS_PASS_MS, ReplicaHost
 from nokv.workers.write_timestamps import NO_TERM, WriteTimestamps
@@ -94,6 +94,8 @@ class RegionHost(ReplicaHost):
         replica = super().stop(region_id, refusal)
         self._readers.pop(region_id, None)
         self.hibernation.remove(replica)
+        if replica is self.changes.moves.moving_leader:
+            self.hibernation.wake_others(replica)
         self.changes.merges.remove(region_id)
         return replica
 
@@ -116,6 +118,12 @@ class RegionHost(ReplicaHost):
     def end_replica(self, region_id: RegionId, refusal: ErrorDetail) -> None:
         """See Neighbours."""
         self.changes.merges.end_replica(region_id, refusal)
+
+    def restored(self, replica: Replica) -> None:
+        """See Neighbours."""
+        self.changes.merges.add(replica)
+        self.changes.membership.add(replica)
+        self.touch(replica)
 
     # ---- input -------------------------------------------------------------------------------------------------------
 
@@ -152,6 +160,9 @@ class RegionHost(ReplicaHost):
 
     def tick(self, now_ms: int, ticks: int) -> None:
         """See ReplicaHost. For hibernating replicas, all `ticks` count."""
+        leader = self.changes.moves.moving_leader
+        if leader is not None and leader.state is State.STOPPED:
+            self.hibernation.wake_others(leader)  # this worker's heartbeats would keep them from electing another one
         self.hibernation.tick(self.effects, now_ms, ticks)
         self.leader_eviction.lossy_network = self.hibernation.lossy_network
         super().tick(now_ms, ticks)
@@ -209,12 +220,7 @@ class RegionHost(ReplicaHost):
     @property
     def due_ms(self) -> int:
         """See ReplicaHost."""
-        return 0 if self.changes.moves.busy else super().due_ms
-
-    @property
-    def receives_data(self) -> bool:
-        """See ReplicaHost. The data may also come from another worker."""
-        return self.changes.moves.receiving or super().receives_data
+        return min(self.changes.moves.due_ms, super().due_ms)
 
     @property
     def copies_data(self) -> bool:

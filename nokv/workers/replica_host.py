@@ -26,6 +26,7 @@ from nokv.workers.change_tracker import Change, ChangeTracker
 from nokv.workers.checkpoint import TRANSACTION_BYTES_MAX, Checkpoint, Phase, Progress
 from nokv.workers.effects import NO_EFFECTS, Effects, Pending
 from nokv.workers.metrics.meter import Meter
+from nokv.workers.pacing import Pacer
 from nokv.workers.region_changes.leader_eviction import LeaderEviction
 from nokv.workers.replica.events import Event
 from nokv.workers.replica.replica import Replica
@@ -50,6 +51,9 @@ class NoNeighbours:
         """See Neighbours."""
         raise AssertionError(f"region {region_id} cannot be merged into group 0")
 
+    def restored(self, replica: Replica) -> None:
+        """See Neighbours."""
+
 
 class ReplicaHost:
     """Runs all replicas of one process, batched in passes of the loop. Times are monotonic milliseconds."""
@@ -71,7 +75,10 @@ class ReplicaHost:
         self.meter.set_slow_ms(config.log.slow_ms)
         self.tracker: Final = ChangeTracker(self.replicas)
         self.checkpoint: Final = Checkpoint()
-        self.snapshots: Final = Snapshots(config, engine, self.replicas, neighbours, incarnation, self.meter)
+        self.pacer: Final = Pacer(clock_ms)
+        self.snapshots: Final = Snapshots(
+            config, engine, self.replicas, neighbours, incarnation, self.meter, self.pacer
+        )
         self.leader_eviction: Final = LeaderEviction(config.raft, self.replicas, self.touch)
 
         self._touched: dict[RegionId, Replica] = {}  # replicas to visit in this pass
@@ -202,8 +209,6 @@ class ReplicaHost:
             self._touched[replica.region_id] = replica
         self.leader_eviction.tick(now_ms, ticks, log_full=self.log_full, stuck=self.checkpoint.is_stuck)
         self.snapshots.tick(now_ms)
-        for replica in self.snapshots.receiver.receivers:
-            self.touch(replica)
 
     def report_unreachable(self, store_ids: Iterable[StoreId]) -> None:
         """Report stores to which messages were dropped. Leaders send only single probes to them until they respond."""
@@ -240,6 +245,9 @@ class ReplicaHost:
         the log has new records."""
         effects, logged = self.effects, False
         self.meter.passes += 1
+        if self.snapshots.receiver.receiving:
+            for replica in self.snapshots.receiver.offer():
+                self.touch(replica)
         for replica in self._touched.values():
             replica.propose(effects, now_ms)
             logged |= self._collect(replica, effects)
@@ -330,17 +338,13 @@ class ReplicaHost:
         """Time at which the next pass has work even if no message arrives. 0: at once."""
         if self._touched and not self.checkpoint.transaction_full:
             return 0
-        return self.snapshots.due_ms(writable=not self.checkpoint.blocks_engine)
-
-    @property
-    def receives_data(self) -> bool:
-        """Whether the data of a replica arrives."""
-        return self.snapshots.receiver.receiving
+        due_ms = self.snapshots.due_ms(writable=not self.checkpoint.blocks_engine)
+        return min(due_ms, self.pacer.checkpoint_due_ms) if self.checkpoint.phase is Phase.IDLE else due_ms
 
     @property
     def copies_data(self) -> bool:
         """Whether the data of a replica arrives or is sent."""
-        return self.receives_data or len(self.snapshots.sender) > 0
+        return self.snapshots.receiver.receiving or len(self.snapshots.sender) > 0
 
     @property
     def wants_sync(self) -> bool:
@@ -358,6 +362,7 @@ class ReplicaHost:
     def begin_checkpoint(self) -> None:
         """Store the applied indexes together with the data, and block the engine."""
         self.checkpoint.advance(Progress.BEGUN)
+        self.pacer.checkpoint_begun()
         self._in_checkpoint = [(one, one.applied) for one in self.replicas.values() if one.write_apply_state()]
 
     def checkpoint_written(self) -> None:
@@ -370,6 +375,7 @@ class ReplicaHost:
         is still open."""
         complete = committed and self.checkpoint.phase is not Phase.SYNCING
         self.checkpoint.advance(Progress.DURABLE if committed else Progress.DISK_FULL)
+        self.pacer.checkpoint_ended()
         done, self._in_checkpoint = self._in_checkpoint if committed else [], []
         self._visit_deferred()
         for replica, applied in done:

@@ -156,10 +156,10 @@ class Worker:
 
     @property
     def checkpoint_blocks_engine(self) -> bool:
-        """See Core. A replica that is new, was removed or moves relies on the state of the checkpoint."""
+        """See Core. A replica that is new or was removed relies on the state of the checkpoint."""
         return (
             self.wants_checkpoint
-            or self._changes.moves.under_way
+            or self._changes.moves.awaits_checkpoint
             or self._changes.merges.awaits_checkpoint
             or bool(self.host.new_replicas)
         )
@@ -210,6 +210,9 @@ class Worker:
     def tick(self, now_ms: int, wall_ms: int, ticks: int) -> None:
         """Do the periodic work after `ticks` tick intervals."""
         self.host.tick(now_ms, ticks)
+        meter = self.host.meter
+        requests = meter.requests + meter.applied_commands - meter.txns.gc_steps
+        self.host.pacer.tick(now_ms, requests=requests, busy_us=meter.loop_busy_us_total)
         self.admission.wall_ms = wall_ms
         self._gc_due = True
         if not self.assigned:
@@ -306,6 +309,7 @@ class Worker:
 
     def _take_for_worker(self, frame: Frame, now_ms: int) -> bool:
         """Handle a frame of another store. Returns False if it is addressed to a replica instead."""
+        effects = self.host.effects
         if frame.kind in (Kind.PEER_TXN_STATUS, Kind.PEER_TXN_STATUS_REPLY):
             taken = self.gc.lock_cleanup.receive(frame, now_ms)
         elif frame.kind == Kind.PEER_MERGE:
@@ -317,7 +321,7 @@ class Worker:
                 self._client_frame(*request, now_ms)
         elif frame.kind == Kind.PEER_REMOVED:
             taken = self._changes.removals.receive(frame)
-        elif frame.kind == Kind.PEER_IDS_GRANT and self._changes.membership.receive_grant(frame):
+        elif frame.kind == Kind.PEER_IDS_GRANT and self._changes.membership.receive_grant(frame, effects, now_ms):
             taken = True
         elif frame.kind == Kind.GROUP_HEARTBEATS:
             self.host.receive_group_heartbeats(frame, now_ms)  # counts refusals itself
@@ -334,6 +338,7 @@ class Worker:
             self._assign(_assign_decoder.decode(frame.body), now_ms)
         elif frame.kind == Kind.STORES:
             self.stores, self.stores_changed = _stores_decoder.decode(frame.body), True
+            self.host.pacer.node_serving = self.stores.serving
             self.admission.degraded_disks = self.stores.degraded_disks
             self.host.leader_eviction.set_degraded_stores(self.stores.degraded_disks, self.store_id)
         elif frame.kind == Kind.SAFE_POINTS:
@@ -420,6 +425,7 @@ class Worker:
             tombstones,
             self._loads.changed_loads(now_ms, full=full),
             full=full,
+            serving=self.host.pacer.serving,
         )
         self.host.effects.local.append((TO_MANIFEST, encode(Kind.WORKER_HEARTBEAT, 0, 0, encode_body(heartbeat))))
 

@@ -288,9 +288,8 @@ class Cluster:
     def move_worker(self, region: int, store: int, worker: int) -> None:
         """Move the replica of a region on `store` to another worker of that node. Returns when it is done.
 
-        The replica is copied in the background. A leader transfers its leadership first. A region with only one replica
-        pauses for a few milliseconds. After an error, the move may still happen; calling it again returns when it is
-        done.
+        The replica is copied in the background. A leader remains the leader, and its region pauses for a few round
+        trips and syncs. After an error, the move may still happen; calling it again returns when it is done.
 
         Raises:
             UsageError: there is no such store, replica or worker.

@@ -20,6 +20,7 @@ from typing import Final
 
 import msgspec
 
+from nokv.config import MIB
 from nokv.manifest.catalog import Catalog
 from nokv.proto import errors
 from nokv.proto.frame import Kind, encode, encode_body
@@ -52,15 +53,6 @@ STOPPED_MS_MAX: Final = 3000
 """A move is cancelled if the target is not ready this long after the source has stopped serving."""
 FAILURES_MAX: Final = 256
 """Maximum number of regions for which the reason of the last failure is kept."""
-
-
-class MoveCounters(msgspec.Struct):
-    """Counters since the process started."""
-
-    begun: int = 0
-    moved: int = 0
-    failed: int = 0
-    bytes: int = 0
 
 
 class Move(msgspec.Struct):
@@ -102,8 +94,6 @@ class WorkerMoves:
         self._waits_for_entry = False
         self.draining = False
 
-        self.statistics = MoveCounters()
-
     @property
     def wants_checkpoint(self) -> bool:
         """Whether a decision, or a queued move of a new region, waits for a checkpoint."""
@@ -128,7 +118,8 @@ class WorkerMoves:
         if region_id in self._busy:
             self._busy[region_id] = self._busy[region_id][0], now_ms + BUSY_RETRY_MS
         if move is not None and move.region_id == region_id:
-            state = "deciding" if move.deciding else "handing over" if move.stopped_ms else "copying"
+            copying = f"copying, {move.bytes // MIB} MiB so far" if move.bytes >= MIB else "copying"
+            state = "deciding" if move.deciding else "handing over" if move.stopped_ms else copying
             return MoveWorkerReply(done=False, worker_id=move.source, state=state)
         if entry.worker_id == request.worker_id:
             self._queue.pop(region_id, None)
@@ -209,7 +200,6 @@ class WorkerMoves:
                 del self._queue[region_id]
                 self._next_id = (self._next_id + 1) & ((1 << 63) - 1)
                 self._current = Move(self._next_id, region_id, entry.worker_id, target, reported_ms=now_ms)
-                self.statistics.begun += 1
                 self._send_begin(self._current, effects, now_ms)
                 return
 
@@ -264,7 +254,6 @@ class WorkerMoves:
         """Cancel the move. The source keeps the replica. After a `temporary` reason, the move is tried again."""
         assert not move.deciding
         joins = move.region_id in self._for_merge
-        self.statistics.failed += 1
         self._end(move, now_ms)
         if temporary and not joins and not self.draining:
             self._queue.setdefault(move.region_id, move.target)
@@ -285,7 +274,7 @@ class WorkerMoves:
     def _decide(self, move: Move, *, writable: bool) -> None:
         """Assign the replica to the target worker in the catalog. The next checkpoint commits the move."""
         if not writable:
-            return  # tried again in the next tick
+            return  # tried again after the checkpoint
         self._catalog.move(move.region_id, move.target)
         self._catalog.confirm(move.region_id)
         move.deciding = True
@@ -296,11 +285,12 @@ class WorkerMoves:
         self._catalog.checkpointed()
         self._waits_for_entry = False
         move = self._current
-        if move is None or not move.deciding:
+        if move is None or not move.ready:
+            return
+        if not move.deciding:
+            self._decide(move, writable=True)  # the region is paused, so it must not wait for a tick
             return
         site("move.decided")
-        self.statistics.moved += 1
-        self.statistics.bytes += move.bytes
         self._failures.pop(move.region_id, None)
         self._end(move, now_ms)
         self._send_decision(move, effects, moved=True)

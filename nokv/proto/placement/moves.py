@@ -118,6 +118,8 @@ class CopyTrailer(Struct, array_like=True, frozen=True):
 
     hard_state: HardState
     conf_state: ConfState
+    led_term: Term = Term(0)
+    """The term in which the replica was the leader when it stopped, or 0."""
 
 
 class CopyChunk(Struct, array_like=True, frozen=True, tag=4):

@@ -7,7 +7,8 @@ properties of LMDB determine its design:
 2. A commit on a full disk loses the transaction. So the file's space is allocated in advance (posix_fallocate), for the
    most that the commit can write. A full disk is then detected before the commit.
 3. The map may grow only while the process has no open transaction. So it grows between two transactions, early enough
-   that a bounded transaction always fits. Open snapshots are ended first.
+   that a bounded transaction always fits. While snapshots are open, a reserve of address space is used instead. Only
+   when the reserve is used up are the snapshots ended.
 4. LMDB does not notice flipped bits in data. So every value ends with a checksum (reads.py).
 5. A commit that LMDB syncs takes ten times as long as one that it only writes. So LMDB only writes, and the engine's
    thread syncs, while the owner may already use the next transaction. head.py undoes a commit that a crash has left
@@ -18,9 +19,10 @@ transaction is unchanged. Any other failure of a checkpoint closes the engine.
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from operator import add, ne
 from pathlib import Path
 from typing import Any, Final
 
@@ -45,8 +47,8 @@ from nokv.storage.engine import (
 from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, TS_BYTES
 from nokv.storage.lmdb_engine.head import forget_head, keep_head, restore_head
 from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, PageBound, TreeShape
-from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES, Closed, LmdbReads, seal, translate
-from nokv.storage.lmdb_engine.tree_sample import sample_tree
+from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES, Closed, LmdbReads, seal, seal_all, translate
+from nokv.storage.lmdb_engine.tree_sample import PAGE_FILL, sample_tree
 
 MIB: Final = 1 << 20
 MAP_BYTES_INITIAL: Final = 256 * MIB
@@ -59,6 +61,9 @@ MAP_MARGIN_BYTES: Final = 64 * MIB
 MAP_BYTES_SPARE: Final = 512 * MIB
 """Spare address space beyond the nominal size of the map. Shortly before a checkpoint, one write may change 10,000 keys
 all over a large store, which copies a page for each of them."""
+MAP_BYTES_RESERVE: Final = 8192 * MIB
+"""Further address space into which the map grows while snapshots are open. A snapshot prevents the reuse of pages, so
+the file grows fastest while a replica is copied, and the copy would have to begin again."""
 PREALLOCATE_BYTES: Final = 16 * MIB
 """Step in which the data file grows."""
 READERS_MAX: Final = 64
@@ -140,7 +145,8 @@ class LmdbEngine(LmdbReads):
 
     Args:
         path: the environment's directory; created if it is missing (its parent must exist).
-        map_bytes_initial, map_bytes_step, map_margin_bytes, preallocate_bytes, readers_max: see the constants.
+        map_bytes_initial, map_bytes_step, map_margin_bytes, map_reserve_bytes, preallocate_bytes, readers_max: see the
+            constants.
 
     Raises:
         OutOfSpaceError: there is no space to create or allocate the file.
@@ -157,10 +163,12 @@ class LmdbEngine(LmdbReads):
         "_last_page",
         "_long_read_bytes",
         "_map_bytes",
+        "_mapped_bytes",
         "_margin_bytes",
         "_page_bytes",
         "_path",
         "_preallocate_bytes",
+        "_reserve_bytes",
         "_running",
         "_snapshots",
         "_step_bytes",
@@ -179,6 +187,7 @@ class LmdbEngine(LmdbReads):
         map_bytes_initial: int = MAP_BYTES_INITIAL,
         map_bytes_step: int = MAP_BYTES_STEP,
         map_margin_bytes: int = MAP_MARGIN_BYTES,
+        map_reserve_bytes: int = MAP_BYTES_RESERVE,
         preallocate_bytes: int = PREALLOCATE_BYTES,
         readers_max: int = READERS_MAX,
     ) -> None:
@@ -189,6 +198,7 @@ class LmdbEngine(LmdbReads):
         self._path = Path(path).resolve()
         self._step_bytes = map_bytes_step
         self._margin_bytes = map_margin_bytes
+        self._reserve_bytes = map_reserve_bytes
         self._preallocate_bytes = preallocate_bytes
         self._data_fd = -1
         # Volatile.
@@ -285,6 +295,71 @@ class LmdbEngine(LmdbReads):
         tally.removed(key, len(key) + value_bytes, was_last=was_last, estimated=estimated)
         return True
 
+    def put_run(self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Set ascending keys in the open transaction."""
+        following = self.seek_key(cf, keys[0])
+        if following is not None and following <= keys[-1]:  # each key may change another page
+            for key, value in zip(keys, values, strict=True):
+                self.put(cf, key, value)
+            return
+        sizes = list(map(add, map(len, keys), map(len, values)))
+        if (tally := self._tallies[cf]) is not None:
+            tally.added_run(keys, sizes, self._only_versions(cf, keys))
+        self._empty[cf] = False
+        try:
+            self._cursors[cf].putmulti(seal_all(cf, keys, values))
+        except lmdb.Error as error:
+            raise translate(error, "writing") from error
+        self._bound.note_new_run(cf, sizes)
+        if cf is self._watched and self._watcher is not None:
+            written = self._watcher.written
+            for key, value in zip(keys, values, strict=True):
+                written(key, value)
+
+    def delete_run(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int) -> int:
+        """Remove the first keys of a range, and return their number."""
+        keys: list[bytes] = []
+        sizes: list[int] = []
+        has_short_values = cf is _WRITE
+        try:
+            cursor, before = self._cursors[cf], self._txn.stat(self._dbs[cf])
+            cursor.set_range(start)
+            # a deletion moves the cursor to the next key, which is b"" at the end
+            while len(keys) < records_max and (key := cursor.key()) and (not end or key < end):
+                if has_short_values:
+                    sizes.append(len(key) + len(cursor.value()) - CHECKSUM_BYTES)
+                cursor.delete()
+                keys.append(key)
+            freed = {name: max(0, before[name] - now) for name, now in self._txn.stat(self._dbs[cf]).items()}
+        except lmdb.Error as error:
+            raise translate(error, "deleting") from error
+        if not keys:
+            return 0
+        self._bound.note_deleted_run(cf, freed["leaf_pages"] + freed["branch_pages"])
+        if (tally := self._tallies[cf]) is not None:
+            if not has_short_values:
+                freed_bytes = int((freed["leaf_pages"] * PAGE_FILL + freed["overflow_pages"]) * self._page_bytes)
+                sizes = [freed_bytes // len(keys)] * len(keys)
+            tally.removed_run(keys, sizes, self._only_versions(cf, keys), estimated=not has_short_values)
+        if cf is self._watched and self._watcher is not None:
+            removed = self._watcher.removed
+            for key in keys:
+                removed(key)
+        return len(keys)
+
+    def _only_versions(self, cf: ColumnFamily, keys: Sequence[bytes]) -> list[bool]:
+        """Mark one record of each user key in WRITE that has all its versions in a run. REQUIRES: the run is not
+        stored, and no stored key lies between its keys."""
+        if cf is not _WRITE:
+            return [False] * len(keys)
+        encoded = [key[:-TS_BYTES] for key in keys]
+        marks = [True, *map(ne, encoded[1:], encoded)]
+        for edge in (encoded[0], encoded[-1]):
+            found = self.seek_key(cf, edge)
+            if found is not None and found.startswith(edge):
+                marks[encoded.index(edge)] = False
+        return marks
+
     def watch(self, cf: ColumnFamily, watcher: Watcher) -> None:
         """Tell `watcher` of each change of a column family from now on."""
         self._watched, self._watcher = cf, watcher
@@ -363,13 +438,15 @@ class LmdbEngine(LmdbReads):
         map_bytes = self._map_bytes
         if bytes_after + self._margin(bytes_after) > map_bytes:
             map_bytes = self._grown(bytes_after + self._margin(bytes_after))
+        if map_bytes > self._mapped_bytes + self._reserve_bytes:
             for snapshot in self._snapshots:
                 snapshot._expire()
             self._snapshots.clear()
+        remap = map_bytes != self._mapped_bytes and not self._snapshots
         # The owner's thread cannot use the transaction while the other thread has it.
         txn = self._take(AssertionError("a checkpoint is running"))
         self._written = Future()
-        self._running = self._thread.submit(self._run, txn, bytes_after, map_bytes, self._written, on_written)
+        self._running = self._thread.submit(self._run, txn, bytes_after, map_bytes, remap, self._written, on_written)
         self._running.add_done_callback(lambda _: on_done())
 
     def resume(self) -> None:
@@ -425,6 +502,8 @@ class LmdbEngine(LmdbReads):
         except lmdb.Error as error:
             raise translate(error, f"opening {self._path}") from error
         self._map_bytes = map_bytes
+        self._mapped_bytes = map_bytes
+        """The nominal size when the file was last mapped. Since then, the map has grown into the reserve."""
         self._page_bytes = int(self._env.stat()["psize"])
         # Allocate the whole file, not only its end: LMDB leaves holes for pages that were never written.
         self._file_bytes = 0
@@ -440,7 +519,7 @@ class LmdbEngine(LmdbReads):
         engine: dict[str, Any] = {"lib_version": 0} if is_new and hasattr(lmdb.Environment, "lib_version") else {}
         env = lmdb.open(
             str(self._path),
-            map_size=map_bytes + MAP_BYTES_SPARE,
+            map_size=map_bytes + MAP_BYTES_SPARE + self._reserve_bytes,
             max_dbs=len(ColumnFamily),
             max_readers=readers_max,
             subdir=True,
@@ -459,6 +538,7 @@ class LmdbEngine(LmdbReads):
         txn: Any,
         bytes_after: int,
         map_bytes: int,
+        remap: bool,
         written: "Future[Any]",
         on_written: Callable[[], None] | None,
     ) -> None:
@@ -476,9 +556,10 @@ class LmdbEngine(LmdbReads):
             site("checkpoint.commit")
             self._synced = False
             txn.commit()
-            if map_bytes != self._map_bytes:
-                self._env.set_mapsize(map_bytes + MAP_BYTES_SPARE)
-                self._map_bytes = map_bytes
+            self._map_bytes = map_bytes
+            if remap:
+                self._env.set_mapsize(map_bytes + MAP_BYTES_SPARE + self._reserve_bytes)
+                self._mapped_bytes = map_bytes
         except lmdb.Error as error:
             raise translate(error, "committing a checkpoint") from error
         written.set_result(self._begin())

@@ -11,6 +11,8 @@ Reasoning, for each tree of depth d with P pages before the transaction and n ch
 - A page that overflows splits into halves, each of which has at least about a quarter of a page of the tree's largest
   nodes. Every existing page can split once immediately. After that, each further split needs a quarter of a page of new
   bytes. So at most min(n, P) + 4 b' / page are new, where b' includes the 8-byte node header and the 2-byte slot.
+- A run of adjacent keys changes only the paths to its two ends, and the pages between them. New keys have no existing
+  pages between them. The leaves of deleted keys are copied before they are freed.
 - A value above half a page gets its own pages.
 - A new tree has a root, and a split of the root adds a level: a few pages.
 - Free pages are recorded, 8 bytes each, in a separate tree. A transaction may rewrite this whole list into pages that
@@ -40,7 +42,7 @@ class TreeShape(NamedTuple):
 class PageBound:
     """Counts the changes of a transaction and bounds the pages that they need."""
 
-    __slots__ = ("_bytes", "_changes", "_estimate", "_file_pages", "_large_pages", "_page_bytes", "_shapes")
+    __slots__ = ("_bytes", "_changes", "_estimate", "_file_pages", "_page_bytes", "_shapes", "_whole_pages")
 
     def __init__(self, shapes: Sequence[TreeShape], *, page_bytes: int, file_pages: int) -> None:
         # Constant.
@@ -50,7 +52,8 @@ class PageBound:
         # Counted, for each tree.
         self._changes = [0] * len(self._shapes)
         self._bytes = [0] * len(self._shapes)
-        self._large_pages = 0
+        self._whole_pages = 0
+        """Pages of large values, and pages of deleted runs."""
         self._estimate: int | None = None
         """The result of `estimate` until the next change. Each pass of the loop asks for it several times."""
 
@@ -60,13 +63,29 @@ class PageBound:
         self._estimate = None
         if pair_bytes > self._page_bytes // 2 - PAGE_HEADER_BYTES - NODE_OVERHEAD_BYTES:
             # A large value gets its own pages, and its node keeps only the key. Count an upper bound for both.
-            self._large_pages += (pair_bytes + PAGE_HEADER_BYTES) // self._page_bytes + 1
+            self._whole_pages += (pair_bytes + PAGE_HEADER_BYTES) // self._page_bytes + 1
             pair_bytes = self._page_bytes // 4
         self._bytes[tree] += pair_bytes + NODE_OVERHEAD_BYTES
 
+    def note_new_run(self, tree: int, pair_bytes: Sequence[int]) -> None:
+        """Count ascending keys between which the tree had no key. `pair_bytes`: the size of each key with its value."""
+        changes = self._changes[tree]
+        if max(pair_bytes) <= self._page_bytes // 4:
+            self._bytes[tree] += sum(pair_bytes) + len(pair_bytes) * NODE_OVERHEAD_BYTES
+        else:
+            for size in pair_bytes:
+                self.note(tree, size)
+        self._changes[tree], self._estimate = changes + 2, None
+
+    def note_deleted_run(self, tree: int, freed_pages: int) -> None:
+        """Count the deletion of adjacent keys, after which the tree has `freed_pages` fewer leaves and branches."""
+        self._changes[tree] += 2
+        self._whole_pages += freed_pages
+        self._estimate = None
+
     def limit(self) -> int:
         """Most pages that a commit can append to the file."""
-        pages = self._large_pages
+        pages = self._whole_pages
         for shape, changes, changed_bytes in zip(self._shapes, self._changes, self._bytes, strict=True):
             if changes:
                 existing = shape.branch_pages + shape.leaf_pages
@@ -78,7 +97,7 @@ class PageBound:
         """Pages that a commit writes for random keys: one leaf for each change, shared branches, new leaves."""
         if self._estimate is not None:
             return self._estimate
-        pages = self._large_pages
+        pages = self._whole_pages
         for shape, changes, changed_bytes in zip(self._shapes, self._changes, self._bytes, strict=True):
             if changes:
                 pages += min(changes, shape.leaf_pages) + min(changes * max(shape.depth - 1, 0), shape.branch_pages)

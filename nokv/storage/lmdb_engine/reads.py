@@ -5,7 +5,8 @@ Every value is checked against its checksum. After `_take` has removed the trans
 Stored value = value u32(crc32c of u8(column family) u16(length of key) key value), integers little-endian.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from struct import Struct as Layout
 from typing import Any, Final, NoReturn
 
 import lmdb
@@ -23,6 +24,7 @@ _SEEDS: Final = tuple(
 """Checksums over column family and key length, from which the checksum of a value continues."""
 _RESIDUE: Final = extend(0, bytes(CHECKSUM_BYTES))
 """The CRC of any bytes that are followed by their own CRC, such as no bytes followed by four zeros."""
+_PACK_CHECKSUM: Final = Layout("<I").pack
 _CORRUPTION: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.PanicError)
 
 
@@ -30,6 +32,15 @@ def seal(cf: ColumnFamily, key: bytes, value: bytes) -> bytes:
     """The stored form of a value."""
     checksum: int = extend(extend(_SEEDS[cf][len(key)], key), value)
     return value + checksum.to_bytes(CHECKSUM_BYTES, "little")
+
+
+def seal_all(cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
+    """Each key with the stored form of its value."""
+    seeds = _SEEDS[cf]
+    return [
+        (key, value + _PACK_CHECKSUM(extend(extend(seeds[len(key)], key), value)))
+        for key, value in zip(keys, values, strict=True)
+    ]
 
 
 def unseal(cf: ColumnFamily, key: bytes, stored: bytes) -> bytes:

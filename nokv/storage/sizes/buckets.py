@@ -13,6 +13,7 @@ Format in META (keys.py): the stamp, and pages. A page is a MessagePack array of
 """
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -119,6 +120,40 @@ class Buckets:
             self.join(at)
         if at and not self.items[at - 1].records:
             self.join(at - 1)
+
+    def added_run(self, keys: Sequence[bytes], sizes: Sequence[int], are_first: Sequence[bool]) -> None:
+        """See Tally."""
+        bucket = self._bucket_of_run(keys)
+        if bucket is None:
+            for key, size_bytes, is_first in zip(keys, sizes, are_first, strict=True):
+                self.added(key, size_bytes, is_first)
+            return
+        bucket.size_bytes += sum(sizes)
+        bucket.records += len(keys)
+        bucket.keys += sum(are_first)
+        self._changed.add(bucket.start)
+        if is_large(bucket):
+            self.large.add(bucket.start)
+
+    def removed_run(
+        self, keys: Sequence[bytes], sizes: Sequence[int], were_last: Sequence[bool], *, estimated: bool
+    ) -> None:
+        """See Tally."""
+        bucket = self._bucket_of_run(keys)
+        if bucket is None or bucket.records <= len(keys):
+            for key, size_bytes, was_last in zip(keys, sizes, were_last, strict=True):
+                self.removed(key, size_bytes, was_last=was_last, estimated=estimated)
+            return
+        bucket.size_bytes = max(bucket.size_bytes - sum(sizes), 0)
+        bucket.records -= len(keys)
+        bucket.keys = max(bucket.keys - sum(were_last), 0)
+        bucket.estimated |= estimated
+        self._changed.add(bucket.start)
+
+    def _bucket_of_run(self, keys: Sequence[bytes]) -> Bucket | None:
+        """The bucket that counts all of these records and their keys. None if several buckets do."""
+        bucket = self.items[self.index(keys[-1])]
+        return bucket if bucket.start <= keys[0][:-TS_BYTES] else None
 
     def _bucket_of_key(self, key: bytes) -> Bucket:
         """The bucket that counts the key of a record. The caller changes the bucket."""

@@ -41,7 +41,7 @@ former leader may be unable to campaign. So it sends WAKE to all other replicas 
 election timeout until it knows a leader. A replica that starts sends WAKE to all other replicas too. If the replica was
 the leader before its restart, the other replicas must no longer rely on it. If the replica was a follower, its leader
 must send heartbeats to it. If these WAKE messages are lost, the started replica campaigns, which wakes all other
-replicas.
+replicas. A leader that is stopped for a move to another worker sends WAKE at once and in each tick.
 
 Nodes of version 0.1.0 use another protocol (legacy.py).
 
@@ -197,9 +197,10 @@ class Hibernation:
         """Add a replica that starts. It wakes the other replicas of its region, because they may still consider it
         their leader."""
         self.awake[replica.region_id] = replica
-        self._wake_others(replica)
+        self.wake_others(replica)
 
-    def _wake_others(self, replica: Replica) -> None:
+    def wake_others(self, replica: Replica) -> None:
+        """Tell the other replicas of a region that they must not rely on this one."""
         for other in replica.region.peers:
             if other.id != replica.peer_id:
                 self._send(GroupMessageKind.WAKE, replica, other)
@@ -393,6 +394,9 @@ class Hibernation:
         elif group is not None:
             group.hibernating.pop(sender.id, None)
             self._wake(replica)
+        if replica.leads and sender.role is PeerRole.LEARNER:  # a new replica waits for its snapshot
+            replica.node.send_heartbeats()
+            self._touch(replica)
         if replica.campaign_again():  # the first leader of a new region may need the vote of a replica that starts
             self._touch(replica)
 
@@ -470,7 +474,7 @@ class Hibernation:
                 replica.node.resume(max(0, self._silent_ticks(followed) - 1))  # not counting the tick that follows
             elif not replica.leader and (group := self._groups.get(replica.region_id)) and self._ticks >= group.wake_at:
                 group.wake_at = self._ticks + self._config.election_ticks
-                self._wake_others(replica)
+                self.wake_others(replica)
         self._heartbeats.schedule(self._stores, effects, now_ms, self.idle_ticks)
 
     def _other_stores(self) -> tuple[StoreId, ...]:

@@ -184,6 +184,8 @@ class TxnStatistics:
     def __init__(self) -> None:
         self.outcomes: dict[str, int] = {COMMITTED: 0, CONFLICT: 0, ROLLED_BACK: 0}
         self.duration: Final = Latency()
+        self.gc_steps = 0
+        """Applied steps of garbage collection, which are commands without a client."""
 
     def note(self, request: WriteRequest, outcome: Struct, *, ends_primary: bool) -> None:
         """Count an applied request. `ends_primary`: the result of `ends_primary()`, which the caller evaluates before

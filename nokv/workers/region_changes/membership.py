@@ -65,7 +65,7 @@ CAUGHT_UP_ENTRIES: Final = 256
 one or two round trips."""
 CAUGHT_UP_TICKS: Final = 3
 """Number of consecutive ticks in which the learner must lack at most CAUGHT_UP_ENTRIES entries. This shows that the
-learner keeps up with the current writes."""
+learner keeps up with the current writes. A learner that lacks no entry need not show it."""
 
 RETRY_TICKS: Final = 5
 """Ticks after which a request or a proposal without effect is repeated."""
@@ -300,7 +300,7 @@ class MembershipChanges:
             missing = replica.log.last_index() - match
             close = match and missing <= CAUGHT_UP_ENTRIES
             pending.caught_up_ticks = pending.caught_up_ticks + ticked if close else 0
-            if pending.caught_up_ticks < CAUGHT_UP_TICKS:
+            if missing and pending.caught_up_ticks < CAUGHT_UP_TICKS:
                 text = f"the replica on store {change.store_id} still lacks {missing} entries of the log"
                 return Fault(ChangeRefusalReason.NOT_CAUGHT_UP, text)
         return None
@@ -339,7 +339,7 @@ class MembershipChanges:
         frame = encode(Kind.PEER_IDS, 0, GROUP_ZERO, encode_body(request))
         ask_control_plane(frame, replica.region, self._store_id, pending.ticks // RETRY_TICKS, effects)
 
-    def receive_grant(self, frame: Frame) -> bool:
+    def receive_grant(self, frame: Frame, effects: Effects, now_ms: int) -> bool:
         """Handle ids from group 0. Returns False if the ids are not for a change of members."""
         try:
             region_id, grant = RegionId(frame.region_id), decode_ids_grant(frame.body)
@@ -347,14 +347,17 @@ class MembershipChanges:
             return False
         if grant.count != _IDS_PER_CHANGE:
             return False
-        self._use_id(region_id, grant)
+        self._use_id(region_id, grant, effects, now_ms)
         return True
 
-    def _use_id(self, region_id: RegionId, grant: PeerIdsGrant) -> None:
+    def _use_id(self, region_id: RegionId, grant: PeerIdsGrant, effects: Effects, now_ms: int) -> None:
         pending = self._pending.get(region_id)
         new = grant.first > self._last_id.get(region_id, 0)
         if pending is not None and new and not pending.peer_id and grant.term == pending.term:
             pending.peer_id = self._last_id[region_id] = PeerId(grant.first)
+            if (replica := self._replicas.get(region_id)) is not None:
+                self._advance(replica, pending, effects, now_ms, ticked=False)
+                self._touch(replica)
 
     # ---- after a change --------------------------------------------------------------------------------------------
 

@@ -10,6 +10,8 @@ the disks of other stores.
 - The newest `log_retain_entries` applied entries are kept, up to `log_retain_bytes`. With many regions, each
   region keeps a share of RETAINED_ENTRIES and RETAINED_BYTES, because all logs are read when the process
   starts.
+- A replica that gets a snapshot needs all later entries, or it needs another snapshot. Until it has caught up, the
+  leader keeps CATCH_UP_FACTOR times as much for it as for other lagging replicas.
 """
 
 from collections.abc import Mapping, Sized
@@ -27,6 +29,8 @@ RETAINED_BYTES: Final = 1 << 28
 ENTRIES_MIN: Final = 32
 """Minimum number of entries that each region keeps. With fewer entries, logs would be compacted all the time."""
 BYTES_MIN: Final = 1 << 16
+CATCH_UP_FACTOR: Final = 8
+"""With the default limits, clients may write 1 GiB to a region while it is copied: four times its usual size."""
 
 
 class LogRetention:
@@ -42,6 +46,8 @@ class LogRetention:
         """The log may be compacted up to this index, according to the newest COMPACT entry."""
         self.paused = False
         """Whether compaction is paused, because the log is being read from its beginning."""
+        self._catching_up: dict[PeerId, LogIndex] = {}
+        """Replica that gets a snapshot or catches up after it -> the last entry that it does not need."""
 
     @property
     def _retained(self) -> tuple[int, int]:
@@ -54,11 +60,18 @@ class LogRetention:
         """Handle an applied COMPACT entry."""
         self.floor = max(self.floor, floor)
 
-    def compact(self, checkpointed: LogIndex) -> None:
-        """Remove unneeded entries. A durable checkpoint has all entries up to `checkpointed`."""
+    def leadership_lost(self) -> None:
+        """Keep no more entries for the snapshots that this replica has sent."""
+        self._catching_up = {}
+
+    def compact(self, checkpointed: LogIndex, snapshots: Mapping[PeerId, LogIndex]) -> None:
+        """Remove unneeded entries. A durable checkpoint has all entries up to `checkpointed`. `snapshots`: see
+        `wanted_floor`. A snapshot is read from a checkpoint, so it may be older than the floor."""
         if self.paused:
             return
-        end, (entries, size_bytes) = min(checkpointed, self.floor), self._retained
+        places = (*snapshots.values(), *self._catching_up.values())
+        end = min(checkpointed, self.floor, *(place for place in places if self._can_catch_up(place)))
+        entries, size_bytes = self._retained
         by_bytes = self._log.first_within(end, size_bytes) - 1
         keep_from = max(end - entries, by_bytes)
         if keep_from >= self._log.first_index():
@@ -71,8 +84,13 @@ class LogRetention:
             matches: how much of the log each replica is known to have.
             snapshots: last index of the snapshots that are being sent, by replica.
         """
-        places = sorted(max(match, snapshots.get(peer, match)) for peer, match in matches.items())
-        floor = next(filter(self._worth_keeping, places), min(matches.values(), default=LogIndex(0)))
+        places = {peer: max(match, snapshots.get(peer, match)) for peer, match in matches.items()}
+        if snapshots or self._catching_up:
+            behind = (peer for peer in self._catching_up if peer in places and self._lags(places[peer]))
+            peers = (peer for peer in (*snapshots, *behind) if peer in places)
+            self._catching_up = {peer: places[peer] for peer in peers if self._can_catch_up(places[peer])}
+        floor = next(filter(self._worth_keeping, sorted(places.values())), min(matches.values(), default=LogIndex(0)))
+        floor = min((floor, *self._catching_up.values()))
         if floor <= self.floor:
             return None
         entries, size_bytes = self._retained
@@ -81,8 +99,16 @@ class LogRetention:
         saved_bytes = self._log.bytes_behind(self.floor) - self._log.bytes_behind(floor)
         return floor if saved_bytes >= size_bytes else None
 
-    def _worth_keeping(self, place: LogIndex) -> bool:
+    def _lags(self, place: LogIndex) -> bool:
+        """Whether the usual rules would remove entries that follow `place`."""
+        return place < self.floor or not self._worth_keeping(place)
+
+    def _can_catch_up(self, place: LogIndex) -> bool:
+        """Whether the log has and keeps the entries after `place` for a replica that has got a snapshot."""
+        return place >= self._log.first_index() - 1 and self._worth_keeping(place, CATCH_UP_FACTOR)
+
+    def _worth_keeping(self, place: LogIndex, factor: int = 1) -> bool:
         """Whether the log is kept for a replica that has all entries up to `place`."""
-        if self._log.last_index() - place > self._raft.log_lag_entries_max:
+        if self._log.last_index() - place > factor * self._raft.log_lag_entries_max:
             return False
-        return self._log.bytes_behind(place) <= self._raft.log_lag_bytes_max
+        return self._log.bytes_behind(place) <= factor * self._raft.log_lag_bytes_max

@@ -398,6 +398,16 @@ class Replica:
             self.sender.is_urgent = True
         return None
 
+    def resume_leadership(self, led_term: Term) -> None:
+        """Campaign at once if this replica was stopped as the leader of its present term.
+
+        The voters do not wait for their election timeout, as in a transfer of the leadership. They have promised to
+        wait only for the lease of `led_term`, which has ended with the stop. The campaign is for the following term, so
+        it cannot depose a leader that was elected since.
+        """
+        if self.term == led_term and len(self.region.peers) > 1:
+            self.node.campaign_as_successor()
+
     def hand_over(self) -> None:
         """Let the state machine propose what the next leader needs. Raft transfers the leadership only to a replica
         that has these entries."""
@@ -601,7 +611,7 @@ class Replica:
         """Handle a durable checkpoint, which contains all entries up to `applied`."""
         self.checkpointed = applied
         if not self.frozen:
-            self.log_retention.compact(applied)
+            self.log_retention.compact(applied, self._host.snapshot_indexes(self.region_id))
 
     def _propose_compaction(self) -> None:
         """Propose to compact all logs of the region, if this frees enough space."""
@@ -638,6 +648,7 @@ class Replica:
         """Reply to all waiting clients. The next leader may still commit writes that were proposed. All other waiting
         writes have certainly failed."""
         self.lease.drop()
+        self.log_retention.leadership_lost()
         self.proposals.has_timestamp_floor = False
         self._answer_all(self.pipeline.abandon(), errors.OutcomeUnknown(self.region_id), effects)
         self._refuse_waiting(self.not_leader(), effects)

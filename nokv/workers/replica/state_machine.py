@@ -256,6 +256,7 @@ class RegionStateMachine:
         if isinstance(request, GcRequest) and isinstance(outcome, GcReply):
             self.gc_state = self.gc_state.after(request, outcome)
             write_gc_state(self._engine, self.region.id, self.gc_state)
+            self._txns.gc_steps += 1
         if counted:
             self._txns.note(request, outcome, ends_primary=ends)
         return outcome

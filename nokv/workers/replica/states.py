@@ -16,8 +16,8 @@
 A replica can stop in every state. A snapshot also ends AWAITING_MERGE, and a snapshot or an entry that must wait also
 ends LEAVING.
 
-- LEAVING: the only voter of a region is about to move to another worker. A replica with other voters transfers its
-  leadership instead, and stays RUNNING until it stops (region_changes/moves).
+- LEAVING: the leader of a region is about to move to another worker. A follower stays RUNNING until it stops
+  (region_changes/moves).
 - AWAITING_MERGE: the next entry merges a neighbour into this region (region_changes/merges.py).
 - RESTORING: Raft has accepted a snapshot, which replaces the data and the unapplied entries (snapshots/receiver.py).
 - REMOVED: the next entry removes this replica from its region. The replica never applies this entry, but it still

@@ -8,7 +8,7 @@ is sent and installed in chunks, while both stores serve their other regions::
     last checkpoint, which must have applied index N
     SnapshotChunk 0: header and first records  ------>  checks that no other replica here has keys of its range
                                                         stages the chunk beside the present state of the replica
-    at most SNAPSHOT_WINDOW chunks without an ack  <--  SnapshotAck: the next chunk that it wants
+    a window of chunks without an ack           <-----  SnapshotAck: the next chunk that it wants, and the window
     ...
     last chunk  ------------------------------------->  stages it; after a checkpoint contains all chunks:
                                         <-------------  SnapshotAck: complete
@@ -16,6 +16,9 @@ is sent and installed in chunks, while both stores serve their other regions::
                                                         decision to the log
                                                         deletes the old state and installs the chunks, step by step
     Raft continues with entry N + 1     <-------------  Raft's own acknowledgement
+
+A new replica has no state to keep, so it installs each chunk as it arrives. When Raft has accepted the snapshot,
+nothing is left to do.
 
 What survives a crash:
 
@@ -29,6 +32,6 @@ What survives a crash:
 - A chunk or an acknowledgement is lost: the message is repeated after a second without a response.
 
 Modules: `sender` and `receiver` transfer snapshots, `service` combines them for a worker, and `rate_limit` keeps their
-rates below `raft.snapshot_bytes_per_s`. nokv.storage.snapshot has the format of the chunks and the installation.
-`replica_hash` compares the data of replicas.
+rates below `raft.snapshot_bytes_per_s`. nokv.workers.pacing makes them yield to requests. nokv.storage.snapshot has the
+format of the chunks and the installation. `replica_hash` compares the data of replicas.
 """

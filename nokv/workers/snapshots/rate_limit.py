@@ -5,8 +5,6 @@ Work that comes in bursts delays other work by a whole burst, even if its averag
 
 from typing import Final
 
-NOTHING_DUE_MS: Final = 1 << 62
-"""Due time if there is no work."""
 CATCH_UP_MS: Final = 20
 """Maximum delay for which the limiter compensates. Timers and other work delay each chunk a little. Without a
 correction for these delays, the average rate would be lower than configured."""

@@ -13,7 +13,9 @@ nokv.storage.snapshot describes how a crash at any step leaves the old state or 
 - The receiver acknowledges the last chunk and offers the snapshot to Raft only after a checkpoint contains the complete
   snapshot. The last chunk is not even staged while a replica that the snapshot replaces or ends can still apply
   entries. So the checkpoint with the complete snapshot also contains the regions that these entries have split off.
-- While the engine is blocked, chunks wait in memory: at most SNAPSHOT_WINDOW for each region.
+- A replica that has never had a state installs each chunk at once, if the snapshot stays within the replica's range.
+- One pass writes at most one chunk. Until then chunks wait in memory: at most one window for each region. A chunk
+  is acknowledged when it is written, so the receiver's pace also holds for the sender.
 - After a restart, the transfer continues after the staged chunks, if the sender still exists.
 """
 
@@ -23,12 +25,13 @@ from typing import Final, Protocol
 
 import msgspec
 
-from nokv.config import NodeConfig
+from nokv.config import MIB, NodeConfig
 from nokv.proto.errors import EpochNotMatch, ErrorDetail
 from nokv.proto.frame import Kind, encode, encode_body
-from nokv.proto.ids import PeerId, RegionId, StoreId
+from nokv.proto.ids import GROUP_ZERO, PeerId, RegionId, StoreId
 from nokv.proto.raft import (
     SNAPSHOT_WINDOW,
+    SNAPSHOT_WINDOW_MAX,
     MessageType,
     SnapshotAck,
     SnapshotChunk,
@@ -40,12 +43,15 @@ from nokv.raft import StepError
 from nokv.runtime.fault_sites import site
 from nokv.storage.engine import CorruptionError, Engine
 from nokv.storage.snapshot import (
+    Run,
     SnapshotInstaller,
     Staged,
+    checked_runs,
     checksum_of,
-    chunk_fault,
+    clear_extent,
     drop_staged,
     extent_of,
+    install_chunk,
     read_staged,
     records_fault,
     stage_chunk,
@@ -53,18 +59,21 @@ from nokv.storage.snapshot import (
 )
 from nokv.workers.effects import Effects
 from nokv.workers.metrics.meter import Meter
+from nokv.workers.pacing import NOTHING_DUE_MS, Pace, Pacer
 from nokv.workers.region_changes.merge_entries import absorbed_of, end_absorbed
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import State
-from nokv.workers.snapshots.rate_limit import NOTHING_DUE_MS, RateLimit
+from nokv.workers.snapshots.rate_limit import RateLimit
 
 REPEAT_ACK_MS: Final = 1000
 """Time without a chunk after which the receiver requests the next chunk again."""
 ABANDONED_MS: Final = 60_000
 """Time without a chunk after which an incomplete snapshot is dropped."""
-DELETED_RECORDS_MAX: Final = 256
-"""Number of records of the old state that one pass deletes. Deleting this number of records takes a millisecond or
-two, like writing the records of a chunk."""
+DELETED_RECORDS_MAX: Final = 1000
+"""Number of records of the old state that one pass deletes. Deleting this number of records takes about a
+millisecond, like writing the records of a chunk."""
+WINDOW_BYTES: Final = 4 * MIB
+"""Memory for the waiting chunks of one snapshot, unless SNAPSHOT_WINDOW chunks need more."""
 INCOMING_MAX: Final = 2
 """Maximum number of snapshots that one worker receives at a time. Further snapshots are refused, and Raft requests
 them again."""
@@ -80,6 +89,9 @@ class Neighbours(Protocol):
     def end_replica(self, region_id: RegionId, refusal: ErrorDetail) -> None:
         """Stop a replica whose region was merged into the region of a snapshot."""
 
+    def restored(self, replica: Replica) -> None:
+        """Handle a replica that has installed a snapshot. Its region may be in the middle of a change."""
+
 
 class IncomingSnapshot:
     """The snapshot that one replica receives. Times are monotonic milliseconds."""
@@ -89,14 +101,16 @@ class IncomingSnapshot:
         self.staged = staged
         self.extent: Final = extent_of(staged.head.region)
         self.waiting: list[SnapshotChunk] = []
-        """Chunks that were received and are not staged yet."""
+        """The next chunks, which were received and are not staged yet."""
+        self.chunk_bytes = 1
+        """Size of the largest chunk so far."""
         self.received_ms = now_ms
+        self.stepped = 0
+        """Number of the receiver's last step for this snapshot."""
         self.durable = False
         """Whether a checkpoint contains the whole snapshot."""
         self.offered = False
         """Whether the snapshot was offered to Raft."""
-        self.ended_absorbed = False
-        """Whether the replicas of regions that were merged into the snapshot's region have been ended."""
         self.installer: SnapshotInstaller | None = None
         """Installs the snapshot. None until Raft has accepted the snapshot."""
 
@@ -104,6 +118,11 @@ class IncomingSnapshot:
     def range(self) -> Region:
         """A region whose range contains all keys of the snapshot, and all keys that are deleted for the snapshot."""
         return self.staged.head.region if self.installer is None else self.installer.full_range
+
+    @property
+    def is_accepted(self) -> bool:
+        """Whether the log durably records that Raft has accepted the snapshot."""
+        return self.replica.state is State.RESTORING and self.replica.pending_sync.restore_durable
 
 
 class SnapshotReceiver:
@@ -116,16 +135,20 @@ class SnapshotReceiver:
         replicas: Mapping[RegionId, Replica],
         neighbours: Neighbours,
         meter: Meter,
+        pacer: Pacer,
     ) -> None:
         self._chunk_bytes_max: Final = config.raft.peer_message_bytes_max
         self._engine: Final = engine
         self._replicas: Final = replicas
         self._neighbours: Final = neighbours
         self._meter: Final = meter
+        self._pacer: Final = pacer
+        self._pace: Final = Pace(pacer, pacer.copy_share)
 
         self.rate_limit: Final = RateLimit(config.raft.snapshot_bytes_per_s, pause_ms_max=config.raft.tick_ms)
         """The rate limit of the installation."""
         self._incoming: dict[RegionId, IncomingSnapshot] = {}
+        self._steps = 0
         self._acks: list[tuple[StoreId, bytes]] = []
         self._obsolete: list[tuple[RegionId, Staged]] = []  # staged chunks to delete when the engine may be written
 
@@ -139,12 +162,14 @@ class SnapshotReceiver:
         incoming = self._incoming
         if self._obsolete or self._acks:
             return 0
-        if not incoming or self.disk_full:
+        if not incoming or self.disk_full or not self._pacer.may_write:
             return NOTHING_DUE_MS
-        if any(snapshot.waiting for snapshot in incoming.values()):
-            return 0
-        installing = any(snapshot.installer is not None for snapshot in incoming.values())
-        return self.rate_limit.due_ms if installing else NOTHING_DUE_MS
+        return min(self._step_due_ms(snapshot) for snapshot in incoming.values())
+
+    def _step_due_ms(self, snapshot: IncomingSnapshot) -> int:
+        if snapshot.is_accepted or (snapshot.waiting and snapshot.staged.in_place):
+            return max(self._pace.due_ms, self.rate_limit.due_ms)
+        return self._pace.due_ms if snapshot.waiting else NOTHING_DUE_MS
 
     @property
     def receiving(self) -> bool:
@@ -153,8 +178,7 @@ class SnapshotReceiver:
 
     @property
     def receivers(self) -> Iterable[Replica]:
-        """The replicas that receive a snapshot. They need a pass after `tick`, which may have offered the snapshot to
-        Raft."""
+        """The replicas that receive a snapshot."""
         return [snapshot.replica for snapshot in self._incoming.values()]
 
     def snapshot_range(self, region_id: RegionId) -> Region | None:
@@ -211,10 +235,13 @@ class SnapshotReceiver:
             snapshot = IncomingSnapshot(replica, Staged(chunk.id, chunk.sender, chunk.head), now_ms)
             self._incoming[replica.region_id] = snapshot
         snapshot.received_ms = now_ms
-        if snapshot.durable:
-            self._ack_staged(snapshot)  # the acknowledgement of the last chunk was lost
-        elif len(snapshot.waiting) < SNAPSHOT_WINDOW:
-            snapshot.waiting.append(chunk)
+        staged, waiting = snapshot.staged, snapshot.waiting
+        is_next = not staged.complete and chunk.number == staged.chunks + len(waiting)
+        if is_next and len(waiting) < SNAPSHOT_WINDOW_MAX:
+            waiting.append(chunk)
+            snapshot.chunk_bytes = max(snapshot.chunk_bytes, len(chunk.data))
+        elif not self.disk_full:
+            self._ack_staged(snapshot)  # a chunk or an acknowledgement was lost, or the chunks wait for long
         return True
 
     def _refusal(self, replica: Replica, head: SnapshotHead) -> str:
@@ -255,41 +282,74 @@ class SnapshotReceiver:
     # ---- staging and installing ------------------------------------------------------------------------------------
 
     def step(self, effects: Effects, now_ms: int) -> None:
-        """Stage received chunks, and continue installations. REQUIRES: the engine is not blocked."""
+        """Do one step for the snapshot that has waited longest. REQUIRES: the engine is not blocked."""
         if now_ms < self.due_ms:
             return
         for region_id, staged in self._obsolete:
             drop_staged(self._engine, region_id, staged)
         self._obsolete.clear()
-        for snapshot in tuple(self._incoming.values()) if not self.disk_full else ():
-            if snapshot.installer is not None:
-                if not snapshot.ended_absorbed:
-                    self._end_absorbed(snapshot, snapshot.installer)
-                if now_ms >= self.rate_limit.due_ms:
-                    self._install(snapshot, snapshot.installer, now_ms)
-            elif snapshot.waiting:
-                self._stage(snapshot)
+        due = [snapshot for snapshot in self._incoming.values() if self._step_due_ms(snapshot) <= now_ms]
+        if due and not self.disk_full and self._pacer.may_write:
+            snapshot = min(due, key=lambda one: one.stepped)
+            self._steps += 1
+            snapshot.stepped = self._steps
+            self._pace.begin_step()
+            if snapshot.is_accepted:
+                self._install(snapshot, now_ms)
+            elif not self._clear_for_chunks(snapshot):
+                self._write_chunk(snapshot, now_ms)
+            self._pace.end_step()
         self.send_acks(effects)
 
-    def _stage(self, snapshot: IncomingSnapshot) -> None:
-        chunks, snapshot.waiting = snapshot.waiting, []
-        for chunk in chunks:
-            staged = snapshot.staged
-            if chunk.number != staged.chunks or staged.complete:
-                continue  # the chunk was repeated, or an earlier chunk is missing
-            if chunk.last and self._can_catch_up(snapshot):
-                continue  # the sender repeats the chunk every second
-            if checksum_of(chunk.data, staged.checksum) != chunk.checksum or chunk_fault(chunk.data, snapshot.extent):
-                self._meter.snapshots_refused += 1
-                continue
-            stage_chunk(self._engine, snapshot.replica.region_id, staged, chunk.data)
+    def _clear_for_chunks(self, snapshot: IncomingSnapshot) -> bool:
+        """Before the first chunk for a replica without a state, delete what failed transfers have left in its range, so
+        that the chunks are installed at once. Returns whether records were deleted.
+
+        A snapshot that exceeds the replica's range or ends other replicas is staged, because nothing would delete its
+        records after a failure. The manifest reads the records of group 0 at any time.
+        """
+        replica, staged = snapshot.replica, snapshot.staged
+        if staged.chunks or staged.cleared or replica.log.last_index() or replica.region_id == GROUP_ZERO:
+            return False
+        own, new = replica.region, staged.head.region
+        exceeds = new.start < own.start or (own.end and (not new.end or new.end > own.end))
+        if exceeds or any(region_id in self._replicas for region_id in absorbed_of(staged.head)):
+            return False
+        if clear_extent(self._engine, extent_of(own), DELETED_RECORDS_MAX):
+            return True
+        snapshot.staged = msgspec.structs.replace(staged, cleared=True)
+        return False
+
+    def _write_chunk(self, snapshot: IncomingSnapshot, now_ms: int) -> None:
+        """Stage or install the next chunk. If that is not possible, the sender repeats the chunks after a second."""
+        chunk, staged, region_id = snapshot.waiting.pop(0), snapshot.staged, snapshot.replica.region_id
+        runs = self._valid_runs(snapshot, chunk)
+        if runs is None or (chunk.last and self._can_catch_up(snapshot)):
+            snapshot.waiting.clear()
+        else:
+            if staged.in_place:
+                staged = install_chunk(self._engine, staged, runs)
+                self.rate_limit.spend(len(chunk.data), now_ms)
+            else:
+                stage_chunk(self._engine, region_id, staged, chunk.data)
             site("snapshot.staged")
             snapshot.staged = msgspec.structs.replace(
                 staged, chunks=staged.chunks + 1, checksum=chunk.checksum, complete=chunk.last
             )
+            self._pacer.wrote(len(chunk.data))
             self._meter.snapshot_bytes_received += len(chunk.data)
-        write_staged(self._engine, snapshot.replica.region_id, snapshot.staged)
+            if chunk.last:
+                snapshot.waiting.clear()
+        write_staged(self._engine, region_id, snapshot.staged)
         self._ack_staged(snapshot)
+
+    def _valid_runs(self, snapshot: IncomingSnapshot, chunk: SnapshotChunk) -> list[Run] | None:
+        """The records of the next chunk, or None if the chunk is invalid."""
+        if checksum_of(chunk.data, snapshot.staged.checksum) == chunk.checksum:
+            with suppress(ValueError):
+                return checked_runs(chunk.data, snapshot.extent)
+        self._meter.snapshots_refused += 1
+        return None
 
     def _can_catch_up(self, snapshot: IncomingSnapshot) -> bool:
         """Whether a replica that the snapshot replaces or ends can still apply entries."""
@@ -299,7 +359,6 @@ class SnapshotReceiver:
     def _end_absorbed(self, snapshot: IncomingSnapshot, installer: SnapshotInstaller) -> None:
         """End the replicas whose regions were merged into the snapshot's region, before the keys in its range are
         deleted."""
-        snapshot.ended_absorbed = True
         region = snapshot.staged.head.region
         ended = end_absorbed(self._engine, region, absorbed_of(snapshot.staged.head))
         installer.add_merged(ended)
@@ -307,13 +366,22 @@ class SnapshotReceiver:
             if absorbed.id in self._replicas:
                 self._neighbours.end_replica(absorbed.id, EpochNotMatch(absorbed.id, (region,)))
 
-    def _install(self, snapshot: IncomingSnapshot, installer: SnapshotInstaller, now_ms: int) -> None:
+    def _install(self, snapshot: IncomingSnapshot, now_ms: int) -> None:
+        replica, installer = snapshot.replica, snapshot.installer
+        if installer is None:
+            assert snapshot.durable, "Raft is only offered durable snapshots"
+            site("snapshot.begin")
+            installer = SnapshotInstaller(self._engine, replica.region_id, snapshot.staged, replica.region)
+            snapshot.installer = installer
+            self._end_absorbed(snapshot, installer)
         finished = installer.step(DELETED_RECORDS_MAX)
         self.rate_limit.spend(installer.step_bytes, now_ms)
+        self._pacer.wrote(installer.step_bytes)
         if finished:
-            snapshot.replica.finish_restore(snapshot.staged.head.region)
-            del self._incoming[snapshot.replica.region_id]
+            replica.finish_restore(snapshot.staged.head.region)
+            del self._incoming[replica.region_id]
             self._meter.snapshots_taken += 1
+            self._neighbours.restored(replica)
 
     # ---- checkpoints and timeouts ----------------------------------------------------------------------------------
 
@@ -324,26 +392,25 @@ class SnapshotReceiver:
                 snapshot.durable = True
                 self._ack_staged(snapshot)
 
-    def tick(self, now_ms: int) -> None:
-        """Offer durable snapshots to Raft, begin to install accepted ones, repeat acknowledgements, and drop stalled
-        snapshots."""
-        for region_id, snapshot in tuple(self._incoming.items()):
-            replica = snapshot.replica
-            if snapshot.installer is not None:
-                continue
-            if replica.state is State.RESTORING:
-                if not replica.pending_sync.restore_durable:
-                    continue
-                assert snapshot.durable, "Raft is only offered durable snapshots"
-                site("snapshot.begin")
-                snapshot.installer = SnapshotInstaller(self._engine, region_id, snapshot.staged, replica.region)
-            elif snapshot.offered or now_ms - snapshot.received_ms >= ABANDONED_MS:
-                self._drop(snapshot)  # Raft has not accepted the snapshot, or the sender no longer exists
-            elif snapshot.durable and not self._can_catch_up(snapshot):
+    def offer(self) -> list[Replica]:
+        """Offer durable snapshots to Raft. Returns their replicas, whose output must be collected in this pass."""
+        offered = []
+        for snapshot in self._incoming.values():
+            if snapshot.durable and not snapshot.offered and not self._can_catch_up(snapshot):
                 snapshot.offered = True
                 site("snapshot.durable")
                 with suppress(StepError):  # the snapshot is outdated, which the sender will notice
-                    replica.node.step(decode_message(snapshot.staged.head.message))
+                    snapshot.replica.node.step(decode_message(snapshot.staged.head.message))
+                offered.append(snapshot.replica)
+        return offered
+
+    def tick(self, now_ms: int) -> None:
+        """Repeat acknowledgements, and drop refused and stalled snapshots."""
+        for snapshot in tuple(self._incoming.values()):
+            if snapshot.replica.state is State.RESTORING:
+                continue
+            if snapshot.offered or now_ms - snapshot.received_ms >= ABANDONED_MS:
+                self._drop(snapshot)  # Raft has not accepted the snapshot, or the sender no longer exists
             elif now_ms - snapshot.received_ms >= REPEAT_ACK_MS and not snapshot.staged.complete:
                 self._ack_staged(snapshot)
 
@@ -358,12 +425,14 @@ class SnapshotReceiver:
         """Request the next chunk. The last chunk is acknowledged only when all chunks are durable."""
         staged = snapshot.staged
         wanted = staged.chunks - (staged.complete and not snapshot.durable)
-        self._ack(snapshot.replica, staged.sender, staged.id, wanted)
+        # while requests are served, their large messages must not wait behind many chunks on the same connection
+        fitting = 0 if self._pacer.yields else min(WINDOW_BYTES // snapshot.chunk_bytes, SNAPSHOT_WINDOW_MAX)
+        self._ack(snapshot.replica, staged.sender, staged.id, wanted, window=max(fitting, SNAPSHOT_WINDOW))
 
-    def _ack(self, replica: Replica, sender: int, id: int, wanted: int, *, refused: str = "") -> None:
+    def _ack(self, replica: Replica, sender: int, id: int, wanted: int, *, refused: str = "", window: int = 1) -> None:
         store_id = replica.sender.store_of(PeerId(sender), replica.region)
         if store_id is not None:
-            body = encode_body(SnapshotAck(PeerId(sender), replica.peer_id, id, wanted, refused))
+            body = encode_body(SnapshotAck(PeerId(sender), replica.peer_id, id, wanted, refused, window))
             self._acks.append((store_id, encode(Kind.SNAPSHOT_ACK, 0, replica.region_id, body)))
 
     def send_acks(self, effects: Effects) -> None:

@@ -4,9 +4,10 @@ served.
 - A chunk has about raft.snapshot_piece_bytes.
 - Each replica gets at most one transfer at a time. A transfer reads one checkpoint, and ends if the sender loses the
   leadership.
-- A transfer has at most SNAPSHOT_WINDOW chunks without an acknowledgement. One pass of the loop reads at most
-  one chunk. No chunk is read ahead. Only the position of each chunk is kept in memory, so lost chunks can be
-  read again.
+- The receiver says how many chunks may lack an acknowledgement. At first only one chunk is sent, because a busy
+  receiver refuses a snapshot many times.
+- One pass of the loop reads at most one chunk. No chunk is read ahead. Only the position of each chunk is kept in
+  memory, so lost chunks can be read again.
 - The sender tells Raft if a transfer fails. If the transfer succeeds, the receiving replica itself sends the
   acknowledgement to Raft.
 """
@@ -19,7 +20,6 @@ from nokv.config import NodeConfig
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, LogIndex, PeerId, RegionId, StoreId
 from nokv.proto.raft import (
-    SNAPSHOT_WINDOW,
     Message,
     SnapshotAck,
     SnapshotChunk,
@@ -32,9 +32,10 @@ from nokv.storage.engine import Snapshot as View
 from nokv.storage.snapshot import BEGIN, END, Position, checksum_of, extent_of, read_chunk, read_records
 from nokv.workers.effects import Effects
 from nokv.workers.metrics.meter import Meter
+from nokv.workers.pacing import NOTHING_DUE_MS, Pace, Pacer
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.stored_state import stored_applied, stored_region
-from nokv.workers.snapshots.rate_limit import NOTHING_DUE_MS, RateLimit
+from nokv.workers.snapshots.rate_limit import RateLimit
 from nokv.workers.transport.large_frame import LargeFrame
 
 RESEND_MS: Final = 1000
@@ -43,9 +44,10 @@ SILENCE_MS_MAX: Final = 20_000
 """Time without an acknowledgement after which a transfer fails. While a transfer reads its checkpoint, the engine
 cannot reuse old pages, so a transfer must not wait for ever. A receiver's checkpoint takes less time even on a slow
 disk."""
-TRANSFERS_MAX: Final = 4
-"""Maximum number of transfers of one worker at a time. Each transfer keeps a reader of the engine open, and all
-transfers share the allowed rate."""
+TRANSFERS_MAX: Final = 2
+"""Maximum number of snapshots that one worker reads at a time. Raft requests further ones again. More transfers would
+share the same time, so each would keep its log and the old pages of the engine for longer. With a single one, a slow
+receiver would hold up all others."""
 
 
 class Transfer:
@@ -69,8 +71,11 @@ class Transfer:
         """Position of each chunk, and the checksum of the data before it."""
         self.acked = 0
         self.next = 0
+        self.window = 1
         self.acked_ms = 0
         self.sent_ms = 0
+        self.advanced_ms = 0
+        """Time at which a further chunk was last acknowledged."""
 
     @property
     def total(self) -> int:
@@ -85,24 +90,30 @@ class Transfer:
     @property
     def may_send(self) -> bool:
         """Whether there is another chunk and the window has room for it."""
-        return self.next < self.acked + SNAPSHOT_WINDOW and (not self.total or self.next < self.total)
+        return self.next < self.acked + self.window and (not self.total or self.next < self.total)
 
 
 class SnapshotSender:
     """All outgoing transfers of one worker."""
 
-    def __init__(self, config: NodeConfig, engine: Engine, incarnation: Incarnation, meter: Meter) -> None:
+    def __init__(
+        self, config: NodeConfig, engine: Engine, incarnation: Incarnation, meter: Meter, pacer: Pacer
+    ) -> None:
         self._chunk_bytes: Final = config.raft.snapshot_piece_bytes
         self.rate_limit: Final = RateLimit(config.raft.snapshot_bytes_per_s, pause_ms_max=config.raft.tick_ms)
+        self._pace: Final = Pace(pacer, pacer.copy_share)
         self._engine: Final = engine
         self._incarnation: Final = incarnation
         self._meter: Final = meter
 
         self._transfers: dict[tuple[RegionId, PeerId], Transfer] = {}
         self._last_number = 0
-        self.wants_checkpoint = False
-        """Whether a transfer waits for a new checkpoint, because the last one lacks the receiving member or does not
-        match Raft's snapshot."""
+        self._awaiting_checkpoint: dict[RegionId, Replica] = {}
+
+    @property
+    def wants_checkpoint(self) -> bool:
+        """Whether a transfer waits for a new checkpoint, because the last one is not the snapshot that it needs."""
+        return bool(self._awaiting_checkpoint)
 
     def __len__(self) -> int:
         """The number of transfers."""
@@ -113,7 +124,7 @@ class SnapshotSender:
         """Time at which the next chunk may be sent, or NOTHING_DUE_MS if there is none."""
         transfers = self._transfers
         if transfers and any(transfer.may_send for transfer in transfers.values()):
-            return self.rate_limit.due_ms
+            return max(self.rate_limit.due_ms, self._pace.due_ms)
         return NOTHING_DUE_MS
 
     def snapshot_indexes(self, region_id: RegionId) -> dict[PeerId, LogIndex]:
@@ -132,7 +143,7 @@ class SnapshotSender:
         key = (replica.region_id, message.to)
         if key in self._transfers:
             self._end(self._transfers[key])
-        if len(self._transfers) >= TRANSFERS_MAX:
+        if sum(not transfer.delivered for transfer in self._transfers.values()) >= TRANSFERS_MAX:
             return False
         peer = replica.region.peer(message.to)
         if peer is None:
@@ -140,15 +151,15 @@ class SnapshotSender:
         view = self._engine.snapshot()
         region = stored_region(view, replica.region_id)
         metadata = message.snapshot.metadata
-        if region is None or stored_applied(view, replica.region_id) != (metadata.index, metadata.term):
-            # Raft's snapshot is not the last checkpoint: a newer checkpoint has ended since, or is not durable yet. The
-            # transfer can begin after the next checkpoint that blocks the engine.
+        # Raft's snapshot is not the last checkpoint if a newer one has ended since, or is not durable yet. A checkpoint
+        # with an older description may lack the receiving member, or have keys that were split off.
+        if (
+            region is None
+            or region.epoch != replica.region.epoch
+            or stored_applied(view, region.id) != (metadata.index, metadata.term)
+        ):
             view.close()
-            self.wants_checkpoint = True
-            return False
-        if region.peer(message.to) is None:
-            view.close()
-            self.wants_checkpoint = True
+            self._awaiting_checkpoint[replica.region_id] = replica
             return False
         self._last_number += 1
         id = (self._incarnation + self._last_number) & ((1 << 63) - 1)
@@ -162,6 +173,12 @@ class SnapshotSender:
         self._transfers[key] = transfer
         self._meter.snapshots_begun += 1
         return True
+
+    def checkpointed(self) -> None:
+        """Handle a complete checkpoint. The responses to heartbeats make Raft request the snapshots again."""
+        for replica in self._awaiting_checkpoint.values():
+            replica.node.send_heartbeats()
+        self._awaiting_checkpoint.clear()
 
     def tick(self, now_ms: int) -> None:
         """End transfers that have succeeded or failed, and repeat chunks that may be lost."""
@@ -182,11 +199,12 @@ class SnapshotSender:
                     # The replica's acknowledgement to Raft was lost. Another append makes the replica repeat it. The
                     # transfer does not end yet, because the log must keep the entries after the snapshot.
                     replica.node.report_snapshot(transfer.to, ok=True)
-            elif now_ms - transfer.sent_ms >= RESEND_MS:
+            elif now_ms - max(transfer.sent_ms, transfer.advanced_ms) >= RESEND_MS:
                 transfer.next = transfer.acked
 
     def remove(self, region_id: RegionId) -> None:
         """End all transfers of a region that this worker no longer serves."""
+        self._awaiting_checkpoint.pop(region_id, None)
         for transfer in [one for (region, _to), one in self._transfers.items() if region == region_id]:
             self._end(transfer)
 
@@ -202,12 +220,13 @@ class SnapshotSender:
     # ---- sending ---------------------------------------------------------------------------------------------------
 
     def send(self, effects: Effects, now_ms: int) -> None:
-        """Send one chunk of the transfer that has waited longest, if the rate allows it."""
+        """Send one chunk of the transfer that has waited longest, if rate and pace allow it."""
         if now_ms < self.due_ms:
             return
         ready = [transfer for transfer in self._transfers.values() if transfer.may_send]
         transfer = min(ready, key=lambda one: (one.sent_ms, one.id))
         transfer.sent_ms = now_ms
+        self._pace.begin_step()
         try:
             chunk = self._read(transfer)
         except SnapshotExpiredError:
@@ -218,6 +237,7 @@ class SnapshotSender:
         self._meter.snapshot_bytes_sent += len(chunk.data)
         frame = encode(Kind.SNAPSHOT_CHUNK, 0, transfer.replica.region_id, encode_body(chunk))
         effects.to_store(transfer.store_id, LargeFrame(frame))
+        self._pace.end_step()
 
     def _read(self, transfer: Transfer) -> SnapshotChunk:
         """Read the next chunk."""
@@ -250,10 +270,16 @@ class SnapshotSender:
             return True
         if not 0 <= ack.wanted < len(transfer.begins):
             return False
+        if transfer.delivered:
+            return True
         transfer.acked_ms = now_ms
         if ack.wanted < transfer.acked:
             # the receiver has restarted and has lost the chunks that no checkpoint contained
             transfer.next = ack.wanted
+        elif ack.wanted > transfer.acked:
+            transfer.advanced_ms, transfer.window = now_ms, ack.window
         transfer.acked = ack.wanted
         transfer.next = max(transfer.next, ack.wanted)
+        if ack.wanted == transfer.total > 0:
+            transfer.view.close()
         return True

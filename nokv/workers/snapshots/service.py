@@ -13,6 +13,7 @@ from nokv.proto.raft import decode_ack, decode_chunk
 from nokv.storage.engine import Engine
 from nokv.workers.effects import Effects
 from nokv.workers.metrics.meter import Meter
+from nokv.workers.pacing import Pacer
 from nokv.workers.replica.replica import Replica
 from nokv.workers.snapshots.receiver import Neighbours, SnapshotReceiver
 from nokv.workers.snapshots.sender import SnapshotSender
@@ -29,9 +30,10 @@ class Snapshots:
         neighbours: Neighbours,
         incarnation: Incarnation,
         meter: Meter,
+        pacer: Pacer,
     ) -> None:
-        self.sender: Final = SnapshotSender(config, engine, incarnation, meter)
-        self.receiver: Final = SnapshotReceiver(config, engine, replicas, neighbours, meter)
+        self.sender: Final = SnapshotSender(config, engine, incarnation, meter, pacer)
+        self.receiver: Final = SnapshotReceiver(config, engine, replicas, neighbours, meter, pacer)
 
     def apply_settings(self, raft: RaftSection) -> None:
         """Use another rate limit from now on."""
@@ -79,5 +81,5 @@ class Snapshots:
 
     def checkpointed(self) -> None:
         """Handle a checkpoint that has become durable."""
-        self.sender.wants_checkpoint = False
+        self.sender.checkpointed()
         self.receiver.checkpointed()

@@ -9,26 +9,42 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from functools import reduce
 from pathlib import Path
 
 import lmdb
 import pytest
 
+from nokv.proto.ids import Ts
 from nokv.runtime import fault_sites
-from nokv.storage.engine import ColumnFamily, CorruptionError, OutOfSpaceError, SnapshotExpiredError, StorageError
+from nokv.storage.engine import (
+    Bucket,
+    ColumnFamily,
+    CorruptionError,
+    OutOfSpaceError,
+    SnapshotExpiredError,
+    StorageError,
+)
+from nokv.storage.keys import TS_BYTES, versioned_key
 from nokv.storage.lmdb_engine.engine import LmdbEngine
 from nokv.storage.lmdb_engine.reader import LmdbReader, parse_reader_table, reader_table
 from nokv.storage.lmdb_engine.reads import seal, unseal
+from nokv.storage.sizes.buckets import buckets_of, joined
 
 CF = ColumnFamily
 KIB = 1 << 10
 MIB = 1 << 20
 
 
-def small_engine(path: Path) -> LmdbEngine:
+def small_engine(path: Path, reserve_bytes: int = 0) -> LmdbEngine:
     """An engine with so small a map and file that they must grow."""
     return LmdbEngine(
-        path, map_bytes_initial=MIB, map_bytes_step=MIB, map_margin_bytes=256 * KIB, preallocate_bytes=64 * KIB
+        path,
+        map_bytes_initial=MIB,
+        map_bytes_step=MIB,
+        map_margin_bytes=256 * KIB,
+        map_reserve_bytes=reserve_bytes,
+        preallocate_bytes=64 * KIB,
     )
 
 
@@ -349,7 +365,20 @@ def test_one_write_may_be_larger_than_the_map(tmp_path: Path) -> None:
     engine.close()
 
 
-def test_growing_the_map_expires_snapshots(tmp_path: Path) -> None:
+def test_snapshots_stay_open_while_the_map_grows_into_its_reserve(tmp_path: Path) -> None:
+    engine = small_engine(tmp_path / "db", reserve_bytes=64 * MIB)
+    engine.put(CF.WRITE, b"a", b"1")
+    engine.checkpoint()
+    snapshot = engine.snapshot()
+    for key in range(3):
+        engine.put(CF.DEFAULT, b"%d" % key, bytes(MIB))
+        engine.checkpoint()
+    assert engine.statistics().map_bytes > 3 * MIB
+    assert snapshot.get(CF.WRITE, b"a") == b"1"
+    engine.close()
+
+
+def test_growing_the_map_beyond_its_reserve_expires_snapshots(tmp_path: Path) -> None:
     engine = small_engine(tmp_path / "db")
     engine.put(CF.WRITE, b"a", b"1")
     engine.checkpoint()
@@ -453,6 +482,54 @@ def test_commits_stay_within_the_allocated_file(tmp_path: Path) -> None:
         assert engine.statistics().used_bytes <= before + bound * 4096
         assert engine.statistics().used_bytes <= engine._file_bytes == file.stat().st_size
         assert file.stat().st_blocks * 512 >= file.stat().st_size
+    engine.close()
+
+
+@pytest.mark.parametrize(("key_bytes", "value_bytes"), [(8, 20), (500, 900), (8, 2100)])
+def test_runs_have_the_effect_of_single_writes_and_stay_within_the_allocated_file(
+    tmp_path: Path, key_bytes: int, value_bytes: int
+) -> None:
+    """An open snapshot prevents the reuse of pages, so every written page enlarges the file."""
+    rng, engine, expected = random.Random(3), LmdbEngine(tmp_path / "db"), dict[bytes, bytes]()
+    snapshot = engine.snapshot()
+    for _ in range(20):
+        first, count = rng.randrange(4000), rng.choice([1, 30, 500])
+        keys = [(b"%06d" % number).ljust(key_bytes) for number in range(first, first + count)]
+        if rng.random() < 0.6:
+            values = [rng.randbytes(value_bytes) for _ in keys]
+            engine.put_run(CF.WRITE, keys, values)
+            expected.update(zip(keys, values, strict=True))
+        else:
+            end = rng.choice([b"", keys[-1]])
+            doomed = [key for key in sorted(expected) if key >= keys[0] and (not end or key < end)][:300]
+            assert engine.delete_run(CF.WRITE, keys[0], end, 300) == len(doomed)
+            for key in doomed:
+                del expected[key]
+        limit_bytes = engine.statistics().used_bytes + engine._bound.limit() * 4096
+        engine.checkpoint()
+        assert engine.statistics().used_bytes <= limit_bytes
+    assert list(engine.scan(CF.WRITE, b"", b"")) == sorted(expected.items())
+    assert engine.delete_run(CF.WRITE, b"", b"", 10_000) == len(expected)
+    assert engine.delete_run(CF.WRITE, b"", b"", 10_000) == 0
+    snapshot.close()
+    engine.close()
+
+
+def test_runs_are_counted_exactly_if_they_divide_the_versions_of_a_key(tmp_path: Path) -> None:
+    rng, engine = random.Random(4), LmdbEngine(tmp_path / "db")
+    buckets = buckets_of(engine)
+    keys = sorted(versioned_key(b"%02d" % key, Ts(ts)) for key in range(20) for ts in range(1, 4))
+    buckets.replace(0, Bucket(b""), Bucket(keys[31]))
+    for _ in range(200):
+        first = rng.randrange(len(keys))
+        run = keys[first : first + rng.randrange(1, 8)]
+        if rng.random() < 0.5:
+            engine.put_run(CF.WRITE, run, [b"value"] * len(run))
+        else:
+            engine.delete_run(CF.WRITE, run[0], b"", len(run))
+        stored, total = list(engine.scan(CF.WRITE, b"", b"")), reduce(joined, buckets.items)
+        user_keys = {key[:-TS_BYTES] for key, _value in stored}
+        assert total == Bucket(b"", sum(len(key + value) for key, value in stored), len(stored), len(user_keys))
     engine.close()
 
 

@@ -1,5 +1,7 @@
 """Snapshots of a region's records: how they are read in chunks, and how a complete snapshot is installed."""
 
+import pytest
+
 from nokv.proto.ids import Ts
 from nokv.proto.raft import SnapshotHead
 from nokv.storage import keys
@@ -8,9 +10,11 @@ from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.snapshot import (
     BEGIN,
     END,
+    RECORD,
     STEP_BYTES,
     SnapshotInstaller,
     Staged,
+    checked_runs,
     extent_of,
     read_chunk,
     stage_chunk,
@@ -70,3 +74,26 @@ def test_deleting_a_range_reads_no_values() -> None:
     assert steps == 4, "three steps delete 4, 4 and 2 records, and a last step finds nothing"
     assert engine.read_bytes == 0
     assert engine.seek_key(ColumnFamily.DEFAULT, b"") is None
+
+
+def chunk_of(*keys_: bytes, family: int = ColumnFamily.WRITE) -> bytes:
+    return b"".join(RECORD.pack(family, len(key), 1) + key + b"v" for key in keys_)
+
+
+@pytest.mark.parametrize(
+    ("data", "fault"),
+    [
+        (chunk_of(b"c")[:-1], "ends in the middle"),
+        (chunk_of(b"c") + b"\x02", "ends in the middle"),
+        (chunk_of(b"c", family=9), "not a valid ColumnFamily"),
+        (chunk_of(b"c", family=ColumnFamily.META), "not part of the snapshot"),
+        (chunk_of(b"a", b"c"), "snapshot's range"),
+        (chunk_of(b"c", b"m"), "snapshot's range"),
+        (chunk_of(b"c", b"z", b"d"), "not in order"),
+        (chunk_of(b"c" * 512), "longer than 511 bytes"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_an_invalid_chunk_is_refused(data: bytes, fault: str) -> None:
+    with pytest.raises(ValueError, match=fault):
+        checked_runs(data, ((ColumnFamily.WRITE, b"b", b"m"),))

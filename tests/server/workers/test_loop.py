@@ -48,6 +48,8 @@ class Still:
     def used(self) -> tuple[int, int]:
         return 0, 0
 
+    cpu_times = used
+
     def wake_up(self) -> "Still":
         return self
 

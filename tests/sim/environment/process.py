@@ -210,6 +210,10 @@ class SimSurroundings:
         self._charged_us, self._read_us = work_us, now_us
         return self._cpu_us, 0
 
+    def cpu_times(self) -> tuple[int, int]:
+        """No process waits for a CPU."""
+        return 0, 0
+
     def _synced(self) -> None:
         self._ready.add(SYNC_FD)
         self._wake()

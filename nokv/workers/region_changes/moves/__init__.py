@@ -9,8 +9,8 @@ manifest coordinates the move, and its catalog says which worker has the replica
                                    CopyChunk: records, log entries  --->  writes them into engine and log; applies what
                                                                           the source has applied
                                    continues with new entries       <---  CopyAck: durable, after a checkpoint
-                                   if the rest is small: transfers the
-                                   leadership and stops the replica
+                                   if the rest is small: lets the last
+                                   requests end and stops the replica
                                    (the pause begins)
                                    CopyChunk: last entries, vote  ----->  writes them, syncs its log
     writes the target into the  <---------------------------------------  MoveProgress: READY
@@ -31,7 +31,8 @@ assigns to it, and the worker completes or undoes interrupted moves (`recover_mo
 - If the target does not answer or refuses the copy, or if the region changes, the move ends, and the source
   continues to serve the replica. A scheduler may start another move later.
 
-Raft messages to the region are dropped during the pause, and Raft repeats them.
+Raft messages to the region are dropped during the pause, and Raft repeats them. A replica that was the leader campaigns
+as soon as it starts, and the other replicas elect it without waiting for a timeout.
 
 Modules: `moves` has the steps of a worker, `source` and `target` the two ends of a copy, `move_record` the stored
 state. The package `nokv.manifest.moves` has the manifest's part, and also moves replicas before a start with another

@@ -28,7 +28,7 @@ from nokv.runtime.fault_sites import site
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
 from nokv.storage.raft_log import RaftLog
-from nokv.storage.snapshot import FAMILIES, delete_records
+from nokv.storage.snapshot import FAMILIES
 from nokv.storage.wal.groups import NO_CONF_STATE, NO_HARD_STATE
 from nokv.storage.wal.log import Wal
 from nokv.workers.replica.stored_state import stored_regions, write_applied, write_region
@@ -189,7 +189,7 @@ class RangeDeletion:
         self.step_records = 0
         while self._next < len(self._ranges):
             family, low, high = self._ranges[self._next]
-            deleted = delete_records(self._engine, family, low, high, records)
+            deleted = self._engine.delete_run(family, low, high, records)
             records -= deleted
             self.step_records += deleted
             if not records:

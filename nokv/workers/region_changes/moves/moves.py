@@ -3,10 +3,12 @@
 - A worker copies one replica at a time to another worker.
 - A stopped replica, and a copy that is ready, wait for the manifest's decision as long as necessary, and
   request it in every tick. In any other state, a failure ends the move.
+- One pass writes at most one chunk. Records are copied and deleted at the pace of nokv.workers.pacing.
 - The state of a move is stored only in engine and log. After a restart, `recover_moves` completes or undoes the
   move.
 """
 
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -32,6 +34,7 @@ from nokv.runtime.fault_sites import site
 from nokv.storage.engine import Engine
 from nokv.storage.wal.log import Wal
 from nokv.workers.effects import Effects
+from nokv.workers.pacing import NOTHING_DUE_MS, Pace
 from nokv.workers.region_changes.moves.move_record import (
     MoveRecord,
     RangeDeletion,
@@ -41,7 +44,7 @@ from nokv.workers.region_changes.moves.move_record import (
     retire_replica,
     write_move_record,
 )
-from nokv.workers.region_changes.moves.source import WINDOW, MoveFailed, OutgoingCopy, move_fault
+from nokv.workers.region_changes.moves.source import RECORDS_WINDOW, MoveFailed, OutgoingCopy, move_fault
 from nokv.workers.region_changes.moves.target import IncomingCopy
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import State
@@ -51,7 +54,7 @@ REPORT_MS: Final = 1000
 """Time between two progress reports while a copy continues."""
 DELETED_RECORDS_MAX: Final = 1000
 """Maximum number of records that all deletions together delete in one pass of the loop. Deleting this number of
-records takes a few milliseconds. The maximum holds for all deletions together, because the next checkpoint needs
+records takes about a millisecond. The maximum holds for all deletions together, because the next checkpoint needs
 space for each changed page."""
 RETRY_MS: Final = 20
 """Time after which clients should repeat a request to a region whose replica is stopped for a move."""
@@ -72,6 +75,8 @@ class _Deletion:
     data: RangeDeletion
     log_position: int
     """Position in the worker's log of the record that deletes the region's log."""
+    awaited: bool = False
+    """Whether a move to this worker waits for the deletion."""
 
 
 class WorkerMoves:
@@ -86,7 +91,7 @@ class WorkerMoves:
         host: ReplicaHost,
         worker_id: WorkerId,
         obstacle: Callable[[Replica], str],
-        start_replica: Callable[[RegionId, int], object],
+        start_replica: Callable[[RegionId, int], Replica],
     ) -> None:
         """Create it.
 
@@ -102,6 +107,8 @@ class WorkerMoves:
         self._worker_id: Final = worker_id
         self._obstacle: Final = obstacle
         self._start_replica: Final = start_replica
+        self._write_pace: Final = Pace(host.pacer, host.pacer.move_target_share)
+        self._delete_pace: Final = Pace(host.pacer, self._deletion_share)
 
         self._outgoing: OutgoingCopy | None = None
         self._for_merge = False
@@ -113,7 +120,7 @@ class WorkerMoves:
 
         # a message that was received and is not processed yet
         self._start_move: StartMove | None = None
-        self._chunks: list[tuple[bytes, CopyChunk]] = []
+        self._chunks: Final[deque[tuple[bytes, CopyChunk]]] = deque()
         self._decisions: list[MoveDecision] = []
 
         self._reported: dict[RegionId, tuple[MoveStage, int]] = {}
@@ -128,20 +135,28 @@ class WorkerMoves:
     # ---- state for the owner ---------------------------------------------------------------------------------------
 
     @property
-    def busy(self) -> bool:
-        """Whether moves have work for the next pass."""
-        outgoing = self._outgoing
-        if outgoing is not None and outgoing.busy:
-            return True
-        received = self._chunks or self._decisions or self._start_move is not None
-        return bool(received or self._can_delete) and not self._host.checkpoint.blocks_engine
+    def due_ms(self) -> int:
+        """Time at which moves have work for a pass. 0: at once."""
+        due_ms = NOTHING_DUE_MS if self._outgoing is None else self._outgoing.due_ms
+        if self._host.checkpoint.blocks_engine:
+            return due_ms
+        if self._decisions or self._start_move is not None:
+            return 0
+        if self._chunks:
+            due_ms = min(due_ms, self._chunk_due_ms)
+        return min(due_ms, self._delete_pace.due_ms) if self._deletions and self._can_delete else due_ms
+
+    @property
+    def _chunk_due_ms(self) -> int:
+        """Time at which the oldest received chunk may be written."""
+        if not self._chunks[0][1].data or self.disk_full:
+            return 0
+        return self._write_pace.due_ms if self._host.pacer.may_write else NOTHING_DUE_MS
 
     @property
     def _can_delete(self) -> bool:
-        deletions = self._deletions  # fast path: every pass reads this property, and the dict is nearly always empty
-        if not deletions or self._host.checkpoint.lacks_space:
-            return False
-        return any(deletion.log_position <= self._durable for deletion in deletions.values())
+        logged = any(deletion.log_position <= self._durable for deletion in self._deletions.values())
+        return logged and not self._host.checkpoint.lacks_space
 
     @property
     def under_way(self) -> bool:
@@ -149,9 +164,15 @@ class WorkerMoves:
         return self._outgoing is not None or bool(self._incoming or self._deletions)
 
     @property
-    def receiving(self) -> bool:
-        """Whether a copy is arriving."""
-        return bool(self._incoming)
+    def moving_leader(self) -> Replica | None:
+        """The replica that moves away, if it leads or was stopped as the leader."""
+        outgoing = self._outgoing
+        return outgoing.replica if outgoing is not None and outgoing.led_term else None
+
+    @property
+    def awaits_checkpoint(self) -> bool:
+        """Whether the log of a removed replica waits for the next checkpoint."""
+        return any(deletion.log_position == NOT_LOGGED for deletion in self._deletions.values())
 
     @property
     def wants_sync(self) -> bool:
@@ -208,7 +229,7 @@ class WorkerMoves:
             case MoveDecision():
                 self._decisions.append(message)
             case CopyChunk():
-                if len(self._chunks) < 2 * WINDOW:
+                if len(self._chunks) < 2 * RECORDS_WINDOW:
                     self._chunks.append((address, message))
             case CopyAck():
                 self._receive_ack(message, now_ms)
@@ -290,8 +311,8 @@ class WorkerMoves:
     # ---- second half of a pass: changes of engine and log ----------------------------------------------------------
 
     def step(self, effects: Effects, now_ms: int) -> bool:
-        """Do all work that changes engine or log. Returns whether the log has new records. REQUIRES: no checkpoint is
-        running."""
+        """Do all work that changes engine or log. Returns whether the log has new records. REQUIRES: the engine is
+        not blocked."""
         if not (self.under_way or self._chunks or self._decisions or self._start_move):
             return False
         logged = self._follow_decisions(effects, now_ms)
@@ -302,8 +323,10 @@ class WorkerMoves:
         if outgoing is not None and not outgoing.stopped:
             self._advance(outgoing, effects, now_ms)
         logged |= self._write_chunks(effects, now_ms)
-        if not self._host.checkpoint.lacks_space:
+        if self._deletions and now_ms >= self._delete_pace.due_ms and not self._host.checkpoint.lacks_space:
+            self._delete_pace.begin_step()
             self._delete_data()
+            self._delete_pace.end_step()
         return logged
 
     def _begin(self, message: StartMove, effects: Effects, now_ms: int) -> None:
@@ -354,10 +377,10 @@ class WorkerMoves:
         )
 
     def _write_chunks(self, effects: Effects, now_ms: int) -> bool:
-        """Write the received chunks, and acknowledge them. Returns whether the log has new records."""
-        chunks, self._chunks = self._chunks, []
-        logged, acknowledged = False, {}
-        for address, chunk in chunks:
+        """Write the next chunk, and acknowledge it. Returns whether the log has new records."""
+        logged, written, acknowledged = False, False, {}
+        while self._chunks and not written and now_ms >= self._chunk_due_ms:
+            address, chunk = self._chunks.popleft()
             copy = self._incoming.get(chunk.region_id)
             if copy is None or copy.id != chunk.id:
                 if chunk.head is None:
@@ -374,7 +397,11 @@ class WorkerMoves:
             elif chunk.number == copy.next_chunk and (copy.durable or not self.disk_full):
                 # If the copy is durable, the source may have stopped the replica. After the stop, little data is left,
                 # and writing it ends the pause.
+                self._write_pace.begin_step()
                 logged |= copy.write(chunk)
+                self._write_pace.end_step()
+                self._host.pacer.wrote(len(chunk.data))
+                written = True
             acknowledged[copy.region_id] = copy
         for copy in acknowledged.values():
             self._acknowledge(copy, effects, now_ms)
@@ -389,6 +416,8 @@ class WorkerMoves:
         other = self._incoming.get(region.id)
         if other is not None and not other.ready:
             self._drop(other)
+        for region_id, deletion in self._deletions.items():
+            deletion.awaited |= region_id == region.id or deletion.record.overlaps(region)
         if self.occupies(region) or self._host.occupies(region):
             return MoveFailed("the other worker still deletes old data in the region's range", temporary=True)
         return None
@@ -417,7 +446,7 @@ class WorkerMoves:
             return True  # the replica may start again after the next sync; the next report gets the same decision
         self._end_outgoing(outgoing)
         if not decision.moved:
-            self._start_replica(outgoing.region_id, now_ms)
+            self._start_replica(outgoing.region_id, now_ms).resume_leadership(outgoing.led_term)
             return True
         retire_replica(self._engine, self._wal, outgoing.region)
         site("move.left")
@@ -432,7 +461,7 @@ class WorkerMoves:
             self._reported.pop(copy.region_id, None)
             region = activate_copy(self._engine, copy.region_id, copy.record)
             site("move.arrived")
-            self._start_replica(region.id, now_ms)
+            self._start_replica(region.id, now_ms).resume_leadership(copy.led_term)
 
     def _drop(self, copy: IncomingCopy) -> None:
         """Delete a copy that is not needed."""
@@ -456,6 +485,10 @@ class WorkerMoves:
         record = MoveRecord(region.start, region.end)
         deletion = RangeDeletion(self._engine, region.id, record)
         self._deletions[region.id] = _Deletion(record, deletion, log_position)
+
+    def _deletion_share(self) -> float:
+        pacer, awaited = self._host.pacer, any(deletion.awaited for deletion in self._deletions.values())
+        return pacer.move_target_share() if awaited else pacer.copy_share()
 
     def _delete_data(self) -> None:
         """Delete as many records as one pass may delete. A deletion that only waits for its log does not use up the

@@ -3,10 +3,12 @@ entries.
 
 The source sends the data in an order that keeps the pause short: first the records of the last checkpoint, then the log
 from its beginning, then new entries as they are applied. When the records and the log entries are durable at the
-target, this worker transfers the leadership, or waits for the last proposals if there is no other replica. After the
-transfer of the leadership, the source stops the replica and sends the last entries with term, vote and members. The
-source reads term and vote after the replica has stopped, so the copy contains every vote and acknowledgement that the
-replica has given.
+target, a leader refuses new requests and waits for its last proposals. Then the source stops the replica and sends the
+last entries with term, vote and members. The source reads term and vote after the replica has stopped, so the copy
+contains every vote and acknowledgement that the replica has given.
+
+A leader takes its leadership along (Replica.resume_leadership). So its load reaches the other worker, and the move does
+not depend on another replica that is able to lead.
 
 - Only the manifest's decision starts a stopped replica again, or deletes it.
 - Until the stop, entries are sent only after they are applied, and only while the region is unchanged.
@@ -16,36 +18,38 @@ replica has given.
 from collections import deque
 from typing import Final
 
-from nokv.config import NodeConfig
-from nokv.proto.ids import LogIndex, RegionId, WorkerId
+from nokv.config import APPLY_ENTRY_BYTES_MIN, NodeConfig
+from nokv.proto.ids import LogIndex, RegionId, Term, WorkerId
 from nokv.proto.placement.moves import CopyChunk, CopyHeader, CopyTrailer
+from nokv.proto.raft import Entry
 from nokv.proto.region import RegionState
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, Engine, Reader, SnapshotExpiredError
 from nokv.storage.engine import Snapshot as View
 from nokv.storage.snapshot import BEGIN, END, extent_of, read_chunk
+from nokv.workers.pacing import NOTHING_DUE_MS, Pace
 from nokv.workers.region_changes.moves.move_record import log_base
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import Activity, State
 from nokv.workers.replica.stored_state import stored_applied, stored_region
 from nokv.workers.replica_host import ReplicaHost
 
-WINDOW: Final = 4
+WINDOW: Final = 8
 """Maximum number of chunks without an acknowledgement. The source keeps chunks in memory until they
-are acknowledged."""
+are acknowledged. A chunk has about as many entries as the source applies in a pass, so the window must last for the
+passes of a round trip."""
+RECORDS_WINDOW: Final = 32
+"""The window while records are sent in chunks of the usual size. It lasts while the target writes a checkpoint."""
 RESEND_MS: Final = 500
-"""Chunks are sent again after this time without an acknowledgement. The target acknowledges only after a checkpoint,
-which may take this long."""
+"""Chunks are sent again if none was acknowledged for this time. A checkpoint or a pause of the target may take nearly
+this long."""
 SILENCE_MS_MAX: Final = 20_000
 """The move fails if the target does not reply for this time."""
-STOP_ENTRIES_MAX: Final = 64
-"""Maximum number of entries that the copy may lack when the replica is stopped."""
+OLD_ENTRIES_MAX: Final = 256
+"""Maximum number of entries in a chunk that the target need not apply, because the copied records contain them."""
 STOP_MS_MAX: Final = 3000
-"""The move fails if the replica cannot be stopped within this time, because the leadership cannot be transferred or
-requests do not end. While the source stops the replica, requests may be refused."""
+"""The move fails if the requests of a leader do not end within this time. New requests are refused meanwhile."""
 
-TRANSFER_RETRY_MS: Final = 300
-"""Time between two attempts to transfer the leadership."""
 GREW: Final = "the engine had to grow during the copy"
 
 
@@ -81,6 +85,7 @@ class OutgoingCopy:
         self._config: Final = config
         self._engine: Final = engine
         self._host: Final = host
+        self._pace: Final = Pace(host.pacer, host.pacer.move_source_share)
         self._view: View | None = None
         self._initial_commit: Final = replica.commit
         """Commit index when the move began. Any entries that must be applied again after a crash are at or below this
@@ -91,21 +96,23 @@ class OutgoingCopy:
         self._position = BEGIN
         self._next_entry = LogIndex(0)
         self._next_number = 0
+        self._copied_index = LogIndex(0)
+        """The last entry that the copied records contain."""
+        self._caught_up = False
+        """Whether the window had room for all applied entries at the beginning of this pass."""
         self._tail_made = False
         self.copied_bytes = 0
 
         # chunks without an acknowledgement
         self._in_flight: Final[deque[CopyChunk]] = deque()
-        self._unsent = 0
-        """Number of the newest chunks in flight that have to be sent, perhaps again."""
         self._acked_ms = now_ms
-        self._sent_ms = now_ms
+        self._progress_ms = now_ms
+        """Time at which a chunk was last sent or acknowledged."""
 
         self.durable = False
         """Whether the target has all records in a checkpoint."""
         self.wants_checkpoint = False
         self._stop_until_ms = 0
-        self._next_transfer_ms = 0
         self.stopped = False
         self.stop_position = 0
         """Position of the worker's log at the stop. The replica may start again in this worker when the log is durable
@@ -117,9 +124,18 @@ class OutgoingCopy:
         return self.region.id
 
     @property
-    def busy(self) -> bool:
-        """Whether there is something to send now."""
-        return bool(self._unsent) or (len(self._in_flight) < WINDOW and self._has_more)
+    def led_term(self) -> Term:
+        """The term in which the replica leads, or in which it led when it stopped. 0: it is not the leader."""
+        return self.replica.term if self.replica.leads else Term(0)
+
+    @property
+    def due_ms(self) -> int:
+        """Time at which the next chunk may be made. Only records are paced: entries must keep up with the clients."""
+        in_flight = self._in_flight
+        usual = bool(in_flight) and 0 < len(in_flight[-1].data) < 2 * self._chunk_bytes
+        if len(in_flight) >= (RECORDS_WINDOW if usual else WINDOW) or not self._has_more:
+            return NOTHING_DUE_MS
+        return 0 if self._position == END else self._pace.due_ms
 
     @property
     def _has_more(self) -> bool:
@@ -155,24 +171,26 @@ class OutgoingCopy:
         self._view = view
 
     def chunks(self, now_ms: int) -> list[CopyChunk]:
-        """The chunks to send now: either the next chunk, or chunks that may have been lost.
+        """The chunks to send now: either the next chunks, or chunks that may have been lost.
 
         Raises:
             MoveFailed: the copy cannot be continued.
         """
         if now_ms - self._acked_ms >= SILENCE_MS_MAX and not self.stopped:
             raise MoveFailed("the other worker does not answer")
-        if not self._unsent and self._in_flight and now_ms - max(self._sent_ms, self._acked_ms) >= RESEND_MS:
-            self._unsent = len(self._in_flight)
-        if not self._unsent and len(self._in_flight) < WINDOW and self._has_more:
+        if self._in_flight and now_ms - self._progress_ms >= RESEND_MS:
+            self._progress_ms = now_ms
+            return list(self._in_flight)
+        chunks: list[CopyChunk] = []
+        if now_ms >= self.due_ms:
             self.check()
-            self._in_flight.append(self._make_chunk())
-            self._unsent = 1
-        if not self._unsent:
-            return []
-        self._sent_ms = now_ms
-        chunks = list(self._in_flight)[-self._unsent :]
-        self._unsent = 0
+        while now_ms >= self.due_ms and not (chunks and self._next_entry <= self._copied_index):
+            chunks.append(self._make_chunk())
+            self._in_flight.append(chunks[-1])
+            self._progress_ms = now_ms
+            if chunks[-1].data:
+                break
+        self._caught_up = self._position == END and self._next_entry > self.replica.applied
         return chunks
 
     def check(self) -> None:
@@ -198,11 +216,11 @@ class OutgoingCopy:
         if self._position != END:
             return self._records_chunk(number)
         log, end = self.replica.log, LogIndex(self._last_sendable + 1)
-        entries = log.entries(self._next_entry, end, self._chunk_bytes) if self._next_entry < end else []
+        entries = self._entries_below(end) if self._next_entry < end else []
         self._next_entry = LogIndex(self._next_entry + len(entries))
         tail = None
         if self.stopped and self._next_entry == end:
-            self._tail_made, tail = True, CopyTrailer(*log.initial_state())
+            self._tail_made, tail = True, CopyTrailer(*log.initial_state(), self.led_term)
         return CopyChunk(
             self.id,
             self.region_id,
@@ -212,6 +230,16 @@ class OutgoingCopy:
             committed=self.replica.applied,
             tail=tail,
         )
+
+    def _entries_below(self, end: LogIndex) -> list[Entry]:
+        """The entries of the next chunk: as many as the target can write and apply in one pass."""
+        first, size_bytes = self._next_entry, self._chunk_bytes
+        if first <= self._copied_index:
+            limit = min(first + OLD_ENTRIES_MAX, self._copied_index + 1)
+        else:
+            size_bytes = min(size_bytes, self._config.limits.apply_turn_bytes)
+            limit = first + max(1, self._config.limits.apply_turn_bytes // APPLY_ENTRY_BYTES_MIN)
+        return self.replica.log.entries(first, LogIndex(min(limit, end)), size_bytes)
 
     @property
     def _chunk_bytes(self) -> int:
@@ -225,15 +253,17 @@ class OutgoingCopy:
             head = CopyHeader(self.region, applied, term, base, records_to_copy(self._view, self.region_id))
         except SnapshotExpiredError:
             raise MoveFailed(GREW, temporary=True) from None
-        self._next_entry = LogIndex(base.index + 1)
+        self._next_entry, self._copied_index = LogIndex(base.index + 1), applied
         return CopyChunk(self.id, self.region_id, 0, head)
 
     def _records_chunk(self, number: int) -> CopyChunk:
         assert self._view is not None
+        self._pace.begin_step()
         try:
             data, self._position = read_chunk(self._view, self._extent, self._position, self._chunk_bytes)
         except SnapshotExpiredError:
             raise MoveFailed(GREW, temporary=True) from None
+        self._pace.end_step()
         self.copied_bytes += len(data)
         if self._position == END:
             self._view.close()
@@ -246,19 +276,17 @@ class OutgoingCopy:
         self.durable |= durable
         while self._in_flight and self._in_flight[0].number < number:
             self._in_flight.popleft()
-        self._unsent = min(self._unsent, len(self._in_flight))
+            self._progress_ms = now_ms
 
     # ---- stopping --------------------------------------------------------------------------------------------------
 
     @property
     def may_stop(self) -> bool:
         """Whether little is left to send, so that the pause will be short."""
-        behind = self.replica.applied + 1 - self._next_entry
-        return self.durable and self._next_number > 1 and self._position == END and behind <= STOP_ENTRIES_MAX
+        return self.durable and self._caught_up
 
     def try_stop(self, now_ms: int) -> bool:
-        """Transfer the leadership, or let the last requests end. Returns True when the replica no longer serves
-        requests.
+        """Let the last requests of a leader end. Returns True when the replica may be stopped.
 
         Raises:
             MoveFailed: the replica could not be stopped in time.
@@ -268,20 +296,12 @@ class OutgoingCopy:
         if not self._stop_until_ms:
             self._stop_until_ms = now_ms + STOP_MS_MAX
         elif now_ms >= self._stop_until_ms:
-            raise MoveFailed(
-                "the replica's leadership could not be transferred"
-                if replica.leads
-                else "the replica's pending requests did not finish in time"
-            )
+            raise MoveFailed("the replica's pending requests did not finish in time")
         if not replica.leads:
             return True
-        successor = replica.transfer_target()
-        if successor is not None:
-            if now_ms >= self._next_transfer_ms and replica.transfer_leader(successor) is None:
-                self._next_transfer_ms = now_ms + TRANSFER_RETRY_MS
-                self._host.touch(replica)
-            return False
-        replica.begin_leaving()  # the only replica accepts no new requests, and its pending proposals end
+        replica.begin_leaving()
+        if replica.state is not State.LEAVING:
+            return True  # its next entry waits for a merge or removes it, so its requests would not end
         waiting = len(replica.pipeline) or len(replica.proposals) or bool(replica.reads)
         return not waiting and replica.applied == replica.log.last_index()
 

@@ -14,13 +14,13 @@ from typing import Final
 
 from nokv.mvcc.limits import Limits
 from nokv.proto.command import COMPACT, EntryError, decode_origin
-from nokv.proto.ids import LogIndex, RegionId
+from nokv.proto.ids import LogIndex, RegionId, Term
 from nokv.proto.placement.moves import CopyChunk, CopyHeader
 from nokv.proto.raft import Entry, EntryType
 from nokv.proto.region import Region
 from nokv.runtime.fault_sites import site
 from nokv.storage.engine import ColumnFamily, Engine
-from nokv.storage.snapshot import put_records
+from nokv.storage.snapshot import put_runs, runs_of
 from nokv.storage.wal.log import Wal
 from nokv.workers.metrics.meter import TxnStatistics
 from nokv.workers.region_changes.moves.move_record import MoveRecord, begin_copy, begin_log_at, write_move_record
@@ -44,6 +44,8 @@ class IncomingCopy:
             engine.put(ColumnFamily.META, key, value)
 
         self.next_chunk = 1
+        self.led_term = Term(0)
+        """See CopyTrailer."""
         self._applied = head.applied
         self._term = head.term
         self._machine: RegionStateMachine | None = None
@@ -93,7 +95,7 @@ class IncomingCopy:
         """Write the next chunk. Returns whether the log has new records. REQUIRES: the engine is not blocked."""
         assert chunk.number == self.next_chunk and not self._tail_position
         self.next_chunk += 1
-        put_records(self._engine, chunk.data)
+        put_runs(self._engine, runs_of(chunk.data))
         if chunk.complete and self._machine is None:
             self._machine = RegionStateMachine(self._engine, self.region, self._limits, TxnStatistics())
             site("move.copied")
@@ -105,7 +107,7 @@ class IncomingCopy:
         if chunk.tail is not None:
             self._log.set_hard_state(chunk.tail.hard_state)
             self._log.set_conf_state(chunk.tail.conf_state)
-            self._tail_position = self._wal.position
+            self._tail_position, self.led_term = self._wal.position, chunk.tail.led_term
             site("move.tail")
         write_move_record(self._engine, self.region_id, self.record)
         return bool(chunk.entries) or chunk.tail is not None

@@ -18,7 +18,6 @@ from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.sizes import buckets, size_map
 from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX, buckets_of
 from nokv.storage.sizes.size_map import Budget, RangeSize, SizeMap
-from nokv.storage.snapshot import delete_records
 from tests.server.storage.sizes.true_size import true_size
 
 WRITE, DEFAULT = ColumnFamily.WRITE, ColumnFamily.DEFAULT
@@ -49,7 +48,8 @@ class Store:
 
     def clear(self, start: bytes = b"", end: bytes = b"", records: int = 1 << 30) -> None:
         for family in COUNTED_FAMILIES:
-            delete_records(self.engine, family, *encode_bounds(start, end), records)
+            for key, _value in list(self.engine.scan(family, *encode_bounds(start, end)))[:records]:
+                self.engine.delete(family, key)
 
     def measure(self, start: bytes = b"", end: bytes = b"", cost: int = PLENTY) -> RangeSize:
         return SizeMap(self.engine).measure(start, end, Budget(cost))

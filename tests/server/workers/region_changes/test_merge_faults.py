@@ -254,6 +254,7 @@ def test_a_crash_while_the_snapshot_of_a_merged_region_is_installed_is_recovered
     target = replica_on(cluster, away, 2)
     assert target is not None
     cluster.until(lambda: target.state is State.RESTORING, within_ms=30_000)
+    cluster.core(away).set_disk(free_bytes=0, full=True)  # the installation cannot begin
     cluster.run(3)
     assert replica_on(cluster, away, 1) is not None
     cluster.crash(away, tear=False)
@@ -702,3 +703,22 @@ def test_a_frozen_replica_that_missed_the_rollback_and_its_removal_ends() -> Non
     cluster.until(lambda: replica_on(cluster, 3, 1) is None)
     tombstone = stored_region(cluster.stores[StoreId(3)].engine, LEFT)
     assert tombstone is not None and tombstone.epoch == newer.epoch
+
+
+def test_a_replica_that_is_frozen_by_a_snapshot_takes_part_in_the_merge() -> None:
+    """The target's leader commits a merge only if its own worker knows that the source is frozen."""
+    cluster = two_regions(config=SHORT_LOGS)
+    leader = cluster.leader(1)
+    away = next(store_id for store_id in (1, 2, 3) if store_id != leader)
+    hold_merge_entries(cluster, 2)
+    request_merge(cluster, 1, 2)
+    cut_off_after_check(cluster, 1, away)
+    cluster.until(lambda: is_frozen(cluster, leader))
+    cluster.checkpoint(leader)
+    source = cluster.core(leader).host.replicas[LEFT]
+    source.log.compact(source.applied)
+    cluster.heal()
+    cluster.until(lambda: is_frozen(cluster, away))
+    host = cluster.core(away).host
+    assert host.meter.snapshots_taken == 1
+    assert host.changes.merges.merge_of(RIGHT) == "region 1 is being merged into region 2"

@@ -6,6 +6,8 @@ from collections.abc import Callable
 import pytest
 
 from nokv.config import LimitsSection, NodeConfig, RaftSection
+from nokv.proto import raft
+from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.link import worker_address
@@ -171,7 +173,7 @@ def test_deletion_waits_while_checkpoints_fail() -> None:
     before = core.engine.statistics().entries
     target.run(100)
     assert core.engine.statistics().entries == before
-    assert not core.host.changes.moves.busy
+    assert core.host.changes.moves.due_ms > target.now_ms
     target.repair()
     target.until(lambda: not list(core.engine.scan(ColumnFamily.DEFAULT, b"", b"")))
 
@@ -244,6 +246,55 @@ def begin_move(cluster: Cluster, store_id: int) -> list[MoveStage]:
     begin = encode(Kind.MOVE, 0, MOVED, encode_body(StartMove(MOVE, MOVED, WorkerId(1))))
     cluster.stores[StoreId(store_id)].inbox.append((b"M", begin))
     return stages
+
+
+@pytest.mark.parametrize("stores", [1, 2, 3])
+def test_a_leader_moves_under_load_and_keeps_its_leadership(stores: int) -> None:
+    """No other replica is able to lead, as during the installation of a snapshot. The test starts the replica in the
+    same worker again."""
+    cluster = Cluster(region(stores=stores), stores=stores)
+    leader = cluster.leader()
+    cluster.run(1500)  # the voters have started long ago
+    cluster.loses = lambda _source, _target, frame: (
+        frame.kind == Kind.RAFT and raft.decode_message(frame.body).type is raft.MessageType.TIMEOUT_NOW
+    )
+    stages, tokens = begin_move(cluster, leader), list[tuple[bytes, int]]()
+
+    def stopped() -> bool:
+        tokens.append(cluster.put(leader, b"k%d" % len(tokens), b"v"))
+        return MoveStage.STOPPED in stages
+
+    cluster.until(stopped, within_ms=200)
+    cluster.run(5)
+    cancelled = encode(Kind.MOVE, 0, MOVED, encode_body(MoveDecision(MOVE, MOVED, moved=False)))
+
+    def serves() -> bool:
+        cluster.stores[StoreId(leader)].inbox.append((b"M", cancelled))
+        replica = cluster.core(leader).host.replicas.get(MOVED)
+        return replica is not None and replica.serves_reads
+
+    cluster.until(serves, within_ms=50)
+    answers = [cluster.answer(token) for token in tokens]
+    assert all(isinstance(answer.detail, ServerIsBusy) for answer in answers if answer.refused)
+
+
+def test_hibernating_followers_replace_a_leader_whose_move_is_not_decided() -> None:
+    cluster = Cluster()
+    leader = cluster.leader()
+    replicas = [cluster.core(store_id).host.replicas[MOVED] for store_id in cluster.stores]
+    cluster.until(lambda: all(replica.hibernating for replica in replicas))
+    stages = begin_move(cluster, leader)
+    cluster.until(lambda: MoveStage.STOPPED in stages)
+    cluster.until(lambda: sum(replica.leads for replica in replicas) == 2, within_ms=4000)
+
+
+def test_a_lost_chunk_is_sent_again_although_the_target_repeats_its_acknowledgement() -> None:
+    node = Node()
+    node.until(lambda: node.target.copy is not None)
+    node.source.other = None
+    node.source.run(3)
+    node.source.other = node.target
+    node.until(lambda: node.target.stage() is MoveStage.READY)
 
 
 def test_a_stopped_replica_starts_again_only_when_its_log_is_durable() -> None:

@@ -46,6 +46,26 @@ def test_a_replica_counts_with_the_snapshot_that_it_receives() -> None:
     assert keeper(100).wanted_floor(at(100, 100, 2), {C: LogIndex(70)}) == 70
 
 
+def test_more_is_kept_for_a_replica_until_it_has_caught_up_after_its_snapshot() -> None:
+    kept = keeper(300)
+    assert kept.wanted_floor(at(300, 300, 0), {C: LogIndex(70)}) == 70
+    assert kept.wanted_floor(at(300, 300, 100), {}) == 100
+    assert kept.wanted_floor(at(300, 300, 290), {}) == 290
+    assert kept.wanted_floor(at(300, 300, 100), {}) == 300, "a replica that has caught up has the usual limit again"
+
+
+def test_the_log_for_a_snapshot_is_limited_too() -> None:
+    assert keeper(500).wanted_floor(at(500, 500, 0), {C: LogIndex(70)}) == 500
+
+
+def test_a_snapshot_that_is_older_than_the_floor_keeps_its_entries() -> None:
+    log = log_of(100)
+    kept = LogRetention(LIMITS, log, ())
+    kept.compaction_applied(LogIndex(90))
+    kept.compact(LogIndex(100), {C: LogIndex(40)})
+    assert log.first_index() <= 41
+
+
 def test_the_next_floor_follows_after_enough_entries() -> None:
     kept = keeper(100)
     assert kept.wanted_floor(at(100, 100, 60), {}) == 60
@@ -58,12 +78,12 @@ def test_the_next_floor_follows_after_enough_entries() -> None:
 def test_the_newest_entries_are_always_kept() -> None:
     log = log_of(100)
     kept = LogRetention(LIMITS, log, ())
-    kept.compact(LogIndex(100))
+    kept.compact(LogIndex(100), {})
     assert log.first_index() == 1, "the log must not be truncated without a COMPACT entry"
     kept.compaction_applied(LogIndex(90))
-    kept.compact(LogIndex(80))
+    kept.compact(LogIndex(80), {})
     assert log.first_index() == 71
-    kept.compact(LogIndex(100))
+    kept.compact(LogIndex(100), {})
     assert log.first_index() == 81
 
 
@@ -71,10 +91,10 @@ def test_large_entries_are_limited_by_bytes() -> None:
     log = log_of(40, 1000)
     kept = LogRetention(LIMITS, log, ())
     kept.compaction_applied(LogIndex(40))
-    kept.compact(LogIndex(40))
+    kept.compact(LogIndex(40), {})
     assert 35 < log.first_index() < 40
     assert log.bytes_behind(LogIndex(log.first_index() - 1)) <= LIMITS.log_retain_bytes
-    kept.compact(LogIndex(40))
+    kept.compact(LogIndex(40), {})
 
 
 @pytest.mark.parametrize(("groups", "kept"), [(1, 4096), (16, 4096), (500, 131), (2000, 32), (100_000, 32)])
@@ -85,5 +105,5 @@ def test_many_regions_share_the_kept_entries(groups: int, kept: int) -> None:
     assert one.wanted_floor(at(kept - 1, kept - 1, kept - 1), {}) is None
     assert one.wanted_floor(at(kept, kept, kept), {}) == kept
     one.compaction_applied(LogIndex(9_000))
-    one.compact(LogIndex(10_000))
+    one.compact(LogIndex(10_000), {})
     assert log.first_index() == 9_000 - kept + 1

@@ -1,0 +1,170 @@
+"""Decides how much time and disk a worker spends on copying and deleting replicas. This background work uses all idle
+capacity, but requests must hardly notice it.
+
+The work is done in steps of about a millisecond, between the requests. Each kind of work has a `Pace`, which puts a
+pause after each step, so that the steps take a share of the time:
+
+    the node serves no requests     all of the time
+    the node serves requests        SHARE_MAX, less the longer the worker has to wait for a CPU, down to SHARE_MIN
+    the worker itself is busy       at least a fixed part of the time that it spends on requests
+
+Requests of a busy worker wait for each other anyway, so a step adds little to their latency. And a copy must outrun
+the writes to its region, because the log and the data file grow until the copy ends.
+
+Every log sync on a disk waits for a checkpoint that is being synced. So copied data is saved in small checkpoints, and
+no more data is written until such a checkpoint has begun. While the node serves requests, these checkpoints take at
+most DISK_SHARE of the time: a slow or contended disk slows the copy down.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from nokv.config import MIB
+
+NOTHING_DUE_MS: Final = 1 << 62
+"""Due time if there is no work."""
+
+SHARE_MAX: Final = 0.25
+"""Share of the time for one kind of work, if the node serves requests and has CPUs to spare."""
+SHARE_MIN: Final = 0.05
+"""Share of the time on a machine whose CPUs are overloaded. A region of 256 MiB is still copied within a minute."""
+COPY_PER_REQUEST_TIME: Final = 1 / 3
+"""Guaranteed time for snapshots and deletions, relative to the time for requests: a quarter of a saturated worker."""
+MOVE_SHARE: Final = 0.5
+"""Share of a saturated worker for a move to another worker. The move relieves this worker, so it is urgent."""
+DISK_SHARE: Final = 0.5
+"""Share of the time in which checkpoints with copied data may run while the node serves requests."""
+PAUSE_MS_MAX: Final = 250
+"""Longest pause. A step that the machine has held up must not make the other end of a copy repeat its messages."""
+
+UNSAVED_BYTES_SERVING: Final = MIB
+"""Copied data that begins a checkpoint in a worker that serves requests. Writing it blocks the engine for 1 to 2 ms."""
+UNSAVED_BYTES_IDLE: Final = 4 * MIB
+"""The same for a worker without requests. Syncing it delays the logs on the same disk for a few milliseconds."""
+
+WINDOW_MS: Final = 500
+"""Period over which requests and busy time are measured."""
+SERVING_REQUESTS_MIN: Final = 3
+"""Requests in one period from which on a worker counts as serving. Health checks and idle watches send fewer."""
+
+
+class Pacer:
+    """The measurements from which the shares follow, and the checkpoints of copied data. Times are monotonic
+    milliseconds."""
+
+    def __init__(self, clock_ms: Callable[[], int]) -> None:
+        self.clock_ms: Final = clock_ms
+
+        self.serving = False
+        """Whether this worker has lately answered requests, or applied the writes of clients."""
+        self.node_serving = False
+        """Whether any worker of this node is serving, according to the manifest."""
+        self.background_ms = 0
+        """Duration of all steps so far."""
+        self.request_share = 0.0
+        """Share of the last period that the loop has spent on other work than these steps."""
+        self._window_ms = self._window_requests = self._window_busy_ms = 0
+        self._running_us = self._waiting_us = 0
+        self._cpu_availability = 1.0
+
+        self._unsaved_bytes = 0
+        self._saving_since_ms: int | None = None
+        self._next_checkpoint_ms = 0
+        self.may_write = True
+        """Whether the open transaction takes more copied data."""
+        self.checkpoint_due_ms = NOTHING_DUE_MS
+        """Time at which the copied data needs a checkpoint. It is no property, because each pass reads it."""
+
+    # ---- measurements ------------------------------------------------------------------------------------------------
+
+    def tick(self, now_ms: int, *, requests: int, busy_us: int) -> None:
+        """Measure the load. `requests` and `busy_us`, the time in which the loop did not sleep, are totals."""
+        has_requests = requests - self._window_requests >= SERVING_REQUESTS_MIN
+        self.serving |= has_requests
+        if now_ms - self._window_ms >= WINDOW_MS:
+            busy_ms = busy_us // 1000 - self.background_ms
+            self.serving = has_requests
+            self.request_share = max(0, busy_ms - self._window_busy_ms) / (now_ms - self._window_ms)
+            self._window_ms, self._window_requests, self._window_busy_ms = now_ms, requests, busy_ms
+
+    def note_cpu(self, running_us: int, waiting_us: int) -> None:
+        """Measure the contention for CPUs, from the total times in which the loop ran and waited for a CPU."""
+        ran_us, waited_us = running_us - self._running_us, waiting_us - self._waiting_us
+        self._running_us, self._waiting_us = running_us, waiting_us
+        if ran_us > 0:
+            self._cpu_availability = (self._cpu_availability + ran_us / (ran_us + waited_us)) / 2
+
+    # ---- shares of the time ------------------------------------------------------------------------------------------
+
+    @property
+    def yields(self) -> bool:
+        """Whether background work yields to requests."""
+        return self.serving or self.node_serving
+
+    def copy_share(self) -> float:
+        """The share for sending snapshots, for receiving them, and for deleting replicas."""
+        if not self.yields:
+            return 1.0
+        guaranteed = min(self.request_share * COPY_PER_REQUEST_TIME, SHARE_MAX)
+        return max(SHARE_MAX * self._cpu_availability**2, SHARE_MIN, guaranteed)
+
+    def move_source_share(self) -> float:
+        """The share for sending a replica to another worker."""
+        return max(self.copy_share(), min(self.request_share, MOVE_SHARE))
+
+    def move_target_share(self) -> float:
+        """The share for receiving a replica from another worker. The source sets the pace, because it knows how urgent
+        the move is."""
+        return MOVE_SHARE if self.serving else 1.0
+
+    # ---- checkpoints -------------------------------------------------------------------------------------------------
+
+    def wrote(self, size_bytes: int) -> None:
+        """Count copied data that was written to the open transaction."""
+        self._unsaved_bytes += size_bytes
+        self._plan_checkpoint()
+
+    def _plan_checkpoint(self) -> None:
+        self.may_write = self._unsaved_bytes < (UNSAVED_BYTES_SERVING if self.serving else UNSAVED_BYTES_IDLE)
+        self.checkpoint_due_ms = NOTHING_DUE_MS if self.may_write else self._next_checkpoint_ms
+
+    def checkpoint_begun(self) -> None:
+        """Handle the beginning of any checkpoint."""
+        self._saving_since_ms = self.clock_ms() if self._unsaved_bytes else None
+        self._unsaved_bytes = 0
+        self._plan_checkpoint()
+
+    def checkpoint_ended(self) -> None:
+        """Handle the end of any checkpoint."""
+        if self._saving_since_ms is not None and self.yields:
+            now_ms = self.clock_ms()
+            self._next_checkpoint_ms = now_ms + _pause_ms(now_ms - self._saving_since_ms, DISK_SHARE)
+            self._plan_checkpoint()
+
+
+class Pace:
+    """Keeps one kind of background work within its share of the time."""
+
+    def __init__(self, pacer: Pacer, share: Callable[[], float]) -> None:
+        self._pacer: Final = pacer
+        self._share: Final = share
+        self._began_ms = 0
+        self.due_ms = 0
+        """Time at which the next step may begin."""
+
+    def begin_step(self) -> None:
+        """Begin to measure a step."""
+        self._began_ms = self._pacer.clock_ms()
+
+    def end_step(self) -> None:
+        """Begin the pause after a step. A step that ends in the millisecond in which it began has no pause. On average
+        the measured durations are exact."""
+        now_ms = self._pacer.clock_ms()
+        took_ms = now_ms - self._began_ms
+        self._pacer.background_ms += took_ms
+        pause_ms = _pause_ms(took_ms, self._share())
+        self.due_ms = now_ms + pause_ms if pause_ms else 0
+
+
+def _pause_ms(took_ms: int, share: float) -> int:
+    return min(round(took_ms / share) - took_ms, PAUSE_MS_MAX)

@@ -1,0 +1,90 @@
+"""Background work uses idle time, yields to requests, and always keeps a share."""
+
+from collections.abc import Callable
+
+import pytest
+
+from nokv.workers.pacing import (
+    MOVE_SHARE,
+    NOTHING_DUE_MS,
+    PAUSE_MS_MAX,
+    SHARE_MAX,
+    SHARE_MIN,
+    UNSAVED_BYTES_IDLE,
+    UNSAVED_BYTES_SERVING,
+    WINDOW_MS,
+    Pace,
+    Pacer,
+)
+
+
+class Machine:
+    """A clock, and a pacer that has measured one period."""
+
+    def __init__(self, *, requests: int = 0, busy: float = 0.0, waiting_per_running: int = 0) -> None:
+        self.now_ms = WINDOW_MS
+        self.pacer = Pacer(lambda: self.now_ms)
+        self.pacer.tick(self.now_ms, requests=requests, busy_us=int(busy * WINDOW_MS * 1000))
+        for second in range(1, 10):
+            self.pacer.note_cpu(1000 * second, 1000 * second * waiting_per_running)
+
+    def share_of(self, share: Callable[[], float]) -> float:
+        """The share of a second that work in steps of 1 ms gets."""
+        pace, steps, end_ms = Pace(self.pacer, share), 0, self.now_ms + 1000
+        while self.now_ms < end_ms:
+            pace.begin_step()
+            self.now_ms += 1
+            pace.end_step()
+            self.now_ms, steps = max(self.now_ms, pace.due_ms), steps + 1
+        return steps / 1000
+
+
+@pytest.mark.parametrize(
+    ("machine", "copy", "move"),
+    [
+        pytest.param(Machine(waiting_per_running=1), 1, 1, id="idle"),
+        pytest.param(Machine(requests=1), 1, 1, id="health checks"),
+        pytest.param(Machine(requests=50, busy=0.05), SHARE_MAX, SHARE_MAX, id="light load"),
+        pytest.param(Machine(requests=50, busy=0.05, waiting_per_running=5), SHARE_MIN, SHARE_MIN, id="contended"),
+        pytest.param(Machine(requests=5000, busy=0.9, waiting_per_running=5), SHARE_MAX, MOVE_SHARE, id="saturated"),
+    ],
+)
+def test_the_share_follows_the_load(machine: Machine, copy: float, move: float) -> None:
+    assert machine.share_of(machine.pacer.copy_share) == copy
+    assert machine.share_of(machine.pacer.move_source_share) == move
+
+
+def test_an_idle_worker_yields_to_the_requests_of_other_workers() -> None:
+    machine = Machine()
+    machine.pacer.node_serving = True
+    assert machine.share_of(machine.pacer.copy_share) == SHARE_MAX
+
+
+def test_full_speed_returns_after_a_period_without_requests() -> None:
+    pacer = Machine(requests=50).pacer
+    pacer.tick(2 * WINDOW_MS, requests=50, busy_us=0)
+    assert pacer.copy_share() == 1
+
+
+def test_the_pause_after_a_step_that_was_held_up_is_limited() -> None:
+    machine = Machine(requests=50)
+    pace = Pace(machine.pacer, machine.pacer.copy_share)
+    pace.begin_step()
+    machine.now_ms += 5000
+    pace.end_step()
+    assert pace.due_ms == machine.now_ms + PAUSE_MS_MAX
+
+
+@pytest.mark.parametrize(
+    ("requests", "limit_bytes", "pause_ms"), [(0, UNSAVED_BYTES_IDLE, 0), (50, UNSAVED_BYTES_SERVING, 40)]
+)
+def test_a_slow_disk_slows_the_copy_down(requests: int, limit_bytes: int, pause_ms: int) -> None:
+    machine = Machine(requests=requests)
+    pacer = machine.pacer
+    pacer.wrote(limit_bytes - 1)
+    assert (pacer.may_write, pacer.checkpoint_due_ms) == (True, NOTHING_DUE_MS)
+    pacer.checkpoint_begun()
+    pacer.wrote(limit_bytes)
+    machine.now_ms += 40
+    pacer.checkpoint_ended()
+    assert (pacer.may_write, max(0, pacer.checkpoint_due_ms - machine.now_ms)) == (False, pause_ms)

@@ -22,11 +22,19 @@ MIB: Final = 1 << 20
 
 WORKERS_MAX: Final = 256
 """Far above any useful number. It finds typing errors before processes are started."""
+ROUTERS_MAX: Final = 64
+"""Most routers of a node. Each worker has a socket to each router."""
+WORKERS_PER_ROUTER: Final = 2
+"""A small request costs a router's loop about half as much CPU time as its worker."""
+IO_THREADS_MAX: Final = 16
+SHARED_IO_THREADS: Final = 3
+"""Default number of I/O threads in each of several routers. Reading and writing a connection costs more than the loop's
+work, and much more with CURVE."""
 REPLICAS_MAX: Final = 7
 """Most replicas that the cluster makes of a region. Seven survive three losses. A region may have two more while one
 is replaced."""
 LINK_NAME: Final = "link.ipc"
-"""Name of the router's Unix socket in the run directory."""
+"""Name of the first router's Unix socket in the run directory. The names of the other routers are not longer."""
 IPC_PATH_BYTES_MAX: Final = 107
 """The field sun_path has 108 bytes, of which libzmq uses one for the terminating zero."""
 PORT_MAX: Final = 65_535
@@ -89,6 +97,8 @@ class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     join: str = ""
     """Nodes of a running cluster to join: host:port,host:port or a client URL. Keep it for all later starts: without
     it, a start that does not find its data (for example because a disk is not mounted) founds a new, empty cluster."""
+    routers: int = 0
+    """Number of router processes, which share the ports for clients and nodes. 0: one for every two workers."""
 
 
 class ListenSection(Struct, frozen=True, forbid_unknown_fields=True):
@@ -265,7 +275,7 @@ class LimitsSection(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
-    """Sockets and queues of the router process."""
+    """Sockets and queues of the router processes."""
 
     message_bytes_max: int = FRAME_BYTES_MAX
     """Largest message of a client or another node; a larger one ends its connection."""
@@ -290,7 +300,7 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     `max_inflight` of clients of earlier versions or above: they send ZeroMQ heartbeats, which can abort the router
     while their queue is full."""
     link_hwm: int = 1024
-    """Messages that wait in a worker while the router does not read; further ones are dropped."""
+    """Messages that wait in a worker for each router that does not read; further ones are dropped."""
     link_send_hwm: int = 64
     """Messages that the router sends to a worker that does not read; the rest waits in
     `router.worker_queue_bytes_max`."""
@@ -305,11 +315,14 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     client_queue_bytes_max: int = 8 * MIB
     """Replies that wait for one client that does not read; further ones are dropped and counted."""
     clients_queue_bytes_max: int = 128 * MIB
-    """Replies that wait for all clients together. It bounds the router's memory."""
+    """Replies that wait for all clients together. It bounds the memory of the routers, which get equal shares of at
+    least `router.client_queue_bytes_max`."""
     worker_queue_bytes_max: int = 16 * MIB
-    """Requests that wait for one busy worker; further ones are refused as busy, and Raft messages are dropped."""
+    """Requests that wait for one busy worker; further ones are refused as busy, and Raft messages are dropped.
+    Several routers get equal shares."""
     worker_queue_frames_max: int = 8192
-    """Number of requests that wait for one busy worker; further ones are refused as busy."""
+    """Number of requests that wait for one busy worker; further ones are refused as busy. Several routers get equal
+    shares."""
     worker_queue_ms_max: int = 500
     """Longest time that requests wait for a busy worker; then they are refused, and further ones at once, until the
     worker reads again."""
@@ -332,6 +345,8 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Time after which a lost connection to another node is first made again. It doubles with each attempt."""
     reconnect_ms_max: int = 1000
     """Longest such time."""
+    io_threads: int = 0
+    """Threads of each router that read, write and encrypt its connections. 0: 1 if the node has one router, else 3."""
 
 
 class ManifestSection(Struct, frozen=True, forbid_unknown_fields=True):
@@ -547,13 +562,28 @@ def http_addr(config: NodeConfig) -> str:
     return f"127.0.0.1:{port}" if port <= PORT_MAX else ""
 
 
-def link_path(config: NodeConfig) -> str:
-    """Path of the Unix socket on which the router listens for the other processes of the node.
+def router_count(config: NodeConfig) -> int:
+    """The number of router processes. The supervisor must have set `node.workers`."""
+    return config.node.routers or min(max(1, -(-config.node.workers // WORKERS_PER_ROUTER)), ROUTERS_MAX)
+
+
+def io_thread_count(config: NodeConfig) -> int:
+    """The number of I/O threads in each router."""
+    return config.router.io_threads or (1 if router_count(config) == 1 else SHARED_IO_THREADS)
+
+
+def link_name(router: int) -> str:
+    """Name of a router's Unix socket in the run directory."""
+    return f"link.{router}" if router else LINK_NAME
+
+
+def link_path(config: NodeConfig, router: int = 0) -> str:
+    """Path of the Unix socket on which a router listens for the other processes of the node.
 
     The supervisor must have set `node.run_dir`.
     """
     assert config.node.run_dir, "the supervisor chooses run_dir before any child starts"
-    return f"{config.node.run_dir.rstrip('/')}/{LINK_NAME}"
+    return f"{config.node.run_dir.rstrip('/')}/{link_name(router)}"
 
 
 # ---- addresses and CPU lists -----------------------------------------------------------------------------------------
@@ -637,6 +667,8 @@ _EVERYWHERE: Final = "0.0.0.0"
 _ZERO_ALLOWED: Final = frozenset(
     {
         "node.workers",
+        "node.routers",
+        "router.io_threads",
         "raft.hibernate_ticks",
         "raft.lease_drift_ms",
         "router.linger_ms",
@@ -686,6 +718,7 @@ def _check_positive(config: NodeConfig) -> None:
 
 def _check_node(node: NodeSection) -> None:
     _at_most("node.workers", node.workers, WORKERS_MAX, "the limit of a node")
+    _at_most("node.routers", node.routers, ROUTERS_MAX, "the limit of a node")
     _require(bool(node.data_dir), "node.data_dir", "the path is empty: name a directory")
     _require(not (node.join and node.topology), "node.join", "node.topology is set too: set only one of the two")
     link_bytes = len(f"{node.run_dir}/{LINK_NAME}".encode(errors="surrogateescape"))
@@ -793,6 +826,7 @@ def _check_limits(config: NodeConfig) -> None:
 
 def _check_router(router: RouterSection) -> None:
     _at_most("router.message_bytes_max", router.message_bytes_max, FRAME_BYTES_MAX, "the size of a frame")
+    _at_most("router.io_threads", router.io_threads, IO_THREADS_MAX, "the limit of a router")
     why = "above router.heartbeat_ms"
     _at_least("router.heartbeat_timeout_ms", router.heartbeat_timeout_ms, router.heartbeat_ms + 1, why)
     why = "router.client_queue_bytes_max, the limit of one client"

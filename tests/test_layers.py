@@ -72,6 +72,7 @@ ALLOWED: dict[str, frozenset[str]] = {
             "config",
             "runtime.clocks",
             "runtime.socket_events",
+            "runtime.ports",
             "runtime.process",
             "runtime.exit_codes",
             *STATUS,

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct
 
 from nokv import __version__
-from nokv.config import NodeConfig
+from nokv.config import NodeConfig, router_count
 from nokv.control.change_detector import ChangeDetector, reuse_if_equal
 from nokv.control.tso import Oracle
 from nokv.manifest.identity import StoreIdentity
@@ -34,6 +34,7 @@ from nokv.proto.stats import (
     RouterStats,
     WorkerStats,
     WorkerStatus,
+    total_router_stats,
 )
 
 DOWN_AFTER_MS: Final = 3_000
@@ -109,6 +110,7 @@ class NodeStatusBoard:
         workers: int,
         started_ms: int,
         down_after_ms: int = DOWN_AFTER_MS,
+        routers: int = 1,
     ) -> None:
         assert workers > 0
         assert down_after_ms > 0
@@ -120,8 +122,8 @@ class NodeStatusBoard:
         self._down_after_ms: Final = down_after_ms
 
         self._workers: Final = tuple(_Worker() for _ in range(workers))
-        self._router: RouterReport | None = None
-        self._router_seen_ms = 0
+        self._routers: Final = [(RouterReport(0, RouterStats()), 0)] * routers
+        """The last report of each router, and its time."""
         self._stores_seen_ms: dict[StoreId, int] = {}
         self._children: dict[str, ChildStatus] = {}
         self._problems: dict[str, tuple[Problem, ...]] = {}
@@ -146,6 +148,7 @@ class NodeStatusBoard:
             workers=identity.workers,
             started_ms=now_ms,
             down_after_ms=config.manifest.down_after_ms,
+            routers=router_count(config),
         )
 
     # ---- what comes in ----------------------------------------------------------------------------------------------
@@ -170,9 +173,9 @@ class NodeStatusBoard:
         return True
 
     def record_router(self, report: RouterReport, now_ms: int) -> None:
-        """Record the counters of the router."""
-        self._router = report
-        self._router_seen_ms = now_ms
+        """Record the counters of a router."""
+        if 0 <= report.index < len(self._routers):
+            self._routers[report.index] = (report, now_ms)
 
     def set_children(self, children: Iterable[ChildStatus]) -> None:
         """Set what the supervisor reports about the processes of this node; empty if it has not reported lately."""
@@ -252,17 +255,16 @@ class NodeStatusBoard:
     def node(self, now_ms: int, control: GroupZeroStatus, peers: Iterable[StoreId] = ()) -> NodeStatus:
         """The status of the node. `peers`: the other stores of the cluster."""
         regions = self.regions(now_ms)
-        router = self._router
-        router_down = router is None or now_ms - self._router_seen_ms >= self._down_after_ms
+        pids = tuple(report.pid if now_ms - seen_ms < self._down_after_ms else 0 for report, seen_ms in self._routers)
         return NodeStatus(
             cluster_id=self._cluster_id,
             store_id=self._store_id,
             version=self._version,
             uptime_ms=max(0, now_ms - self._started_ms),
             manifest_pid=self._manifest_pid,
-            router_pid=0 if router is None or router_down else router.pid,
+            router_pid=pids[0] if all(pids) else 0,
             workers=tuple(self._worker_status(WorkerId(i), now_ms) for i in range(len(self._workers))),
-            router=RouterStats() if router is None else router.stats,
+            router=total_router_stats(report.stats for report, _seen_ms in self._routers),
             control_role=control.role,
             control_leader=control.leader_store,
             control_term=control.term,
@@ -273,6 +275,7 @@ class NodeStatusBoard:
             oracle=control.oracle,
             gc=control.gc,
             problems=tuple(chain.from_iterable(self._problems.values()))[:PROBLEMS_MAX],
+            router_pids=pids,
         )
 
     def reply(

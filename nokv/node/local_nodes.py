@@ -11,10 +11,11 @@ from typing import Final
 import psutil
 from msgspec import Struct
 
-from nokv.config import LINK_NAME
+from nokv.config import ROUTERS_MAX, link_name
 from nokv.proto.control import StatusReply
 
 _TITLE: Final = "nokv: node "
+_LINK_NAMES: Final = frozenset(map(link_name, range(ROUTERS_MAX)))
 
 
 class LocalNodeProcess(Struct, frozen=True):
@@ -22,9 +23,14 @@ class LocalNodeProcess(Struct, frozen=True):
 
     store_id: int
     supervisor: psutil.Process
-    router: psutil.Process | None
+    routers: list[psutil.Process]
     workers: dict[int, psutil.Process]
     manifest: psutil.Process | None = None
+
+    @property
+    def router(self) -> psutil.Process | None:
+        """Any router that runs."""
+        return self.routers[0] if self.routers else None
 
 
 def find_local(answers: Mapping[str, StatusReply | str]) -> list[LocalNodeProcess]:
@@ -42,7 +48,7 @@ def find_local(answers: Mapping[str, StatusReply | str]) -> list[LocalNodeProces
             LocalNodeProcess(
                 answer.node.store_id,
                 supervisor,
-                _router_of(supervisor),
+                _routers_of(supervisor),
                 {int(index): process for index, process in workers.items() if process is not None},
                 manifest,
             )
@@ -76,20 +82,20 @@ def node_process(kind: str, pid: int) -> psutil.Process | None:
     return process if f"nokv: {kind}" in title or f"nokv.{kind}" in title else None
 
 
-def _router_of(supervisor: psutil.Process) -> psutil.Process | None:
-    """The router among the supervisor's children. A node that has just started does not report its router's id yet."""
+def _routers_of(supervisor: psutil.Process) -> list[psutil.Process]:
+    """The routers among the supervisor's children. A node that has just started does not report their ids yet."""
     try:
         routers = [node_process("router", process.pid) for process in supervisor.children()]
     except psutil.Error:
-        return None
-    return next((router for router in routers if router is not None), None)
+        return []
+    return [router for router in routers if router is not None]
 
 
 def run_dir_of(router: psutil.Process) -> Path | None:
-    """The run directory of a node: the directory of its router's Unix socket. None if it cannot be determined."""
+    """The run directory of a node: the directory of a router's Unix socket. None if it cannot be determined."""
     try:
         sockets = {str(connection.laddr) for connection in router.net_connections(kind="unix") if connection.laddr}
     except psutil.Error:
         return None
-    places = sorted(Path(path).parent for path in sockets if Path(path).name == LINK_NAME)
+    places = sorted(Path(path).parent for path in sockets if Path(path).name in _LINK_NAMES)
     return places[0] if places else None

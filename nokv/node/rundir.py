@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from nokv.config import IPC_PATH_BYTES_MAX, LINK_NAME, ConfigError
+from nokv.config import IPC_PATH_BYTES_MAX, LINK_NAME, ROUTERS_MAX, ConfigError, link_name
 from nokv.node import runtime_settings
 from nokv.runtime.text_files import is_utf8
 from nokv.status import status_file
@@ -78,7 +78,8 @@ def make(path: Path) -> int:
 
 def clear(path: Path) -> None:
     """Remove the node's files from the run directory, and the directory if it is then empty."""
-    for name in (EFFECTIVE_NAME, PID_NAME, LINK_NAME, runtime_settings.FILE_NAME, FOUND_FILE, JOIN_FILE):
+    links = map(link_name, range(ROUTERS_MAX))
+    for name in (EFFECTIVE_NAME, PID_NAME, *links, runtime_settings.FILE_NAME, FOUND_FILE, JOIN_FILE):
         (path / name).unlink(missing_ok=True)
     status_file.clear(path)
     try:

@@ -376,7 +376,7 @@ def convert(path: str, raw: object, wanted: Any, origin: str) -> object:
     Raises:
         ConfigError: the value does not have this type.
     """
-    value = 0 if (path, raw) == ("node.workers", "auto") else raw
+    value = 0 if raw == "auto" and path in ("node.workers", "node.routers", "router.io_threads") else raw
     if isinstance(value, str) and not _accepts_text(wanted):
         value = _with_unit(path, value.strip())
     try:

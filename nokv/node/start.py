@@ -10,7 +10,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 from setproctitle import setproctitle
 
-from nokv.config import ConfigError, LogSection, NodeConfig, check, to_json
+from nokv.config import ConfigError, LogSection, NodeConfig, check, router_count, to_json
 from nokv.manifest.identity import IdentityError
 from nokv.manifest.moves.placement import Progress
 from nokv.node import pinning, rundir, runtime_settings
@@ -42,7 +42,7 @@ from nokv.runtime import process
 from nokv.runtime.exit_codes import CHILD_OUTDATED, EXIT_CONFIG, EXIT_DATA_DIR, EXIT_FINE, EXIT_UNEXPECTED
 from nokv.runtime.process import ProcessRefused
 from nokv.runtime.text_files import is_utf8
-from nokv.status.process_status import worker_name
+from nokv.status.process_status import router_name, worker_name
 from nokv.storage.datadir import ENDING_S, DataDir, DataDirRefusedError, begin_start, read_join_record
 from nokv.storage.engine import CorruptionError, StorageError
 
@@ -77,7 +77,7 @@ def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_onl
 
 
 def resolve(config: NodeConfig, cpus: pinning.Cpus, environ: Mapping[str, str]) -> NodeConfig:
-    """Complete the configuration for the child processes: absolute paths, number of workers, run directory, log format.
+    """Complete the configuration for the child processes: absolute paths, process counts, run directory, log format.
 
     Raises:
         ConfigError: no run directory can be used, or a path is not UTF-8.
@@ -90,6 +90,7 @@ def resolve(config: NodeConfig, cpus: pinning.Cpus, environ: Mapping[str, str]) 
         run_dir=str(rundir.choose(config.node.run_dir, data_dir, environ)),
         topology=str(Path(config.node.topology).absolute()) if config.node.topology else "",
     )
+    node = msgspec.structs.replace(node, routers=router_count(msgspec.structs.replace(config, node=node)))
     curve_dir = str(Path(config.curve.dir).absolute()) if config.curve.dir else ""
     curve = msgspec.structs.replace(config.curve, dir=curve_dir)
     resolved = msgspec.structs.replace(config, node=node, curve=curve, log=_resolve_log(config))
@@ -143,9 +144,11 @@ class _Node:
         data_is_new = not Path(self._config.node.data_dir).exists()
         data = DataDir.open(self._config.node.data_dir, wait_s=ENDING_S)
         run_dir_lock: int | None = None
+        ports = ExitStack()
         try:
             preflight.refuse_lost_control_plane(data)
             self._wait_for_ports()
+            ports.enter_context(preflight.claimed_ports(self._config, log=partial(self._log, "warning")))
             self._join(data)
             run_dir_lock = rundir.make(self._run_dir)
             self._settle_pinning()
@@ -155,7 +158,7 @@ class _Node:
             self._log_opening(data_is_new)
             self._move_regions(data)
             data.make_parts(self._config.node.workers)
-            children = node_children(str(self._effective), self._plan.cpu_of)
+            children = node_children(str(self._effective), self._plan.cpu_of, self._config.node.routers)
             directories = [data.path, *(data.path / child.part for child in children)]
             for warning in (*self._settings.warnings, *preflight.warn_of_network_file_systems(directories)):
                 self._log("warning", warning)
@@ -177,6 +180,7 @@ class _Node:
             if run_dir_lock is not None:
                 rundir.clear(self._run_dir)
                 os.close(run_dir_lock)
+            ports.close()
             data.close()
             self._pinned.close()
 
@@ -286,7 +290,8 @@ class _Node:
         )
 
     def _service_manager(self) -> ServiceManager:
-        names = ["manifest", "router", *map(worker_name, range(self._config.node.workers))]
+        node = self._config.node
+        names = ["manifest", *map(router_name, range(node.routers)), *map(worker_name, range(node.workers))]
         return ServiceManager(self._environ, self._config.node.run_dir, names)
 
     def _why_not_ready(self) -> str | None:
@@ -299,6 +304,8 @@ class _Node:
         missing = [str(worker.worker_id) for worker in node.workers if worker.state not in SERVING]
         if missing or len(node.workers) < self._config.node.workers:
             return f"workers {', '.join(missing) or '?'} are not up"
+        if not all(node.router_pids):
+            return "not all routers are up"
         topology = self._settings.topology
         joined = read_join_record(self._config.node.data_dir) is not None
         alone = not joined if topology is None else len(topology.stores) == 1

@@ -539,6 +539,8 @@ class RouterReport(Struct, array_like=True, frozen=True):
     stats: RouterStats
     routed: bool = True
     """Whether the router has a routing table. A router that has just started has none, and serves no client."""
+    index: int = 0
+    """The index of the router in its node."""
 
 
 class Drain(Struct, array_like=True, frozen=True):

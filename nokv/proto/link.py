@@ -5,16 +5,20 @@ names the sender.
 
 | first byte | as the receiver | as the sender |
 |---|---|---|
-| C | a client, followed by its identity | the same client |
-| T | the router, for a reply to its combined timestamp request | the router, for its clients |
+| C | a client, followed by its router's index (one byte) and its identity | the same client |
+| T | a router's combined timestamp request, followed by the router's index | the same router |
 | P | the replicas of this store, by region | a store of this cluster, or this one |
 | F | | a former store |
 | A | | a misdirected store |
 | M | the manifest | the manifest |
 | W | a worker, followed by its number | the same worker |
-| R | the router | the router |
+| R | all routers | a router |
+
+The first router passes on all messages between the processes of the node. So these messages keep their order, even
+across different senders.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 TO_CLIENT: Final = b"C"
@@ -40,8 +44,42 @@ address, or uses the id of another store."""
 FROM_MANIFEST: Final = ord(TO_MANIFEST)
 FROM_WORKER: Final = ord(TO_WORKER)
 FROM_ROUTER: Final = ord(TO_ROUTER)
+_ROUTER_BOUND: Final = (FROM_CLIENT, FROM_COMBINER)
 
 
 def worker_address(worker_id: int) -> bytes:
     """The address of a worker."""
     return TO_WORKER + b"%d" % worker_id
+
+
+CLIENT_PREFIX_BYTES: Final = 2
+"""Length of a client's address without its identity. Clients of different routers can have the same identity."""
+
+
+def client_prefix(router: int) -> bytes:
+    """The beginning of the addresses of a router's clients."""
+    return TO_CLIENT + bytes((router,))
+
+
+def combiner_address(router: int) -> bytes:
+    """The address from which a router sends its combined timestamp requests."""
+    return TO_COMBINER + bytes((router,))
+
+
+def by_router(parts: Sequence[bytes], routers: int) -> dict[int, list[bytes]]:
+    """Divide the (address, frames) pairs of a message among the routers. The pairs for each router keep their order."""
+    shares: dict[int, list[bytes]] = {}
+    for at in range(0, len(parts), 2):
+        address, frames = parts[at], parts[at + 1]
+        tag = address[0]
+        if tag == FROM_ROUTER:
+            for router in range(routers):
+                shares.setdefault(router, []).extend((address, frames))
+            continue
+        router = address[1] if tag in _ROUTER_BOUND else 0
+        share = shares.get(router)
+        if share is None:
+            shares[router] = [address, frames]
+        else:
+            share += (address, frames)
+    return shares

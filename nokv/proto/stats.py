@@ -2,11 +2,12 @@
 names. A missing process is listed with the state "down" and pid 0. nokv.manifest and nokv.status collect and show
 these values."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from nokv.proto.ids import ClusterId, RegionId, StoreId, Ts, WorkerId
 
@@ -113,6 +114,11 @@ class RouterStats(Struct, array_like=True, frozen=True, gc=False):
     """Number of clients' requests for timestamps, before they are combined."""
 
 
+def total_router_stats(stats: Iterable[RouterStats]) -> RouterStats:
+    """The sum of the counters of several routers."""
+    return RouterStats(*map(sum, zip(*map(astuple, stats), strict=True)))
+
+
 class WorkerStatus(Struct, array_like=True, frozen=True):
     """The status of a worker, according to its manifest.
 
@@ -206,8 +212,10 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     uptime_ms: int
     manifest_pid: int
     router_pid: int
+    """Process id of the first router; 0 if any router is down."""
     workers: tuple[WorkerStatus, ...]
     router: RouterStats
+    """The sum over all routers."""
     control_role: str
     control_leader: StoreId
     control_term: int
@@ -221,6 +229,8 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     problems: tuple[Problem, ...] = ()
     """Problems of this node or of other nodes that this node has found. A node reports at most
     PROBLEMS_MAX problems."""
+    router_pids: tuple[int, ...] = ()
+    """Process id of each router, 0 if it is down. Empty if the node runs an older version, which has one router."""
 
 
 PROBLEMS_MAX: Final = 32

@@ -1,5 +1,8 @@
-"""The router process of a node. The router receives all messages of clients and other stores, and forwards them by
-region to the node's workers and its manifest, without decoding their bodies.
+"""The router processes of a node. A router receives messages of clients and other stores, and forwards them by region
+to the node's workers and its manifest, without decoding their bodies.
+
+A node with many workers has several routers on the same two ports (nokv.runtime.ports). Each connection stays with one
+router, and each router has a link to each worker and to the manifest. Routers share nothing.
 
 ::
 
@@ -21,10 +24,8 @@ region to the node's workers and its manifest, without decoding their bodies.
 - `__main__`      arguments, signals, exit codes
 
 Messages on the link are `[address, frames, address, frames, ...]` in both directions. Towards a worker, an address
-names the origin of the frames; in messages of a worker, it names their destination: `C<client identity>` a client, `P`
-the peer plane, `F` the peer plane, from a store that has left the cluster, `A` the peer plane, from a store that
-expected another store here, `M` the manifest, `W<index>` a worker, `R` the router itself. With CURVE, the addresses `P`
-and `A` in messages to the manifest are followed by the sender's key.
+names the origin of the frames; in messages of a worker, it names their destination. `nokv.proto.link` lists the
+addresses. With CURVE, the addresses `P` and `A` in messages to the manifest are followed by the sender's key.
 
 Raft messages and other one-way frames may be dropped, since their senders repeat them. Replies to clients that do not
 read may be dropped too. A client's request is never lost: it either reaches its worker, or the client gets a typed

@@ -1,4 +1,4 @@
-"""`python -m nokv.router --config FILE`: the router process, started by the supervisor.
+"""`python -m nokv.router --config FILE [--router INDEX]`: a router process, started by the supervisor.
 
 Exit codes: 0: stopped by SIGTERM or SIGINT. 1: refused to start, or failed. 5: invalid configuration or key files. 7:
 an address cannot be bound.
@@ -12,7 +12,7 @@ from random import SystemRandom
 from types import FrameType
 
 from nokv import __version__
-from nokv.config import ConfigError, NodeConfig
+from nokv.config import ConfigError, NodeConfig, router_count
 from nokv.proto.ids import Incarnation
 from nokv.router.auth import Gate
 from nokv.router.curve import KeyFileError, node_keys
@@ -20,6 +20,7 @@ from nokv.router.dispatch import Dispatcher
 from nokv.router.loop import Loop
 from nokv.router.sockets import BindRefused, Sockets
 from nokv.runtime import exit_codes, process
+from nokv.status.process_status import router_name
 from nokv.status.status_file import StatusFileError, StatusFileWriter
 
 log = logging.getLogger("nokv.router")
@@ -29,16 +30,17 @@ def main() -> int:
     """Run a router until it is stopped. Returns the exit code."""
     parser = argparse.ArgumentParser(prog="python -m nokv.router", description="The router process of a node.")
     parser.add_argument("--config", required=True, help="effective configuration, JSON")
+    parser.add_argument("--router", type=int, default=0, help="index of this router in its node")
     arguments = parser.parse_args()
     try:
         process.check_interpreter()
         node = process.load_effective(arguments.config).node.store_id
-        config = process.start(f"nokv: router node {node}", arguments.config)
+        config = process.start(f"nokv: {router_name(arguments.router, ' ')} node {node}", arguments.config)
     except process.ProcessRefused as refused:
         print(f"nokv router: {refused}", file=sys.stderr)
         return refused.exit_code
     try:
-        return serve(config)
+        return serve(config, arguments.router)
     except BindRefused as refused:
         log.critical("%s", refused)
         return exit_codes.EXIT_PORT
@@ -47,19 +49,21 @@ def main() -> int:
         return exit_codes.EXIT_CONFIG
 
 
-def serve(config: NodeConfig) -> int:
+def serve(config: NodeConfig, index: int) -> int:
     """Open the sockets and run until SIGTERM or SIGINT.
 
     Raises:
         BindRefused: an address cannot be bound.
         KeyFileError: the node's keys cannot be used.
-        ConfigError: other users can access the run directory.
+        ConfigError: other users can access the run directory, or the node has no router with this index.
     """
+    if not 0 <= index < router_count(config):
+        raise ConfigError("node.routers", f"there is no router {index}: the node has {router_count(config)}")
     keys = node_keys(config.curve.dir)
     gate = Gate(keys.public if keys is not None else None)
-    sockets = Sockets(config, keys)
-    dispatcher = Dispatcher(config, __version__, Incarnation(SystemRandom().getrandbits(63)))
-    loop = Loop(config, sockets, dispatcher, gate, open_status_file(config))
+    sockets = Sockets(config, keys, index)
+    dispatcher = Dispatcher(config, __version__, Incarnation(SystemRandom().getrandbits(63)), index)
+    loop = Loop(config, sockets, dispatcher, gate, open_status_file(config, index))
 
     def on_stop(_signum: int, _frame: FrameType | None) -> None:
         loop.stop()
@@ -73,10 +77,10 @@ def serve(config: NodeConfig) -> int:
     return exit_codes.EXIT_FINE
 
 
-def open_status_file(config: NodeConfig) -> StatusFileWriter | None:
+def open_status_file(config: NodeConfig, index: int) -> StatusFileWriter | None:
     """Open the router's status file. The router works normally even if the file cannot be created."""
     try:
-        return StatusFileWriter(config.node.run_dir, "router")
+        return StatusFileWriter(config.node.run_dir, router_name(index))
     except StatusFileError as error:
         log.warning("cannot write the status file, so status commands lack the router's statistics: %s", error)
         return None

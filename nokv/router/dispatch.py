@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from nokv.config import WORKERS_MAX, NodeConfig, advertised_limits
+from nokv.config import WORKERS_MAX, NodeConfig, advertised_limits, router_count
 from nokv.proto.control import HelloReply, RouterReport, Routing
 from nokv.proto.errors import (
     EpochNotMatch,
@@ -46,6 +46,7 @@ from nokv.proto.frame import (
 from nokv.proto.group_heartbeats import EVERY_WORKER
 from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId
 from nokv.proto.link import (
+    CLIENT_PREFIX_BYTES,
     FORMER_STORE,
     MISDIRECTED,
     TO_CLIENT,
@@ -54,6 +55,8 @@ from nokv.proto.link import (
     TO_OWN_STORE,
     TO_ROUTER,
     TO_WORKER,
+    client_prefix,
+    combiner_address,
     worker_address,
 )
 from nokv.proto.region_changes import decode_new_regions
@@ -140,9 +143,13 @@ assert tuple(field.name for field in fields(Counters)) == RouterStats.__struct_f
 class Dispatcher:
     """All decisions of one router."""
 
-    def __init__(self, config: NodeConfig, version: str, incarnation: Incarnation) -> None:
+    def __init__(self, config: NodeConfig, version: str, incarnation: Incarnation, index: int = 0) -> None:
         """A router without a routing knows only its manifest. `version` is the version of the program, which clients
-        get. `incarnation` is a random number that identifies this process."""
+        get. `incarnation` is a random number that identifies this process. `index`: see nokv.proto.link."""
+        self._index: Final = index
+        self._routers: Final = router_count(config)
+        self._client_prefix: Final = client_prefix(index)
+        self._combiner_address: Final = combiner_address(index)
         self._limits: Final = config.router
         self._advertised: Final = advertised_limits(config)
         self._version: Final = version
@@ -155,7 +162,7 @@ class Dispatcher:
         # Counters and queues
         self._queues: dict[bytes, LinkQueue] = {}
         self._replies: dict[bytes, list[bytes]] = {}
-        self._slow: Final = SlowClients(config.router)
+        self._slow: Final = SlowClients(config.router, self._routers)
         self._timestamps: Final = TimestampCombiner(config, incarnation, self._reply)
         self.counters: Final = Counters()
 
@@ -184,7 +191,7 @@ class Dispatcher:
                 queue = self._routes.get(region_id)
                 if FORWARDED_FOR_CLIENTS[kind] and queue is not None and not queue.full:
                     counters.client_frames += 1
-                    queue.add(TO_CLIENT + identity, message, 1)
+                    queue.add(self._client_prefix + identity, message, 1)
                     return
                 if kind == _TSO and queue is not None:
                     counters.client_frames += 1
@@ -240,13 +247,14 @@ class Dispatcher:
         if len(parts) % 2 == 0 or own_address is None:
             self.counters.malformed += 1
             return
+        if len(parts) > 3 and sender != MANIFEST:
+            self._timestamps.note_batch(len(parts) // 2)
         for at in range(1, len(parts), 2):
             address, frames = parts[at], parts[at + 1]
-            tag = address[:1]
-            if tag == TO_CLIENT:
-                self._reply(address[1:], frames)
+            if address[:CLIENT_PREFIX_BYTES] == self._client_prefix:
+                self._reply(address[CLIENT_PREFIX_BYTES:], frames)
                 self.counters.replies += count_frames(frames)
-            elif tag == TO_COMBINER:
+            elif address == self._combiner_address:
                 self._timestamps_issued(frames)
             elif address == TO_OWN_STORE:
                 self.counters.peer_messages += 1
@@ -255,7 +263,7 @@ class Dispatcher:
                 self._from_own(sender, frames)
             elif address == TO_MANIFEST:
                 self._add_local(self._manifest, own_address, frames)
-            elif tag == TO_WORKER and (index := worker_index(address)) is not None:
+            elif address[:1] == TO_WORKER and (index := worker_index(address)) is not None:
                 self._add_local(self._queue(worker_identity(index)), own_address, frames)
             else:
                 self.counters.malformed += 1
@@ -267,7 +275,7 @@ class Dispatcher:
         become replies."""
         if self._timestamps.requests:
             for frame in self._timestamps.take(now_ms):
-                self._manifest.add(TO_COMBINER, frame, 1)
+                self._manifest.add(self._combiner_address, frame, 1)
         return [(queue.identity, queue.take()) for queue in self._queues.values() if queue.waiting_frames]
 
     def link_full(self, identity: bytes, unsent: Sequence[Batch], now_ms: int) -> None:
@@ -327,7 +335,7 @@ class Dispatcher:
 
     def report(self, pid: int) -> None:
         """Queue the router's report for the manifest."""
-        body = encode_body(RouterReport(pid, self.statistics(), self.routing is not None))
+        body = encode_body(RouterReport(pid, self.statistics(), self.routing is not None, self._index))
         self._add_local(self._manifest, TO_ROUTER, encode(Kind.ROUTER_STATS, 0, GROUP_ZERO, body))
 
     @property
@@ -361,7 +369,7 @@ class Dispatcher:
         if queue.full:
             self._refuse(identity, frames, f"the queue of {process_name(queue.identity)} is full")
         else:
-            queue.add(TO_CLIENT + identity, frames, count)
+            queue.add(self._client_prefix + identity, frames, count)
 
     def _request_timestamps(self, identity: bytes, queue: LinkQueue, frame: bytes) -> None:
         """Handle a client's TSO frame. `queue` serves the region that the frame names."""
@@ -474,7 +482,7 @@ class Dispatcher:
         """Handle undeliverable frames: requests are refused, and all other frames are counted."""
         for address, frames in zip(batch.parts[::2], batch.parts[1::2], strict=True):
             if address[:1] == TO_CLIENT:
-                self._refuse(address[1:], frames, reason)
+                self._refuse(address[CLIENT_PREFIX_BYTES:], frames, reason)
             elif address[:1] == TO_COMBINER:
                 self.counters.busy_replies += self._timestamps.refuse(next(split(frames)).request_id, reason)
             elif address[:1] in (TO_OWN_STORE, FORMER_STORE, MISDIRECTED):
@@ -558,5 +566,5 @@ class Dispatcher:
     def _queue(self, identity: bytes) -> LinkQueue:
         queue = self._queues.get(identity)
         if queue is None:
-            queue = self._queues[identity] = LinkQueue(identity, self._limits)
+            queue = self._queues[identity] = LinkQueue(identity, self._limits, self._routers)
         return queue

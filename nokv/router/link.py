@@ -1,6 +1,6 @@
-"""The link between a node's router and its other processes: one Unix socket for each process. Every request passes
-through a link, mostly in a separate message. A ZeroMQ socket would wake two more threads for each message and cost
-four to five times as much CPU time.
+"""The link between a router and the other processes of its node: one Unix socket for each process. Every request
+passes through a link, mostly in a separate message. A ZeroMQ socket would wake two more threads for each message and
+cost four to five times as much CPU time.
 
 - No call blocks.
 - Messages arrive complete, in order and at most once.
@@ -168,19 +168,31 @@ class LinkEnd:
     """The end of a link in a worker or the manifest. This end reconnects when the router restarts, and keeps unsent
     messages."""
 
-    def __init__(self, path: str, name: bytes, *, waiting_max: int, retry_ms: int, linger_ms: int) -> None:
+    def __init__(
+        self,
+        path: str,
+        name: bytes,
+        *,
+        waiting_max: int,
+        retry_ms: int,
+        linger_ms: int,
+        shared_poll: select.epoll | None = None,
+    ) -> None:
         """`name`: name of this process. `waiting_max`: maximum number of messages that wait while the router is down
-        or does not read."""
+        or does not read. `shared_poll`: watches the links to all routers, and belongs to the caller."""
         self._path: Final = path
         self._name: Final = name
         self._waiting_max: Final = waiting_max
         self._retry_ms: Final = retry_ms
         self._linger_s: Final = linger_ms / 1000
-        self._poll: Final = select.epoll()
+        self._owns_poll: Final = shared_poll is None
+        self._poll: Final = select.epoll() if shared_poll is None else shared_poll
         self.fd: Final = self._poll.fileno()
         """Readable when there is something to receive."""
         self._waiting: Final[deque[bytes]] = deque()
         self._connection: _Connection | None = None
+        self.socket_fd = -1
+        """The descriptor that the epoll reports for this link; -1 while the link is not connected."""
         self.look()
 
     @property
@@ -196,6 +208,7 @@ class LinkEnd:
         if connected is None:
             return self._retry_ms
         self._connection = _Connection(connected, self._poll, self._waiting)
+        self.socket_fd = connected.fileno()
         self._flush()
         return NEVER_MS
 
@@ -222,7 +235,7 @@ class LinkEnd:
             if str(closed):  # an empty reason means that the router has ended, which the supervisor reports
                 log.warning("link to the router closed: %s", closed)
             self._connection.close()
-            self._connection = None
+            self._connection, self.socket_fd = None, -1
             return []
 
     def close(self) -> None:
@@ -233,7 +246,8 @@ class LinkEnd:
                 self._connection.flush()
             self._connection.close()
             self._connection = None
-        self._poll.close()
+        if self._owns_poll:
+            self._poll.close()
 
     def _flush(self) -> None:
         if self._connection is not None:
@@ -379,7 +393,7 @@ def _connect(path: str, greeting: bytes) -> socket.socket | None:
 
 def _listen(path: str, backlog: int) -> socket.socket:
     """Create a listening socket. A socket that a killed router has left at `path` is removed. The lock of the data
-    directory ensures that no other router runs."""
+    directory ensures that no other router uses the path."""
     listener = socket.socket(socket.AF_UNIX)
     umask = os.umask(0o077)
     try:

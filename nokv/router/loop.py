@@ -202,8 +202,8 @@ class Loop:
 
     def _drain_client_events(self, now_ms: int) -> bool:
         self._connections += self._drain_events(self._sockets.client_events, "client plane", now_ms)
-        assert self._connections >= 0, "more connections were closed than opened"
-        self._dispatcher.counters.clients = self._connections
+        # One I/O thread can report the end of a connection before another has reported its beginning.
+        self._dispatcher.counters.clients = max(0, self._connections)
         return has_message(self._sockets.client_events)
 
     def _drain_peer_events(self, now_ms: int) -> bool:

@@ -40,6 +40,7 @@ class LinkQueue:
         "_blocked_before_ms",
         "_closed",
         "_open",
+        "blocked_bytes_max",
         "blocked_since_ms",
         "bytes_max",
         "flush_bytes",
@@ -52,11 +53,13 @@ class LinkQueue:
         "waiting_ms_max",
     )
 
-    def __init__(self, identity: bytes, limits: RouterSection) -> None:
-        """Create an empty queue for the process with this name."""
+    def __init__(self, identity: bytes, limits: RouterSection, routers: int = 1) -> None:
+        """Create an empty queue for the process with this name. While the process accepts no messages, the queues of
+        all `routers` share the limits."""
         self.identity: Final = identity
         self.bytes_max: Final = limits.worker_queue_bytes_max
-        self.frames_max: Final = limits.worker_queue_frames_max
+        self.blocked_bytes_max: Final = -(-limits.worker_queue_bytes_max // routers)
+        self.frames_max: Final = -(-limits.worker_queue_frames_max // routers)
         self.waiting_ms_max: Final = limits.worker_queue_ms_max
         self.flush_bytes: Final = limits.flush_bytes
 
@@ -89,8 +92,9 @@ class LinkQueue:
             self._open = Batch()
 
     def _is_full(self) -> bool:
-        blocked = self.blocked_since_ms is not None
-        return self.waiting_bytes >= self.bytes_max or (blocked and self.waiting_frames >= self.frames_max)
+        if self.blocked_since_ms is None:
+            return self.waiting_bytes >= self.bytes_max
+        return self.waiting_bytes >= self.blocked_bytes_max or self.waiting_frames >= self.frames_max
 
     def take(self) -> list[Batch]:
         """All waiting messages in order, to be sent now. Messages that are not put back count as sent."""
@@ -157,10 +161,10 @@ class SlowClients:
         "identities",
     )
 
-    def __init__(self, limits: RouterSection) -> None:
-        """Create the queues. At the beginning no client is slow."""
+    def __init__(self, limits: RouterSection, routers: int = 1) -> None:
+        """Create the queues of one of `routers` routers. At the beginning no client is slow."""
         self._each_bytes_max: Final = limits.client_queue_bytes_max
-        self._bytes_max: Final = limits.clients_queue_bytes_max
+        self._bytes_max: Final = max(limits.clients_queue_bytes_max // routers, limits.client_queue_bytes_max)
         self._flush_bytes: Final = limits.flush_bytes
         self._wait_ms: Final = limits.slow_retry_ms
         self._wait_ms_max: Final = limits.slow_retry_ms_max

@@ -14,6 +14,7 @@ connections have the same routing id, libzmq aborts the process. The generated i
 clients do not know. If libzmq aborts the router, the supervisor restarts it.
 """
 
+import errno
 import os
 import select
 import stat
@@ -22,16 +23,15 @@ from typing import Final
 
 import zmq
 
-from nokv.config import ConfigError, NodeConfig, RouterSection, link_path
+from nokv.config import ConfigError, NodeConfig, RouterSection, io_thread_count, link_path, parse_address, router_count
 from nokv.router.auth import CLIENT_DOMAIN, PEER_DOMAIN
 from nokv.router.curve import KeyPair
 from nokv.router.link import Links
+from nokv.runtime import ports
 
 Context = zmq.Context[zmq.Socket[bytes]]
 Socket = zmq.Socket[bytes]
 
-IO_THREADS: Final = 1
-"""libzmq's threads for reading, writing and encryption. One thread handles more messages than the dispatcher."""
 SOCKETS_MAX: Final = 64
 """Maximum number of sockets of the context. The router opens five sockets, and libzmq opens some internal ones. The
 number of connections is limited by file descriptors and not by this value."""
@@ -57,8 +57,8 @@ class BindRefused(Exception):
 class Sockets:
     """All sockets of one router."""
 
-    def __init__(self, config: NodeConfig, keys: KeyPair | None) -> None:
-        """Open and bind all sockets.
+    def __init__(self, config: NodeConfig, keys: KeyPair | None, index: int = 0) -> None:
+        """Open and bind all sockets of the router with this index.
 
         Raises:
             BindRefused: one of the three addresses cannot be bound. If an address cannot be bound, all sockets are
@@ -66,7 +66,7 @@ class Sockets:
             ConfigError: other users can access the run directory.
         """
         _check_run_dir(config)
-        self.context: Final = Context(io_threads=IO_THREADS)
+        self.context: Final = Context(io_threads=io_thread_count(config))
         self.context.max_sockets = SOCKETS_MAX
         self.poll: Final = select.epoll()
         """Watches the links. The loop adds its other descriptors, so that it waits with one system call."""
@@ -79,9 +79,9 @@ class Sockets:
             self.peer.sndhwm = 1  # the router never replies to other stores
             self.client_events: Final = _watch(self.context, self.client, "client")
             self.peer_events: Final = _watch(self.context, self.peer, "peer")
-            _bind(self.client, f"tcp://{config.listen.client}", "client plane")
-            _bind(self.peer, f"tcp://{config.listen.peer}", "peer plane")
-            self.link: Final = _open_link(config, self.poll)
+            _bind(self.client, config, "client")
+            _bind(self.peer, config, "peer")
+            self.link: Final = _open_link(config, index, self.poll)
         except BaseException:
             self.poll.close()
             self.context.destroy(linger=0)
@@ -166,18 +166,23 @@ def _watch(context: Context, socket: Socket, name: str) -> Socket:
     return events
 
 
-def _bind(socket: Socket, endpoint: str, what: str) -> None:
+def _bind(socket: Socket, config: NodeConfig, plane: str) -> None:
+    """Listen at the address of a plane. libzmq cannot set SO_REUSEPORT, so it gets a socket that already listens."""
+    address: str = getattr(config.listen, plane)
+    host, port = parse_address(f"listen.{plane}", address)
     try:
-        socket.bind(endpoint)
-    except zmq.ZMQError as error:
-        taken = error.errno == zmq.EADDRINUSE
-        reason = "is already in use" if taken else f"cannot be bound: {os.strerror(error.errno or 0)}"
-        raise BindRefused(f"{what}: {endpoint} {reason}") from error
+        listener = ports.listen((host, port), backlog=config.router.backlog, shared=router_count(config) > 1)
+    except OSError as error:
+        reason = "is already in use" if error.errno == errno.EADDRINUSE else f"cannot be bound: {error.strerror}"
+        raise BindRefused(f"{plane} plane: tcp://{address} {reason}") from error
+    host = listener.getsockname()[0]
+    socket.setsockopt(zmq.USE_FD, listener.detach())  # libzmq closes the descriptor
+    socket.bind(f"tcp://{host}:{port}")
 
 
-def _open_link(config: NodeConfig, poll: select.epoll) -> Links:
+def _open_link(config: NodeConfig, index: int, poll: select.epoll) -> Links:
     """Open the Unix socket to which workers and the manifest connect."""
-    path, limits = link_path(config), config.router
+    path, limits = link_path(config, index), config.router
     try:
         return Links(path, poll, backlog=limits.backlog, waiting_max=limits.link_send_hwm)
     except OSError as error:

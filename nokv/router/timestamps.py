@@ -6,6 +6,7 @@ that was already sent, and no timestamp is kept for a later request.
 
 - A request is sent in the pass in which it arrives, unless a combined request is in flight. Then it is sent with all
   others that arrive until the reply, or until PATIENCE_MS have passed.
+- While many clients queue at a worker, combined requests are sent only at intervals (`_Pace`).
 - Every request gets one reply: its share of the timestamps, or the error of the combined request.
 - Unusual and invalid requests are not combined. The manifest answers them itself.
 """
@@ -15,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from nokv.config import NodeConfig
+from nokv.config import NodeConfig, router_count
 from nokv.proto.control import TsoReply, TsoRequest
 from nokv.proto.errors import ServerIsBusy, encode_error
 from nokv.proto.frame import DECODE_ERRORS, HEADER, HEADER_BYTES, MAGIC, VERSION, Frame, Kind, encode_body
@@ -26,6 +27,14 @@ PATIENCE_MS: Final = 10
 request, or may be waiting for other stores."""
 LOST_MS: Final = 1000
 """Time after `limits.read_timeout_ms` at which a combined request counts as lost. The manifest answers earlier."""
+
+CLIENTS_PER_MS: Final = 32
+"""Number of clients whose writes keep a worker busy for about a millisecond."""
+INTERVAL_MS_MAX: Final = 16
+"""Longest interval between combined requests. A longer one would save little, because an idle manifest wakes every
+100 ms too."""
+OBSERVE_MS: Final = 250
+"""Time over which the load is observed to choose the interval."""
 
 _TSO: Final = int(Kind.TSO)
 _OK: Final = int(Kind.OK)
@@ -50,6 +59,39 @@ class _Combined:
         self.sent_ms = 0
 
 
+class _Pace:
+    """Chooses the interval between combined requests.
+
+    Waking the manifest costs far more than issuing timestamps. If a worker answers many clients in one pass, their next
+    writes queue there anyway. So their timestamps may wait about as long as that pass took, and the rate does not fall.
+    There is no interval unless many connections also ask for timestamps.
+
+    Intervals are powers of two and end at their multiples on the clock, so all routers of a node send together.
+    """
+
+    __slots__ = ("_interval_ms", "_routers", "_until_ms", "askers", "batch")
+
+    def __init__(self, routers: int) -> None:
+        self._routers: Final = routers
+        self._interval_ms = 1
+        self._until_ms = 0
+        self.askers: Final[set[bytes]] = set()
+        """The clients that have asked for timestamps in this observation."""
+        self.batch = 0
+        """The most clients that a worker has answered in one message in this observation."""
+
+    def next_ms(self, now_ms: int) -> int:
+        """The time at which to send a request that arrives now."""
+        if now_ms >= self._until_ms:
+            is_recent = now_ms < self._until_ms + OBSERVE_MS
+            clients = min(len(self.askers), self.batch) * self._routers if is_recent else 0
+            pass_ms = max(1, clients // CLIENTS_PER_MS)
+            self._interval_ms = min(1 << (pass_ms.bit_length() - 1), INTERVAL_MS_MAX)
+            self._until_ms, self.batch = now_ms + OBSERVE_MS, 0
+            self.askers.clear()
+        return now_ms + -now_ms % self._interval_ms
+
+
 class TimestampCombiner:
     """The timestamp requests that wait in one router. Times are monotonic milliseconds."""
 
@@ -62,6 +104,9 @@ class TimestampCombiner:
         self._retry_after_ms: Final = config.router.retry_after_ms
         self._reply: Final = reply
 
+        self._pace: Final = _Pace(router_count(config))
+        self._paced_ms: int | None = None
+        """The time that the pace has chosen for the unsent requests."""
         self._last_id = int(incarnation)
         self._unsent: list[_Combined] = []
         """Requests join the last element. There are several only if one cannot hold all timestamps."""
@@ -94,13 +139,23 @@ class TimestampCombiner:
         if deadline_ms > combined.deadline_ms:
             combined.deadline_ms = deadline_ms
         self.requests += 1
+        self._pace.askers.add(identity)
         return True
+
+    def note_batch(self, clients: int) -> None:
+        """Record that a worker has answered this many clients in one message."""
+        if clients > self._pace.batch:
+            self._pace.batch = clients
 
     def take(self, now_ms: int) -> list[bytes]:
         """The frames to send to the manifest now. Also refuses the members of lost requests."""
         while self._sent and now_ms >= self._lost_ms():
             self.refuse(next(iter(self._sent)), "the manifest does not answer")
-        if not self._unsent or now_ms < self._send_ms():
+        if not self._unsent:
+            return []
+        if self._paced_ms is None:
+            self._paced_ms = self._pace.next_ms(now_ms)
+        if now_ms < self._send_ms():
             return []
         frames = []
         for combined in self._unsent:
@@ -110,7 +165,7 @@ class TimestampCombiner:
             body = encode_body(TsoRequest(combined.count))
             fields = combined.trace, len(body), combined.deadline_ms, self._last_id, GROUP_ZERO
             frames.append(HEADER.pack(MAGIC, VERSION, _TSO, *fields) + body)
-        self._unsent = []
+        self._unsent, self._paced_ms = [], None
         return frames
 
     def due_ms(self) -> int:
@@ -158,7 +213,7 @@ class TimestampCombiner:
     def _send_ms(self) -> int:
         """The earliest time for the next combined request."""
         last = self._sent.get(self._last_id)
-        return 0 if last is None else last.sent_ms + PATIENCE_MS
+        return max(self._paced_ms or 0, 0 if last is None else last.sent_ms + PATIENCE_MS)
 
     def _lost_ms(self) -> int:
         """The time at which the oldest combined request counts as lost."""

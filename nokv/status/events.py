@@ -19,7 +19,6 @@ from nokv.proto.region import Region
 from nokv.proto.stats import Event, RouterStats, wall_fault
 from nokv.status.cluster_state import ClusterState
 from nokv.status.node_monitor import DOWN, UP, NodeMonitor
-from nokv.status.process_status import RouterMetrics
 
 EVENTS_MAX: Final = 512
 """Events that are kept: about 100 KiB."""
@@ -125,10 +124,10 @@ class EventDetector:
             self._add(level, "state", f"{name.replace('-', ' ')} is {state}, was {before}{because}")
 
     def _compare_refusals(self, monitor: NodeMonitor) -> None:
-        status = monitor.status("router")
-        if status is None or not isinstance(status.metrics, RouterMetrics):
+        routers = monitor.routers()
+        if routers is None:
             return
-        stats, before = status.metrics.stats, self._router
+        stats, before = routers.stats, self._router
         self._router = stats
         if before is None:
             return

@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from nokv.proto.control import RegionRoute, StatusReply, StoreInfo
 from nokv.proto.region import PeerRole, Region
-from nokv.proto.stats import Problem, has_control_leader
+from nokv.proto.stats import NodeStatus, Problem, has_control_leader
 from nokv.status.problems import CAUSED_BY_NODE_DOWN, REFUSES, UNHEARD, UNREACHABLE
 
 
@@ -351,7 +351,7 @@ def _row(store: StoreInfo, answer: StatusReply | str) -> NodeRow:
         store.id,
         store.client_addr,
         state,
-        error="" if node.router_pid else "its router is down",
+        error=routers_down(node, "its router"),
         up_ms=node.uptime_ms,
         workers_up=states.count("up"),
         workers=len(states),
@@ -364,6 +364,16 @@ def _row(store: StoreInfo, answer: StatusReply | str) -> NodeRow:
         worker_states=states,
         damaged=_damaged_processes(answer),
     )
+
+
+def routers_down(node: NodeStatus, only_router: str) -> str:
+    """Which routers of a node are down, or "". `only_router`: the name to use if the node has one router."""
+    if node.router_pid:
+        return ""
+    if len(node.router_pids) <= 1:
+        return f"{only_router} is down"
+    down = node.router_pids.count(0)
+    return f"{down} of {len(node.router_pids)} routers {'is' if down == 1 else 'are'} down"
 
 
 def _damaged_processes(answer: StatusReply) -> tuple[str, ...]:

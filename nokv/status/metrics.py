@@ -34,7 +34,6 @@ from nokv.status.process_status import (
     OUTCOMES,
     ManifestMetrics,
     OpMetrics,
-    RouterMetrics,
     WorkerMetrics,
     worker_name,
 )
@@ -129,17 +128,20 @@ class NodeCollector(Collector):
         yield _gauge("nokv_worker_queue_depth", "Requests that wait for a worker.", "worker", rows)
 
     def _router(self) -> Iterator[Metric]:
-        routers = [status.metrics for status in self._statuses.values() if isinstance(status.metrics, RouterMetrics)]
+        total = self._monitor.routers()
+        routers = [] if total is None else [total]
         rows: Rows = [
             (link.name.removeprefix("worker ").removeprefix("the "), link.forwarded)
             for router in routers
             for link in router.links
         ]
-        yield _counter("nokv_router_forwarded", "Requests and Raft messages that the router passed on.", "worker", rows)
+        yield _counter(
+            "nokv_router_forwarded", "Requests and Raft messages that the routers passed on.", "worker", rows
+        )
         rows = [(reason, getattr(router.stats, field)) for router in routers for field, reason in _DROPS.items()]
         yield _counter(
             "nokv_router_dropped",
-            "Messages and connections that the router refused or dropped, by reason.",
+            "Messages and connections that the routers refused or dropped, by reason.",
             "reason",
             rows,
         )

@@ -14,15 +14,25 @@ from operator import attrgetter
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from nokv.proto.errors import AlreadyExists, OutcomeUnknown, WriteConflict, tag_of
 from nokv.proto.frame import Kind
 from nokv.proto.ids import WorkerId
 from nokv.proto.kv import READ_KINDS, WRITE_KINDS
-from nokv.proto.stats import ChildStatus, Event, Histogram, NodeSummary, RegionTraffic, WorkerSummary
+from nokv.proto.stats import (
+    ChildStatus,
+    Event,
+    Histogram,
+    NodeSummary,
+    RegionTraffic,
+    WorkerSummary,
+    total_router_stats,
+)
 from nokv.status.buckets import difference, mean_us, merge, percentile_us
 from nokv.status.process_status import (
     OK_OUTCOME,
+    LinkMetrics,
     ManifestMetrics,
     OpMetrics,
     ProcessStatus,
@@ -30,6 +40,7 @@ from nokv.status.process_status import (
     RouterMetrics,
     SupervisorMetrics,
     WorkerMetrics,
+    router_name,
     worker_name,
 )
 
@@ -80,12 +91,16 @@ class StatusInterval(Struct, frozen=True):
 class NodeMonitor:
     """The last statuses of a node's processes. All times are milliseconds of the boot clock."""
 
-    def __init__(self, workers: int, http_addr: str = "") -> None:
-        self.names: Final = ("supervisor", "manifest", "router", *map(worker_name, range(workers)))
+    def __init__(self, workers: int, http_addr: str = "", routers: int = 1) -> None:
+        self.router_names: Final = tuple(map(router_name, range(routers)))
+        self._worker_names: Final = tuple(map(worker_name, range(workers)))
+        self.names: Final = ("supervisor", "manifest", *self.router_names, *self._worker_names)
         self._workers: Final = workers
         self._http_addr: Final = http_addr
 
         self._intervals: dict[str, StatusInterval] = {}
+        self._ended_routers: list[RouterMetrics] = []
+        """The total of the routers' earlier processes, if there are any."""
         self._kernel: Mapping[int, str] = {}
         self.now_ms = 0
         self.wall_ms = 0
@@ -103,6 +118,8 @@ class NodeMonitor:
                 continue
             interval = self._intervals.get(name)
             if interval is None or interval.new.pid != status.pid:
+                if interval is not None and isinstance(interval.new.metrics, RouterMetrics):
+                    self._ended_routers = [_total([*self._ended_routers, _without_gauges(interval.new.metrics)])]
                 self._intervals[name] = StatusInterval(status, status, 0.0)
             elif status.boot_ms > interval.new.boot_ms:
                 self._intervals[name] = StatusInterval(
@@ -119,6 +136,12 @@ class NodeMonitor:
     def statuses(self) -> dict[str, ProcessStatus]:
         """The newest status of every process that has written one."""
         return {name: interval.new for name, interval in self._intervals.items()}
+
+    def routers(self) -> RouterMetrics | None:
+        """The total of all routers; None before the first status of a router. The counters include those of ended
+        processes, because a total that falls by one router's share would look like a reset to zero."""
+        found = [*self._ended_routers, *self._router_metrics()]
+        return _total(found) if found else None
 
     def silent_pids(self) -> list[int]:
         """The running processes that have stopped writing."""
@@ -164,27 +187,26 @@ class NodeMonitor:
         return min(1.0, interval.rate(interval.new.busy_us - interval.old.busy_us) / 1e6) if interval else 0.0
 
     def queued(self, index: int) -> int:
-        """The requests that wait for a worker, in the router's queue and in the worker."""
-        status, router = self.status(worker_name(index)), self.status("router")
+        """The requests that wait for a worker, in the routers' queues and in the worker."""
+        status = self.status(worker_name(index))
         waiting = (
             status.metrics.raft.gathered if status is not None and isinstance(status.metrics, WorkerMetrics) else 0
         )
-        if router is not None and isinstance(router.metrics, RouterMetrics):
-            waiting += sum(link.waiting for link in router.metrics.links if link.name == f"worker {index}")
-        return waiting
+        name = f"worker {index}"
+        return waiting + sum(link.waiting for one in self._router_metrics() for link in one.links if link.name == name)
 
     def summary(self, events: Iterable[Event], disk_total_bytes: int = 0) -> NodeSummary:
         """The node's metrics in the last second, for this node's page and for the other nodes. `events`: in order of
         number."""
         workers = tuple(self.worker(index) for index in range(self._workers))
-        live = [interval for name in self.names[3:] if (interval := self._live(name)) is not None]
+        live = [interval for name in self._worker_names if (interval := self._live(name)) is not None]
         raft_pairs = [pair for interval in live if (pair := _raft_metrics(interval)) is not None]
-        statuses = [status for name in self.names[3:] if (status := self.status(name)) is not None]
+        statuses = [status for name in self._worker_names if (status := self.status(name)) is not None]
         metrics = [status.metrics for status in statuses if isinstance(status.metrics, WorkerMetrics)]
         commit = mean_us(merge(difference(new.commit, old.commit) for old, new in raft_pairs))
         sync = mean_us(merge(difference(new.sync, old.sync) for old, new in raft_pairs))
         oldest = [worker.oldest_lock_ms for worker in metrics if worker.oldest_lock_ms]
-        router = self._live("router")
+        routers = [interval for name in self.router_names if (interval := self._live(name)) is not None]
         hot = nlargest(
             SUMMARY_HOT_MAX, (one for worker in metrics for one in worker.hot), key=attrgetter("requests_per_s")
         )
@@ -203,8 +225,8 @@ class NodeMonitor:
             txns=total_txns(metrics),
             locks=sum(worker.locks for worker in metrics),
             oldest_lock_ms=min(oldest, default=0),
-            router_forwarded_per_s=router.rate(_forwarded(router.new) - _forwarded(router.old)) if router else 0.0,
-            router_dropped=_dropped(self.status("router")),
+            router_forwarded_per_s=sum((one.rate(_forwarded(one.new) - _forwarded(one.old)) for one in routers), 0.0),
+            router_dropped=sum(one.stats.dropped_peer + one.stats.dropped_reply for one in self._router_metrics()),
             cpu=sum(interval.rate(interval.new.cpu_us - interval.old.cpu_us) for interval in all_live) / 1e6,
             rss_bytes=sum(status.rss_bytes for name in self.names if (status := self.status(name)) is not None),
             disk_free_bytes=min((worker.stats.free_bytes for worker in metrics if worker.stats.free_bytes), default=0),
@@ -216,6 +238,10 @@ class NodeMonitor:
         )
 
     # ---- helpers ----------------------------------------------------------------------------------------------------
+
+    def _router_metrics(self) -> list[RouterMetrics]:
+        statuses = [status for name in self.router_names if (status := self.status(name)) is not None]
+        return [status.metrics for status in statuses if isinstance(status.metrics, RouterMetrics)]
 
     def _child(self, name: str) -> ChildStatus:
         """The state of a child according to the supervisor. If the supervisor has written no status, the state is
@@ -364,11 +390,18 @@ def _forwarded(status: ProcessStatus) -> int:
     return sum(link.forwarded for link in metrics.links) if isinstance(metrics, RouterMetrics) else 0
 
 
-def _dropped(status: ProcessStatus | None) -> int:
-    if status is None or not isinstance(status.metrics, RouterMetrics):
-        return 0
-    stats = status.metrics.stats
-    return stats.dropped_peer + stats.dropped_reply
+def _total(routers: list[RouterMetrics]) -> RouterMetrics:
+    links: dict[str, LinkMetrics] = {}
+    for link in (link for router in routers for link in router.links):
+        known = links.get(link.name, LinkMetrics(link.name, 0, 0))
+        links[link.name] = LinkMetrics(link.name, known.forwarded + link.forwarded, known.waiting + link.waiting)
+    return RouterMetrics(total_router_stats(router.stats for router in routers), tuple(links.values()))
+
+
+def _without_gauges(router: RouterMetrics) -> RouterMetrics:
+    """The metrics of a router that has ended: it has no connections and no queues."""
+    links = tuple(replace(link, waiting=0) for link in router.links)
+    return RouterMetrics(replace(router.stats, clients=0, queued_frames=0), links)
 
 
 def _file_of(child_name: str) -> str:

@@ -217,6 +217,12 @@ RECORD_FIELDS: Final = frozenset(
 )
 
 
+def router_name(index: int, separator: str = "-") -> str:
+    """The name of a router's status file, or with the separator " " its name in messages. The name of the first router
+    has no number."""
+    return f"router{separator}{index}" if index else "router"
+
+
 def worker_name(index: int) -> str:
     """The name of a worker's status file."""
     return f"worker-{index}"

@@ -217,6 +217,8 @@ class LocalCluster:
         workers = status.node.workers
         if len(workers) < self.workers or any(worker.state not in SERVING for worker in workers):
             return f"workers are {', '.join(worker.state for worker in workers)}"
+        if not all(status.node.router_pids):
+            return "not all routers are up"
         return None if status.node.control_leader else "no leader of group 0"
 
     @property
@@ -365,6 +367,8 @@ class LocalCluster:
             workers = status.node.workers
             if len(workers) < self.workers or any(worker.state not in SERVING for worker in workers):
                 return f"node {node.store_id}: workers are {', '.join(worker.state for worker in workers)}"
+            if not all(status.node.router_pids):
+                return f"node {node.store_id}: not all routers are up"
             led += status.node.leaders
             if not status.node.control_leader:
                 return f"node {node.store_id}: no leader of group 0"

@@ -32,7 +32,7 @@ CHAOS_TIMEOUT_MS: Final = 2000
 
 
 def children_of(node: LocalNode) -> list[psutil.Process]:
-    """The running processes of a node: router, manifest and workers."""
+    """The running processes of a node: routers, manifest and workers."""
     return [child for kind in KINDS for child in node.children(kind)]
 
 
@@ -105,7 +105,8 @@ def is_whole(cluster: LocalCluster, node: LocalNode) -> bool:
         return False
     workers = [worker.pid for worker in status.workers]
     up = all(worker.state in SERVING for worker in status.workers)
-    return up and pids == {"manifest": [status.manifest_pid], "router": [status.router_pid], "worker": workers}
+    routers = list(status.router_pids or (status.router_pid,))
+    return up and pids == {"manifest": [status.manifest_pid], "router": routers, "worker": workers}
 
 
 def supervisor_of(node: LocalNode) -> psutil.Process:
@@ -114,7 +115,7 @@ def supervisor_of(node: LocalNode) -> psutil.Process:
 
 
 class Victim(NamedTuple):
-    """One child of a node. `number` counts workers from 0."""
+    """One child of a node. `number` counts the children of its kind from 0."""
 
     node: LocalNode
     kind: str
@@ -124,7 +125,7 @@ class Victim(NamedTuple):
     @property
     def name(self) -> str:
         """Name for messages, such as "node 2 worker 1"."""
-        number = f" {self.number}" if self.kind == "worker" else ""
+        number = f" {self.number}" if self.kind == "worker" or self.number else ""
         return f"node {self.node.store_id} {self.kind}{number}"
 
     def is_replaced(self) -> bool:

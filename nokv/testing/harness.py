@@ -92,9 +92,10 @@ class Harness:
         """Kill one worker. The supervisor starts a new one."""
         self._kill(node, "worker", worker)
 
-    def kill_router(self, node: int) -> None:
-        """Kill the router of a node. The supervisor starts a new one."""
-        self._kill(node, "router", 0)
+    def kill_router(self, node: int, router: int | None = None) -> None:
+        """Kill all routers of a node, or only the one with this index. The supervisor starts new ones."""
+        routers = self._node(node).children("router")
+        kill_processes(routers if router is None else [routers[router]])
 
     def kill_manifest(self, node: int) -> None:
         """Kill the manifest process of a node. The supervisor starts a new one."""

@@ -183,9 +183,12 @@ def _kind_and_index(process: psutil.Process) -> tuple[str, int] | None:
     except psutil.Error:
         return None
     text = " ".join(words)
-    for kind in ("manifest", "router"):
-        if text.startswith(f"nokv: {kind}") or f"-m nokv.{kind}" in text:
-            return kind, 0
+    if text.startswith("nokv: manifest") or "-m nokv.manifest" in text:
+        return "manifest", 0
+    if text.startswith("nokv: router"):
+        return "router", int(words[2]) if words[2].isdigit() else 0
+    if "-m nokv.router" in text:
+        return "router", int(words[words.index("--router") + 1]) if "--router" in words else 0
     if text.startswith("nokv: worker"):
         return "worker", int(words[2].partition("/")[0])
     if "--worker" in words:

@@ -127,7 +127,7 @@ class Syncer(Protocol):
 
 
 class Link(Protocol):
-    """The connection to the router of this node, see nokv.router.link.LinkEnd."""
+    """The connection to the routers of this node, see nokv.router.link.LinkEnd."""
 
     @property
     def fd(self) -> int: ...

@@ -214,11 +214,11 @@ class _Run:
         outcome.note = f"flaps={flaps}"
 
     async def _stutter(self, outcome: Outcome) -> None:
-        """Suspend the router of node 1 again and again."""
-        (router,) = self._cluster.nodes[0].children("router")
+        """Suspend the routers of node 1 again and again."""
+        routers = self._cluster.nodes[0].children("router")
         began = self._load.mark()
         while time.monotonic() - began < self._options.seconds:
-            with suspended(router):
+            with suspended(*routers):
                 await asyncio.sleep(SUSPENDED_S)
             await asyncio.sleep(RUNNING_S)
         outcome.moved_s = await self._load.until_served("while a router stutters")

@@ -26,6 +26,7 @@ from nokv.config import (
     ScheduleSection,
     StorageSection,
     check,
+    router_count,
 )
 from nokv.testing.workloads.bank import Bank
 from nokv.testing.workloads.catalog import WORKLOADS
@@ -84,7 +85,8 @@ class Options(Struct, frozen=True):
         """The options in one line."""
         rates = " ".join(f"{name}={rate:.2f}" for name, rate in sorted(self.rates.items())) or "no faults"
         return (
-            f"seed {self.seed} {self.workload}: {self.stores} stores, workers {self.workers}, {self.regions} regions x "
+            f"seed {self.seed} {self.workload}: {self.stores} stores, workers {self.workers}, "
+            f"{router_count(self.config)} routers, {self.regions} regions x "
             f"{self.replicas}, {self.clients} clients, {self.seconds} s; {rates}; odd: {self.odd()}"
             + (f"; n{self.patient} is patient" if self.patient else "")
         )
@@ -138,7 +140,7 @@ def draw(
         options = _with_hot_keys(options)
     call_us = Random(f"cpu {seed}").choice((20, 20 * MS))
     return msgspec.structs.replace(
-        options, patient=_slow_voter(options), config=_with_replicas(options), call_us=call_us
+        options, patient=_slow_voter(options), config=_with_routers(seed, _with_replicas(options)), call_us=call_us
     )
 
 
@@ -173,6 +175,12 @@ def _with_apply_limit(seed: int, config: NodeConfig) -> NodeConfig:
     """Choose how many entries a pass applies: the default number, a few commands, or one entry."""
     apply_bytes = Random(f"pace {seed}").choice((config.limits.apply_turn_bytes, 500, 1))
     return msgspec.structs.replace(config, limits=msgspec.structs.replace(config.limits, apply_turn_bytes=apply_bytes))
+
+
+def _with_routers(seed: int, config: NodeConfig) -> NodeConfig:
+    """Choose the number of routers of each node, whatever the number of its workers is."""
+    routers = Random(f"routers {seed}").choice((1, 1, 1, 2, 3))
+    return msgspec.structs.replace(config, node=msgspec.structs.replace(config.node, routers=routers))
 
 
 def _with_hibernation(seed: int, config: NodeConfig) -> NodeConfig:

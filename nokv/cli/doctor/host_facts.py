@@ -90,9 +90,10 @@ def _read(path: str | Path) -> str:
 def _local(answer: StatusReply) -> list[ProcessFacts]:
     """The processes of a node, if it runs on this machine."""
     node = answer.node
-    wanted = [("manifest", 0, node.manifest_pid), ("router", 0, node.router_pid)]
+    routers = node.router_pids or (node.router_pid,)
+    wanted = [("manifest", 0, node.manifest_pid), *(("router", index, pid) for index, pid in enumerate(routers))]
     wanted += [("worker", worker.worker_id, worker.pid) for worker in node.workers]
-    plan = plan_of(node.router_pid, len(node.workers))
+    plan = plan_of(max(routers), len(node.workers))
     found = []
     for kind, index, pid in wanted:
         process = node_process(kind, pid)

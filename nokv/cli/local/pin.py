@@ -184,7 +184,8 @@ def placement_of(node: LocalNodeProcess) -> list[Pinned]:
     for index, process in sorted(node.workers.items()):
         allowed = cpu_of[index] if index < len(cpu_of) else ()
         found.append(_placed(node.store_id, "worker", process.pid, allowed, worker_id=index))
-    for name, other in (("supervisor", node.supervisor), ("manifest", node.manifest), ("router", node.router)):
+    routers = [("router", router) for router in node.routers]
+    for name, other in (("supervisor", node.supervisor), ("manifest", node.manifest), *routers):
         if other is not None:
             found.append(_placed(node.store_id, name, other.pid, everywhere))
     return found

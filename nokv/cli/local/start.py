@@ -11,6 +11,7 @@ from nokv.node.supervision.children import die_with_parent
 
 FLAGS = {
     "workers": "node.workers",
+    "routers": "node.routers",
     "store_id": "node.store_id",
     "data_dir": "node.data_dir",
     "run_dir": "node.run_dir",
@@ -39,6 +40,7 @@ FLAGS = {
 
 @click.command("start")
 @click.option("--workers", metavar="N|auto", help="Worker processes; auto: one for each usable core.")
+@click.option("--routers", metavar="N|auto", help="Router processes; auto: one for every two workers.")
 @click.option("--pin", metavar="auto|none|LIST", help="CPUs of the workers, e.g. 0-3,6.")
 @click.option("--store-id", "--node-id", "store_id", metavar="ID", help="Id of this node in the cluster.")
 @click.option("--data-dir", "--workdir", "data_dir", metavar="DIR", help="Directory for all durable data.")
@@ -96,6 +98,7 @@ def start(
 def flag_values(flags: dict[str, object]) -> dict[str, object]:
     """The settings of the options that were given."""
     values = {FLAGS[name]: value for name, value in flags.items() if value is not None and value is not False}
-    if values.get("node.workers") == "auto":
-        values["node.workers"] = 0
+    for path in ("node.workers", "node.routers"):
+        if values.get(path) == "auto":
+            values[path] = 0
     return values

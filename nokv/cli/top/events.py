@@ -11,6 +11,7 @@ from msgspec import Struct
 from nokv.cli.top.rows import ClusterSample
 from nokv.proto.control import StatusReply
 from nokv.status.events import describe_removal
+from nokv.status.process_status import router_name
 
 
 class Event(Struct, frozen=True):
@@ -77,9 +78,11 @@ def _routers(before: ClusterSample, after: ClusterSample) -> Iterator[Change]:
         was = old.get(store_id)
         if was is None:
             continue
-        if node.router_pid != was.router_pid and store_id not in after.summaries():
-            now = f"now pid {node.router_pid}" if node.router_pid else "is down"
-            yield "restart", store_id, f"router of node {store_id} {now}"
+        pids = zip(node.router_pids or (node.router_pid,), was.router_pids or (was.router_pid,), strict=False)
+        for index, (pid, old_pid) in enumerate(pids):
+            if pid != old_pid and store_id not in after.summaries():
+                now = f"now pid {pid}" if pid else "is down"
+                yield "restart", store_id, f"{router_name(index, ' ')} of node {store_id} {now}"
         if node.manifest_pid != was.manifest_pid and store_id not in after.summaries():
             yield "restart", store_id, f"manifest of node {store_id} was started again, now pid {node.manifest_pid}"
         if node.control_role == "leader" and was.control_role != "leader":

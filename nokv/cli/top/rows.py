@@ -18,7 +18,7 @@ from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region, printable
 from nokv.proto.stats import NodeStatus, NodeSummary, RegionTraffic, Skew, WorkerStats, WorkerStatus, WorkerSummary
 from nokv.status.buckets import percentile_us
-from nokv.status.health import ClusterHealth, assess_health, has_quorum, reply_of
+from nokv.status.health import ClusterHealth, assess_health, has_quorum, reply_of, routers_down
 
 
 class ClusterSample(Struct, frozen=True):
@@ -498,7 +498,8 @@ def _node_row(
     store: StoreInfo, node: NodeStatus, old: NodeStatus | None, workers: list[WorkerRow], seconds: float
 ) -> NodeRow:
     new = node.router
-    base = old.router if old is not None and old.router_pid == node.router_pid else new
+    is_same = old is not None and (old.router_pid, old.router_pids) == (node.router_pid, node.router_pids)
+    base = old.router if old is not None and is_same else new
     frames = new.client_frames + new.peer_frames - base.client_frames - base.peer_frames
     lost = sum(getattr(new, name) - getattr(base, name) for name in ("dropped_peer", "dropped_reply", "dropped_local"))
     up = sum(worker.state == "up" for worker in node.workers)
@@ -519,7 +520,7 @@ def _node_row(
         dropped_per_s=round(max(0, lost) / seconds, 1),
         control_role=node.control_role,
         peer_age_ms_max=max((age for _store, age in node.peers_seen_ms), default=0),
-        note="" if node.router_pid else "the router is down",
+        note=routers_down(node, "the router"),
     )
 
 

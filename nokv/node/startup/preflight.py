@@ -4,21 +4,22 @@
   forget what it has acknowledged. This can happen if a volume is not mounted or files were deleted. The supervisor
   repeats this check before every restart of a process.
 - Data on a network file system cause a warning, not a refusal: some file servers work, as long as they respond.
-- Nothing is created or changed here.
+- No file is created or changed here.
 """
 
 import errno
 import socket
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
 import psutil
 
-from nokv.config import HTTP_AUTO, HTTP_OFF, NodeConfig, http_addr, is_loopback, parse_address
+from nokv.config import HTTP_AUTO, HTTP_OFF, NodeConfig, http_addr, is_loopback, parse_address, router_count
 from nokv.node.supervision.children import ChildSpec
-from nokv.runtime import clocks
+from nokv.runtime import clocks, ports
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_PORT, EXIT_UNREACHABLE
 from nokv.runtime.process import ProcessRefused
 from nokv.storage.datadir import (
@@ -104,7 +105,7 @@ def wait_for_ports(config: NodeConfig, *, log: Callable[[str], None], on_wait: C
 
 
 def check_ports(config: NodeConfig) -> None:
-    """Try to bind each address. The router binds them a moment later.
+    """Try to bind each address. The routers bind them a moment later.
 
     Raises:
         ProcessRefused: the port is in use or not allowed (exit code 7), or the machine does not have the address, or
@@ -121,9 +122,33 @@ def check_ports(config: NodeConfig) -> None:
             try:
                 probe.bind((host, port))
             except OSError as error:
-                why = _process_on(port) if error.errno == errno.EADDRINUSE else (error.strerror or str(error))
-                code = EXIT_PORT if error.errno in _PERMANENT else EXIT_UNREACHABLE
-                raise ProcessRefused(f"listen.{name} {address} cannot be used: {why}", code) from error
+                raise _port_refusal(name, host, port, error) from error
+
+
+@contextmanager
+def claimed_ports(config: NodeConfig, *, log: Callable[[str], None]) -> Iterator[None]:
+    """Keep the ports that several routers share for this node during the block; see nokv.runtime.ports.
+
+    Raises:
+        ProcessRefused: see `check_ports`.
+    """
+    with ExitStack() as holders:
+        for name in ("client", "peer") if router_count(config) > 1 else ():
+            address = parse_address(f"listen.{name}", getattr(config.listen, name))
+            try:
+                holder = holders.enter_context(ports.claim(address))
+            except OSError as error:
+                raise _port_refusal(name, *address, error) from error
+            if not ports.can_share(address):
+                holder.close()
+                log(f"this system cannot reserve listen.{name}: do not start a second node with the same address")
+        yield
+
+
+def _port_refusal(name: str, host: str, port: int, error: OSError) -> ProcessRefused:
+    why = _process_on(port) if error.errno == errno.EADDRINUSE else (error.strerror or str(error))
+    code = EXIT_PORT if error.errno in _PERMANENT else EXIT_UNREACHABLE
+    return ProcessRefused(f"listen.{name} {host}:{port} cannot be used: {why}", code)
 
 
 def warn_of_network_file_systems(

@@ -38,7 +38,8 @@ def opening(
     libraries = f"python {platform.python_version()}  lmdb {version('lmdb')}  zmq {zmq.zmq_version()}"
     page = http_addr(config)
     encryption = "" if config.curve.dir else "   no encryption"
-    listen = f"client {config.listen.client}   peer {config.listen.peer}{encryption}"
+    routers = f"   {config.node.routers} routers" if config.node.routers > 1 else ""
+    listen = f"client {config.listen.client}   peer {config.listen.peer}{routers}{encryption}"
     data = f"{config.node.data_dir} ({'new' if data_is_new else 'found'})"
     return [
         f"nokv-node {__version__}  node {config.node.store_id}  pid {pid}   {libraries}",

@@ -27,6 +27,7 @@ from nokv.node.supervision.log_relay import LineRelay
 from nokv.node.supervision.restarts import GiveUp, RestartPolicy
 from nokv.proto.ids import WorkerId
 from nokv.runtime.process import FAULT_SITE
+from nokv.status.process_status import router_name
 from nokv.storage.datadir import MANIFEST_PART, worker_directory
 
 READ_BYTES: Final = 1 << 16
@@ -118,13 +119,13 @@ def module_command(module: str, *arguments: str) -> tuple[str, ...]:
     return (sys.executable, "-P", "-m", module, *arguments)
 
 
-def node_children(config_path: str, cpu_of: Sequence[int | None]) -> list[ChildSpec]:
-    """The manifest, the router and one worker for each entry of `cpu_of`, in the order in which they are started."""
+def node_children(config_path: str, cpu_of: Sequence[int | None], routers: int) -> list[ChildSpec]:
+    """The manifest, the routers and one worker for each entry of `cpu_of`, in the order in which they are started."""
     config = ("--config", config_path)
-    specs = [
-        ChildSpec("manifest", "manifest", module_command("nokv.manifest", *config), part=MANIFEST_PART),
-        ChildSpec("router", "router", module_command("nokv.router", *config)),
-    ]
+    specs = [ChildSpec("manifest", "manifest", module_command("nokv.manifest", *config), part=MANIFEST_PART)]
+    for index in range(routers):
+        command = module_command("nokv.router", *config, "--router", str(index))
+        specs.append(ChildSpec("router", router_name(index, " "), command))
     for index, cpu in enumerate(cpu_of):
         command = module_command("nokv.workers", *config, "--worker", str(index))
         specs.append(ChildSpec("worker", f"worker {index}", command, cpu, worker_directory(WorkerId(index))))

@@ -199,16 +199,22 @@ def readiness(sample: Sample | None) -> dict[str, str]:
     cluster, node = sample.cluster, sample.cluster.own.node
     age_ms = _state_age_ms(sample)
     not_up = [str(worker.worker_id) for worker in node.workers if worker.state not in SERVING]
-    router, _why = sample.monitor.state_of("router")
+    routers = {name: sample.monitor.state_of(name)[0] for name in sample.monitor.router_names}
+    routers_not_up = [f"{_spoken(name)} is {state}" for name, state in routers.items() if state != "up"]
     return {
         "loop": ""
         if age_ms is not None and age_ms < STATUS_FRESH_MS
         else f"the manifest has been silent for {age_ms} ms",
         "draining": "the node drains" if cluster.draining else "",
         "workers": f"workers {', '.join(not_up)} are not up" if not_up else "",
-        "router": "" if router == "up" else f"the router is {router}",
+        "router": ", ".join(routers_not_up),
         "control": "" if node.control_leader else "no leader of group 0 is known",
     }
+
+
+def _spoken(router: str) -> str:
+    """The name of a router in a sentence."""
+    return "the router" if router == "router" else router.replace("-", " ")
 
 
 def _cluster_lines(sample: Sample | None) -> list[str]:

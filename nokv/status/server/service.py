@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from nokv.config import NodeConfig, http_addr
+from nokv.config import NodeConfig, http_addr, router_count
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import Event
 from nokv.runtime import clocks
@@ -53,7 +53,7 @@ class StatusService:
         self._exchange: Final = exchange
         self._address: Final = http_addr(config)
         store_id = StoreId(config.node.store_id)
-        self._monitor: Final = NodeMonitor(workers, self._address)
+        self._monitor: Final = NodeMonitor(workers, self._address, router_count(config))
         self._events: Final = EventDetector(store_id)
         self._store_id: Final = store_id
         self._readers: Final = {name: StatusFileReader(config.node.run_dir, name) for name in self._monitor.names}

@@ -1,20 +1,23 @@
-"""Opens the link of a worker or manifest to its router, and the sockets to other stores.
+"""Opens the links of a worker or manifest to its routers, and the sockets to other stores.
 
 All defaults of libzmq that could block, hide errors or queue without limit are replaced. TCP keepalive finds dead
 connections, because ZMTP heartbeats can abort the receiver (nokv.router.sockets).
 """
 
+import select
 from typing import Final
 
 import zmq
 
-from nokv.config import NodeConfig, link_path
+from nokv.config import NodeConfig, link_path, router_count
 from nokv.proto.control import StoreInfo
 from nokv.router.curve import KeyPair
 from nokv.router.link import LinkEnd
 from nokv.runtime.io_threads import IO_THREADS, affinity_of
 from nokv.status.process_status import DialFault
+from nokv.workers.environment import Link
 from nokv.workers.transport.connection_monitor import CannotConnectError
+from nokv.workers.transport.router_links import RouterLinks
 
 MANIFEST_IDENTITY = b"m"
 LINK_RETRY_MS: Final = 20
@@ -32,12 +35,21 @@ def worker_identity(worker_id: int) -> bytes:
     return b"w%d" % worker_id
 
 
-def open_link(config: NodeConfig, identity: bytes) -> LinkEnd:
-    """Open the link to the router of this node. A restarted process replaces the connection of its predecessor."""
-    router = config.router
-    return LinkEnd(
-        link_path(config), identity, waiting_max=router.link_hwm, retry_ms=LINK_RETRY_MS, linger_ms=router.linger_ms
-    )
+def open_link(config: NodeConfig, identity: bytes) -> Link:
+    """Open the links to the routers of this node. A restarted process replaces the connections of its predecessor."""
+
+    def connect(router: int, poll: select.epoll | None) -> LinkEnd:
+        return LinkEnd(
+            link_path(config, router),
+            identity,
+            waiting_max=config.router.link_hwm,
+            retry_ms=LINK_RETRY_MS,
+            linger_ms=config.router.linger_ms,
+            shared_poll=poll,
+        )
+
+    routers = router_count(config)
+    return connect(0, None) if routers == 1 else RouterLinks(routers, connect)
 
 
 def open_context() -> Context:

@@ -7,6 +7,7 @@ from nokv.manifest.status import DOWN_AFTER_MS, NEVER_MS, GroupZeroStatus, Leade
 from nokv.proto.control import RegionRoute, RegionStatus, RouterReport, WorkerHeartbeat
 from nokv.proto.ids import ClusterId, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, WorkerId
 from nokv.proto.stats import RouterStats, WorkerStats
+from nokv.status.health import routers_down
 from tests.server.control.builders import region
 
 START_MS = 50_000
@@ -14,7 +15,7 @@ S1, S2, S3 = StoreId(1), StoreId(2), StoreId(3)
 VIEW = GroupZeroStatus("follower", S2, Term(4))
 
 
-def status_board(workers: int = 2) -> NodeStatusBoard:
+def status_board(workers: int = 2, routers: int = 1) -> NodeStatusBoard:
     return NodeStatusBoard(
         cluster_id=ClusterId(7),
         store_id=S1,
@@ -22,6 +23,7 @@ def status_board(workers: int = 2) -> NodeStatusBoard:
         manifest_pid=10,
         workers=workers,
         started_ms=START_MS,
+        routers=routers,
     )
 
 
@@ -177,6 +179,17 @@ def test_the_status_contains_node_router_and_group_zero() -> None:
     silent = status.node(START_MS + 500 + DOWN_AFTER_MS, VIEW)
     assert silent.router_pid == 0
     assert silent.router.client_frames == 5
+
+
+def test_the_status_adds_up_all_routers_and_has_no_pid_while_one_is_down() -> None:
+    status = status_board(routers=2)
+    status.record_router(RouterReport(21, RouterStats(clients=2), index=1), START_MS)
+    status.record_router(RouterReport(20, RouterStats(clients=5)), START_MS + 500)
+    node = status.node(START_MS + 500, VIEW)
+    assert (node.router_pid, node.router_pids, node.router.clients) == (20, (20, 21), 7)
+    node = status.node(START_MS + DOWN_AFTER_MS, VIEW)
+    assert (node.router_pid, node.router_pids) == (0, (20, 0))
+    assert routers_down(node, "its router") == "1 of 2 routers is down"
 
 
 def test_a_router_without_a_report_has_pid_zero() -> None:

@@ -165,11 +165,11 @@ def test_child_processes_get_absolute_paths_and_the_number_of_workers(
     assert config.log.format in ("text", "json")
 
 
-def test_one_manifest_one_router_and_all_workers_are_started() -> None:
-    specs = node_children("/run/effective.json", (0, None))
-    assert [spec.name for spec in specs] == ["manifest", "router", "worker 0", "worker 1"]
-    assert [spec.cpu for spec in specs] == [None, None, 0, None]
-    assert specs[3].command == (
+def test_one_manifest_all_routers_and_all_workers_are_started() -> None:
+    specs = node_children("/run/effective.json", (0, None), 2)
+    assert [spec.name for spec in specs] == ["manifest", "router", "router 1", "worker 0", "worker 1"]
+    assert [spec.cpu for spec in specs] == [None, None, None, 0, None]
+    assert specs[4].command == (
         *(sys.executable, "-P", "-m", "nokv.workers", "--config", "/run/effective.json"),
         *("--worker", "1"),
     )
@@ -177,7 +177,7 @@ def test_one_manifest_one_router_and_all_workers_are_started() -> None:
 
 def test_files_in_the_current_directory_do_not_replace_modules(tmp_path: Path) -> None:
     (tmp_path / "argparse.py").write_text("raise SystemExit('somebody else is run')")
-    worker = node_children("/run/effective.json", (None,))[-1]
+    worker = node_children("/run/effective.json", (None,), 1)[-1]
     done = subprocess.run([*worker.command, "--help"], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
 

@@ -45,7 +45,7 @@ def micro(workers: int = 4) -> None:
     one_run = b"".join(get(i, workers * (i % 8) + 1, BODY) for i in range(64))
     peers = peer_hello() + b"".join(raft(i % REGIONS + 1, BODY) for i in range(64))
     ok = encode(Kind.OK, 1, 1, BODY)
-    many = [b"w0", *(part for i in range(64) for part in (b"C" + bytes((i,)), ok))]
+    many = [b"w0", *(part for i in range(64) for part in (b"C\0" + bytes((i,)), ok))]
 
     def requests(message: bytes, count: int) -> Callable[[], object]:
         def work() -> None:

@@ -47,7 +47,7 @@ def test_a_message_for_one_worker_is_forwarded_unsplit() -> None:
     message = get(1, 1) + get(2, 2) + get(3, 1)
     d.from_client(ALICE, message)
     ((identity, (batch,)),) = d.take_links(0)
-    assert (identity, batch.parts[0]) == (b"w0", b"C" + ALICE)
+    assert (identity, batch.parts[0]) == (b"w0", b"C\0" + ALICE)
     assert batch.parts[1] is message, "the message must be forwarded without a copy"
     assert batch.frames == 3 and d.counters.client_frames == 3 and d.counters.client_messages == 1
     assert not d.take_replies(0)
@@ -57,9 +57,9 @@ def test_a_message_for_several_is_split_by_receiver_and_keeps_order() -> None:
     d = dispatcher()
     d.from_client(ALICE, get(1, 1) + get(2, 3) + get(3, 2) + get(4, 0) + get(5, 4) + get(6, 1))
     assert links(d) == {
-        b"w0": [(b"C" + ALICE, get(1, 1) + get(3, 2) + get(6, 1))],
-        b"w1": [(b"C" + ALICE, get(2, 3) + get(5, 4))],
-        b"m": [(b"C" + ALICE, get(4, 0))],
+        b"w0": [(b"C\0" + ALICE, get(1, 1) + get(3, 2) + get(6, 1))],
+        b"w1": [(b"C\0" + ALICE, get(2, 3) + get(5, 4))],
+        b"m": [(b"C\0" + ALICE, get(4, 0))],
     }
 
 
@@ -94,7 +94,7 @@ def test_requests_for_unknown_regions_are_answered() -> None:
 def test_valid_frames_before_and_after_an_invalid_one_are_served() -> None:
     d = dispatcher()
     d.from_client(ALICE, get(1, 1) + get(2, 999) + encode(Kind.RAFT, 3, 1) + get(4, 2))
-    assert links(d) == {b"w0": [(b"C" + ALICE, get(1, 1) + get(4, 2))]}
+    assert links(d) == {b"w0": [(b"C\0" + ALICE, get(1, 1) + get(4, 2))]}
     assert replies(d) == {ALICE: [(2, 999, EpochNotMatch(RegionId(999))), (3, 1, UnknownKind(Kind.RAFT))]}
 
 
@@ -104,7 +104,7 @@ def test_before_the_first_routing_only_pings_and_status_requests_are_served() ->
     d.from_client(ALICE, get(1, 1) + hello(0) + encode(Kind.PING, 3, 0))
     assert replies(d) == {ALICE: [(1, 1, busy), (1, 0, busy), (3, 0, None)]}
     d.from_client(ALICE, encode(Kind.STATUS, 4, 0))
-    assert links(d) == {b"m": [(b"C" + ALICE, encode(Kind.STATUS, 4, 0))]}, (
+    assert links(d) == {b"m": [(b"C\0" + ALICE, encode(Kind.STATUS, 4, 0))]}, (
         "the manifest gets STATUS requests even without a routing"
     )
 
@@ -161,7 +161,7 @@ def test_only_client_kinds_pass_the_client_plane(kind: int) -> None:
     if kind in (Kind.HELLO, Kind.PING):
         assert not forwarded and answered
     elif plane_allows(Plane.CLIENT, kind):
-        assert forwarded == {b"w0": [(b"C" + ALICE, encode(kind, 5, 1, b"body"))]} and not answered
+        assert forwarded == {b"w0": [(b"C\0" + ALICE, encode(kind, 5, 1, b"body"))]} and not answered
     else:
         assert not forwarded and answered == {ALICE: [(5, 1, UnknownKind(kind))]}
         assert d.counters.refused_plane == 1
@@ -172,7 +172,7 @@ def test_the_refusal_of_a_wrong_protocol_version_names_both_versions_and_the_req
     alien = bytearray(get(9, 2))
     alien[2] = 7
     d.from_client(ALICE, get(1, 1) + bytes(alien) + get(3, 1))
-    assert links(d) == {b"w0": [(b"C" + ALICE, get(1, 1))]}, "the frames after an invalid frame are dropped"
+    assert links(d) == {b"w0": [(b"C\0" + ALICE, get(1, 1))]}, "the frames after an invalid frame are dropped"
     assert replies(d) == {ALICE: [(9, 2, ProtocolMismatch(ours=1, theirs=7))]}
     assert d.counters.malformed == 1
 
@@ -195,14 +195,14 @@ def test_a_malformed_message_is_answered_once_and_the_connection_stays(message: 
     assert (request_id, region_id) == ids and isinstance(detail, MalformedFrame)
     assert d.counters.malformed == 1 and not links(d)
     d.from_client(ALICE, get(6, 1))
-    assert links(d) == {b"w0": [(b"C" + ALICE, get(6, 1))]}
+    assert links(d) == {b"w0": [(b"C\0" + ALICE, get(6, 1))]}
 
 
 def test_the_router_ignores_trace_ids_and_bodies() -> None:
     d = dispatcher()
     frame = struct.pack(">2sBBIIIQQ", b"NK", 1, 16, 0xFFFF, 3, 0, 2**64 - 1, 1) + b"\xc1\xc1\xc1"
     d.from_client(ALICE, frame)
-    assert links(d) == {b"w0": [(b"C" + ALICE, frame)]}
+    assert links(d) == {b"w0": [(b"C\0" + ALICE, frame)]}
 
 
 def test_only_the_allowed_number_of_frames_in_a_message_is_served() -> None:
@@ -211,7 +211,7 @@ def test_only_the_allowed_number_of_frames_in_a_message_is_served() -> None:
     assert not replies(d) and links(d)
     d.from_client(ALICE, b"".join(get(i, 1) for i in range(12)))
     assert replies(d) == {ALICE: [(10, 1, LimitExceeded("message_frames_max", 10, 11))]}
-    assert links(d) == {b"w0": [(b"C" + ALICE, b"".join(get(i, 1) for i in range(10)))]}
+    assert links(d) == {b"w0": [(b"C\0" + ALICE, b"".join(get(i, 1) for i in range(10)))]}
 
 
 def test_a_message_in_parts_is_refused() -> None:
@@ -225,7 +225,7 @@ def test_a_connection_with_a_too_long_identity_is_not_served() -> None:
     d = dispatcher()
     longest = b"i" * IDENTITY_BYTES_MAX
     d.from_client(longest, get(1, 1))
-    assert links(d) == {b"w0": [(b"C" + longest, get(1, 1))]}
+    assert links(d) == {b"w0": [(b"C\0" + longest, get(1, 1))]}
     for message in (get(1, 1), b"", get(1, 999)):
         d.from_client(longest + b"i", message)
     d.from_client_in_parts(longest + b"i")
@@ -248,8 +248,8 @@ def test_requests_for_a_full_queue_are_answered_busy() -> None:
     d.from_link([b"m", b"W0", encode(Kind.STORES, 0, 0)])
     assert d.counters.dropped_local == 1
     assert links(d) == {
-        b"w0": [(b"C" + ALICE, b"".join(get(i, 1) for i in range(4)))],
-        b"w1": [(b"C" + BOB, get(8, 3)), (b"P", raft(3))],
+        b"w0": [(b"C\0" + ALICE, b"".join(get(i, 1) for i in range(4)))],
+        b"w1": [(b"C\0" + BOB, get(8, 3)), (b"P", raft(3))],
     }
 
 
@@ -270,7 +270,7 @@ def test_frames_wait_for_a_full_pipe_for_a_limited_time() -> None:
 
     d.from_client(BOB, get(2, 1))
     ((_, batches),) = d.take_links(0)
-    assert [batch.parts for batch in batches] == [[b"C" + ALICE, get(1, 1)], [b"C" + BOB, get(2, 1)]]
+    assert [batch.parts for batch in batches] == [[b"C\0" + ALICE, get(1, 1)], [b"C\0" + BOB, get(2, 1)]]
     d.link_full(identity, batches, now_ms=1499)
     assert not replies(d)
 
@@ -300,7 +300,7 @@ def test_unsent_messages_are_sent_later_in_their_order() -> None:
     ((identity, batches),) = d.take_links(0)
     d.link_full(identity, batches[1:], now_ms=0)
     d.from_client(ALICE, get(3, 1))
-    assert links(d) == {b"w0": [(b"C" + ALICE, get(i, 1)) for i in (1, 2, 3)]}
+    assert links(d) == {b"w0": [(b"C\0" + ALICE, get(i, 1)) for i in (1, 2, 3)]}
 
 
 def test_the_queue_limit_applies_only_while_the_pipe_is_full() -> None:
@@ -343,8 +343,8 @@ def ok(request_id: int, body: bytes = b"") -> bytes:
 
 def test_replies_of_all_workers_to_one_client_are_one_message() -> None:
     d = dispatcher()
-    d.from_link([b"w0", b"C" + ALICE, ok(1) + ok(2), b"C" + BOB, ok(3)])
-    d.from_link([b"w1", b"C" + ALICE, ok(4)])
+    d.from_link([b"w0", b"C\0" + ALICE, ok(1) + ok(2), b"C\0" + BOB, ok(3)])
+    d.from_link([b"w1", b"C\0" + ALICE, ok(4)])
     d.from_client(ALICE, encode(Kind.PING, 5, 1))
     assert d.take_replies(0) == [(ALICE, ok(1) + ok(2) + ok(4) + ok(5)), (BOB, ok(3))]
     assert d.counters.replies == 4
@@ -354,17 +354,17 @@ def test_replies_of_all_workers_to_one_client_are_one_message() -> None:
 def test_long_replies_are_several_messages() -> None:
     d = dispatcher(flush_bytes=100)
     for i in range(5):
-        d.from_link([b"w0", b"C" + ALICE, ok(i, b"x" * 20)])
+        d.from_link([b"w0", b"C\0" + ALICE, ok(i, b"x" * 20)])
     assert [len(message) for _, message in d.take_replies(0)] == [104, 104, 52]
 
 
 def test_a_client_that_does_not_read_waits_in_a_bounded_queue() -> None:
     d = dispatcher(client_queue_bytes_max=200, slow_retry_ms=1, slow_retry_ms_max=8)
-    d.from_link([b"w0", b"C" + ALICE, ok(0, b"x" * 68)])
+    d.from_link([b"w0", b"C\0" + ALICE, ok(0, b"x" * 68)])
     ((_, message),) = d.take_replies(10)
     d.client_full(ALICE, message, 10)
-    d.from_link([b"w0", b"C" + ALICE, ok(1, b"x" * 68)])
-    d.from_link([b"w0", b"C" + ALICE, ok(2) + ok(3)])
+    d.from_link([b"w0", b"C\0" + ALICE, ok(1, b"x" * 68)])
+    d.from_link([b"w0", b"C\0" + ALICE, ok(2) + ok(3)])
     assert d.counters.dropped_reply == 2, "the queue of 200 bytes is full, so two replies are dropped"
     assert not d.take_replies(10) and d.wait_ms(10, 50) == 1
 
@@ -378,31 +378,31 @@ def test_a_client_that_does_not_read_waits_in_a_bounded_queue() -> None:
 
     assert d.take_replies(65) == [(ALICE, ok(0, b"x" * 68) + ok(1, b"x" * 68))]
     assert not d.take_replies(66), "a reply that was sent must not be sent again"
-    d.from_link([b"w0", b"C" + ALICE, ok(4)])
+    d.from_link([b"w0", b"C\0" + ALICE, ok(4)])
     assert d.take_replies(67) == [(ALICE, ok(4))]
 
 
 def test_slow_clients_together_are_bounded_and_do_not_disturb_others() -> None:
     d = dispatcher(client_queue_bytes_max=1000, clients_queue_bytes_max=1000)
     for name in (b"1", b"2", b"3"):
-        d.from_link([b"w0", b"C" + name, ok(0, b"x" * 368)])
+        d.from_link([b"w0", b"C\0" + name, ok(0, b"x" * 368)])
     for identity, message in d.take_replies(0):
         d.client_full(identity, message, 0)
     assert d.counters.dropped_reply == 1, "two replies of 400 bytes fit, and the third one is dropped"
-    d.from_link([b"w0", b"C" + BOB, ok(9)])
+    d.from_link([b"w0", b"C\0" + BOB, ok(9)])
     assert (BOB, ok(9)) in d.take_replies(0)
 
 
 def test_replies_to_a_disconnected_client_are_dropped_and_counted() -> None:
     d = dispatcher()
     for _ in range(2):
-        d.from_link([b"w0", b"C" + ALICE, ok(1) + ok(2)])
+        d.from_link([b"w0", b"C\0" + ALICE, ok(1) + ok(2)])
         for identity, message in d.take_replies(0):
             d.client_full(identity, message, 0)
     ((identity, message),) = d.take_replies(5)
     d.client_gone(identity, message)
     assert d.counters.dropped_reply == 4
-    d.from_link([b"w0", b"C" + ALICE, ok(3)])
+    d.from_link([b"w0", b"C\0" + ALICE, ok(3)])
     assert d.take_replies(5) == [(ALICE, ok(3))], "another client may have connected with this identity"
 
 
@@ -545,12 +545,12 @@ def test_a_region_that_was_just_split_off_is_served_before_the_manifest_lists_it
     d = dispatcher()
     born = encode(Kind.NEW_REGIONS, 0, 0, encode_body(NewRegions((RegionId(9),))))
     told = encode(Kind.OK, 7, 3)
-    d.from_link([b"w1", b"C" + ALICE, told, b"R", born])
+    d.from_link([b"w1", b"C\0" + ALICE, told, b"R", born])
     assert d.take_replies(0) == [(ALICE, told)]
     for table in (routing(), routing(client_keys=("k",)), routing({1: 0, 3: 1, 9: 1})):
         d.from_client(ALICE, get(8, 9))
         d.from_peer(peer_hello() + raft(9))
-        assert links(d) == {b"w1": [(b"C" + ALICE, get(8, 9)), (b"P", raft(9))]}
+        assert links(d) == {b"w1": [(b"C\0" + ALICE, get(8, 9)), (b"P", raft(9))]}
         d.from_link(routing_message(table))
     d.from_link(routing_message(routing()))
     d.from_client(ALICE, get(8, 9))
@@ -563,7 +563,7 @@ def test_a_worker_cannot_take_over_the_region_of_another_one() -> None:
     d = dispatcher()
     d.from_link([b"w1", b"R", encode(Kind.NEW_REGIONS, 0, 0, encode_body(NewRegions((RegionId(1),))))])
     d.from_client(ALICE, get(8, 1))
-    assert links(d) == {b"w0": [(b"C" + ALICE, get(8, 1))]}
+    assert links(d) == {b"w0": [(b"C\0" + ALICE, get(8, 1))]}
     d.from_link([b"w1", b"R", encode(Kind.NEW_REGIONS, 0, 0, b"garbage")])
     assert d.counters.malformed == 1
 
@@ -611,9 +611,9 @@ def test_a_new_routing_moves_regions_and_forgets_old_ones() -> None:
     d.from_link(routing_message(routing({1: 1, 7: 0, 8: 5000})))
     d.from_client(ALICE, get(1, 1) + get(2, 7) + get(3, 2) + get(4, 8) + get(5, 0))
     assert links(d) == {
-        b"w1": [(b"C" + ALICE, get(1, 1))],
-        b"w0": [(b"C" + ALICE, get(2, 7))],
-        b"m": [(b"C" + ALICE, get(5, 0))],
+        b"w1": [(b"C\0" + ALICE, get(1, 1))],
+        b"w0": [(b"C\0" + ALICE, get(2, 7))],
+        b"m": [(b"C\0" + ALICE, get(5, 0))],
     }
     assert [region_id for _, region_id, _ in replies(d)[ALICE]] == [2, 8]
 

@@ -108,7 +108,7 @@ def feed(rng: random.Random, d: Dispatcher, shell: Shell, frames: int) -> None:
             case 2:
                 d.from_peer(mutate(rng, rng.choice((peer_hello(), b"")) + message))
             case 3:
-                addresses = [b"P", b"M", b"R", b"W0", b"W1", b"", b"W77777", b"C", b"C\0\1", rng.randbytes(3)]
+                addresses = [b"P", b"M", b"R", b"W0", b"W1", b"", b"W77777", b"C", b"C\0\0\1", b"T\0", rng.randbytes(3)]
                 parts = [rng.choice((b"m", b"w0", b"w1", b"", b"junk", rng.randbytes(2)))]
                 for _ in range(rng.randrange(4)):
                     parts += [rng.choice(addresses), mutate(rng, message)]
@@ -143,8 +143,8 @@ def test_mutated_traffic_raises_nothing_and_memory_stays_bounded(seed: int) -> N
         shell.now_ms += 200
     d.from_client(b"good", get(1, 1))
     ((identity, (batch,)),) = d.take_links(shell.now_ms)
-    assert (identity, batch.parts) == (b"w0", [b"Cgood", get(1, 1)])
-    d.from_link([b"w0", b"Cgood", encode(Kind.OK, 1, 1)])
+    assert (identity, batch.parts) == (b"w0", [b"C\0good", get(1, 1)])
+    d.from_link([b"w0", b"C\0good", encode(Kind.OK, 1, 1)])
     assert d.take_replies(shell.now_ms) == [(b"good", encode(Kind.OK, 1, 1))]
 
 
@@ -185,7 +185,7 @@ def test_every_request_is_forwarded_once_or_answered_once(seed: int) -> None:
             sent = rng.randrange(len(batches) + 1)
             for batch in batches[:sent]:
                 for address, frames in zip(batch.parts[::2], batch.parts[1::2], strict=True):
-                    forwarded.extend((address[1:], request_id) for request_id in ids_in(frames))
+                    forwarded.extend((address[2:], request_id) for request_id in ids_in(frames))
             if sent < len(batches):
                 rng.choice((d.link_full, lambda i, b, _now: d.link_gone(i, b)))(identity, batches[sent:], now_ms)
         for identity, message in d.take_replies(now_ms):

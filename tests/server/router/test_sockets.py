@@ -228,9 +228,9 @@ def owner_is_served(owner: zmq.Socket[bytes], worker: Process, request: bytes) -
             for frame in split(frames):
                 worker.send(address, encode(Kind.OK, frame.request_id, 1))
                 if frame.request_id == wanted.request_id:
-                    assert address == b"Calice"
+                    assert address == b"C\0alice"
                     return receive(owner) == encode(Kind.OK, wanted.request_id, 1)
-                assert address != b"Calice", "a thief's request never carries the owner's name"
+                assert address != b"C\0alice", "a thief's request never carries the owner's name"
 
 
 def test_invalid_handshakes_are_dropped_in_time() -> None:

@@ -3,13 +3,13 @@
 import msgspec
 import pytest
 
-from nokv.config import LimitsSection, ManifestSection, NodeConfig
+from nokv.config import LimitsSection, ManifestSection, NodeConfig, NodeSection
 from nokv.proto.control import TsoReply, TsoRequest
 from nokv.proto.errors import ErrorDetail, NotLeader, ServerIsBusy, decode_error, encode_error
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, Ts
 from nokv.router.dispatch import Dispatcher
-from nokv.router.timestamps import LOST_MS, PATIENCE_MS
+from nokv.router.timestamps import LOST_MS, OBSERVE_MS, PATIENCE_MS
 from tests.server.router.wire import dispatcher, get, links, routing, routing_message
 
 ALICE, BOB, CAROL = b"\0aaaa", b"\0bbbb", b"\0cccc"
@@ -37,7 +37,7 @@ def count_of(request: Frame) -> int:
 
 def grant(d: Dispatcher, request: Frame, first: int, count: int = 0) -> None:
     body = encode_body(TsoReply(Ts(first), count or count_of(request), 16, ORIGIN))
-    d.from_link([b"m", b"T", encode(Kind.OK, request.request_id, 0, body)])
+    d.from_link([b"m", b"T\0", encode(Kind.OK, request.request_id, 0, body)])
 
 
 def outcomes(d: Dispatcher) -> dict[tuple[bytes, int], TsoReply | ErrorDetail]:
@@ -94,7 +94,7 @@ def test_every_member_gets_the_error_of_the_combined_request() -> None:
     d.from_client(BOB, tso(2))
     (request,) = combined(d)
     error = NotLeader(GROUP_ZERO, StoreId(3))
-    d.from_link([b"m", b"T", encode(Kind.ERROR, request.request_id, 0, encode_error(error))])
+    d.from_link([b"m", b"T\0", encode(Kind.ERROR, request.request_id, 0, encode_error(error))])
     assert outcomes(d) == {(ALICE, 1): error, (BOB, 2): error}
 
 
@@ -166,3 +166,33 @@ def test_an_unusual_request_reaches_the_manifest_as_it_is(frame: bytes) -> None:
     d.from_client(ALICE, frame)
     ((address, forwarded),) = links(d)[b"m"]
     assert address.endswith(ALICE) and forwarded == frame
+
+
+def crowd(d: Dispatcher, *, asking: int, answered: int) -> None:
+    """Within one observation, many clients ask for timestamps, and a worker answers many in one pass."""
+    d.from_client(ALICE, tso(0))
+    grant(d, *combined(d, 1), 16)
+    for number in range(asking):
+        d.from_client(b"%d" % number, tso(1))
+    grant(d, *combined(d, 1), 32)
+    d.from_link([b"w0", *(part for at in range(answered) for part in (b"C\0%d" % at, encode(Kind.OK, 1, 1)))])
+
+
+@pytest.mark.parametrize(
+    ("routers", "asking", "answered", "sent_ms"),
+    [(1, 256, 256, 264), (4, 64, 64, 264), (1, 2000, 2000, 272), (1, 16, 16, 257), (1, 256, 4, 257), (1, 1, 256, 257)],
+)
+def test_requests_wait_for_an_interval_only_while_many_clients_queue_at_a_worker(
+    routers: int, asking: int, answered: int, sent_ms: int
+) -> None:
+    d = started(NodeConfig(node=NodeSection(routers=routers)))
+    crowd(d, asking=asking, answered=answered)
+    d.from_client(ALICE, tso(1))
+    assert next(now_ms for now_ms in range(257, 300) if combined(d, now_ms)) == sent_ms
+
+
+def test_the_interval_ends_with_the_load() -> None:
+    d = dispatcher()
+    crowd(d, asking=256, answered=256)
+    d.from_client(ALICE, tso(1))
+    assert combined(d, 2 * OBSERVE_MS + 1)

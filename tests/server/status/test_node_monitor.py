@@ -1,10 +1,11 @@
 """States and rates of a node, computed from the status files of its processes."""
 
+from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from nokv.proto.frame import Kind
 from nokv.proto.ids import RegionId, StoreId, WorkerId
-from nokv.proto.stats import HotKey, RegionTraffic, WorkerStats
+from nokv.proto.stats import HotKey, RegionTraffic, RouterStats, WorkerStats
 from nokv.status.metrics import render
 from nokv.status.node_monitor import SILENT_MS, NodeMonitor, total_txns
 from nokv.status.process_status import DialMetrics, LogMetrics, RaftMetrics, SnapshotMetrics, WorkerMetrics
@@ -196,3 +197,19 @@ def test_snapshots_and_splits_appear_in_the_metrics() -> None:
     assert samples["nokv_raft_snapshots_sending", None, None] == 5
     assert samples["nokv_region_splits_total", None, None] == 7
     assert samples["nokv_region_merges_total", None, None] == 2
+
+
+def test_metrics_are_totals_over_all_routers_and_do_not_fall_when_one_restarts() -> None:
+    monitor = NodeMonitor(2, routers=2)
+
+    def exported() -> tuple[float, float]:
+        families = text_string_to_metric_families(render(monitor, None).decode())
+        values = {(one.name, one.labels.get("worker")): one.value for family in families for one in family.samples}
+        return values["nokv_router_forwarded_total", "0"], values["nokv_router_clients", None]
+
+    first = router_status(1000, forwarded=10, waiting=1, stats=RouterStats(clients=3))
+    second = replace(router_status(1000, forwarded=5, waiting=2, stats=RouterStats(clients=4)), pid=12)
+    monitor.update({"router": first, "router-1": second}, 1000, 0, {})
+    assert (*exported(), monitor.queued(0)) == (15, 7, 3)
+    monitor.update({"router-1": replace(router_status(2000, forwarded=1), pid=13)}, 2000, 0, {})
+    assert (*exported(), monitor.queued(0)) == (16, 3, 1)

@@ -49,13 +49,13 @@ class RouterEnd(Protocol):
 
 
 class Network:
-    """All links between places. `routers` has the current router of each store, or None while the store is down."""
+    """All links between places. `routers` has the running routers of each store."""
 
     def __init__(self, loop: VirtualLoop, rng: Random, trace: Trace, *, base_us: int) -> None:
         self._loop: Final = loop
         self._rng: Final = rng
         self._trace: Final = trace
-        self.routers: Final[dict[int, RouterEnd | None]] = {}
+        self.routers: Final[dict[int, list[RouterEnd]]] = {}
 
         self.base_us = base_us
         self.slow_us: Final[dict[tuple[int, int], int]] = {}
@@ -135,6 +135,13 @@ class Network:
         """Decide by chance whether something with this probability happens now."""
         return probability > 0.0 and self._rng.random() < probability
 
+    def accepting_router(self, store_id: int) -> RouterEnd | None:
+        """The router that gets a new connection to a store, as the kernel would choose it. None if no router runs."""
+        routers = self.routers.get(store_id)
+        if not routers:
+            return None
+        return self._rng.choice(routers) if len(routers) > 1 else routers[0]
+
     def peer_pipe(self, source: int, target: int, stall_us: Callable[[], int]) -> "PeerPipe":
         """Open a connection from a process to another store's peer plane."""
         return PeerPipe(self, self._loop, source, target, stall_us)
@@ -142,8 +149,10 @@ class Network:
     def arrive_at_peer(self, pipe: "PeerPipe", message: bytes, counted: bool) -> None:
         """Deliver a message of another store."""
         pipe.under_way -= counted
-        router = self.routers.get(pipe.target)
-        if router is not None and router.alive:
+        if pipe.router is None or not pipe.router.alive:
+            pipe.router = self.accepting_router(pipe.target)
+        router = pipe.router
+        if router is not None:
             self._trace.message(pipe.source, pipe.target, message, "peer")
             router.deliver_peer(message)
 
@@ -180,6 +189,8 @@ class PeerPipe:
         self._stall_us: Final = stall_us
         self._last_at_us = 0
         self.under_way = 0
+        self.router: RouterEnd | None = None
+        """The router that has accepted the connection."""
 
     def connect(self, _address: str) -> None:
         """Do nothing: the socket is always connected."""
@@ -191,7 +202,7 @@ class PeerPipe:
             raise zmq.Again
         net.on_peer_message(message)
         way = (source, target)
-        if net.routers.get(target) is None and way not in net._cuts:
+        if not net.routers.get(target) and way not in net._cuts:
             raise zmq.Again
         if net.chance(net.loss):
             net.lost += 1
@@ -288,8 +299,8 @@ class ClientConnection:
     # ---- events at the store ---------------------------------------------------------------------------------------
 
     def _accept(self) -> None:
-        router = self._net.routers.get(self.store_id)
-        if router is None or not router.alive:
+        router = self._net.accepting_router(self.store_id)
+        if router is None:
             self._send_to_client(self._lost, "connection refused")
             return
         self._router = router

@@ -1,4 +1,4 @@
-"""A simulated node: router, manifest and workers, and the supervisor that restarts them.
+"""A simulated node: routers, manifest and workers, and the supervisor that restarts them.
 
 The supervisor follows the rules of nokv.node.supervision.restarts. A killed process loses the data in its memory. A
 node that loses its power also loses the data that was not synced. The package `faults` decides when this happens.
@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from nokv.config import NodeConfig
+from nokv.config import NodeConfig, router_count
 from nokv.control.tso import Oracle
 from nokv.manifest import bootstrap
 from nokv.manifest.bootstrap import finish_snapshot, open_group_zero
@@ -23,8 +23,10 @@ from nokv.manifest.moves.placement import Progress, needs_rehoming
 from nokv.manifest.moves.rehoming import Rehoming
 from nokv.node.supervision.restarts import GiveUp, RestartPolicy
 from nokv.proto.ids import ClusterId, Incarnation, StoreId, WorkerId
+from nokv.proto.link import by_router
 from nokv.proto.stores import StoreStart
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_RETIRED, EXIT_UNEXPECTED
+from nokv.status.process_status import router_name
 from nokv.storage.engine import CorruptionError, Engine, StorageError
 from nokv.storage.wal.log import Wal
 from nokv.workers.loop import Core, Loop
@@ -64,12 +66,13 @@ class OpenedPart(msgspec.Struct):
 
 
 def names_of(workers: int) -> tuple[str, ...]:
-    """The names of a node's processes in the order of their start."""
+    """The names of a node's processes in the order of their start, without the routers after the first."""
     return ROUTER, MANIFEST, *(f"worker-{index}" for index in range(workers))
 
 
 class Node:
-    """One store. `names` has the names of its processes in the order of their start: router, manifest, worker-0, ..."""
+    """One store. `names` has the names of its processes: router, manifest, worker-0, ... `router_names` has the names
+    of all its routers: router, router-1, ..."""
 
     def __init__(
         self,
@@ -99,6 +102,7 @@ class Node:
         self._call_us: Final = call_us
         self.pace: Final = DiskPace(loop, Random(rng.getrandbits(64)), sync_us=sync_us)
         self.names = names_of(config.node.workers)
+        self.router_names: Final = tuple(map(router_name, range(router_count(config))))
         self.parts: Final = {name: Part(loop, self.pace) for name in self.names[1:]}
         self.rehomed = 0
         """Number of regions that were moved because the node started with another number of workers."""
@@ -115,9 +119,14 @@ class Node:
         """How often the logs of the node's workers were recreated."""
         self.children: dict[str, Process] = {}
         self.links: dict[bytes, LoopProcess] = {}
-        self._unsent: list[tuple[LoopProcess, bytes, list[bytes]]] = []
+        self._unsent: Final[list[list[tuple[LoopProcess, bytes, list[bytes]]]]] = [[] for _ in self.router_names]
+        """For each router: the messages that wait until it runs."""
         self._policies: dict[str, RestartPolicy] = {}
         self.clock_stall_us: Callable[[], int] | None = None
+
+    @property
+    def _all_names(self) -> tuple[str, ...]:
+        return *self.names, *self.router_names[1:]
 
     # ---- power -----------------------------------------------------------------------------------------------------
 
@@ -131,8 +140,8 @@ class Node:
         self.incarnation += 1
         self.starts += 1
         self._trace.event(f"n{self.store_id} starts")
-        self._policies = {name: RestartPolicy(Random(self._rng.getrandbits(64))) for name in self.names}
-        for name in self.names:
+        self._policies = {name: RestartPolicy(Random(self._rng.getrandbits(64))) for name in self._all_names}
+        for name in self._all_names:
             self._events.after(START_US + self._rng.randrange(START_US), self._start_child, name, self.incarnation)
 
     def set_workers(self, workers: int) -> None:
@@ -239,7 +248,7 @@ class Node:
     def _end_all(self) -> None:
         self.on = False
         self.incarnation += 1
-        for name in self.names:
+        for name in self._all_names:
             self._end_child(name)
 
     def _end_child(self, name: str) -> bool:
@@ -247,8 +256,8 @@ class Node:
         if child is None:
             return False
         child.kill()
-        if name == ROUTER:
-            self._net.routers[self.store_id] = None
+        if isinstance(child, RouterProcess):
+            self._net.routers[self.store_id].remove(child)
         else:
             self.parts[name].process_died()
         return True
@@ -288,8 +297,8 @@ class Node:
         assert name not in self.children
         self._trace.event(f"n{self.store_id} {name} runs")
         self._policies[name].started(self.clock.boot_ms())
-        if name == ROUTER:
-            self._start_router()
+        if name in self.router_names:
+            self._start_router(self.router_names.index(name))
             return
         process = LoopProcess(self._events, name, clock=self.clock, turn_us=self.turn_us, exited=self._exited)
         process.guard = partial(self._sites.run, self.store_id, process)
@@ -310,16 +319,17 @@ class Node:
 
     def _note_turn(self, process: LoopProcess) -> None:
         if not self.ready:
-            running = [self.children.get(name) for name in self.names]
+            running = [self.children.get(name) for name in self._all_names]
             self.ready = all(
                 child is not None and getattr(getattr(child, "core", None), "assigned", True) for child in running
             )
         if self.after_turn is not None:
             self.after_turn(process)
 
-    def _start_router(self) -> None:
+    def _start_router(self, index: int) -> None:
         router = RouterProcess(
             self._events,
+            index,
             config=self.config,
             incarnation=Incarnation(self._rng.getrandbits(63)),
             clock=self.clock,
@@ -327,9 +337,9 @@ class Node:
             turn_us=self.turn_us,
             exited=self._exited,
         )
-        self.children[ROUTER] = router
-        self._net.routers[self.store_id] = router
-        waiting, self._unsent = self._unsent, []
+        self.children[router.name] = router
+        self._net.routers.setdefault(self.store_id, []).append(router)
+        waiting, self._unsent[index] = self._unsent[index], []
         for process, identity, parts in waiting:
             if process.alive:
                 self._events.after(LINK_US, router.deliver_link, identity, parts)
@@ -345,7 +355,7 @@ class Node:
             self.config.router.link_send_hwm + self.config.router.link_hwm
         )  # also for data that the kernel has not written yet
         link = SimLink(
-            lambda parts: self._to_router(process, identity, parts), process.arrived, receive_max=receive_max
+            lambda parts: self._to_routers(process, identity, parts), process.arrived, receive_max=receive_max
         )
         work_us = partial(_work_us, core.host.meter, self._call_us)
         surroundings = SimSurroundings(
@@ -413,13 +423,18 @@ class Node:
             clock_ms=process.clock_ms,
         )
 
-    def _to_router(self, process: LoopProcess, identity: bytes, parts: list[bytes]) -> bool:
-        """Send a message of a process to the router. Returns False if the pipe is full."""
-        router = self.children.get(ROUTER)
+    def _to_routers(self, process: LoopProcess, identity: bytes, parts: list[bytes]) -> bool:
+        """Send a message of a process to the routers. Returns False if a pipe is full."""
+        shares = by_router(parts, len(self.router_names))
+        taken = [self._to_router(index, process, identity, share) for index, share in shares.items()]
+        return all(taken)
+
+    def _to_router(self, index: int, process: LoopProcess, identity: bytes, parts: list[bytes]) -> bool:
+        router, unsent = self.children.get(self.router_names[index]), self._unsent[index]
         if isinstance(router, RouterProcess):
             self._events.after(LINK_US + process.stall_us, router.deliver_link, identity, parts)
-        elif sum(sender is process for sender, _identity, _parts in self._unsent) < self.config.router.link_hwm:
-            self._unsent.append((process, identity, parts))
+        elif sum(sender is process for sender, _identity, _parts in unsent) < self.config.router.link_hwm:
+            unsent.append((process, identity, parts))
         else:
             return False
         return True
@@ -438,4 +453,7 @@ def _work_us(meter: Meter, call_us: int) -> int:
 
 def node_config(base: NodeConfig, store_id: int, workers: int) -> NodeConfig:
     """The configuration of one node, derived from `base`."""
-    return msgspec.structs.replace(base, node=msgspec.structs.replace(base.node, store_id=store_id, workers=workers))
+    return msgspec.structs.replace(
+        base,
+        node=msgspec.structs.replace(base.node, store_id=store_id, workers=workers, routers=base.node.routers or 1),
+    )

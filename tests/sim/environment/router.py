@@ -1,17 +1,25 @@
-"""The simulated router process: the real dispatcher, with queues instead of sockets.
+"""A simulated router process: the real dispatcher, with queues instead of sockets.
 
 A pass does the same steps in the same order as router/loop.py: it handles replies before requests, and flushes links
 before replies. No send blocks. If a pipe is full, the message goes back to the dispatcher.
+
+The process also checks that a client's timestamps were issued after its request had arrived. The window for such a
+fault is too short for the checkers of histories.
 """
 
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final
 
+import msgspec
+
 from nokv import __version__
 from nokv.config import NodeConfig
-from nokv.proto.ids import Incarnation
+from nokv.proto.control import TsoReply
+from nokv.proto.frame import Kind, split
+from nokv.proto.ids import GROUP_ZERO, Incarnation
 from nokv.router.dispatch import Dispatcher
+from nokv.status.process_status import router_name
 from tests.sim.environment.clock import NodeClock
 from tests.sim.environment.loop import VirtualLoop
 from tests.sim.environment.network import ClientConnection
@@ -27,6 +35,7 @@ class RouterProcess(Process):
     def __init__(
         self,
         loop: VirtualLoop,
+        index: int,
         *,
         config: NodeConfig,
         incarnation: Incarnation,
@@ -35,16 +44,18 @@ class RouterProcess(Process):
         turn_us: int,
         exited: Callable[[Process, int], None],
     ) -> None:
-        super().__init__(loop, "router", turn_us=turn_us, exited=exited)
+        super().__init__(loop, router_name(index), turn_us=turn_us, exited=exited)
         self._clock: Final = clock
         self._processes: Final = processes
         self._config: Final = config
-        self.dispatcher: Final = Dispatcher(config, __version__, incarnation)
+        self.dispatcher: Final = Dispatcher(config, __version__, incarnation, index)
         self.connections: dict[bytes, ClientConnection] = {}
         self._from_link: deque[list[bytes]] = deque()
         self._from_peers: deque[bytes] = deque()
         self._from_clients: deque[tuple[bytes, bytes]] = deque()
         self._next_report_ms = 0
+        self._unissued: dict[tuple[bytes, int], int] = {}
+        """(client, id of a timestamp request) -> the oracle's next timestamp when the request arrived."""
         self.wake(loop.now_us)
 
     # ---- arrivals --------------------------------------------------------------------------------------------------
@@ -57,6 +68,11 @@ class RouterProcess(Process):
     def deliver_client(self, identity: bytes, message: bytes) -> None:
         """Receive a message of a client."""
         self._from_clients.append((identity, message))
+        manifest = self._processes.get(b"m")
+        if manifest is not None and manifest.alive and manifest.core.machine.oracle.leading:
+            for frame in split(message):
+                if frame.kind == Kind.TSO and frame.region_id == GROUP_ZERO:
+                    self._unissued[identity, frame.request_id] = manifest.core.machine.oracle._next
         self.wake(self._events.now_us)
 
     def deliver_link(self, identity: bytes, parts: list[bytes]) -> None:
@@ -82,6 +98,7 @@ class RouterProcess(Process):
             dispatcher.from_client(*self._from_clients.popleft())
         self._flush_links(now_ms)
         for identity, message in dispatcher.take_replies(now_ms):
+            self._check_timestamps(identity, message)
             connection = self.connections.get(identity)
             if connection is None:
                 dispatcher.client_gone(identity, message)
@@ -91,6 +108,13 @@ class RouterProcess(Process):
             return self._events.now_us
         wait_ms = dispatcher.wait_ms(now_ms, self._next_report_ms - now_ms)
         return self._clock.true_us_at(now_ms + wait_ms)
+
+    def _check_timestamps(self, identity: bytes, message: bytes) -> None:
+        for frame in split(message) if self._unissued else ():
+            lowest = self._unissued.pop((identity, frame.request_id), None)
+            if lowest is not None and frame.kind == Kind.OK:
+                first = msgspec.msgpack.decode(frame.body, type=TsoReply).first
+                assert first >= lowest, f"the timestamp {first} was issued before its request arrived"
 
     def _flush_links(self, now_ms: int) -> None:
         dispatcher = self.dispatcher

@@ -272,7 +272,7 @@ def test_a_cut_link_drops_or_holds_messages(loop: VirtualLoop, how: Cut) -> None
     """Held messages arrive in order after the repair. The other direction of the link always works."""
     net = Network(loop, Random(1), Trace(loop), base_us=100)
     routers = {1: _Router(), 2: _Router()}
-    net.routers.update(routers)  # type: ignore[arg-type]
+    net.routers.update({store: [router] for store, router in routers.items()})  # type: ignore[list-item]
     there, back = net.peer_pipe(1, 2, lambda: 0), net.peer_pipe(2, 1, lambda: 0)
     net.cut(1, 2, how)
     for number in range(3):
@@ -290,7 +290,7 @@ def test_messages_are_lost_repeated_and_reordered_at_the_given_rates(loop: Virtu
     """Without faults, messages arrive in order."""
     net = Network(loop, Random(1), Trace(loop), base_us=100)
     router = _Router()
-    net.routers[2] = router  # type: ignore[assignment]
+    net.routers[2] = [router]  # type: ignore[list-item]
     pipe = net.peer_pipe(1, 2, lambda: 0)
 
     def sent() -> list[int]:

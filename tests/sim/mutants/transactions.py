@@ -18,7 +18,9 @@ from nokv.mvcc.key_state import ROLLED_BACK, outcome_of
 from nokv.mvcc.two_phase import rollback
 from nokv.proto import kv
 from nokv.proto.control import PeerTsoGrant
+from nokv.proto.frame import Frame
 from nokv.proto.ids import Ts
+from nokv.router.timestamps import TimestampCombiner
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.workers.effects import Effects
@@ -125,6 +127,28 @@ def oracle_window_not_persisted() -> Patches:
         return None
 
     return [patch.object(ControlState, "_apply_tso_ahead", patched)]
+
+
+@mutant(faults="", workload="lists", seconds=4)
+def late_request_joins_a_combined_request() -> Patches:
+    """A router asks for spare timestamps, and gives them to the requests that it reads until the end of the pass in
+    which the reply arrives."""
+    take, answered, spare = TimestampCombiner.take, TimestampCombiner.answered, 8
+    replies: dict[TimestampCombiner, list[Frame]] = {}
+
+    def postponed(self: TimestampCombiner, frame: Frame) -> None:
+        replies.setdefault(self, []).append(frame)
+
+    def joining(self: TimestampCombiner, now_ms: int) -> list[bytes]:
+        for frame in replies.pop(self, ()):
+            if frame.request_id in self._sent and self._unsent:
+                self._sent[frame.request_id].members += self._unsent.pop().members
+            answered(self, frame)
+        for combined in self._unsent:
+            combined.count += spare
+        return take(self, now_ms)
+
+    return [patch.object(TimestampCombiner, "answered", postponed), patch.object(TimestampCombiner, "take", joining)]
 
 
 @mutant(faults="kill-client", workload="bank", seed=6)

@@ -1,0 +1,57 @@
+"""Lets the routers of a node listen on the same TCP port, and keeps other processes off that port.
+
+Each router has its own listening socket with SO_REUSEPORT, and the kernel spreads new connections evenly over the
+routers that run. But that option would also admit the routers of a second node of the same user. So the supervisor of
+a node with several routers first claims the port:
+
+1. It listens without SO_REUSEPORT. Only one socket can do that, also if two nodes start at the same moment.
+2. It stops listening, so that it gets no connections. The socket stays bound.
+3. It replaces SO_REUSEADDR by SO_REUSEPORT. From now on only sockets with SO_REUSEPORT can be bound, even while no
+   router runs. No node binds such a socket without a claim.
+"""
+
+import socket
+
+
+def listen(address: tuple[str, int], *, backlog: int, shared: bool) -> socket.socket:
+    """Open a listening socket that does not block. `shared`: other routers listen at the same address.
+
+    Raises:
+        OSError: the address cannot be bound.
+    """
+    listener = socket.socket()
+    try:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, shared)
+        listener.bind(address)
+        listener.listen(backlog)
+    except OSError:
+        listener.close()
+        raise
+    listener.setblocking(False)
+    return listener
+
+
+def claim(address: tuple[str, int]) -> socket.socket:
+    """Keep an address for shared listeners until the returned socket is closed.
+
+    Raises:
+        OSError: the address is in use or cannot be bound.
+    """
+    holder = listen(address, backlog=0, shared=False)
+    holder.shutdown(socket.SHUT_RD)
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+    return holder
+
+
+def can_share(address: tuple[str, int]) -> bool:
+    """Whether a router can bind a claimed address. Linux allows it, but a sandbox that emulates Linux may not."""
+    with socket.socket() as trial:
+        trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        try:
+            trial.bind(address)
+        except OSError:
+            return False
+    return True

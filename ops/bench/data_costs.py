@@ -1,7 +1,8 @@
 """`python -m ops.bench.data_costs`: measures what data cost: time to load and copy them, disk space and memory.
 
 The program loads one node with one worker, and joins a second node, which gets a replica of each region in turn. The
-cluster has no other load. Sizes are those of the keys and values. It prints one JSON object.
+cluster has no other load, and the program requests the replicas itself, so that it measures no waits of the schedulers.
+Sizes are those of the keys and values.
 """
 
 import sys
@@ -20,8 +21,6 @@ from ops.cluster_tests.growth import data
 from ops.cluster_tests.growth.data import MB, PAIR_BYTES
 from ops.cluster_tests.program import Log, Program, execute
 
-SETTINGS: Final = {"schedule.balance_replicas": False}
-"""The program makes the copies itself, so that it measures no waits of the schedulers."""
 COPY_TIMEOUT_S: Final = 600.0
 
 
@@ -56,7 +55,7 @@ def run(options: Options, *, log: Log) -> Report:
     """Measure a new cluster. Raises ClusterError."""
     keys = options.megabytes * MB // PAIR_BYTES
     with (
-        LocalCluster(nodes=1, workers=1, regions=1, settings=SETTINGS) as cluster,
+        LocalCluster(nodes=1, workers=1, regions=1) as cluster,
         nokv.Client(cluster.url, timeout=COPY_TIMEOUT_S) as db,
     ):
         first = cluster.nodes[0]

@@ -41,12 +41,19 @@ def test_each_limit_of_a_distribution_is_checked(found: Distribution, faults: li
 def test_an_operation_lasts_until_its_end_or_until_it_was_last_seen() -> None:
     operations = Operations()
     operations.update((operation(1, OperationState.RUNNING, 2000),), now_s=10.0)
-    assert operations.period(since_s=0.0) == (8.0, 10.0)
+    assert operations.last_end(since_s=0.0) == 10.0
 
     operations.update((operation(1, OperationState.DONE, 12_000, ended_ms=5000),), now_s=20.0)
-    assert operations.period(since_s=0.0) == (8.0, 13.0)
-    assert operations.period(since_s=15.0) == (15.0, 15.0)
+    assert operations.last_end(since_s=0.0) == 13.0
+    assert operations.last_end(since_s=15.0) == 15.0
     assert operations.counts() == {"sizes: split done": 1}
+
+
+def test_a_phase_of_change_leaves_out_long_pauses_and_earlier_operations() -> None:
+    operations = Operations()
+    for id_, began_s in enumerate((1, 22, 25, 90)):
+        operations.update((operation(id_, OperationState.DONE, (100 - began_s) * 1000, ended_ms=2000),), now_s=100.0)
+    assert operations.periods(first=(20.0, 21.0)) == [(20.0, 27.0), (90.0, 92.0)]
 
 
 def test_a_run_without_data_is_refused(capsys: pytest.CaptureFixture[str]) -> None:

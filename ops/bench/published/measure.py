@@ -147,9 +147,9 @@ def _git(*arguments: str) -> str:
 
 
 def _installation(path: str) -> str:
-    """The absolute path of an installation, as `--nokv-python` accepts it. Raises ValueError."""
+    """The path of an installation, relative to the checkout because it is published. Raises ValueError."""
     parse_version(f"compiled={path}")
-    return str(Path(path).expanduser().absolute())
+    return os.path.relpath(Path(path).expanduser(), ROOT)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -1,8 +1,8 @@
 """Loads data into one node, joins two nodes and then a fourth, under a steady load of gets and puts.
 
 The nodes have default settings, so the schedulers do all the work. Each phase of change ends with their last operation,
-and a quiet phase follows. The program reports the latency of each phase, the speed of load and copies, and the
-operations of each scheduler.
+and a quiet phase follows. Long pauses between operations are left out, because they would lower the p99 of a change.
+The program reports the latency of each phase, the speed of load and copies, and the operations of each scheduler.
 
 The run passes if:
 - in each quiet phase, no region has more than twice the split size, every region has three replicas once there are
@@ -48,8 +48,13 @@ STALL_S: Final = 90.0
 CHANGE_S_MIN: Final = 240.0
 CHANGE_MB_PER_S_MIN: Final = 4.0
 """A phase has failed if the schedulers still work after CHANGE_S_MIN plus the time for the data at this speed."""
+PAUSE_S_MAX: Final = 5.0
+"""A longer time without operations is not part of a phase of change."""
 COMPARED_AT_ONCE: Final = 4
 PENDING: Final = (OperationState.QUEUED, OperationState.RUNNING)
+
+Period = tuple[float, float]
+"""Begin and end on the monotonic clock."""
 
 
 class Options(Struct, frozen=True):
@@ -84,7 +89,7 @@ class Report(Struct):
     megabytes: int
     load_mb_per_s: float
     copy_mb_per_s: dict[str, float] = field(default_factory=dict)
-    """For each phase of joins: the bytes that the new nodes got, divided by the time in which operations ran."""
+    """For each phase of joins: the bytes that the new nodes got, divided by the length of the phase."""
     p99_ratios: dict[str, float] = field(default_factory=dict)
     """For each phase of joins: its p99, divided by that of the next phase."""
     phases: list[Phase] = field(default_factory=list)
@@ -123,11 +128,19 @@ class Operations:
                 ended_s = now_s if status.state in PENDING else began_s + status.ended_ms / 1000
                 self._seen[status.id] = status, began_s, ended_s
 
-    def period(self, since_s: float) -> tuple[float, float]:
-        """From the first to the last moment after `since_s` with a pending operation. Empty if there was none."""
-        periods = [(max(began, since_s), ended) for _status, began, ended in self._seen.values() if ended > since_s]
-        begins, ends = zip(*periods or [(since_s, since_s)], strict=True)
-        return min(begins), max(ends)
+    def periods(self, first: Period) -> list[Period]:
+        """`first`, and all later times with operations. Periods with at most PAUSE_S_MAX between them are joined."""
+        periods = [first]
+        for began_s, ended_s in sorted((began, ended) for _status, began, ended in self._seen.values()):
+            if began_s > periods[-1][1] + PAUSE_S_MAX:
+                periods.append((began_s, ended_s))
+            else:
+                periods[-1] = periods[-1][0], max(periods[-1][1], ended_s)
+        return periods
+
+    def last_end(self, since_s: float) -> float:
+        """The end of the last operation, or `since_s` if that is later."""
+        return self.periods((since_s, since_s))[-1][1]
 
     def counts(self) -> dict[str, int]:
         """The number of operations by scheduler, kind and outcome."""
@@ -165,7 +178,7 @@ class Growth:
         self._phases("two nodes joining", "three nodes quiet", joins=2)
         joined_s = self._phases("fourth node joining", "four nodes quiet", joins=1, watch_s=options.watch_s)
         report.operations = self._operations.counts()
-        report.last_operation_s = round(self._operations.period(joined_s)[1] - joined_s, 1)
+        report.last_operation_s = round(self._operations.last_end(joined_s) - joined_s, 1)
         report.watched_s = round(time.monotonic() - joined_s, 1)
         if report.last_operation_s > options.rest_s:
             report.faults.append(f"the schedulers were active {report.last_operation_s:.0f} s after the last join")
@@ -202,13 +215,12 @@ class Growth:
             self._cluster.join()
         joined_s = time.monotonic()
         found = self._wait_until_quiet(change, joined_s, watch_s)
-        first_s, last_s = self._operations.period(began_s)
-        changed_s = max(last_s, joined_s)
-        during = self._record(change, began_s, changed_s, found)
-        after = self._record(quiet, changed_s, time.monotonic(), found)
+        periods = self._operations.periods((began_s, joined_s))
+        during = self._record(change, periods, found)
+        after = self._record(quiet, [(periods[-1][1], time.monotonic())], found)
         report.faults += [f"{quiet}: {fault}" for fault in distribution_faults(found, self._options.split_mib)]
-        if joins and last_s > first_s:
-            report.copy_mb_per_s[change] = round(sum(found.nodes_mb[-joins:]) / (last_s - first_s), 1)
+        if joins:
+            report.copy_mb_per_s[change] = round(sum(found.nodes_mb[-joins:]) / during.seconds, 1)
         if joins and after.calls.calls:
             ratio = report.p99_ratios[change] = round(during.calls.p99_ms / after.calls.p99_ms, 2)
             if limit and ratio > limit:
@@ -226,7 +238,7 @@ class Growth:
             now_s = time.monotonic()
             self._operations.update(statuses, now_s)
             found = self._distribution()
-            idle_s = now_s - self._operations.period(since_s)[1]
+            idle_s = now_s - self._operations.last_end(since_s)
             if now_s - logged_s >= PROGRESS_S:
                 logged_s, recent = now_s, latency_of(self._load.collect())
                 pending = sum(status.state in PENDING for status in statuses)
@@ -245,11 +257,12 @@ class Growth:
         regions = [route.region for route in self._db.cluster.regions()]
         return data.distribution(regions, self._keys, store_ids, min(DEFAULTS.replicas, len(store_ids)))
 
-    def _record(self, name: str, began_s: float, ended_s: float, found: Distribution) -> Phase:
+    def _record(self, name: str, periods: list[Period], found: Distribution) -> Phase:
         self._load.collect()
-        calls = [call for call in self._load.calls if began_s <= call.began_s < ended_s]
+        calls = [call for call in self._load.calls if any(begin <= call.began_s < end for begin, end in periods)]
         gets, puts = (latency_of(call for call in calls if call.is_put is is_put) for is_put in (False, True))
-        phase = Phase(name, round(ended_s - began_s, 1), latency_of(calls), gets, puts, found)
+        seconds = sum(end - begin for begin, end in periods)
+        phase = Phase(name, round(seconds, 2), latency_of(calls), gets, puts, found)
         self._report.phases.append(phase)
         self._log(describe(phase))
         return phase

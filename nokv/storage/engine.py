@@ -35,7 +35,7 @@ class ColumnFamily(IntEnum):
 COUNTED_FAMILIES: Final = (ColumnFamily.DEFAULT, ColumnFamily.WRITE)
 """Column families whose records make up the size of a key range. Locks exist only briefly."""
 SCAN_COST_BYTES: Final = 1024
-"""In `record_sizes`, a record costs 1, and 1 more for each this many bytes. A unit takes about 0.3 us."""
+"""In `record_sizes`, a record costs 1, and 1 more for each this many bytes. A unit takes about 1 us."""
 ESTIMATE_BUCKETS_MAX: Final = 1024
 """Most buckets that `estimate` returns. Each takes up to three reads of the disk."""
 

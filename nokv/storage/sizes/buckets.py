@@ -22,7 +22,7 @@ from nokv.storage.engine import COUNTED_FAMILIES, Bucket, ColumnFamily, Corrupti
 from nokv.storage.keys import BUCKET_PAGE_PREFIX, BUCKETS_KEY, TS_BYTES, prefix_bounds
 
 BUCKET_RECORDS_MAX: Final = 8192
-"""A bucket with more records is large, and must be cut. A scan of this many records takes about 3 ms."""
+"""A bucket with more records is large, and must be cut. A scan of this many records takes 5 to 10 ms."""
 BUCKET_BYTES_MAX: Final = 8 << 20
 """The same limit for buckets with long values."""
 PAGE_BUCKETS: Final = 32

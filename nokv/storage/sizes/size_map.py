@@ -21,8 +21,9 @@ from nokv.storage.engine import COUNTED_FAMILIES, SCAN_COST_BYTES, Bucket, Colum
 from nokv.storage.keys import TS_BYTES, after_versions, decode_own_key, encode_bounds, has_timestamp
 from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX, buckets_of, is_large
 
-SCAN_COST_MAX: Final = 2048
-"""Limit of one scan of one column family (see Engine.record_sizes), which takes about 1 ms."""
+SCAN_COST_MAX: Final = 2000
+"""Limit of one scan of one column family (see Engine.record_sizes), which takes 1 to 2 ms. It is just below half of
+JOINED_COST_MAX, so that the results of two scans can be joined."""
 CALL_COST: Final = 32
 """Cost of a few seeks, in the same unit."""
 JOINED_COST_MAX: Final = BUCKET_RECORDS_MAX // 2
@@ -127,14 +128,16 @@ class SizeMap:
             buckets.large.difference_update((start, buckets.items[at].start))
 
     def maintain(self, start: bytes, end: bytes, budget: Budget) -> None:
-        """Replace the estimates in a range by counts, and join its small buckets."""
+        """Replace the estimates in a range by counts, and then join its small buckets."""
         buckets = self._buckets
         low, high = encode_bounds(start, end)
         if not (self._cut_at(low, budget) and self._cut_at(high, budget)):
             return
         at, last = buckets.span(low, high)
-        while at < last and not budget.spent:
+        while at < last:
             if buckets.items[at].estimated:
+                if budget.spent:
+                    return
                 scanned = self._scan(at, buckets.end(at), budget)
                 last += self._cut(at, scanned, scanned.end)
             at += 1
@@ -149,7 +152,7 @@ class SizeMap:
             left, right = items[at], items[at + 1]
             size_bytes = left.size_bytes + right.size_bytes
             cost = left.records + right.records + size_bytes // SCAN_COST_BYTES
-            if size_bytes <= bytes_max and cost <= JOINED_COST_MAX and not left.estimated and not right.estimated:
+            if size_bytes <= bytes_max and cost <= JOINED_COST_MAX:
                 buckets.join(at)
 
     # ---- the middle --------------------------------------------------------------------------------------------------
@@ -216,8 +219,8 @@ class SizeMap:
         start = self._buckets.items[at].start
         txn_records, resume = self._engine.record_sizes(ColumnFamily.DEFAULT, start, end, SCAN_COST_MAX)
         commits, earlier = self._engine.record_sizes(ColumnFamily.WRITE, start, resume or end, SCAN_COST_MAX)
-        budget.cost -= CALL_COST + len(commits) + len(txn_records)
-        budget.cost -= sum([size for _key, size in txn_records]) // SCAN_COST_BYTES
+        records = commits + txn_records
+        budget.cost -= CALL_COST + len(records) + sum([size for _key, size in records]) // SCAN_COST_BYTES
         stop = earlier or resume
         if stop[:-TS_BYTES] > start:
             stop = stop[:-TS_BYTES]  # keep the versions of a key together

@@ -4,7 +4,7 @@ The engine counts every write (nokv.storage.sizes), so a size is a sum of a few 
 work, short scans, a limited share of the worker's time:
 
 - A replica is visited after it has applied entries, and while its size is an estimate. Idle replicas cost nothing.
-- Steps take at most a tenth of the time, also if they wait for the disk, and a few milliseconds each.
+- Steps take at most a tenth of the time, also if they wait for the disk, and usually 1 to 2 ms each.
 - A size that is needed now, as after a split, is found at once from a separate budget.
 """
 
@@ -15,19 +15,20 @@ from nokv.proto.ids import LogIndex, RegionId
 from nokv.proto.region import Region
 from nokv.storage.engine import Engine
 from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX
-from nokv.storage.sizes.size_map import Budget, RangeSize, SizeMap
+from nokv.storage.sizes.size_map import SCAN_COST_MAX, Budget, RangeSize, SizeMap
 from nokv.workers.change_tracker import Change
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
 
-COST_PER_MS: Final = 200
-"""Budget of a step for each millisecond since the last step, in records. Scans keep up with 200,000 writes per
-second."""
-STEP_COST_MAX: Final = 8192
-"""Largest budget of a step, which takes about 3 ms."""
-REPORT_COST: Final = 3 * BUCKET_RECORDS_MAX
-"""Budget of `size_of` between two steps. It suffices for the new border and the two middle keys of a split."""
-VISIT_COST: Final = 64
+STEP_COST: Final = SCAN_COST_MAX
+"""Budget of a step for visits, and smallest budget for large buckets."""
+LATE_COST_PER_MS: Final = 150
+LATE_COST_MAX: Final = BUCKET_RECORDS_MAX
+"""Further budget for large buckets for each millisecond that a step is late, and its limit. Passes are long while data
+is loaded, and the scans must keep up with the writes."""
+REPORT_COST: Final = 2 * BUCKET_RECORDS_MAX
+"""Budget of `size_of` between two steps. It suffices for the new border and the middle keys of a split."""
+VISIT_COST: Final = 32
 """Cost of a visit without scans."""
 PAUSE_MS_MIN: Final = 10
 PAUSE_MS_MAX: Final = 1000
@@ -60,7 +61,7 @@ class SizeWatch:
         """Replicas that need a visit, in the order of their turns."""
         self._changed: dict[RegionId, Replica] = {}
         self._report_budget: Final = Budget(REPORT_COST)
-        self._stepped_ms = self._next_search_ms = 0
+        self._next_search_ms = 0
 
         self.due_ms = 0
         """Time from which on `step` should be called."""
@@ -85,18 +86,17 @@ class SizeWatch:
         return changed
 
     def step(self, now_ms: int) -> None:
-        """Do some of the work that is left. REQUIRES: the engine is not blocked."""
-        cost = min((now_ms - self._stepped_ms) * COST_PER_MS, STEP_COST_MAX)
-        self._stepped_ms, self.due_ms = now_ms, now_ms + PAUSE_MS_MIN
+        """Do some of the work that is left. REQUIRES: `due_ms` has come, and the engine is not blocked."""
+        late_cost = min((now_ms - self.due_ms) * LATE_COST_PER_MS, LATE_COST_MAX)
+        self.due_ms = now_ms + PAUSE_MS_MIN
         self._report_budget.cost = REPORT_COST
         if now_ms >= self._next_search_ms:
             self._next_search_ms = now_ms + SEARCH_INTERVAL_MS
             self._find_changed()
         if not self.counting:
             return
-        began_ms, budget = self._clock_ms(), Budget(cost)
-        self._map.cut_large(budget)
-        budget.cost = max(budget.cost, cost // 4)  # large buckets must not keep the replicas waiting
+        began_ms, budget = self._clock_ms(), Budget(STEP_COST)
+        self._map.cut_large(Budget(STEP_COST + late_cost))
         while self._waiting and not budget.spent:
             replica = self._waiting.pop(next(iter(self._waiting)))
             if self._replicas.get(replica.region_id) is replica:

@@ -145,6 +145,6 @@ def test_a_step_reads_few_long_values_and_a_slow_step_delays_the_next() -> None:
         engine.put(ColumnFamily.DEFAULT, versioned_key(b"%02d" % number, Ts(1)), value)
     watch = SizeWatch(host, engine, lambda: 1000 + engine.read_bytes // len(value))  # 1 ms for each value
     watch.step(1000)
-    assert 0 < engine.read_bytes <= 10 * (len(value) + 100)
+    assert 0 < engine.read_bytes <= 4 * (len(value) + 100)
     assert watch.due_ms == 1000 + PAUSE_FACTOR * (engine.read_bytes // len(value))
     assert watch.counting and watch.size_of(host.replicas[ONE]).size_bytes == true_size(engine)[0]

@@ -19,6 +19,7 @@ from nokv.cli.bench.ycsb import MIXES, THETA, Records, Zipf, zeta
 from nokv.runtime.topology import presplit
 from nokv.testing import AsyncMemoryClient, LocalCluster, MemoryClient
 from nokv.testing.lost_writes.writers import key_of
+from tests.processes.waiting import wait_until
 
 
 @given(st.integers(0, VALUE_MAX))
@@ -247,3 +248,13 @@ def test_keys_of_the_load_reach_every_first_region() -> None:
     assert sum(counts.values()) == 4000
     assert min(counts.values()) > 4000 / 16 / 4
     assert len({key_of(number) for number in range(4000)}) == 4000
+
+
+@pytest.mark.processes
+@pytest.mark.soak
+def test_transactions_in_a_new_cluster_get_two_regions_for_their_run(capsys: pytest.CaptureFixture[str]) -> None:
+    with LocalCluster(nodes=1, workers=1, regions=1) as cluster:
+        options = ["--url", cluster.url, "--workload", "txn", "--warmup", "0", "--duration", "1", "--rate", "20"]
+        bench.main(options, standalone_mode=False)
+        assert "each of two keys in two regions" in capsys.readouterr().out
+        wait_until(lambda: len(cluster.routes()) == 1, "the regions to be merged", 30)

@@ -5,7 +5,10 @@ the run is void. Errors and wrong answers are counted and make the run fail. The
 between the keys that are there already, and are deleted at the end if the run may have created them.
 """
 
-from collections.abc import Iterable
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from itertools import pairwise
 
 import click
 import msgspec
@@ -14,7 +17,7 @@ from msgspec import Struct
 import nokv
 from nokv.cli.bench.clients import fill_keys, measure
 from nokv.cli.bench.histogram import Histogram
-from nokv.cli.bench.load import BATCHES, SIMPLE, LoadResult, LoadSpec, key_of
+from nokv.cli.bench.load import BATCHES, KEYS_CHECKED, SIMPLE, LoadResult, LoadSpec, key_of
 from nokv.cli.bench.ycsb import MIXES
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import NODES, json_option
@@ -22,6 +25,8 @@ from nokv.cli.common.output import emit_json, table
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 
 PERCENTILES = (50.0, 90.0, 99.0, 99.9)
+CHANGE_TIMEOUT_S = 60.0
+"""Time for a split or a merge, which may have to move a replica."""
 CLIENT_CPU_MAX = 0.95
 DELETE_BATCH = 500
 
@@ -137,7 +142,7 @@ def bench(
     """Measure a running cluster. Exit code 3 if a request failed or the results are not valid.
 
     The benchmark writes keys of its own among all others. It deletes them at the end, except with --keep or --no-fill,
-    or if it is interrupted.
+    or if it is interrupted. If all keys of the workload txn are in one region, that region is split for the run.
     """
     if workload in ("get-many", "put-many") and batch > keys:
         raise click.UsageError(f"--batch {batch} is larger than --keys {keys}: lower --batch or raise --keys")
@@ -146,7 +151,8 @@ def bench(
     )
     filled = fill and workload not in ("put", "txn", "put-many")
     fill_s = fill_keys(spec, procs) if filled else 0.0
-    results = measure(spec, procs)
+    with two_regions(url, keys) if workload == "txn" else nullcontext():
+        results = measure(spec, procs)
     result = summarise(spec, results, fill_s)
     if as_json:
         emit_json("nokv.bench.v1", {**msgspec.to_builtins(result), "verdict": result.verdict})
@@ -156,6 +162,36 @@ def bench(
         written = set().union(*(one.written for one in results))
         delete(url, written.union(map(key_of, range(keys))) if filled else written)
     return EXIT_FINE if result.verdict == "ok" else EXIT_DEGRADED
+
+
+@contextmanager
+def two_regions(url: str, keys: int) -> Iterator[None]:
+    """Split the region that has all keys of a run, if there is one, and merge its parts afterwards.
+
+    Raises:
+        NokvError: the split or the merge has failed.
+    """
+    sample = sorted(map(key_of, range(min(keys, KEYS_CHECKED))))
+    border = sample[len(sample) // 2]
+    with nokv.Client(url, timeout=CHANGE_TIMEOUT_S) as db:
+        if keys < 2 or not any(route.region.covers_all(sample) for route in db.cluster.regions()):
+            yield
+            return
+        db.cluster.split(border)
+        try:
+            wait_until_listed(db, border)
+            yield
+        finally:
+            for left, right in pairwise(route.region for route in db.cluster.regions()):
+                if right.start == border:
+                    db.cluster.merge(right.id, left.id)
+
+
+def wait_until_listed(db: nokv.Client, border: bytes) -> None:
+    """Wait until the directory, from which the client processes learn the regions, has a new border."""
+    deadline = time.monotonic() + CHANGE_TIMEOUT_S
+    while all(route.region.start != border for route in db.cluster.regions()) and time.monotonic() < deadline:
+        time.sleep(0.05)
 
 
 def delete(url: str, keys: Iterable[bytes]) -> None:

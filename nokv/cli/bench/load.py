@@ -42,6 +42,8 @@ FILL_IN_FLIGHT = 128
 KEYS_KEPT = 1 << 17
 """Number of generated keys that a process caches. The cache saves CPU time, which the process shares with the nodes."""
 
+KEYS_CHECKED = 64
+"""The first so many keys must lie in at least two regions for the workload txn."""
 key_of = lru_cache(KEYS_KEPT)(writers.key_of)
 
 
@@ -129,8 +131,8 @@ class Load:
         await self._db.get(key_of(0))
         if self._spec.workload == "txn":
             self._borders = [route.region.start for route in await self._db.cluster.regions()]
-            if len({self._region_of(key_of(number)) for number in range(min(self._spec.keys, 64))}) < 2:
-                raise ValueError("the keys of the workload txn are in a single region: split the region")
+            if len({self._region_of(key_of(number)) for number in range(min(self._spec.keys, KEYS_CHECKED))}) < 2:
+                raise ValueError("the keys of the workload txn are in a single region: raise --keys")
 
     async def fill(self) -> float:
         """Write this process's share of the keys. Returns the duration in seconds."""

@@ -279,7 +279,7 @@ class Run:
             regions = self._cluster.status(node).regions
         except AdminError:
             return False
-        return all(region.applied >= goals[region.region.id] for region in regions)
+        return all(region.applied >= goals.get(region.region.id, 0) for region in regions)
 
     def _on_ack(self, key: bytes, began: float, ended: float) -> None:
         if not self._awaited or began < self._killed_at:
@@ -306,10 +306,18 @@ class Run:
 
     async def _verify(self, db: "nokv.AsyncClient") -> None:
         findings = await read_back(db, self._ledger)
-        routes = await asyncio.to_thread(self._cluster.routes)
-        addresses = {StoreId(node.store_id): node.address for node in self._cluster.nodes}
-        views = await asyncio.to_thread(compare_replicas, self._cluster.admin, addresses, routes)
-        self._conclude(findings, views)
+        self._conclude(findings, await asyncio.to_thread(self._compare_replicas))
+
+    def _compare_replicas(self) -> list[RegionView]:
+        """Compare the replicas of all regions, and again if a scheduler has changed the regions meanwhile."""
+        cluster, deadline = self._cluster, time.monotonic() + RECOVER_S
+        addresses = {StoreId(node.store_id): node.address for node in cluster.nodes}
+        while True:
+            routes = cluster.routes()
+            views = compare_replicas(cluster.admin, addresses, routes)
+            unchanged = [one.region for one in routes] == [one.region for one in cluster.routes()]
+            if unchanged or time.monotonic() >= deadline:
+                return views
 
     def _conclude(self, findings: list[Finding], views: list[RegionView]) -> None:
         report = self._report

@@ -30,12 +30,12 @@ QUIET = 60
 
 
 def settle(model: Model, *names: str, lost: float = 0.0, ticks: int = 400, **settings: object) -> list[Operation]:
-    """Run schedulers until they come to rest. Returns the operations. Fails if there are plans in the last QUIET
-    ticks."""
+    """Run schedulers until they come to rest. Returns the operations, except those that timed out because all their
+    requests were lost. Fails if there are plans in the last QUIET ticks."""
     section = ScheduleSection(**settings)  # type: ignore[arg-type]
     ended, last = model.run(names, section, ticks=ticks, lost=lost)
     assert last <= ticks - QUIET, f"still at work in tick {last}: {ended[-1].plan}"
-    return ended
+    return [one for one in ended if not (lost and one.state is OperationState.TIMED_OUT and not one.step_index)]
 
 
 def leads(model: Model) -> Counter[StoreId]:

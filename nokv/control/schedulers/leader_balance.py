@@ -130,18 +130,24 @@ def _by_count(view: ClusterView, settings: ScheduleSection, scheduler: str) -> l
         touched.add(region.id)
         why = f"store {region.leader} leads {leads[region.leader]} regions, store {target} {leads[target]}"
         plans.append(_transfer(region, target, leads, scheduler, why))
-        if region.peak_us_per_s and settings.balance_workers:
-            break  # the next plan needs the new loads
+        if (change := _change(region, target, view)) is not None:
+            loads.move(*change)
     return plans
 
 
 def _disturbs(region: RegionView, target: StoreId, view: ClusterView, loads: WorkerLoads) -> bool:
     """Whether a transfer could overload the worker that gets the leadership."""
+    change = _change(region, target, view)
+    return bool(view.unmeasured) if change is None else loads.disturbs(*change)
+
+
+def _change(region: RegionView, target: StoreId, view: ClusterView) -> tuple[float, Worker, Worker] | None:
+    """The load that a transfer moves, with the workers that lose and get it. None if a replica is not reported."""
     here, there = (view.stores[store_id].loads.get(region.id) for store_id in (region.leader, target))
-    if here is None or there is None or not region.peak_us_per_s:
-        return False
-    source, receiver = Worker(region.leader, here.worker_id), Worker(target, there.worker_id)
-    return loads.disturbs(region.peak_us_per_s - there.cost_us_per_s, source, receiver)
+    if here is None or there is None:
+        return None
+    cost = max(0.0, region.peak_us_per_s - there.cost_us_per_s)
+    return cost, Worker(region.leader, here.worker_id), Worker(target, there.worker_id)
 
 
 def _least_loaded_voter(region: RegionView, view: ClusterView, leads: dict[StoreId, int]) -> StoreId | None:

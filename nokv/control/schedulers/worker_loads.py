@@ -120,11 +120,22 @@ class WorkerLoads:
             self._leader_counts[shift.source.store] -= 1
             self._leader_counts[shift.target.store] += 1
 
+    def move(self, cost: float, source: Worker, target: Worker) -> None:
+        """Change the loads as a plan of another scheduler will change them."""
+        if {source, target} <= self.costs.keys():
+            self.costs[source] -= cost
+            self.costs[target] += cost
+
     def disturbs(self, cost: float, source: Worker, target: Worker) -> bool:
-        """Whether moving `cost` could overload the target, and so make `balance-workers` act."""
-        if cost < self._cool or not self._settings.balance_workers:
+        """Whether moving `cost` could overload the target, and so make `balance-workers` act. A replica of an
+        unmeasured worker may only seem cool, as the new part of a split does."""
+        if not self._settings.balance_workers:
             return False
-        if not self._view.unmeasured.isdisjoint((source, target)):
+        if source in self._view.unmeasured:
+            return True
+        if cost < self._cool:
+            return False
+        if target in self._view.unmeasured:
             return True
         after = self.costs.get(target, 0.0) + cost
         return after >= self._busy and after > self.costs.get(source, 0.0) - cost
@@ -133,8 +144,11 @@ class WorkerLoads:
         """Like `disturbs`, for a new replica, which any worker of the target may get. A replica with much data may go
         to a busy store if its present store is busier."""
         load = self._view.stores[source].loads.get(region.id)
-        cost = 0.0 if load is None else load.cost_us_per_s
-        if cost < self._cool or not self._settings.balance_workers or not {source, target} <= self._workers.keys():
+        if not self._settings.balance_workers or not {source, target} <= self._workers.keys():
+            return False
+        if load is None or Worker(source, load.worker_id) in self._view.unmeasured:
+            return bool(self._view.unmeasured)
+        if (cost := load.cost_us_per_s) < self._cool:
             return False
         if not self._view.unmeasured.isdisjoint(self._workers[target]):
             return True

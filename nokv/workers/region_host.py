@@ -131,7 +131,7 @@ class RegionHost(ReplicaHost):
         if frame.kind == Kind.PEER_TSO_GRANT:
             grant = _grant_decoder.decode(frame.body)
             if grant.term == NO_TERM:
-                self.write_timestamps.receive(grant, self.effects)
+                self.write_timestamps.receive(grant, self.effects, now_ms)
             else:
                 replica.receive_timestamp(grant.ts, grant.term, now_ms, grant.version)
         elif frame.kind == Kind.PEER_IDS_GRANT:
@@ -220,7 +220,7 @@ class RegionHost(ReplicaHost):
     @property
     def due_ms(self) -> int:
         """See ReplicaHost."""
-        return min(self.changes.moves.due_ms, super().due_ms)
+        return min(self.changes.moves.due_ms, self.write_timestamps.due_ms(super().due_ms))
 
     @property
     def copies_data(self) -> bool:

@@ -5,6 +5,9 @@ began, so a commit just above it could precede a write that another region has a
   leader treats the write like one whose client has asked the oracle.
 - A worker has one request in flight, for the waiting writes of all its regions. It asks when one of these regions can
   propose (`Proposals.wants_timestamps`), so the oracle gets at most one request for each log entry.
+- After a grant for several regions, the next request waits for all their entries, at most HOLD_MS. So the regions keep
+  proposing in the same pass, and their entries share messages and syncs (`./run bench --compare versions`, case
+  `put-8c-8r`).
 - Requests are numbered, beginning with the random incarnation of the process. So a late or duplicated grant, or one
   for another process, is never taken for the answer to a later request.
 - If the oracle is silent for SILENCE_MS, writes are refused until it answers again. Their clients then ask the oracle
@@ -34,6 +37,9 @@ REPEAT_MS: Final = 100
 SILENCE_MS: Final = 500
 """Longest wait for the oracle: half of a client's first attempt, so that the refusal arrives before the client gives
 the attempt up."""
+HOLD_MS: Final = 20
+"""Longest time for which a slow region delays the writes of other regions. It is about the time that an entry takes on
+a saturated machine. A region whose entry is still in flight at the next grant delays no further request."""
 
 SILENT: Final = ServerIsBusy(ORACLE_IS_SILENT)
 
@@ -62,6 +68,12 @@ class WriteTimestamps:
         self._sent_ms = 0
         self._is_silent = False
         self._oracle_store = StoreId(0)  # the store that has sent the last grant; 0: unknown
+        self._granted: list[Replica] = []  # leaders whose entries the next request waits for
+        self._hold_until_ms = 0
+
+    def due_ms(self, otherwise_ms: int) -> int:
+        """The time at which a request stops waiting for entries, if that is before `otherwise_ms`."""
+        return min(self._hold_until_ms, otherwise_ms) if self._granted and self.waiting else otherwise_ms
 
     def refusal(self, replica: Replica, effects: Effects, now_ms: int) -> ServerIsBusy | None:
         """The refusal of a new write while the oracle is silent. Refused writes cause the request to be repeated."""
@@ -72,14 +84,14 @@ class WriteTimestamps:
 
     def ask(self, effects: Effects, now_ms: int) -> None:
         """Send a request if none is in flight and a leader could propose its waiting writes."""
-        if self._count:
+        if self._count or self._holds(now_ms):
             return
         for replica in self.waiting.values():
             if replica.proposals.wants_timestamps:
                 self._begin(effects, now_ms)
                 return
 
-    def receive(self, grant: PeerTsoGrant, effects: Effects) -> None:
+    def receive(self, grant: PeerTsoGrant, effects: Effects, now_ms: int) -> None:
         """Give the timestamps of a grant to the writes of its request."""
         if grant.version != self._number or not self._count:
             return
@@ -92,12 +104,14 @@ class WriteTimestamps:
             if self._replicas.get(region_id) is replica:
                 replica.receive_write_timestamps(timestamps, effects)
                 self._touch(replica)
+        proposing = [replica for replica in asked.values() if not len(replica.pipeline)]
+        self._granted, self._hold_until_ms = proposing if len(proposing) > 1 else [], now_ms + HOLD_MS
 
     def tick(self, effects: Effects, now_ms: int) -> None:
         """Repeat the request or give it up. Writes wait at most one tick for an entry in flight before they are asked
         for, so that a slow region is not mistaken for a silent oracle."""
         if not self._count:
-            if self.waiting:
+            if not self._holds(now_ms) and self.waiting:
                 self._begin(effects, now_ms)
         elif now_ms - self._asked_ms >= SILENCE_MS:
             self._is_silent = True
@@ -106,6 +120,15 @@ class WriteTimestamps:
             self._asked, self.waiting = {}, {}
         elif region_ids := [one for one in self._asked | self.waiting if one in self._replicas]:
             self._repeat(region_ids[0], effects, now_ms)
+
+    def _holds(self, now_ms: int) -> bool:
+        """Whether the next request waits for entries with the timestamps of the last grant."""
+        if now_ms < self._hold_until_ms:
+            for replica in self._granted:
+                if len(replica.pipeline):
+                    return True
+        self._granted = []
+        return False
 
     def _begin(self, effects: Effects, now_ms: int) -> None:
         waiting, self.waiting = self.waiting, {}

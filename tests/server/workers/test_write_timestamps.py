@@ -9,7 +9,7 @@ from nokv.proto.control import PeerTsoGrant, PeerTsoRequest
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import TS_STEP, RegionId, StoreId, Ts, ts_of
 from nokv.proto.region import FIRST_EPOCH
-from nokv.workers.write_timestamps import NO_TERM, SILENCE_MS, SILENT
+from nokv.workers.write_timestamps import HOLD_MS, NO_TERM, SILENCE_MS, SILENT
 from tests.server.workers.cluster import Cluster, Store, region
 
 Token = tuple[bytes, int]
@@ -108,6 +108,38 @@ def test_writes_that_wait_for_an_entry_in_flight_share_one_request() -> None:
     scene.reply(first)
 
     assert [request.count for request in scene.requests] == [1, 3]
+
+
+def three_regions(sync_delay_ms: int) -> Scene:
+    """A scene in which regions 1 and 2 have just got timestamps, and their entries wait for the disk."""
+    scene = Scene(Cluster(region(1, b"", b"m"), region(2, b"m", b"t"), region(3, b"t", b"")))
+    scene.cluster.sync_delay_ms = sync_delay_ms
+    scene.send(b"a")
+    scene.send(b"n", region_id=2)
+    scene.cluster.run(1)
+    scene.grant()
+    return scene
+
+
+def test_the_writes_of_all_regions_wait_for_the_entries_of_a_shared_request() -> None:
+    scene = three_regions(sync_delay_ms=HOLD_MS // 4)
+
+    for key, region_id in ((b"x", 3), (b"a", 1), (b"n", 2)):
+        scene.send(key, region_id=region_id)
+        scene.cluster.run(1)
+    scene.cluster.run(HOLD_MS // 2)
+
+    assert [request.count for request in scene.requests] == [2, 3]
+
+
+def test_slow_entries_delay_the_writes_of_other_regions_only_briefly() -> None:
+    scene = three_regions(sync_delay_ms=20 * HOLD_MS)
+
+    scene.send(b"x", region_id=3)
+    scene.cluster.run(1)
+    assert scene.cluster.core(1).host.due_ms <= scene.cluster.now_ms + HOLD_MS
+    scene.cluster.run(HOLD_MS)
+    assert [request.count for request in scene.requests] == [2, 1]
 
 
 def test_more_writes_of_one_key_than_fit_between_two_timestamps_commit_together() -> None:

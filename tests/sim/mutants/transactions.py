@@ -100,9 +100,9 @@ def timestamp_requested_before_the_write() -> Patches:
     receive = WriteTimestamps.receive
     previous: dict[WriteTimestamps, PeerTsoGrant] = {}
 
-    def patched(self: WriteTimestamps, grant: PeerTsoGrant, effects: Effects) -> None:
+    def patched(self: WriteTimestamps, grant: PeerTsoGrant, effects: Effects, now_ms: int) -> None:
         early, previous[self] = previous.get(self, grant), grant
-        receive(self, replace(early, version=grant.version), effects)
+        receive(self, replace(early, version=grant.version), effects, now_ms)
 
     return [patch.object(WriteTimestamps, "receive", patched)]
 

@@ -334,9 +334,11 @@ def _ts(field: str, ts: Ts, *, least: int = 1, most: int = LATEST - 1) -> Refusa
 
 
 def _read_ts(ts: Ts, *, snapshot: bool = False) -> Refusal | None:
-    if snapshot and ts == LATEST:
+    if ts != LATEST:
+        return _ts("ts", ts, least=0, most=LATEST)
+    if snapshot:
         return InvalidArgument("ts", "a range cannot be read at LATEST: give the timestamp of a snapshot")
-    return _ts("ts", ts, least=0, most=LATEST)
+    return None
 
 
 def _commit_ts(keys: Sequence[bytes], start_ts: Ts, commit_ts: Ts) -> Refusal | None:

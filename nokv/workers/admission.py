@@ -147,7 +147,7 @@ class Admission:
         replica = self._replicas.get(region_id)
         if replica is None:
             return self._refuse(address, frame, self._not_here(region_id), effects)
-        region = replica.region
+        region = replica.machine.region
         detail: errors.ErrorDetail | None
         if request.epoch != region.epoch:
             detail = errors.EpochNotMatch(region_id, (region, *self._split_off(replica)))
@@ -160,7 +160,7 @@ class Admission:
             detail = self._offer_write(address, frame, request, replica, effects, now_ms, prefetched)
         if detail is not None:
             return self._refuse(address, frame, detail, effects)
-        calls = calls_of(request)
+        calls = 1 if type(request) is GetRequest else calls_of(request)
         effects.pending[waiting] = (kind, meter.now_us, frame.trace, calls)
         meter.requests += calls - 1
         if kind in READ_KINDS:

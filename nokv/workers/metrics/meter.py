@@ -40,6 +40,7 @@ KIND_AT: Final = 3
 TAG_AT: Final = HEADER_BYTES + 1
 """Position of the error's tag in an ERROR frame. The body of the frame is an array that begins with the tag, which has
 one byte."""
+_ERROR: Final = int(Kind.ERROR)
 
 Ended = tuple[tuple[int, int, int, int], int, int, bytes]
 """((kind of request, arrival time, trace, number of calls), outcome, request id, client address)."""
@@ -55,7 +56,7 @@ CONFLICTS: Final = frozenset({tag_of(KeyIsLocked), tag_of(WriteConflict)})
 
 def outcome_of(frame: bytes) -> int:
     """The outcome of a request, from its reply frame: OK_OUTCOME, or the tag of the error."""
-    return frame[TAG_AT] if frame[KIND_AT] == Kind.ERROR else OK_OUTCOME
+    return frame[TAG_AT] if frame[KIND_AT] == _ERROR else OK_OUTCOME
 
 
 class SlowRequest(NamedTuple):

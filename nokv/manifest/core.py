@@ -186,8 +186,9 @@ class ManifestCore:
         self._deferred_heartbeats: list[control.WorkerHeartbeat] = []
         """Worker heartbeats that arrived during a checkpoint, when the catalog could not be written."""
         self._reconcile_due = False
-        self._ranges_changed = False
-        """Whether a region of this node has changed its range since the last store heartbeat."""
+        self._regions_changed = False
+        """Whether a region of this node has changed its range or its worker, or has got its first leader, since the
+        last store heartbeat."""
         self._heartbeat_ms = self._next_heartbeat_ms = self._next_state_ms = self._next_gone_ms = 0
 
     # ---- interface of the loop -------------------------------------------------------------------------------------
@@ -318,7 +319,7 @@ class ManifestCore:
 
     def propose(self, now_ms: int) -> tuple[Effects, bool]:
         """See Core. Also propose deferred commands, and tell workers and other stores about changes."""
-        if self._ranges_changed and now_ms - self._heartbeat_ms >= HEARTBEAT_MS_MIN:
+        if self._regions_changed and now_ms - self._heartbeat_ms >= HEARTBEAT_MS_MIN:
             self._send_heartbeat(now_ms)  # clients and other stores need to know about a new region at once
         if self._reconcile_due and not self.host.checkpoint.blocks_engine:
             self._reconcile_due = False
@@ -529,7 +530,7 @@ class ManifestCore:
         """Send a store heartbeat to all other stores, and record it in this process as well."""
         if not self._replica.not_leader().leader_store:
             self._addresses.add_hints(map(StoreLocation, self._found_stores()), now_ms)
-        self._heartbeat_ms, self._ranges_changed = now_ms, False
+        self._heartbeat_ms, self._regions_changed = now_ms, False
         directory, leaders_seen = self.machine.state.directory, self._status.leaders_seen(now_ms)
         if not self._changes.unchanged("leaders", leaders_seen, directory.changes):
             for seen in leaders_seen:
@@ -671,8 +672,11 @@ class ManifestCore:
 
     def _worker_heartbeat(self, heartbeat: control.WorkerHeartbeat, now_ms: int) -> None:
         writable = not self.host.checkpoint.blocks_engine
-        if self.processes.heartbeat(heartbeat, self.host.effects, now_ms, writable=writable):
-            self._ranges_changed = True
+        replicas = len(self._status.loads(now_ms)) if heartbeat.full else 0
+        changed = self.processes.heartbeat(heartbeat, self.host.effects, now_ms, writable=writable)
+        came_or_went = heartbeat.full and replicas != len(self._status.loads(now_ms))
+        leads_new_region = any(one.role == "leader" and not one.durable for one in heartbeat.regions)
+        self._regions_changed |= changed or came_or_went or leads_new_region
 
     # ---- status ----------------------------------------------------------------------------------------------------
 

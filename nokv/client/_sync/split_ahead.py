@@ -25,8 +25,10 @@ SMALL_BYTES: Final = 256 << 10
 """A load of at most this size sends no request for its preparation."""
 ASK_AGAIN_BYTES: Final = 64 << 20
 """After this many bytes, the size of regions is requested again: the request may have failed, or settings changed."""
-WAIT_S: Final = 3.0
-"""Longest wait for a new region. A region that is not ready by then is moved while it is written."""
+WAIT_S: Final = 1.5
+"""Longest wait for a new region: a split and one move. Further replicas move while the region is written."""
+REQUEST_S: Final = 3.0
+"""Time limit of a request, in case group 0 has no leader."""
 
 
 class _Batch(NamedTuple):
@@ -58,7 +60,7 @@ class SplitAhead:
         try:
             if self._bytes_until_asking < 0:
                 self._bytes_until_asking = ASK_AGAIN_BYTES
-                with deadline(WAIT_S):
+                with deadline(REQUEST_S):
                     self._sizes = self._cluster.prepare_load()
             share = self._sizes.share_of(len(keys), size_bytes)
             if self._is_full(share):
@@ -76,12 +78,12 @@ class SplitAhead:
 
     def _begin_region(self, key: bytes, next_share: float) -> None:
         """Have a region begin at `key`, unless the load has passed another border meanwhile."""
-        with deadline(WAIT_S):
+        with deadline(REQUEST_S):
             starts = [route.region.start for route in self._cluster.regions()]
         self._forget_before(max((start for start in starts if start <= key), default=b""))
         if self._is_full(next_share):
             self._forget_before(None)
-            with deadline(2 * WAIT_S):
+            with deadline(WAIT_S + REQUEST_S):
                 self._sizes = self._cluster.prepare_load(key, patience=WAIT_S)
 
     def _forget_before(self, border: bytes | None) -> None:

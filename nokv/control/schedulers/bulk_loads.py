@@ -21,7 +21,7 @@ from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.common import BATCH, accepts_replicas, has_room, is_fresh, settled_regions
 from nokv.control.steps import AddLearner, MoveToWorker, Replace, SplitAt, Step, worker_of
 from nokv.proto.ids import StoreId, WorkerId
-from nokv.proto.placement.scheduling import OperationKind
+from nokv.proto.placement.scheduling import UNKNOWN_BYTES, OperationKind
 from nokv.region.split import SPLIT_KEYS_MAX
 
 FILLED_SHARE: Final = 0.75
@@ -62,12 +62,12 @@ def prepare_loads(view: ClusterView, settings: ScheduleSection, pending: Collect
         if len(plans) >= plans_max:
             break
         region = settled.get(start)
-        if region is None or region.id in being_split or not _is_measured(region, view):
+        if region is None or region.id in being_split or not _workers_are_known(region, view):
             continue
         plan = placement.plan(region) if region.size_bytes <= settings.split_bytes * EMPTY_SHARE else None
         if plan is None:
             ready.add(start)
-        else:
+        elif region.size_bytes != UNKNOWN_BYTES:
             plans.append(plan)
     return Preparation(plans, ready)
 
@@ -88,10 +88,10 @@ def _splits(settled: dict[bytes, RegionView], keys: Iterable[bytes]) -> list[Ope
     ][:BATCH]
 
 
-def _is_measured(region: RegionView, view: ClusterView) -> bool:
-    """Whether the size of a region is known, and each of its running stores has reported the worker of its replica."""
+def _workers_are_known(region: RegionView, view: ClusterView) -> bool:
+    """Whether each running store of a region has reported the worker of its replica."""
     running = (id_ for id_ in region.stores if id_ in view.stores and is_fresh(view.stores[id_]))
-    return region.size_bytes >= 0 and all(worker_of(region.id, id_, view) is not None for id_ in running)
+    return all(worker_of(region.id, id_, view) is not None for id_ in running)
 
 
 class _Placement:

@@ -119,6 +119,7 @@ class LoadWatch:
         self._meter: Final = host.meter
         self._rng: Final = rng
         self._used: Final = host.tracker.subscribe(Change.VISITED, Change.READ)
+        self._changed_status: Final = host.tracker.subscribe(Change.STATUS)
 
         self.countdown = self._distance = self._mean_distance = 1
         """Requests until the next sample, from the last one to the next one, and between two samples on average."""
@@ -187,10 +188,15 @@ class LoadWatch:
         """The loads of all replicas, by region id. Loads are measured again if the last measurement is old enough."""
         passed_ms = now_ms - self._measured_ms
         distance_ms = max(MEASURE_MS, len(self._load_changed) * 1000 // MEASURES_PER_S)
-        if passed_ms >= distance_ms or len(self._loads) != len(self._replicas):
+        if self._has_new_leader() or passed_ms >= distance_ms or len(self._loads) != len(self._replicas):
             self._measure(max(passed_ms, 1))
             self._measured_ms = now_ms
         return self._loads
+
+    def _has_new_leader(self) -> bool:
+        """Whether a replica has begun to lead since its last measurement. Only leaders report the region's size."""
+        changed = self._changed_status.take()
+        return any(one.leads and id_ in self._known and not self._known[id_].leads for id_, one in changed.items())
 
     def changed_loads(self, now_ms: int, *, full: bool) -> tuple[RegionLoad, ...]:
         """The loads for a heartbeat: all if `full`, otherwise those that changed since the last heartbeat."""
@@ -248,7 +254,7 @@ class LoadWatch:
             self._cpu_us, self._cpu_read_ms = meter.cpu_us_total, meter.cpu_read_ms
         self._copied_ago_ms = 0 if self._host.copies_data else self._copied_ago_ms + passed_ms
         if passed_ms < MEASURE_MS:
-            return  # replicas have come or gone, and the time is too short for a rate
+            return  # replicas have come, gone or begun to lead, and the time is too short for a rate
         if work_per_s:
             measured = self._cpu_us_per_s / work_per_s
             copies = self._copied_ago_ms < COPY_LINGERS_MS

@@ -53,7 +53,8 @@ class RegionReports:
     @property
     def urgent(self) -> bool:
         """Whether a change should be reported before the next regular heartbeat."""
-        return any(region_id in self._visited.changed for region_id in self._unreported)
+        came_or_went = len(self._reported) != len(self._host.replicas)
+        return came_or_went or any(region_id in self._visited.changed for region_id in self._unreported)
 
     def manifest_heard(self, manifest: Incarnation) -> None:
         """Handle a message of the manifest. A manifest that has restarted needs a full report."""

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from nokv.client._async.loader import ROUND_BYTES
-from nokv.client._async.split_ahead import WAIT_S, SplitAhead
+from nokv.client._async.split_ahead import REQUEST_S, WAIT_S, SplitAhead
 from nokv.config import MIB
 from nokv.proto import errors
 from nokv.proto.frame import Kind
@@ -98,7 +98,7 @@ def test_a_cluster_of_an_earlier_version_is_asked_once() -> None:
 )
 def test_a_preparation_that_is_slow_or_fails_delays_the_load_only_briefly(answer: object) -> None:
     sim, announced = cluster_that_answers(answer)
-    assert follow(sim, ascending(15)) <= 2 * WAIT_S + 1
+    assert follow(sim, ascending(15)) <= WAIT_S + REQUEST_S + 1
     assert announced == [key(100)]
 
 

@@ -1,10 +1,12 @@
 """The directory learns both regions of a split as soon as the leader has applied the split."""
 
+import msgspec
 import pytest
 
 from nokv.proto.control import RegionStatus, WorkerHeartbeat
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, WorkerId
+from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region
 from nokv.proto.stats import WorkerStats
 from tests.server.control.builders import region
@@ -24,9 +26,9 @@ def replica(part: Region, store_id: int, role: str, *, split_off: bool = False) 
     )
 
 
-def report(cores: Cores, store_id: int, *replicas: RegionStatus) -> None:
+def report(cores: Cores, store_id: int, *replicas: RegionStatus, loads: tuple[RegionLoad, ...] = ()) -> None:
     """Send the heartbeat of a worker to the manifest of the worker's store."""
-    heartbeat = WorkerHeartbeat(WorkerId(0), Incarnation(1), 100, replicas, WorkerStats(state="up"))
+    heartbeat = WorkerHeartbeat(WorkerId(0), Incarnation(1), 100, replicas, WorkerStats(state="up"), loads=loads)
     frame = encode(Kind.WORKER_HEARTBEAT, 0, GROUP_ZERO, encode_body(heartbeat))
     cores.nodes[StoreId(store_id)].inbox.append((b"W0", frame))
 
@@ -56,6 +58,25 @@ def test_both_parts_are_listed_soon_if_the_control_plane_accepts_one_command_at_
     report(cores, store_id, replica(LEFT, store_id, "leader"), replica(RIGHT, store_id, "candidate", split_off=True))
     cores.run(100)
     assert tuple(cores.core(store_id).machine.state.directory) == (LEFT, RIGHT)
+
+
+@pytest.mark.parametrize("news", ["worker", "size"])
+def test_other_stores_learn_the_worker_and_the_size_of_a_new_region_at_once(news: str) -> None:
+    """A bulk load waits until the schedulers know both."""
+    cores = Cores()
+    cores.leader()
+    cores.run(150)
+    left, right = replica(LEFT, 2, "follower"), msgspec.structs.replace(replica(RIGHT, 2, "candidate"), durable=False)
+    loads = RegionLoad(LEFT.id, WorkerId(0)), RegionLoad(RIGHT.id, WorkerId(0))
+    report(cores, 2, left, right, loads=loads[:1] if news == "worker" else loads)
+    cores.run(50)
+    if news == "size":
+        right = msgspec.structs.replace(right, role="leader")
+        loads = loads[0], RegionLoad(RIGHT.id, WorkerId(0), leads=True, size_bytes=0)
+    report(cores, 2, left, right, loads=loads)
+    cores.run(50)
+    seen = cores.core(1).heartbeats.store(StoreId(2))
+    assert seen is not None and seen.heartbeat.loads == loads
 
 
 def test_a_new_region_is_listed_only_after_the_report_of_its_leader() -> None:

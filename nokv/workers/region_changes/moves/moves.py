@@ -47,7 +47,7 @@ from nokv.workers.region_changes.moves.move_record import (
 from nokv.workers.region_changes.moves.source import RECORDS_WINDOW, MoveFailed, OutgoingCopy, move_fault
 from nokv.workers.region_changes.moves.target import IncomingCopy
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.states import State
+from nokv.workers.replica.states import Activity, State
 from nokv.workers.replica_host import ReplicaHost
 
 REPORT_MS: Final = 1000
@@ -112,6 +112,8 @@ class WorkerMoves:
 
         self._outgoing: OutgoingCopy | None = None
         self._for_merge = False
+        self._awaits_new_replica = False
+        """Whether a move was refused because no checkpoint contains the replica yet."""
         """Whether the outgoing replica moves because a merge needs it in the other worker."""
         self._refusal: MoveFailed | None = None
         """The reason for which the target has refused the copy."""
@@ -183,7 +185,7 @@ class WorkerMoves:
     def wants_checkpoint(self) -> bool:
         """Whether a move waits for a checkpoint."""
         outgoing, incoming = self._outgoing, self._incoming
-        if outgoing is not None and outgoing.wants_checkpoint:
+        if self._awaits_new_replica or (outgoing is not None and outgoing.wants_checkpoint):
             return True
         return bool(incoming) and any(copy.wants_checkpoint for copy in incoming.values())
 
@@ -258,6 +260,7 @@ class WorkerMoves:
 
     def checkpointed(self, effects: Effects) -> None:
         """Handle a checkpoint that has become durable."""
+        self._awaits_new_replica = False
         if self._outgoing is not None:
             self._outgoing.wants_checkpoint = False
         for region_id, deletion in self._deletions.items():
@@ -348,6 +351,7 @@ class WorkerMoves:
         if replica is not None and not fault and not message.for_merge and self._obstacle(replica):
             fault = BUSY
         if replica is None or fault or self.draining:
+            self._awaits_new_replica |= replica is not None and replica.activity is Activity.NEW
             failure = MoveFailed(STOPPING) if self.draining else MoveFailed(fault, temporary=True)
             self._report_failure(message.id, message.region_id, failure, effects)
             return

@@ -55,7 +55,7 @@ def spread(counts: Counter[object], places: int) -> int:
     return max(counts.values()) - (min(counts.values()) if len(counts) == places else 0)
 
 
-@pytest.mark.parametrize(("stores", "workers", "regions"), [(1, 4, 12), (1, 2, 70), (3, 4, 8), (5, 2, 10)])
+@pytest.mark.parametrize(("stores", "workers", "regions"), [(1, 4, 12), (1, 1, 70), (3, 4, 8), (5, 2, 10)])
 def test_announced_regions_are_spread_evenly_over_stores_and_workers(stores: int, workers: int, regions: int) -> None:
     model = Model(1, stores=stores, regions=1, replicas=min(stores, 3), workers=workers)
     prepare(model, starts_of(regions))

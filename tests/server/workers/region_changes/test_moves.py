@@ -30,7 +30,7 @@ from nokv.workers.region_changes.moves.target import IncomingCopy
 from nokv.workers.replica.replica import Replica
 from tests.server.storage.read_engine import ReadEngine
 from tests.server.workers.cluster import Cluster, Store, region
-from tests.server.workers.regions import put, request_split, undo_split_on_one_store
+from tests.server.workers.regions import put, request_split, split_regions, undo_split_on_one_store
 
 CONFIG = NodeConfig(raft=RaftSection(snapshot_piece_bytes=512))
 """Chunks contain few records, so that little data leads to many chunks."""
@@ -373,3 +373,11 @@ def test_a_move_fails_if_the_engine_grows_before_the_first_chunk(monkeypatch: py
     stages = begin_move(cluster, leader)
     cluster.until(lambda: MoveStage.FAILED in stages)
     assert not cluster.answer(cluster.put(leader, b"k", b"w")).refused
+
+
+def test_the_move_of_a_new_replica_does_not_wait_for_the_next_regular_checkpoint() -> None:
+    worker = Worker(MOVED, b"", b"")
+    _left, right = split_regions(worker.answer(request_split(worker, 1, b"m")))
+    assert right.id in worker.core(1).host.new_replicas
+    worker.receive_from_manifest(StartMove(MOVE, right.id, WorkerId(1)))
+    worker.until(lambda: not worker.core(1).host.new_replicas, within_ms=100)

@@ -24,12 +24,13 @@ WORKERS_MAX: Final = 256
 """Far above any useful number. It finds typing errors before processes are started."""
 ROUTERS_MAX: Final = 64
 """Most routers of a node. Each worker has a socket to each router."""
-WORKERS_PER_ROUTER: Final = 2
-"""A small request costs a router's loop about half as much CPU time as its worker."""
+ONE_ROUTER_WORKERS_MAX: Final = 2
+"""Most workers of a node that has one router by default. Such a node has no cores for more routers. A larger node has a
+router for each worker, because a single small request costs a router's loop nearly as much CPU time as its worker."""
 IO_THREADS_MAX: Final = 16
-SHARED_IO_THREADS: Final = 3
-"""Default number of I/O threads in each of several routers. Reading and writing a connection costs more than the loop's
-work, and much more with CURVE."""
+SHARED_IO_THREADS: Final = 2
+"""Default number of I/O threads in each of several routers. Reading and writing a connection costs one and a half times
+as much CPU time as the loop."""
 REPLICAS_MAX: Final = 7
 """Most replicas that the cluster makes of a region. Seven survive three losses. A region may have two more while one
 is replaced."""
@@ -98,7 +99,8 @@ class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Nodes of a running cluster to join: host:port,host:port or a client URL. Keep it for all later starts: without
     it, a start that does not find its data (for example because a disk is not mounted) founds a new, empty cluster."""
     routers: int = 0
-    """Number of router processes, which share the ports for clients and nodes. 0: one for every two workers."""
+    """Number of router processes, which share the ports for clients and nodes. 0: one for each worker, but only
+    one if there are two workers."""
 
 
 class ListenSection(Struct, frozen=True, forbid_unknown_fields=True):
@@ -346,7 +348,7 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     reconnect_ms_max: int = 1000
     """Longest such time."""
     io_threads: int = 0
-    """Threads of each router that read, write and encrypt its connections. 0: 1 if the node has one router, else 3."""
+    """Threads of each router that read, write and encrypt its connections. 0: 1 if the node has one router, else 2."""
 
 
 class ManifestSection(Struct, frozen=True, forbid_unknown_fields=True):
@@ -564,7 +566,8 @@ def http_addr(config: NodeConfig) -> str:
 
 def router_count(config: NodeConfig) -> int:
     """The number of router processes. The supervisor must have set `node.workers`."""
-    return config.node.routers or min(max(1, -(-config.node.workers // WORKERS_PER_ROUTER)), ROUTERS_MAX)
+    workers = config.node.workers
+    return config.node.routers or (1 if workers <= ONE_ROUTER_WORKERS_MAX else min(workers, ROUTERS_MAX))
 
 
 def io_thread_count(config: NodeConfig) -> int:

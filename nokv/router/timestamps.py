@@ -30,6 +30,8 @@ LOST_MS: Final = 1000
 
 CLIENTS_PER_MS: Final = 32
 """Number of clients whose writes keep a worker busy for about a millisecond."""
+SHARE_MIN: Final = 8
+"""Fewest clients of one router from which it estimates the clients of all routers."""
 INTERVAL_MS_MAX: Final = 16
 """Longest interval between combined requests. A longer one would save little, because an idle manifest wakes every
 100 ms too."""
@@ -84,7 +86,8 @@ class _Pace:
         """The time at which to send a request that arrives now."""
         if now_ms >= self._until_ms:
             is_recent = now_ms < self._until_ms + OBSERVE_MS
-            clients = min(len(self.askers), self.batch) * self._routers if is_recent else 0
+            share = min(len(self.askers), self.batch)
+            clients = share * self._routers if is_recent and share >= SHARE_MIN else 0
             pass_ms = max(1, clients // CLIENTS_PER_MS)
             self._interval_ms = min(1 << (pass_ms.bit_length() - 1), INTERVAL_MS_MAX)
             self._until_ms, self.batch = now_ms + OBSERVE_MS, 0

@@ -86,8 +86,8 @@ def test_a_node_starts_eight_workers_on_an_empty_directory_and_restarts(eight: S
 
     wait_until(lambda: all(title.startswith("nokv: ") for title in titles(node)), "all process titles")
     shown = titles(node)
-    assert [title.split()[1] for title in shown] == ["manifest", *["router"] * 4, *["worker"] * 8], shown
-    assert [title.split()[2].partition("/")[0] for title in shown[5:]] == [str(at) for at in range(8)]
+    assert [title.split()[1] for title in shown] == ["manifest", *["router"] * 8, *["worker"] * 8], shown
+    assert [title.split()[2].partition("/")[0] for title in shown[9:]] == [str(at) for at in range(8)]
 
     with nokv.Client(f"nokv://{client}", timeout=20.0) as db:
         for number in range(256):

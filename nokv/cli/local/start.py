@@ -40,7 +40,9 @@ FLAGS = {
 
 @click.command("start")
 @click.option("--workers", metavar="N|auto", help="Worker processes; auto: one for each usable core.")
-@click.option("--routers", metavar="N|auto", help="Router processes; auto: one for every two workers.")
+@click.option(
+    "--routers", metavar="N|auto", help="Router processes; auto: one for each of three or more workers, else one."
+)
 @click.option("--pin", metavar="auto|none|LIST", help="CPUs of the workers, e.g. 0-3,6.")
 @click.option("--store-id", "--node-id", "store_id", metavar="ID", help="Id of this node in the cluster.")
 @click.option("--data-dir", "--workdir", "data_dir", metavar="DIR", help="Directory for all durable data.")

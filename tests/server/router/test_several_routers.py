@@ -25,7 +25,7 @@ from tests.server.router.wire import get, links, routing, routing_message
 
 @pytest.mark.parametrize(
     ("workers", "setting", "routers", "io_threads"),
-    [(1, 0, 1, 1), (2, 0, 1, 1), (3, 0, 2, 3), (8, 0, 4, 3), (256, 0, 64, 3), (8, 1, 1, 1), (1, 2, 2, 3)],
+    [(1, 0, 1, 1), (2, 0, 1, 1), (3, 0, 3, 2), (8, 0, 8, 2), (256, 0, 64, 2), (8, 1, 1, 1), (1, 2, 2, 2)],
 )
 def test_the_number_of_routers_follows_the_workers(workers: int, setting: int, routers: int, io_threads: int) -> None:
     config = NodeConfig(node=NodeSection(workers=workers, routers=setting))

@@ -180,7 +180,15 @@ def crowd(d: Dispatcher, *, asking: int, answered: int) -> None:
 
 @pytest.mark.parametrize(
     ("routers", "asking", "answered", "sent_ms"),
-    [(1, 256, 256, 264), (4, 64, 64, 264), (1, 2000, 2000, 272), (1, 16, 16, 257), (1, 256, 4, 257), (1, 1, 256, 257)],
+    [
+        (1, 256, 256, 264),
+        (4, 64, 64, 264),
+        (1, 2000, 2000, 272),
+        (1, 16, 16, 257),
+        (1, 256, 4, 257),
+        (1, 1, 256, 257),
+        (64, 2, 2, 257),
+    ],
 )
 def test_requests_wait_for_an_interval_only_while_many_clients_queue_at_a_worker(
     routers: int, asking: int, answered: int, sent_ms: int

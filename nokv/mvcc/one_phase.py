@@ -5,7 +5,8 @@ transactions write to one region only, and need neither locks nor a second round
   repeated request may also contain only some of the mutations.
 - A refused request changes nothing, with one exception: a *blind* request that is refused for good leaves a
   rollback record, because the conflict alone would not refuse a repeated request.
-- Puts of short values to keys without conflicts take a shorter path: three lookups and one write for each key.
+- Puts of short values to keys without conflicts take a shorter path: three lookups and one write for each key,
+  and one more of each for a blind put of a key that has a commit between start_ts and commit_ts.
   Every replica applies every write, so the cost of applying writes matters most. The path for short puts writes
   the same bytes as the general path, which tests/server/mvcc/writes/test_short_puts.py checks. `nokv-node bench` shows
   the difference in writes per second.
@@ -17,7 +18,7 @@ nokv.workers.replica.proposals chooses commit_ts and ts_limit on the leader. The
 from collections.abc import Sequence
 from typing import Final
 
-from nokv.mvcc.key_state import KeyState, are_uncontended, locked_error, read_key_state
+from nokv.mvcc.key_state import KeyState, keys_with_newer_commits, locked_error, read_key_state
 from nokv.mvcc.records import (
     NO_TS,
     SHORT_VALUE_BYTES_MAX,
@@ -56,11 +57,7 @@ def one_phase(
     """
     assert commit_ts > request.start_ts
     commit_ts = max(commit_ts, request.min_commit_ts)
-    if (
-        are_short_puts(request)
-        and request.start_ts >= safe_point
-        and commit_short_puts(engine, request.mutations, request.start_ts, commit_ts)
-    ):
+    if are_short_puts(request) and request.start_ts >= safe_point and commit_short_puts(engine, request, commit_ts):
         return OnePhaseReply(commit_ts)
     states = [read_key_state(engine, mutation.key, request.start_ts) for mutation in request.mutations]
     for state in states:
@@ -160,15 +157,20 @@ def are_short_puts(request: OnePhaseRequest) -> bool:
     return True
 
 
-def commit_short_puts(engine: Engine, mutations: Sequence[Mutation], start_ts: Ts, commit_ts: Ts) -> bool:
+def commit_short_puts(engine: Engine, request: OnePhaseRequest, commit_ts: Ts) -> bool:
     """Commit the puts at `commit_ts`. Returns False if nothing was changed and the general path must check the keys.
 
     REQUIRES: are_short_puts(request), and the keys are distinct.
     """
+    mutations, start_ts = request.mutations, request.start_ts
     keys = [encode_key(mutation.key) for mutation in mutations]
-    if not are_uncontended(engine, keys, start_ts):
+    newer = keys_with_newer_commits(engine, keys, start_ts, commit_ts if request.blind else start_ts)
+    if newer is None:
         return False
+    raised = set(newer)
     put, committed = engine.put, encode_ts(commit_ts)
     for key, mutation in zip(keys, mutations, strict=True):
-        put(_WRITE, key + committed, encode_put(start_ts, mutation.value))
+        put(_WRITE, key + committed, encode_put(start_ts, mutation.value, raised=key in raised))
+        if key in raised:
+            put(ColumnFamily.DEFAULT, key + encode_ts(start_ts), encode_raised_record(commit_ts, None))
     return True

@@ -54,11 +54,10 @@ def test_common_requests_need_few_engine_calls(store: Store) -> None:
 
 
 def test_raised_writes_and_duplicates_need_few_engine_calls(store: Store) -> None:
-    """Each request needs one more seek than necessary, in which the short path for single puts finds that it does not
-    apply."""
+    """A duplicate needs additional lookups, in which the short path for puts finds that it does not apply."""
     store.committed(b"k", b"v", 1, 12)
     request = one_phase(10, put(b"k"), blind=True)
-    assert cost(store, request, at=20) == {"get": 2, "seek": 3, "put": 2}
+    assert cost(store, request, at=20) == {"get": 2, "seek": 2, "put": 2}
     for start in range(20, 200, 2):
         store.ask(one_phase(start * 100, put(b"k")))
     assert cost(store, request, at=9000) == {"get": 2, "seek": 2}

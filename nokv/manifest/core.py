@@ -305,12 +305,20 @@ class ManifestCore:
             self._replica.region, (step,), self._replica.node, self._replica.proposals
         ):
             self.host.touch(self._replica)
-        successor = self._store_lifecycle.successor(now_ms)
+        successor = self._store_lifecycle.successor(now_ms) or self._better_oracle_store(now_ms)
         if successor is not None:
             self._replica.transfer_leader(successor)
             self.host.touch(self._replica)
         if membership.must_end(now_ms, writable=not self.host.checkpoint.blocks_engine) and not self.processes.draining:
             self.stop(now_ms)
+
+    def _better_oracle_store(self, now_ms: int) -> StoreId | None:
+        """A healthy store on which the oracle would be closer to the writes (nokv.control.oracle_placement)."""
+        wanted = self._grants.placement.tick(self._replica.not_leader().leader_store, now_ms)
+        if wanted is None or not self._scheduler.places_leaders or wanted in self.heartbeats.degraded_disks():
+            return None
+        record = self.machine.state.store_record(wanted)
+        return wanted if record is None or (record.state is stores.StoreState.UP and not record.disk_reverted) else None
 
     def _update_stores(self, *, changed: bool) -> None:
         """If the list of stores has changed, let the loop update its connections."""

@@ -22,6 +22,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from nokv.control.oracle_placement import OraclePlacement
 from nokv.proto import control, region_changes
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId, StoreId, Term
@@ -30,6 +31,7 @@ from nokv.workers.effects import Effects
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import PendingRead
 from nokv.workers.replica.replica import Replica
+from nokv.workers.write_timestamps import NO_TERM
 
 RELAYED: Final = 1
 """Request id of frames that a manifest has forwarded for another store."""
@@ -70,6 +72,7 @@ class Grants:
         self._touch: Final = touch
         self._relays: Final = relays
         self._clock_ms: Final = clock_ms
+        self.placement: Final = OraclePlacement(store_id)
         self._next_id = 0
 
     def request(self, frame: Frame, effects: Effects, now_ms: int) -> None:
@@ -94,6 +97,8 @@ class Grants:
         replica, until_ms = self._replica, now_ms + GRANT_TIMEOUT_MS
         self._next_id += 1
         if isinstance(request, control.PeerTsoRequest):
+            if request.term == NO_TERM:
+                self.placement.note_request(request.store_id, now_ms)
             wanted = control.TsoRequest(max(1, request.count))
             reply = replica.read_at_once(wanted, self._clock_ms)
             if isinstance(reply, control.TsoReply):

@@ -114,6 +114,11 @@ class SchedulerDriver:
         self.missing: tuple[MissingReplicas, ...] = ()
         """Why regions lacked replicas in the last pass. Empty unless this replica leads."""
 
+    @property
+    def places_leaders(self) -> bool:
+        """Whether the operator lets the cluster choose its leaders."""
+        return any(self._enabled.get(name, False) for name in ("spread-leaders", "balance-leaders"))
+
     # ---- time -------------------------------------------------------------------------------------------------------
 
     def tick(self, effects: Effects, now_ms: int) -> None:

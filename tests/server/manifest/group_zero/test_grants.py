@@ -4,12 +4,14 @@ import msgspec
 import pytest
 
 from nokv.config import RaftSection, lease_ms
+from nokv.control.oracle_placement import PERIOD_MS, REQUESTS_MIN
 from nokv.manifest.group_zero.grants import RELAYED, WAITING_MAX, Relays
 from nokv.proto import region_changes
 from nokv.proto.control import PeerTsoGrant, PeerTsoRequest, PeerTxnStatusReply, PeerTxnStatusRequest
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId, StoreId, Term, Ts
 from nokv.workers.effects import Effects
+from nokv.workers.write_timestamps import NO_TERM
 from tests.server.manifest.cores import Cores
 
 REGION = RegionId(7)
@@ -63,6 +65,18 @@ def test_a_leader_that_may_have_been_replaced_grants_no_timestamp() -> None:
     cores.run(lease_ms(RaftSection()))
 
     assert not is_granted()
+
+
+def test_the_oracle_moves_to_the_store_whose_leaders_ask_for_timestamps() -> None:
+    cores = Cores(3)
+    before = cores.leader()
+    busy = before % 3 + 1
+    request = encode(Kind.PEER_TSO, 0, GROUP_ZERO, encode_body(PeerTsoRequest(StoreId(busy), REGION, NO_TERM)))
+
+    cores.nodes[before].inbox += [(b"P", request)] * REQUESTS_MIN
+    cores.run(PERIOD_MS + 300)
+
+    assert cores.leader() == busy
 
 
 def test_a_split_gets_its_ids_through_another_store() -> None:

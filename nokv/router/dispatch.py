@@ -400,6 +400,15 @@ class Dispatcher:
         routes, kinds = self._peer_routes, FROM_PEERS
         if address != TO_OWN_STORE:
             routes, kinds = self._former_routes, FROM_REMOVED_STORES
+        elif len(message) - at >= HEADER_BYTES:
+            # The common case: a single frame for one worker (`./run bench --compare etcd`, puts of one client).
+            prefix, kind, body_bytes, _request_id, region_id = FIELDS.unpack_from(message, at)
+            if at + HEADER_BYTES + body_bytes == len(message) and prefix == PREFIX and kinds[kind]:
+                one = routes.get(region_id)
+                if one is not None and one is not self._manifest and one is not self._every_worker and not one.full:
+                    counters.peer_frames += 1
+                    one.add(address, message[at:], 1)
+                    return ""
         found = walk(message, at, routes, kinds, len(message))
         counters.peer_frames += found.frames
         for queue, frames, count in gather(message, found.runs):

@@ -85,6 +85,7 @@ class ReplicaHost:
         self._deferred: dict[RegionId, Replica] = {}  # replicas that were visited while the engine was blocked
         self._awaiting_sync: dict[RegionId, Replica] = {}
         self._sync_ended = False
+        self._has_ticked = False
         self._in_checkpoint: list[tuple[Replica, LogIndex]] = []  # with their applied indexes
         self.log_full = False
         """Whether the log could not be written because the disk is full. The loop tries again in each pass."""
@@ -203,7 +204,7 @@ class ReplicaHost:
 
     def tick(self, now_ms: int, ticks: int) -> None:
         """Advance the logical clocks of awake replicas by one tick. `ticks` tick intervals have passed."""
-        self._sync_ended = True  # followers must now apply entries, even if the sync has not ended
+        self._has_ticked = True  # followers must now apply entries, even if the sync has not ended
         for replica in self.awake.values():
             replica.tick(self.effects, now_ms)
             self._touched[replica.region_id] = replica
@@ -271,11 +272,13 @@ class ReplicaHost:
 
         A follower whose acknowledgement waits for the disk applies entries after the sync. The acknowledgement comes
         first because the leader's clients wait for it, whereas they do not wait for a follower to apply entries. A
-        follower applies at once if it has stale reads, or more entries than one pass may apply.
+        follower applies at once if it has stale reads, or more entries than one pass may apply. A few small
+        entries may also wait for the next ones, at most until the next tick.
         """
         effects, checkpoint = self.effects, self.checkpoint
         self.snapshots.step(effects, now_ms)
-        sync_ended, self._sync_ended = self._sync_ended, False
+        sync_ended, has_ticked = self._sync_ended, self._has_ticked
+        self._sync_ended = self._has_ticked = False
         if checkpoint.transaction_full != (self._engine.dirty_bytes() >= TRANSACTION_BYTES_MAX):
             checkpoint.set_full(full=not checkpoint.transaction_full)
         late: list[Replica] = []
@@ -283,8 +286,8 @@ class ReplicaHost:
         for replica in touched.values():
             if self.replicas.get(replica.region_id) is not replica:
                 continue  # the replica has ended because another replica has just installed a snapshot
-            syncing = not sync_ended and not replica.leads and replica.pending_sync
-            if syncing and not replica.has_backlog and not replica.reads.has_stale:
+            may_wait = not (replica.leads or has_ticked or replica.has_backlog or replica.reads.has_stale)
+            if may_wait and ((not sync_ended and replica.pending_sync) or replica.may_defer_apply()):
                 continue
             while not checkpoint.transaction_full and replica.apply(effects):
                 replica.propose(effects, now_ms)  # applying entries has made room for gathered writes

@@ -30,6 +30,7 @@ write.
 """
 
 from collections.abc import Iterator
+from functools import lru_cache
 from struct import Struct as Layout
 from typing import Final
 
@@ -68,6 +69,7 @@ assert _HEADER.size + 4 == SEGMENT_HEADER_BYTES
 REMEDY: Final = f"acknowledged writes may be lost: do not edit the file; {REJOIN_REMEDY}"
 
 
+@lru_cache(maxsize=16)  # each write and sync of the log needs the name
 def segment_name(segment: int) -> str:
     """File name of a segment."""
     return f"{NAME_PREFIX}{segment:016d}"

@@ -90,6 +90,11 @@ SILENT_RETRY_MS: Final = 100
 """Time after which a client should repeat a transfer to a replica that is silent. A running replica responds within a
 few ticks."""
 
+DEFERRED_BYTES_MAX: Final = 2048
+"""Bytes of committed entries that a follower may leave unapplied until its next tick: about ten single puts. Applying
+them together takes less CPU time (`./run bench --compare etcd`, puts of one client), and delays no acknowledgement for
+long."""
+
 SPLIT_OFF_MAX: Final = 64
 """Number of regions that a replica remembers as split off from its region. Clients find regions that were split off
 earlier through the control plane."""
@@ -550,6 +555,20 @@ class Replica:
         if self.sender.is_urgent:
             self.sender.flush(self.region, self.term, effects)
         return logged
+
+    def may_defer_apply(self) -> bool:
+        """Whether this follower can apply its committed entries later, together with the next ones: they are few writes
+        of clients, no read needs them, and the leader has already sent more."""
+        waiting = self._to_apply
+        if not waiting or self.reads or not waiting[-1].entries[-1].index == self.commit < self.log.last_index():
+            return False
+        size_bytes = 0
+        for message in waiting:
+            for entry in message.entries:
+                size_bytes += len(entry.data)
+                if entry.type is not EntryType.NORMAL or not entry.data or entry.data[0] != command.COMMANDS:
+                    return False
+        return size_bytes <= DEFERRED_BYTES_MAX
 
     def apply(self, effects: Effects) -> bool:
         """Apply committed entries, up to the limit of one pass. Returns whether the Raft node has new work."""

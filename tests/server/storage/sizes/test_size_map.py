@@ -113,15 +113,27 @@ def test_sizes_equal_a_full_scan_after_any_operations(store: Store, seed: int) -
         for _ in range(rng.randrange(40)):
             store.put(key(), rng.randrange(50), rng.choice((0, 20, 200, 300, 3000)))
 
+    def copy_again(start: bytes, end: bytes) -> None:
+        """Delete a range and write it again in runs, as a snapshot does."""
+        for family in COUNTED_FAMILIES:
+            records, step = list(store.engine.scan(family, *encode_bounds(start, end))), rng.choice((3, 50))
+            while store.engine.delete_run(family, *encode_bounds(start, end), step):
+                pass
+            for at in range(0, len(records), step):
+                store.engine.put_run(family, *zip(*records[at : at + step], strict=True))
+
+    steps = ("write", "write", "write", "clear", "copy", "maintain", "cut", "checkpoint", "crash", "old version")
     for _ in range(120):
         start, end = sorted((key(), key()))
         start, end = b"" if rng.random() < 0.2 else start, b"" if rng.random() < 0.2 or start == end else end
         budget = Budget(rng.choice((0, 40, 200, PLENTY)))
-        match rng.choice(("write", "write", "write", "clear", "maintain", "cut", "checkpoint", "crash", "old version")):
+        match rng.choice(steps):
             case "write":
                 write()
             case "clear":
                 store.clear(start, end, rng.choice((1, 20, 1000)))
+            case "copy":
+                copy_again(start, end)
             case "maintain":
                 sizes.maintain(start, end, budget)
             case "cut":

@@ -57,7 +57,7 @@ async def move_under_load(cluster: LocalCluster, ledger: Ledger, rng: Random) ->
 
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_no_write_is_lost_while_replicas_move_between_workers(nodes: int) -> None:
-    """The only replica of a region pauses during a move. If a region has several, another one leads in the meantime."""
+    """A region pauses while its leader changes the worker."""
     with LocalCluster(nodes=nodes, workers=2, regions=6) as cluster:
         ledger = Ledger()
         slowest_s, move_s = asyncio.run(move_under_load(cluster, ledger, Random(nodes)))

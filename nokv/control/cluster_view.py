@@ -64,6 +64,7 @@ class StoreView(Struct, frozen=True, dict=True):
     """Whether the store's network loses packets. Such a store transfers its leaderships too."""
     other_version: bool = False
     """Whether the store runs another version than group 0's leader, as during an upgrade."""
+    uptime_ms: int = INFINITE_MS
 
     @cached_property
     def worker_costs(self) -> Mapping[WorkerId, float]:
@@ -111,12 +112,12 @@ class RegionView(Struct, frozen=True):
     @property
     def stores(self) -> tuple[StoreId, ...]:
         """The stores of all replicas, in the order of the peers."""
-        return tuple(peer.store_id for peer in self.description.peers)
+        return tuple([peer.store_id for peer in self.description.peers])
 
     @property
     def voters(self) -> tuple[StoreId, ...]:
         """The stores of the voters."""
-        return tuple(peer.store_id for peer in self.description.peers if peer.role is PeerRole.VOTER)
+        return tuple([peer.store_id for peer in self.description.peers if peer.role is PeerRole.VOTER])
 
     @property
     def pending_stores(self) -> tuple[StoreId, ...]:
@@ -166,9 +167,10 @@ class ClusterView(Struct, frozen=True, dict=True):
         """The sum of `replica_weight` of all replicas on each store."""
         sums = dict.fromkeys(self.stores, 0)
         for region in self.regions.values():
-            for store_id in region.stores:
-                if store_id in sums:
-                    sums[store_id] += replica_weight(region)
+            weight = replica_weight(region)
+            for peer in region.description.peers:
+                if peer.store_id in sums:
+                    sums[peer.store_id] += weight
         return sums
 
     def at(self, key: bytes) -> RegionView | None:
@@ -224,11 +226,15 @@ REPLICA_BYTES: Final = 1 << 20
 
 
 def after_copy(store: StoreView, region: RegionView) -> StoreView:
-    """The view of a store after it has received a replica of a region. During the transfer, the region needs
-    twice the space."""
+    """The view of a store after it has received a replica of a region."""
     if store.free_bytes < 0:
         return store
-    return msgspec.structs.replace(store, free_bytes=max(0, store.free_bytes - 2 * replica_weight(region)))
+    return msgspec.structs.replace(store, free_bytes=max(0, store.free_bytes - copy_bytes(region)))
+
+
+def copy_bytes(region: RegionView) -> int:
+    """The space for a new replica. During the transfer, the region needs twice its size."""
+    return 2 * replica_weight(region)
 
 
 def replica_weight(region: RegionView) -> int:

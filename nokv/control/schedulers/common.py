@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from nokv.config import ScheduleSection
-from nokv.control.cluster_view import ClusterView, RegionView, StoreView, after_copy
+from nokv.control.cluster_view import ClusterView, RegionView, StoreView, copy_bytes
 from nokv.control.operations import TIMEOUT_MS
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import OperationKind
@@ -33,6 +33,9 @@ LEARNER_STAYS_MS: Final = TIMEOUT_MS[OperationKind.REPLACE_PEER]
 replacement in progress. After this time the learner counts as left over or intentional, and the region may be
 changed."""
 
+JOINS_WITHIN_MS: Final = 120_000
+"""Time within which an operator who adds several nodes has usually started the next one."""
+
 BYTES_SLACK: Final = 20
 """Two amounts of data may differ by the larger one divided by this number, because sizes are estimates."""
 
@@ -40,11 +43,17 @@ US_PER_S: Final = 1_000_000
 
 
 def settled_regions(view: ClusterView) -> Iterator[RegionView]:
-    """The regions that may be split, merged or moved, in key order: `can_change` holds, and no replacement is in
-    progress."""
-    for region in view.regions.values():
-        if can_change(region, view) and _settled(region):
-            yield region
+    """The regions that may be split, merged or moved, in key order."""
+    return (region for region in view.regions.values() if is_settled(region, view))
+
+
+def is_settled(region: RegionView, view: ClusterView) -> bool:
+    """Whether a region may be split, merged or moved: `can_change` holds, and no replacement is in progress."""
+    if not can_change(region, view):
+        return False
+    if len(region.voters) == len(region.description.peers):
+        return True
+    return not region.description.joint and region.epoch_age_ms >= LEARNER_STAYS_MS
 
 
 def can_change(region: RegionView, view: ClusterView) -> bool:
@@ -102,13 +111,22 @@ def has_replica(store: StoreView, region_id: RegionId) -> bool:
 
 def has_room(store: StoreView, region: RegionView) -> bool:
     """Whether a store has enough disk space for a replica of a region. Unknown space counts as enough."""
-    return store.free_bytes < 0 or after_copy(store, region).free_bytes >= ROOM_BYTES
+    return store.free_bytes < 0 or store.free_bytes - copy_bytes(region) >= ROOM_BYTES
 
 
-def _settled(region: RegionView) -> bool:
-    if len(region.voters) == len(region.description.peers):
+def may_change_stores(region: RegionView, view: ClusterView, settings: ScheduleSection) -> bool:
+    """Whether replicas of a region may move to other stores for balance. Missing replicas come first, and a node that
+    has just joined is often followed by another one, which makes them possible."""
+    if len(region.voters) >= settings.replicas:
         return True
-    return not region.description.joint and region.epoch_age_ms >= LEARNER_STAYS_MS
+    stores = [store for store in view.stores.values() if not store.leaving and not is_gone(store, settings)]
+    is_complete = len(region.voters) >= voters_wanted(len(stores), settings.replicas)
+    return is_complete and all(store.uptime_ms >= JOINS_WITHIN_MS for store in stores)
+
+
+def voters_wanted(stores: int, replicas: int) -> int:
+    """How many voters a region should have if `stores` stores are available."""
+    return replicas if stores >= replicas else stores - 1 + stores % 2
 
 
 def evens_bytes(size_bytes: int, source_bytes: int, target_bytes: int) -> bool:

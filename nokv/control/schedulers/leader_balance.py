@@ -16,7 +16,7 @@ from typing import Final
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
 from nokv.control.operations import OperationPlan
-from nokv.control.schedulers.common import BATCH, US_PER_S, accepts_leaders, format_cores, settled_regions
+from nokv.control.schedulers.common import BATCH, US_PER_S, accepts_leaders, format_cores, is_settled, settled_regions
 from nokv.control.schedulers.worker_loads import WorkerLoads
 from nokv.control.steps import TransferLeader
 from nokv.proto.ids import StoreId
@@ -112,27 +112,34 @@ def _by_count(view: ClusterView, settings: ScheduleSection, scheduler: str) -> l
     if lowest is None or max(leads.values()) - lowest < 2:
         return []  # the usual case, checked before visiting thousands of regions
     plans: list[OperationPlan] = []
-    regions = [region for region in settled_regions(view) if leads[region.leader] - lowest >= 2]
-    touched: set[int] = set()
+    led: dict[StoreId, list[RegionView]] = {store_id: [] for store_id in leads}
+    for region in view.regions.values():
+        if region.leader in led:
+            led[region.leader].append(region)
     loads = WorkerLoads(view, settings)
-    while len(plans) < BATCH:
-        best: tuple[int, RegionView, StoreId] | None = None
-        for region in regions:
-            target = None if region.id in touched else _least_loaded_voter(region, view, leads)
-            if target is None:
-                continue
-            gap = leads[region.leader] - leads[target]
-            if gap >= 2 and (best is None or gap > best[0]) and not _disturbs(region, target, view, loads):
-                best = (gap, region, target)
-        if best is None:
-            break
-        gap, region, target = best
-        touched.add(region.id)
+    while len(plans) < BATCH and (best := _best_by_count(led, leads, lowest, view, loads)):
+        region, target = best
+        led[region.leader].remove(region)
         why = f"store {region.leader} leads {leads[region.leader]} regions, store {target} {leads[target]}"
         plans.append(_transfer(region, target, leads, scheduler, why))
         if (change := _change(region, target, view)) is not None:
             loads.move(*change)
     return plans
+
+
+def _best_by_count(
+    led: dict[StoreId, list[RegionView]], leads: dict[StoreId, int], lowest: int, view: ClusterView, loads: WorkerLoads
+) -> tuple[RegionView, StoreId] | None:
+    """The transfer with the largest difference of leader counts, from the store with the most leaders that has one."""
+    for source in sorted(leads, key=lambda store_id: (-leads[store_id], store_id)):
+        if leads[source] - lowest < 2:
+            break
+        targets = ((one, _least_loaded_voter(one, view, leads)) for one in led[source] if is_settled(one, view))
+        possible = [(one, to) for one, to in targets if to is not None and leads[source] - leads[to] >= 2]
+        for region, target in sorted(possible, key=lambda transfer: leads[transfer[1]]):
+            if not _disturbs(region, target, view, loads):
+                return region, target
+    return None
 
 
 def _disturbs(region: RegionView, target: StoreId, view: ClusterView, loads: WorkerLoads) -> bool:

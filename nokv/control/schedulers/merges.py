@@ -25,8 +25,8 @@ from nokv.control.schedulers.common import (
     accepts_replicas,
     has_room,
     is_fresh,
+    is_settled,
     pending_copies,
-    settled_regions,
 )
 from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, Replace, Step, worker_of
 from nokv.proto.ids import RegionId
@@ -45,14 +45,15 @@ def merge_small(view: ClusterView, settings: ScheduleSection) -> list[OperationP
     pairs = unneeded_borders(view, settings)
     if not pairs:
         return []
-    unchanged = {one.id for one in settled_regions(view) if one.epoch_age_ms >= settings.merge_after_s * 1000}
     copies_left = COPIES_MAX // 2 - pending_copies(view)
     taken: set[RegionId] = set()
     plans: list[OperationPlan] = []
     for left, right in pairs:
         if len(plans) >= BATCH:
             break
-        if not {left.id, right.id} <= unchanged - taken:
+        if left.id in taken or min(left.epoch_age_ms, right.epoch_age_ms) < settings.merge_after_s * 1000:
+            continue
+        if not (is_settled(left, view) and is_settled(right, view)):
             continue
         source, target = sorted((left, right), key=lambda region: (region.size_bytes, region.id))
         steps = _steps_to_join(source, target, view)

@@ -21,9 +21,10 @@ from nokv.control.schedulers.common import (
     has_room,
     is_fresh,
     is_gone,
+    voters_wanted,
 )
 from nokv.control.schedulers.repair import possible_stores
-from nokv.control.schedulers.replica_count import COOLDOWNS, has_just_changed, next_voters, voters_wanted
+from nokv.control.schedulers.replica_count import COOLDOWNS, has_just_changed, next_voters
 from nokv.control.steps import describe
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import MissingReplicas

@@ -5,7 +5,7 @@ only if the difference between the two stores becomes clearly smaller, so no rep
 where they are, and so do regions that will soon be merged, and busy replicas that `balance-workers` would bring back.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import REPLICA_BYTES, ClusterView, RegionView, StoreView, after_copy, replica_weight
@@ -15,8 +15,9 @@ from nokv.control.schedulers.common import (
     accepts_replicas,
     evens_bytes,
     has_room,
+    is_settled,
+    may_change_stores,
     pending_copies,
-    settled_regions,
 )
 from nokv.control.schedulers.merges import merging_soon
 from nokv.control.schedulers.worker_loads import WorkerLoads
@@ -31,14 +32,21 @@ def balance_replicas(view: ClusterView, settings: ScheduleSection) -> list[Opera
     weights = {id_: score for id_, score in view.replica_bytes.items() if accepts_replicas(view.stores[id_])}
     if len(weights) < 2 or not evens_bytes(REPLICA_BYTES, max(weights.values()), min(weights.values())):
         return []  # the usual case, checked before visiting thousands of regions
-    merging, loads = merging_soon(view, settings), WorkerLoads(view, settings)
-    candidates = [region for region in settled_regions(view) if region.id not in merging]
     room = COPIES_MAX // 2 - pending_copies(view)
+    if room <= 0:
+        return []
+    staying, loads = merging_soon(view, settings), WorkerLoads(view, settings)
     stores = dict(view.stores)
-    while len(plans) < room:
-        move = _best(candidates, weights, stores, loads)
-        if move is None:
-            break
+
+    def movable(source: StoreId) -> Iterator[RegionView]:
+        for region_id in view.stores[source].loads:
+            region = view.regions.get(region_id)
+            if region is None or region_id in staying or source not in region.voters:
+                continue
+            if is_settled(region, view) and may_change_stores(region, view, settings):
+                yield region
+
+    while len(plans) < room and (move := _best(movable, weights, stores, loads)):
         region, source, target = move
         why = f"store {source} holds {weights[source] >> 20} MiB, store {target} {weights[target] >> 20}"
         steps = (AddLearner(target), Replace(target, source))
@@ -46,31 +54,27 @@ def balance_replicas(view: ClusterView, settings: ScheduleSection) -> list[Opera
         weights[source] -= replica_weight(region)
         weights[target] += replica_weight(region)
         stores[target] = after_copy(stores[target], region)
-        candidates.remove(region)
+        staying.add(region.id)
     return plans
 
 
 def _best(
-    candidates: list[RegionView], weights: dict[StoreId, int], stores: Mapping[StoreId, StoreView], loads: WorkerLoads
+    movable: Callable[[StoreId], Iterable[RegionView]],
+    weights: dict[StoreId, int],
+    stores: Mapping[StoreId, StoreView],
+    loads: WorkerLoads,
 ) -> tuple[RegionView, StoreId, StoreId] | None:
     """The largest replica that can move from the fullest store, as (region, from, to). Followers move before
     leaders."""
     emptiest = sorted(weights, key=lambda store_id: (weights[store_id], store_id))
     for source in reversed(emptiest):
-        best: tuple[tuple[bool, int, int], RegionView, StoreId] | None = None
-        for region in candidates:
-            if source not in region.voters:
-                continue
+        if not evens_bytes(REPLICA_BYTES, weights[source], weights[emptiest[0]]):
+            break
+        for region in sorted(movable(source), key=lambda one: (one.leader == source, -replica_weight(one), one.id)):
             others = (store_id for store_id in emptiest if store_id not in region.stores)
             target = next((store_id for store_id in others if has_room(stores[store_id], region)), None)
-            if target is None:
+            if target is None or not evens_bytes(replica_weight(region), weights[source], weights[target]):
                 continue
-            size = replica_weight(region)
-            if not evens_bytes(size, weights[source], weights[target]) or loads.disturbs_store(region, source, target):
-                continue
-            rank = (region.leader != source, size, -region.id)
-            if best is None or rank > best[0]:
-                best = rank, region, target
-        if best is not None:
-            return best[1], source, best[2]
+            if not loads.disturbs_store(region, source, target):
+                return region, source, target
     return None

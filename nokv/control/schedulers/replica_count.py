@@ -28,6 +28,7 @@ from nokv.control.schedulers.common import (
     has_room,
     pending_copies,
     stores_to_vacate,
+    voters_wanted,
 )
 from nokv.control.steps import AddLearner, GiveVotes, Step
 from nokv.proto.ids import StoreId
@@ -77,11 +78,6 @@ def underreplicated_regions(view: ClusterView, settings: ScheduleSection) -> lis
 
 def _is_on(region: RegionView, stores: Set[StoreId]) -> bool:
     return all(store_id in stores for store_id in region.stores)
-
-
-def voters_wanted(stores: int, replicas: int) -> int:
-    """How many voters a region should have if `stores` stores are available."""
-    return replicas if stores >= replicas else stores - 1 + stores % 2
 
 
 def next_voters(

@@ -16,7 +16,7 @@ from typing import Final
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
 from nokv.control.operations import OperationPlan
-from nokv.control.schedulers.common import BATCH, US_PER_S, format_cores, settled_regions
+from nokv.control.schedulers.common import BATCH, US_PER_S, format_cores, is_settled, settled_regions
 from nokv.control.schedulers.worker_balance import useful_shifts
 from nokv.control.schedulers.worker_loads import Shift, WorkerLoads
 from nokv.control.steps import SplitAt
@@ -36,11 +36,11 @@ writes as it is, so they relieve a worker less than another worker of its node d
 def split_by_size(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
     """Split regions of more than `split_bytes` or `split_keys`, the largest first."""
     most_bytes, most_keys = settings.split_bytes, settings.split_keys
-    large = [region for region in settled_regions(view) if region.size_bytes > most_bytes or region.keys > most_keys]
+    large = [one for one in view.regions.values() if one.size_bytes > most_bytes or one.keys > most_keys]
     plans = []
     for region in sorted(large, key=lambda region: (-region.size_bytes, region.id)):
         key = b"" if region.load is None else region.load.middle_key
-        if _cuts(region, key):
+        if _cuts(region, key) and is_settled(region, view):
             why = f"{region.size_bytes} bytes in {region.keys} keys, the limits are {most_bytes} and {most_keys}"
             plans.append(OperationPlan(OperationKind.SPLIT, region.id, (SplitAt((key,)),), "split-by-size", why))
     return plans[:BATCH]
@@ -56,14 +56,14 @@ def split_by_load(view: ClusterView, settings: ScheduleSection) -> list[Operatio
     ready = view.overloaded - view.unmeasured
     if not ready or any(store.other_version for store in view.stores.values()):
         return []  # older versions would make the borders fixed
-    loads, movable = WorkerLoads(view, settings), {region.id for region in settled_regions(view)}
+    loads, taken = WorkerLoads(view, settings), set[RegionId]()
     plans: list[OperationPlan] = []
     for source in filter(ready.__contains__, loads.overloaded()):
         if len(plans) >= BATCH:
             break
-        if settings.balance_workers and useful_shifts(source, loads, movable):
+        if settings.balance_workers and useful_shifts(source, loads, taken):
             continue
-        shifts = _shifts_of_parts(source, loads, movable, settings)
+        shifts = _shifts_of_parts(source, loads, taken, settings)
         shift = max(shifts, key=lambda one: (loads.gain(one) / one.effort, -one.region.id), default=None)
         if shift is not None and shift.region.load is not None:
             ours, theirs = format_cores(loads.costs[source]), format_cores(loads.costs[shift.target])
@@ -71,18 +71,18 @@ def split_by_load(view: ClusterView, settings: ScheduleSection) -> list[Operatio
             step = SplitAt((shift.region.load.load_key,))
             plans.append(OperationPlan(OperationKind.SPLIT, shift.region.id, (step,), "split-by-load", why))
             loads.apply(shift)  # the room of the target is taken
-            movable.remove(shift.region.id)
+            taken.add(shift.region.id)
     return plans
 
 
 def _shifts_of_parts(
-    source: Worker, loads: WorkerLoads, movable: set[RegionId], settings: ScheduleSection
+    source: Worker, loads: WorkerLoads, taken: set[RegionId], settings: ScheduleSection
 ) -> Iterator[Shift]:
     """The shifts that would relieve a worker if one of its regions were split."""
     busy, cost = settings.worker_busy_min * US_PER_S, loads.costs[source]
     for region, load in loads.replicas(source):
         key = b"" if region.load is None else region.load.load_key
-        if region.id not in movable or not _cuts(region, key) or region.peak_us_per_s < SPLIT_COST_MIN * busy:
+        if region.id in taken or not _cuts(region, key) or region.peak_us_per_s < SPLIT_COST_MIN * busy:
             continue
         if load.cost_us_per_s < SPLIT_COST_MIN * busy / 2:
             continue

@@ -21,10 +21,10 @@ from nokv.control.schedulers.common import (
     evens_bytes,
     format_cores,
     is_fresh,
+    is_settled,
     pending_copies,
-    settled_regions,
 )
-from nokv.control.schedulers.worker_loads import Shift, WorkerLoads, cool_us_per_s
+from nokv.control.schedulers.worker_loads import Shift, WorkerLoads
 from nokv.control.steps import MoveToWorker, TransferLeader
 from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind
@@ -42,17 +42,20 @@ def balance_workers(view: ClusterView, settings: ScheduleSection) -> list[Operat
     overloaded = loads.overloaded()
     plans = _by_load(view, settings, loads) if overloaded else []
     taken = {plan.region_id for plan in plans}
+    busy_stores = {worker.store for worker in overloaded}
     for store in view.stores.values():
-        if all(worker.store != store.id for worker in overloaded) and (plan := _by_bytes(store, view, settings, taken)):
+        if len(plans) >= BATCH:
+            break
+        if store.id not in busy_stores and (plan := _by_bytes(store, view, loads, taken)):
             plans.append(plan)
             taken.add(plan.region_id)
-    return plans[:BATCH]
+    return plans
 
 
-def useful_shifts(source: Worker, loads: WorkerLoads, movable: set[RegionId]) -> list[Shift]:
-    """The shifts of whole replicas that relieve a worker, the best first."""
+def useful_shifts(source: Worker, loads: WorkerLoads, taken: set[RegionId]) -> list[Shift]:
+    """The shifts of whole replicas that relieve a worker, the best first. Regions in `taken` are left out."""
     least = GAIN_MIN * loads.costs[source]
-    replicas = [(region, load) for region, load in loads.replicas(source) if region.id in movable]
+    replicas = [(region, load) for region, load in loads.replicas(source) if region.id not in taken]
     shifts = [shift for region, load in replicas for shift in loads.shifts(source, region, load)]
     useful = [shift for shift in shifts if loads.gain(shift) >= least]
     if not useful and all(load.cost_us_per_s < least for _region, load in replicas):
@@ -61,7 +64,7 @@ def useful_shifts(source: Worker, loads: WorkerLoads, movable: set[RegionId]) ->
 
 
 def _by_load(view: ClusterView, settings: ScheduleSection, loads: WorkerLoads) -> list[OperationPlan]:
-    movable = {region.id for region in settled_regions(view)}
+    taken: set[RegionId] = set()
     copies_left = COPIES_MAX // 2 - pending_copies(view)
     plans: list[OperationPlan] = []
 
@@ -72,7 +75,7 @@ def _by_load(view: ClusterView, settings: ScheduleSection, loads: WorkerLoads) -
 
     ready = view.overloaded - view.unmeasured
     while len(plans) < BATCH and (source := next(filter(ready.__contains__, loads.overloaded()), None)):
-        shift = next(filter(is_possible, useful_shifts(source, loads, movable)), None)
+        shift = next(filter(is_possible, useful_shifts(source, loads, taken)), None)
         if shift is None:
             ready -= {source}
             continue
@@ -80,14 +83,12 @@ def _by_load(view: ClusterView, settings: ScheduleSection, loads: WorkerLoads) -
         why = f"{source.describe()} uses {ours}, {shift.target.describe()} {theirs}"
         plans.append(OperationPlan(shift.kind, shift.region.id, shift.steps, "balance-workers", why))
         loads.apply(shift)
-        movable.remove(shift.region.id)
+        taken.add(shift.region.id)
         copies_left -= shift.kind == OperationKind.REPLACE_PEER
     return plans
 
 
-def _by_bytes(
-    store: StoreView, view: ClusterView, settings: ScheduleSection, taken: set[RegionId]
-) -> OperationPlan | None:
+def _by_bytes(store: StoreView, view: ClusterView, loads: WorkerLoads, taken: set[RegionId]) -> OperationPlan | None:
     """Move the largest replica that helps from the fullest worker of a node to the emptiest. A node moves one replica
     at a time, and none while it sends or receives one."""
     if store.workers < 2 or not is_fresh(store):
@@ -102,13 +103,13 @@ def _by_bytes(
     source, target = max(held, key=held.__getitem__), min(held, key=held.__getitem__)
     if held[source] - held[target] < GAP_BYTES_MIN:
         return None
-    loads, cool = WorkerLoads(view, settings), cool_us_per_s(settings)
-    movable = {region.id for region in settled_regions(view) if store.id in region.stores} - taken
     ranked = [
-        (region.peak_us_per_s < cool, region.size_bytes, -region.id)
+        (not region.peak_us_per_s, region.size_bytes, -region.id)
         for region, load in replicas
         if load.worker_id == source
-        and region.id in movable
+        and region.id not in taken
+        and store.id in region.stores
+        and is_settled(region, view)
         and region.size_bytes >= GAP_BYTES_MIN // 8
         and evens_bytes(region.size_bytes, held[source], held[target])
         and not loads.disturbs(load.cost_us_per_s, Worker(store.id, source), Worker(store.id, target))

@@ -13,7 +13,15 @@ from typing import Final, NamedTuple
 
 from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
-from nokv.control.schedulers.common import US_PER_S, accepts_leaders, accepts_replicas, has_room, is_fresh
+from nokv.control.schedulers.common import (
+    US_PER_S,
+    accepts_leaders,
+    accepts_replicas,
+    has_room,
+    is_fresh,
+    is_settled,
+    may_change_stores,
+)
 from nokv.control.steps import AddLearner, MoveToWorker, Replace, Step, TransferLeader
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind, RegionLoad
@@ -84,11 +92,11 @@ class WorkerLoads:
         return sorted(found, key=lambda worker: (-self.costs[worker], worker))
 
     def replicas(self, worker: Worker) -> Iterator[tuple[RegionView, RegionLoad]]:
-        """The replicas of a worker that are not cool, by region id."""
+        """The replicas of a worker that are not cool and may change, by region id."""
         for load in self._view.stores[worker.store].loads.values():
             if load.worker_id == worker.id and load.cost_us_per_s >= self._cool:
                 region = self._view.regions.get(load.region_id)
-                if region is not None and worker.store in region.stores:
+                if region is not None and worker.store in region.stores and is_settled(region, self._view):
                     yield region, load
 
     def shifts(self, source: Worker, region: RegionView, load: RegionLoad, *, share: float = 1.0) -> Iterator[Shift]:
@@ -104,7 +112,8 @@ class WorkerLoads:
         settings = self._settings
         if region.leader == source.store and (settings.spread_leaders or settings.balance_leaders):
             yield from self._transfers(source, region, cost, share)
-        if settings.balance_replicas and source.store in region.voters and len(region.voters) == len(region.stores):
+        is_plain_voter = source.store in region.voters and len(region.voters) == len(region.stores)
+        if settings.balance_replicas and is_plain_voter and may_change_stores(region, self._view, settings):
             yield from self._replacements(source, region, cost)
 
     def gain(self, shift: Shift) -> float:

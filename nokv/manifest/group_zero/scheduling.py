@@ -68,8 +68,8 @@ HEALTHY_INTERVAL_MS: Final = 60_000
 LEARNER_LIST_MS_MAX: Final = 60_000
 """Age of a heartbeat up to which a new leader takes over its list of learners."""
 INTERVAL_MS_PER_REGION: Final = 1
-"""The interval between scheduler passes is at least this value times the number of regions. A pass takes about 10 us
-per region, and no timestamps are issued during a pass."""
+"""The interval between scheduler passes is at least this value times the number of regions. A pass takes some tens of
+microseconds per region, and no timestamps are issued during a pass."""
 
 _move_request: Final = msgspec.msgpack.Decoder(MoveWorkerRequest)
 _move_reply: Final = msgspec.msgpack.Decoder(MoveWorkerReply)
@@ -307,6 +307,7 @@ class SchedulerDriver:
             copy_timeout_age_ms=copy_timeout_age_ms,
             slow_disk=any(one.stats.slow_disk for one in workers),
             lossy_network=any(one.stats.lossy_network for one in workers),
+            uptime_ms=seen.heartbeat.node.uptime_ms,
             other_version=seen.heartbeat.node.version != __version__,
         )
 

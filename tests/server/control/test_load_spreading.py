@@ -136,6 +136,16 @@ def test_fixed_borders_stay_unless_the_operator_allows_their_removal() -> None:
     assert len(model.regions) == 1
 
 
+def test_single_replicas_stay_while_nodes_join_that_will_replicate_them() -> None:
+    """A move would be wasted, and the region would wait for its replicas once more."""
+    model = Model(1, stores=1, regions=8, replicas=1)
+    model.bytes_total = 1600.0 * MIB
+    model.stores[StoreId(2)] = replace(model.stores[StoreId(1)], id=StoreId(2), uptime_ms=5000)
+    assert run(model, 20) == []
+    model.stores[StoreId(3)] = replace(model.stores[StoreId(1)], id=StoreId(3))
+    assert OperationKind.REPLACE_PEER not in {one.plan.kind for one in run(model, 60)}
+
+
 def test_data_is_spread_over_idle_workers() -> None:
     model = node()
     model.bytes_total = 3000.0 * MIB

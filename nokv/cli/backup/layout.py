@@ -67,18 +67,19 @@ def region_starts(pairs: Iterable[Pair], borders: Sequence[bytes], sizes: Prepar
 def _samples(pairs: Iterable[Pair], borders: Sequence[bytes], sizes: PrepareLoadReply) -> Iterator[Sample]:
     """Samples of the pairs. The pairs of one sample are in one region."""
     keys_max, bytes_max = sizes.region_keys // SAMPLES_PER_REGION, sizes.region_bytes // SAMPLES_PER_REGION
-    first, end, keys, size_bytes = b"", b"", 0, 0
+    first, end, keys, key_bytes, value_bytes = b"", b"", 0, 0, 0
     for key, value, _expire_ms in pairs:
-        if keys and (keys >= keys_max or size_bytes >= bytes_max or b"" < end <= key):
-            yield first, sizes.share_of(keys, size_bytes)
-            keys = size_bytes = 0
+        if keys and (keys >= keys_max or key_bytes + value_bytes >= bytes_max or b"" < end <= key):
+            yield first, sizes.share_of(keys, key_bytes, value_bytes)
+            keys = key_bytes = value_bytes = 0
         if not keys:
             after = bisect_right(borders, key)
             first, end = key, borders[after] if after < len(borders) else b""
         keys += 1
-        size_bytes += len(key) + len(value)
+        key_bytes += len(key)
+        value_bytes += len(value)
     if keys:
-        yield first, sizes.share_of(keys, size_bytes)
+        yield first, sizes.share_of(keys, key_bytes, value_bytes)
 
 
 def _divide(start: bytes, samples: Sequence[Sample]) -> list[bytes]:

@@ -59,7 +59,8 @@ class SplitAhead:
                 self._bytes_until_asking = ASK_AGAIN_BYTES
                 with deadline(REQUEST_S):
                     self._sizes = await self._cluster.prepare_load()
-            share = self._sizes.share_of(len(keys), size_bytes)
+            key_bytes = sum(map(len, keys))
+            share = self._sizes.share_of(len(keys), key_bytes, size_bytes - key_bytes)
             if self._is_full(share):
                 await self._begin_region(first_key, share)
         except NokvError as error:

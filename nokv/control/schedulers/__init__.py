@@ -13,7 +13,7 @@ A scheduler is called as `scheduler(view, settings) -> plans`, and must keep to 
 
 `repair` replaces replicas on stores that are gone or leaving, and `replica_count` adds replicas up to the configured
 number. `leader_balance`, `replica_balance` and `worker_balance` spread the load, of which `worker_loads` has the
-picture. `splits` and `merges` change regions.
+picture. `splits` and `merges` change regions. `bulk_loads` does the work of several schedulers in advance, on request.
 `missing_replicas` explains why `repair` and `add-replicas` have not given a region its replicas yet.
 """
 

@@ -170,8 +170,16 @@ LOAD_STARTS_MAX: Final = 1024
 """Maximum number of keys in a PrepareLoadRequest. The regions of a larger restore are split further by size."""
 LOAD_HOLD_MS: Final = 60_000
 """Time after a PrepareLoadRequest for which its regions are expected to be filled, and so are not merged."""
-PAIR_OVERHEAD_BYTES: Final = 48
-"""About this many bytes of a region's size belong to each pair besides its key and value."""
+
+
+def stored_bytes(keys: int, key_bytes: int, value_bytes: int) -> int:
+    """About how much pairs add to the size of a region.
+
+    The key of a record has a marker after every 8 bytes, padding and a timestamp. A value of more than 255 bytes needs
+    a second record (nokv.mvcc.records).
+    """
+    records = 2 if value_bytes > 255 * keys else 1
+    return records * (key_bytes * 9 // 8 + 13 * keys) + value_bytes + 9 * keys
 
 
 class PrepareLoadRequest(Struct, array_like=True, frozen=True):
@@ -189,11 +197,11 @@ class PrepareLoadReply(Struct, array_like=True, frozen=True):
     region_keys: int = 0
     pending: int = 0
 
-    def share_of(self, keys: int, size_bytes: int) -> float:
+    def share_of(self, keys: int, key_bytes: int, value_bytes: int) -> float:
         """The share of a region that pairs fill, by the size of their keys and values. 0 if regions are not split."""
         if not self.region_bytes or not self.region_keys:
             return 0.0
-        return max((size_bytes + keys * PAIR_OVERHEAD_BYTES) / self.region_bytes, keys / self.region_keys)
+        return max(stored_bytes(keys, key_bytes, value_bytes) / self.region_bytes, keys / self.region_keys)
 
 
 # ---- between stores, one-way ----------------------------------------------------------------------------------------

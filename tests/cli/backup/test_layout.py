@@ -11,11 +11,17 @@ from nokv.cli.backup.dump import PAGE, Pair, back_up
 from nokv.cli.backup.files import POSITION_BYTES, Directory, state_in
 from nokv.cli.backup.layout import region_starts
 from nokv.cli.backup.restore import in_turn, lanes, restore, verify
-from nokv.proto.placement.scheduling import LOAD_STARTS_MAX, PAIR_OVERHEAD_BYTES, PrepareLoadReply
+from nokv.mvcc.evaluate import evaluate
+from nokv.proto.ids import Ts
+from nokv.proto.kv import Mutation, MutationOp, OnePhaseRequest
+from nokv.proto.placement.scheduling import LOAD_STARTS_MAX, PrepareLoadReply, stored_bytes
+from nokv.proto.region import FIRST_EPOCH
+from nokv.storage.memory_engine import MemoryEngine
+from nokv.storage.snapshot import FAMILIES
 from nokv.testing import AsyncMemoryClient
 
 BY_KEYS = PrepareLoadReply(region_bytes=1 << 30, region_keys=1000)
-BY_BYTES = PrepareLoadReply(region_bytes=1000 * (106 + PAIR_OVERHEAD_BYTES), region_keys=1 << 30)
+BY_BYTES = PrepareLoadReply(region_bytes=stored_bytes(1000, 6 * 1000, 100 * 1000), region_keys=1 << 30)
 
 
 def key(number: int) -> bytes:
@@ -34,6 +40,16 @@ def test_the_pairs_fill_as_few_regions_as_possible_equally(sizes: PrepareLoadRep
     if starts:
         filled = Counter(bisect_right(starts, found) for found, _value, _expire_ms in pairs(count))
         assert list(filled.values()) == pytest.approx([count / regions] * regions, rel=0.05)
+
+
+@pytest.mark.parametrize("key_bytes", [8, 15, 60, 400])
+@pytest.mark.parametrize("value_bytes", [0, 255, 256, 10_000])
+def test_the_estimated_size_of_a_pair_is_close_to_that_of_its_records(key_bytes: int, value_bytes: int) -> None:
+    engine, put = MemoryEngine(), Mutation(MutationOp.PUT, b"k" * key_bytes, bytes(value_bytes))
+    request = OnePhaseRequest(FIRST_EPOCH, (put,), Ts(16), True)
+    evaluate(engine, request, commit_ts=Ts(17), ts_limit=Ts(31), safe_point=Ts(0), region_start=b"", region_end=b"")
+    actual = sum(len(found) + len(value) for family in FAMILIES for found, value in engine.scan(family, b"", b""))
+    assert stored_bytes(1, key_bytes, value_bytes) == pytest.approx(actual, rel=0.15)
 
 
 def test_existing_borders_are_used() -> None:

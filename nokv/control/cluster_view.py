@@ -21,6 +21,8 @@ from nokv.proto.region import PeerRole, Region
 
 INFINITE_MS: Final = 1 << 62
 """Age of an event that has never happened."""
+FRESH_MS: Final = 10_000
+"""A region or store without a report for longer than this is not changed, because its present state is unknown."""
 NO_LOAD: Final[Mapping[RegionId, RegionLoad]] = {}
 
 
@@ -64,7 +66,6 @@ class StoreView(Struct, frozen=True, dict=True):
     """Whether the store's network loses packets. Such a store transfers its leaderships too."""
     other_version: bool = False
     """Whether the store runs another version than group 0's leader, as during an upgrade."""
-    uptime_ms: int = INFINITE_MS
 
     @cached_property
     def worker_costs(self) -> Mapping[WorkerId, float]:

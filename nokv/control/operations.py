@@ -22,7 +22,17 @@ import msgspec
 from msgspec import Struct
 
 from nokv.control.cluster_view import ClusterView
-from nokv.control.steps import Step, StepRequest, describe, is_done, replica_age_ms, request_for, step_fault, view_after
+from nokv.control.steps import (
+    Step,
+    StepRequest,
+    TransferLeader,
+    describe,
+    is_done,
+    replica_age_ms,
+    request_for,
+    step_fault,
+    view_after,
+)
 from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind, OperationState, OperationStatus, QueueStatus
 
@@ -76,6 +86,7 @@ class Operation:
         self.step_index = 0
         self.waiting = "a free slot"
         self.began_ms = 0
+        self.step_began_ms = 0
         self.ended_ms = 0
         self.retry_ms = 0
         self.reported_ms = 0
@@ -250,7 +261,7 @@ class OperationQueue:
 
     def _begin(self, operation: Operation, now_ms: int) -> None:
         operation.state = OperationState.RUNNING
-        operation.began_ms = operation.retry_ms = operation.reported_ms = now_ms
+        operation.began_ms = operation.step_began_ms = operation.retry_ms = operation.reported_ms = now_ms
         operation.waiting = ""
         self._last_ms[operation.key] = now_ms
         self._running[operation.id] = operation
@@ -262,7 +273,7 @@ class OperationQueue:
         region_id, steps = plan.region_id, plan.steps
         while operation.step_index < len(steps) and is_done(steps[operation.step_index], region_id, view):
             operation.step_index += 1
-            operation.retry_ms = now_ms
+            operation.retry_ms = operation.step_began_ms = now_ms
         if operation.step_index == len(steps):
             self._end(operation, OperationState.DONE, "", now_ms)
             return None
@@ -271,7 +282,9 @@ class OperationQueue:
         if why:
             self._end(operation, OperationState.CANCELLED, why, now_ms)
             return None
-        if now_ms - operation.began_ms >= TIMEOUT_MS[plan.kind]:
+        # Each attempt of a transfer may pause the writes, so this step has its own limit in a long operation too.
+        step_ms_max = TIMEOUT_MS[OperationKind.TRANSFER_LEADER if isinstance(step, TransferLeader) else plan.kind]
+        if now_ms - operation.began_ms >= TIMEOUT_MS[plan.kind] or now_ms - operation.step_began_ms >= step_ms_max:
             self._end(operation, OperationState.TIMED_OUT, operation.waiting, now_ms)
             return None
         operation.reported_ms = max(operation.reported_ms, now_ms - replica_age_ms(step, region_id, view))

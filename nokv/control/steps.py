@@ -14,7 +14,7 @@ from typing import assert_never
 
 from msgspec import Struct
 
-from nokv.control.cluster_view import INFINITE_MS, ClusterView, RegionView
+from nokv.control.cluster_view import FRESH_MS, INFINITE_MS, ClusterView, RegionView
 from nokv.proto import control, region_changes
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId, WorkerId
@@ -127,6 +127,8 @@ def step_fault(step: Step, region_id: RegionId, view: ClusterView) -> str:
         case TransferLeader():
             if step.to_store not in region.voters:
                 return f"store {step.to_store} has no voter of the region"
+            if _is_silent(step.to_store, view):
+                return f"store {step.to_store} sends no heartbeats"
         case SplitAt():
             outside = [key for key in step.keys if not region.description.covers(key) and not _begins_at(key, view)]
             if outside:
@@ -152,6 +154,8 @@ def step_fault(step: Step, region_id: RegionId, view: ClusterView) -> str:
         case MoveToWorker():
             if step.store not in region.stores:
                 return f"store {step.store} has no replica any more"
+            if _is_silent(step.store, view):
+                return f"store {step.store} sends no heartbeats"
         case _:
             assert_never(step)
     return ""
@@ -172,6 +176,9 @@ def request_for(step: Step, region: RegionView, view: ClusterView) -> StepReques
         case AddLearner():
             return _change(region, PeerChange(PeerChangeKind.ADD_LEARNER, step.store))
         case Replace():
+            silent = [id_ for id_ in region.voters if id_ != step.gone and _is_silent(id_, view)]
+            if silent and not (_is_silent(step.gone, view) or _leaves(step.gone, view)):
+                return f"a healthy replica is not removed while store {silent[0]} sends no heartbeats"
             promote = () if step.new in region.voters else (PeerChange(PeerChangeKind.PROMOTE, step.new),)
             remove = (PeerChange(PeerChangeKind.REMOVE, step.gone),) if step.gone in region.stores else ()
             if promote and region.voters == (step.gone,):
@@ -270,6 +277,10 @@ def worker_of(region_id: RegionId, store_id: StoreId, view: ClusterView) -> Work
 def _leaves(store_id: StoreId, view: ClusterView) -> bool:
     """Whether a store is leaving or has left the cluster."""
     return store_id not in view.stores or view.stores[store_id].leaving
+
+
+def _is_silent(store_id: StoreId, view: ClusterView) -> bool:
+    return store_id not in view.stores or view.stores[store_id].age_ms > FRESH_MS
 
 
 def _change(region: RegionView, *changes: PeerChange) -> StepRequest:

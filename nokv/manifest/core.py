@@ -315,7 +315,7 @@ class ManifestCore:
     def _better_oracle_store(self, now_ms: int) -> StoreId | None:
         """A healthy store on which the oracle would be closer to the writes (nokv.control.oracle_placement)."""
         wanted = self._grants.placement.tick(self._replica.not_leader().leader_store, now_ms)
-        if wanted is None or not self._scheduler.places_leaders or wanted in self.heartbeats.degraded_disks():
+        if wanted is None or not self._scheduler.may_hand_over or wanted in self.heartbeats.degraded_disks():
             return None
         record = self.machine.state.store_record(wanted)
         return wanted if record is None or (record.state is stores.StoreState.UP and not record.disk_reverted) else None

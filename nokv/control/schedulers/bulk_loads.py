@@ -18,7 +18,15 @@ from typing import Final, NamedTuple
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView
 from nokv.control.operations import OperationPlan
-from nokv.control.schedulers.common import BATCH, accepts_replicas, has_room, is_fresh, settled_regions
+from nokv.control.schedulers.common import (
+    BATCH,
+    accepts_replicas,
+    has_room,
+    is_fresh,
+    is_upgrading,
+    may_change_stores,
+    settled_regions,
+)
 from nokv.control.steps import AddLearner, MoveToWorker, Replace, SplitAt, Step, worker_of
 from nokv.proto.ids import StoreId, WorkerId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, OperationKind
@@ -50,8 +58,8 @@ def filled_keys(settings: ScheduleSection) -> int:
 
 def prepare_loads(view: ClusterView, settings: ScheduleSection, pending: Collection[bytes]) -> Preparation:
     """Plan the splits and moves for `pending`, the start keys of the announced regions that are not ready."""
-    if any(store.other_version for store in view.stores.values()):
-        return Preparation([], set(pending))  # older versions would make the borders fixed
+    if is_upgrading(view, settings):
+        return Preparation([], set(pending))
     settled = {region.description.start: region for region in settled_regions(view)}
     plans = _splits(settled, pending)
     being_split = {plan.region_id for plan in plans}
@@ -119,8 +127,8 @@ class _Placement:
 
     def _to_other_stores(self, region: RegionView) -> tuple[Step, ...]:
         held, stores = self._store_bytes, self._view.stores
-        if not all(id_ in stores and is_fresh(stores[id_]) for id_ in region.stores):
-            return ()  # a change of members could endanger the majority
+        if not may_change_stores(region, self._view, self._settings):
+            return ()
         others = (store for store in stores.values() if store.id not in region.stores)
         targets = [store.id for store in others if accepts_replicas(store) and has_room(store, region)]
         fullest = sorted(region.voters, key=lambda id_: (-held[id_], id_ == region.leader, id_))

@@ -4,16 +4,13 @@ from collections.abc import Iterator
 from typing import Final
 
 from nokv.config import ScheduleSection
-from nokv.control.cluster_view import ClusterView, RegionView, StoreView, copy_bytes
+from nokv.control.cluster_view import FRESH_MS, ClusterView, RegionView, StoreView, copy_bytes
 from nokv.control.operations import TIMEOUT_MS
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import OperationKind
 
 BATCH: Final = 8
 """Maximum number of plans that a scheduler returns at once: about as many as the queue starts in one or two ticks."""
-
-FRESH_MS: Final = 10_000
-"""A region or store without a report for longer than this is not changed, because its present state is unknown."""
 
 COPIES_MAX: Final = 8
 """Maximum number of replicas that are created at the same time. Copying competes with requests for CPU, disk and
@@ -33,8 +30,9 @@ LEARNER_STAYS_MS: Final = TIMEOUT_MS[OperationKind.REPLACE_PEER]
 replacement in progress. After this time the learner counts as left over or intentional, and the region may be
 changed."""
 
-JOINS_WITHIN_MS: Final = 120_000
-"""Time within which an operator who adds several nodes has usually started the next one."""
+LEARNER_COPIES_MS: Final = 120_000
+"""Time in which a learner has usually copied its region. If the region is split earlier, an administrator's replacement
+leaves a learner in the new part."""
 
 BYTES_SLACK: Final = 20
 """Two amounts of data may differ by the larger one divided by this number, because sizes are estimates."""
@@ -43,12 +41,13 @@ US_PER_S: Final = 1_000_000
 
 
 def settled_regions(view: ClusterView) -> Iterator[RegionView]:
-    """The regions that may be split, merged or moved, in key order."""
+    """The regions that may be merged or change their replicas, in key order."""
     return (region for region in view.regions.values() if is_settled(region, view))
 
 
 def is_settled(region: RegionView, view: ClusterView) -> bool:
-    """Whether a region may be split, merged or moved: `can_change` holds, and no replacement is in progress."""
+    """Whether a region may be merged or change its replicas: `can_change` holds, and no replacement is in
+    progress."""
     if not can_change(region, view):
         return False
     if len(region.voters) == len(region.description.peers):
@@ -114,14 +113,41 @@ def has_room(store: StoreView, region: RegionView) -> bool:
     return store.free_bytes < 0 or store.free_bytes - copy_bytes(region) >= ROOM_BYTES
 
 
-def may_change_stores(region: RegionView, view: ClusterView, settings: ScheduleSection) -> bool:
-    """Whether replicas of a region may move to other stores for balance. Missing replicas come first, and a node that
-    has just joined is often followed by another one, which makes them possible."""
-    if len(region.voters) >= settings.replicas:
+def may_split(region: RegionView, view: ClusterView) -> bool:
+    """Whether a region may be split, or change its workers or its leader. A learner delays these changes only briefly,
+    since it may be permanent."""
+    if not can_change(region, view):
+        return False
+    if len(region.voters) == len(region.description.peers):
         return True
-    stores = [store for store in view.stores.values() if not store.leaving and not is_gone(store, settings)]
-    is_complete = len(region.voters) >= voters_wanted(len(stores), settings.replicas)
-    return is_complete and all(store.uptime_ms >= JOINS_WITHIN_MS for store in stores)
+    return not (region.description.joint or region.abandoned) and region.members_age_ms >= LEARNER_COPIES_MS
+
+
+def may_change_stores(region: RegionView, view: ClusterView, settings: ScheduleSection) -> bool:
+    """Whether replicas of a region may move to other stores for balance.
+
+    Missing replicas come first. No healthy replica is replaced while another one is silent. And only replicas are not
+    spread over more disks, each of which could lose data, unless the cluster is meant to have no others.
+    """
+    if not all(id_ in view.stores and is_fresh(view.stores[id_]) for id_ in region.stores):
+        return False
+    voters = len(region.voters)
+    return voters >= settings.replicas or (voters > 1 and voters >= voters_possible(view, settings))
+
+
+def may_change_worker(region: RegionView, store: StoreView) -> bool:
+    """Whether a store has space to move a replica between its workers. The file of the source does not shrink."""
+    return not store.disk_full and has_room(store, region)
+
+
+def is_upgrading(view: ClusterView, settings: ScheduleSection) -> bool:
+    """Whether stores run different versions. Older versions would turn automatic borders into fixed ones."""
+    return any(store.other_version and not is_gone(store, settings) for store in view.stores.values())
+
+
+def voters_possible(view: ClusterView, settings: ScheduleSection) -> int:
+    """How many voters a region should have on the stores that are neither gone nor leaving."""
+    return voters_wanted(len(view.stores.keys() - stores_to_vacate(view, settings).keys()), settings.replicas)
 
 
 def voters_wanted(stores: int, replicas: int) -> int:

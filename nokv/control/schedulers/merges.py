@@ -26,6 +26,7 @@ from nokv.control.schedulers.common import (
     has_room,
     is_fresh,
     is_settled,
+    may_change_worker,
     pending_copies,
 )
 from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, Replace, Step, worker_of
@@ -115,6 +116,8 @@ def _steps_to_join(source: RegionView, target: RegionView, view: ClusterView) ->
         if there is None or (here is None and store_id not in new):
             return None
         if here != there:
+            if not may_change_worker(source, view.stores[store_id]):
+                return None
             steps.append(MoveToWorker(store_id, there))
     return steps
 

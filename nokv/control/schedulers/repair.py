@@ -28,6 +28,7 @@ from nokv.control.schedulers.common import (
     has_room,
     pending_copies,
     stores_to_vacate,
+    voters_possible,
 )
 from nokv.control.steps import AddLearner, RemovePeer, Replace
 from nokv.proto.ids import StoreId
@@ -56,7 +57,7 @@ def repair(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
             continue
         has_learner = len(region.voters) < len(region.stores)
         if has_learner:
-            plan = _learner_plan(region, bad, stores) or _cleanup_plan(region, bad, settings)
+            plan = _learner_plan(region, bad, stores) or _cleanup_plan(region, bad, voters_possible(view, settings))
         else:
             plan = _replacement_plan(region, bad, stores, weights)
         if plan is not None:
@@ -111,9 +112,9 @@ def possible_stores(
     return [store_id for store_id in possible if store_id not in region.stores and has_room(stores[store_id], region)]
 
 
-def _cleanup_plan(region: RegionView, bad: Mapping[StoreId, str], settings: ScheduleSection) -> OperationPlan | None:
+def _cleanup_plan(region: RegionView, bad: Mapping[StoreId, str], wanted: int) -> OperationPlan | None:
     """Remove a learner that a lost operation has left behind, unless the region needs another voter."""
-    if not region.abandoned or len(region.voters) < settings.replicas or not bad.keys().isdisjoint(region.voters):
+    if not region.abandoned or len(region.voters) < wanted or not bad.keys().isdisjoint(region.voters):
         return None
     why = f"the operation that added the learner on store {region.abandoned[0]} has ended"
     return OperationPlan(OperationKind.REMOVE_PEER, region.id, (RemovePeer(region.abandoned[0]),), "repair", why)

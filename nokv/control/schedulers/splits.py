@@ -16,7 +16,7 @@ from typing import Final
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
 from nokv.control.operations import OperationPlan
-from nokv.control.schedulers.common import BATCH, US_PER_S, format_cores, is_settled, settled_regions
+from nokv.control.schedulers.common import BATCH, US_PER_S, format_cores, is_upgrading, may_split
 from nokv.control.schedulers.worker_balance import useful_shifts
 from nokv.control.schedulers.worker_loads import Shift, WorkerLoads
 from nokv.control.steps import SplitAt
@@ -40,7 +40,7 @@ def split_by_size(view: ClusterView, settings: ScheduleSection) -> list[Operatio
     plans = []
     for region in sorted(large, key=lambda region: (-region.size_bytes, region.id)):
         key = b"" if region.load is None else region.load.middle_key
-        if _cuts(region, key) and is_settled(region, view):
+        if _cuts(region, key) and may_split(region, view):
             why = f"{region.size_bytes} bytes in {region.keys} keys, the limits are {most_bytes} and {most_keys}"
             plans.append(OperationPlan(OperationKind.SPLIT, region.id, (SplitAt((key,)),), "split-by-size", why))
     return plans[:BATCH]
@@ -54,14 +54,14 @@ def split_by_load(view: ClusterView, settings: ScheduleSection) -> list[Operatio
     if settings.split_requests_per_s:
         return _split_by_requests(view, settings.split_requests_per_s)
     ready = view.overloaded - view.unmeasured
-    if not ready or any(store.other_version for store in view.stores.values()):
-        return []  # older versions would make the borders fixed
+    if not ready or not (settings.balance_workers or settings.balance_leaders) or is_upgrading(view, settings):
+        return []
     loads, taken = WorkerLoads(view, settings), set[RegionId]()
     plans: list[OperationPlan] = []
     for source in filter(ready.__contains__, loads.overloaded()):
         if len(plans) >= BATCH:
             break
-        if settings.balance_workers and useful_shifts(source, loads, taken):
+        if any(_will_be_made(shift, settings) for shift in useful_shifts(source, loads, taken)):
             continue
         shifts = _shifts_of_parts(source, loads, taken, settings)
         shift = max(shifts, key=lambda one: (loads.gain(one) / one.effort, -one.region.id), default=None)
@@ -90,12 +90,17 @@ def _shifts_of_parts(
         shares = (0.5, 0.25) if region.peak_us_per_s >= 2 * SPLIT_COST_MIN * busy else (0.5,)
         for shift in (shift for share in shares for shift in loads.shifts(source, region, load, share=share)):
             is_worth_it = shift.target.store == source.store or cost >= OTHER_NODE_FACTOR * busy
-            if is_worth_it and loads.gain(shift) >= SPLIT_GAIN_MIN * cost:
+            if is_worth_it and _will_be_made(shift, settings) and loads.gain(shift) >= SPLIT_GAIN_MIN * cost:
                 yield shift
 
 
+def _will_be_made(shift: Shift, settings: ScheduleSection) -> bool:
+    """Whether a scheduler that is on makes such shifts. REQUIRES: `balance_workers` or `balance_leaders` is on."""
+    return settings.balance_workers or shift.kind is OperationKind.TRANSFER_LEADER
+
+
 def _split_by_requests(view: ClusterView, most_per_s: float) -> list[OperationPlan]:
-    hot = [region for region in settled_regions(view) if region.requests_per_s > most_per_s]
+    hot = [one for one in view.regions.values() if one.requests_per_s > most_per_s and may_split(one, view)]
     plans = []
     for region in sorted(hot, key=lambda region: (-region.requests_per_s, region.id)):
         key = b"" if region.load is None else region.load.load_key

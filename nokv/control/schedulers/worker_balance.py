@@ -18,10 +18,11 @@ from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.common import (
     BATCH,
     COPIES_MAX,
+    ROOM_BYTES,
     evens_bytes,
     format_cores,
     is_fresh,
-    is_settled,
+    may_split,
     pending_copies,
 )
 from nokv.control.schedulers.worker_loads import Shift, WorkerLoads
@@ -37,12 +38,11 @@ GAP_BYTES_MIN: Final = 128 * MIB
 
 
 def balance_workers(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
-    """Relieve overloaded workers. If no worker is overloaded, move data from full workers to empty ones."""
+    """Relieve overloaded workers. On the other nodes, move data from full workers to empty ones."""
     loads = WorkerLoads(view, settings)
-    overloaded = loads.overloaded()
-    plans = _by_load(view, settings, loads) if overloaded else []
+    plans = _by_load(view, settings, loads) if view.overloaded else []
     taken = {plan.region_id for plan in plans}
-    busy_stores = {worker.store for worker in overloaded}
+    busy_stores = {store_id for region_id in taken for store_id in view.regions[region_id].stores}
     for store in view.stores.values():
         if len(plans) >= BATCH:
             break
@@ -90,8 +90,11 @@ def _by_load(view: ClusterView, settings: ScheduleSection, loads: WorkerLoads) -
 
 def _by_bytes(store: StoreView, view: ClusterView, loads: WorkerLoads, taken: set[RegionId]) -> OperationPlan | None:
     """Move the largest replica that helps from the fullest worker of a node to the emptiest. A node moves one replica
-    at a time, and none while it sends or receives one."""
-    if store.workers < 2 or not is_fresh(store):
+    at a time, and none while it sends or receives one.
+
+    The file of the source does not shrink. So these moves end when less space is free than the node has data.
+    """
+    if store.workers < 2 or not is_fresh(store) or store.disk_full:
         return None
     replicas = [(view.regions[id_], load) for id_, load in store.loads.items() if id_ in view.regions]
     held = dict.fromkeys(store.worker_costs, 0)
@@ -101,7 +104,7 @@ def _by_bytes(store: StoreView, view: ClusterView, loads: WorkerLoads, taken: se
         if load.worker_id in held:
             held[load.worker_id] += max(0, region.size_bytes)
     source, target = max(held, key=held.__getitem__), min(held, key=held.__getitem__)
-    if held[source] - held[target] < GAP_BYTES_MIN:
+    if held[source] - held[target] < GAP_BYTES_MIN or 0 <= store.free_bytes < sum(held.values()) + ROOM_BYTES:
         return None
     ranked = [
         (not region.peak_us_per_s, region.size_bytes, -region.id)
@@ -109,7 +112,7 @@ def _by_bytes(store: StoreView, view: ClusterView, loads: WorkerLoads, taken: se
         if load.worker_id == source
         and region.id not in taken
         and store.id in region.stores
-        and is_settled(region, view)
+        and may_split(region, view)
         and region.size_bytes >= GAP_BYTES_MIN // 8
         and evens_bytes(region.size_bytes, held[source], held[target])
         and not loads.disturbs(load.cost_us_per_s, Worker(store.id, source), Worker(store.id, target))

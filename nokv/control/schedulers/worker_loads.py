@@ -19,8 +19,9 @@ from nokv.control.schedulers.common import (
     accepts_replicas,
     has_room,
     is_fresh,
-    is_settled,
     may_change_stores,
+    may_change_worker,
+    may_split,
 )
 from nokv.control.steps import AddLearner, MoveToWorker, Replace, Step, TransferLeader
 from nokv.proto.ids import StoreId
@@ -96,7 +97,7 @@ class WorkerLoads:
         for load in self._view.stores[worker.store].loads.values():
             if load.worker_id == worker.id and load.cost_us_per_s >= self._cool:
                 region = self._view.regions.get(load.region_id)
-                if region is not None and worker.store in region.stores and is_settled(region, self._view):
+                if region is not None and worker.store in region.stores and may_split(region, self._view):
                     yield region, load
 
     def shifts(self, source: Worker, region: RegionView, load: RegionLoad, *, share: float = 1.0) -> Iterator[Shift]:
@@ -106,7 +107,7 @@ class WorkerLoads:
         """
         cost = share * load.cost_us_per_s
         target = self._idlest(source.store)
-        if target != source:
+        if target != source and may_change_worker(region, self._view.stores[source.store]):
             move = MoveToWorker(target.store, target.id)
             yield Shift(region, source, target, cost, cost, OperationKind.MOVE_WORKER, (move,), 1)
         settings = self._settings
@@ -178,7 +179,7 @@ class WorkerLoads:
             more, transfer = cost - share * follower.cost_us_per_s, TransferLeader(store_id)
             present, idlest = Worker(store_id, follower.worker_id), self._idlest(store_id)
             yield Shift(region, source, present, more, more, OperationKind.TRANSFER_LEADER, (transfer,), 0)
-            if idlest != present:
+            if idlest != present and may_change_worker(region, self._view.stores[store_id]):
                 steps = (MoveToWorker(store_id, idlest.id), transfer)
                 yield Shift(region, source, idlest, more, cost, OperationKind.MOVE_WORKER, steps, 1)
 

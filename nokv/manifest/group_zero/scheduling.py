@@ -16,12 +16,12 @@ from nokv import __version__
 from nokv.config import NodeConfig, ScheduleSection
 from nokv.control.added_learners import AddedLearners
 from nokv.control.change_detector import ChangeDetector
-from nokv.control.cluster_view import INFINITE_MS, NO_LOAD, ClusterView, RegionView, StoreView
+from nokv.control.cluster_view import FRESH_MS, INFINITE_MS, NO_LOAD, ClusterView, RegionView, StoreView
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.load_history import LoadHistory
 from nokv.control.operations import Operation, OperationQueue
 from nokv.control.schedulers import DESCRIPTIONS, SCHEDULERS, configured_on, needs_attention, with_switches
-from nokv.control.schedulers.common import FRESH_MS, has_replica, stores_to_vacate
+from nokv.control.schedulers.common import has_replica, stores_to_vacate
 from nokv.control.schedulers.merges import unneeded_borders
 from nokv.control.schedulers.missing_replicas import explain_missing_replicas
 from nokv.control.schedulers.repair import impaired_regions
@@ -115,9 +115,13 @@ class SchedulerDriver:
         """Why regions lacked replicas in the last pass. Empty unless this replica leads."""
 
     @property
-    def places_leaders(self) -> bool:
-        """Whether the operator lets the cluster choose its leaders."""
-        return any(self._enabled.get(name, False) for name in ("spread-leaders", "balance-leaders"))
+    def may_hand_over(self) -> bool:
+        """Whether the operator lets the cluster choose its leaders, and a new leader of group 0 would lose neither an
+        operation nor a switch."""
+        settings = self._applied_settings
+        if self._queue is None or self._queue.pending() or not (settings.spread_leaders or settings.balance_leaders):
+            return False
+        return all(on == configured_on(name, settings) for name, on in self._enabled.items())
 
     # ---- time -------------------------------------------------------------------------------------------------------
 
@@ -307,7 +311,6 @@ class SchedulerDriver:
             copy_timeout_age_ms=copy_timeout_age_ms,
             slow_disk=any(one.stats.slow_disk for one in workers),
             lossy_network=any(one.stats.lossy_network for one in workers),
-            uptime_ms=seen.heartbeat.node.uptime_ms,
             other_version=seen.heartbeat.node.version != __version__,
         )
 

@@ -8,8 +8,10 @@ from msgspec.structs import replace
 from nokv.config import MIB, ScheduleSection
 from nokv.control.operations import Operation
 from nokv.control.schedulers import SCHEDULERS, configured_on
-from nokv.proto.ids import StoreId
+from nokv.control.steps import MoveToWorker, Replace, Step, TransferLeader, request_for, step_fault
+from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import OperationKind
+from nokv.proto.region import PeerRole
 from tests.server.control.model import CORE, Model
 
 DEFAULTS = [name for name in SCHEDULERS if configured_on(name, ScheduleSection())]
@@ -74,6 +76,9 @@ def test_nothing_is_split_by_load_during_an_upgrade() -> None:
     model.stores[StoreId(3)] = replace(model.stores[StoreId(3)], other_version=True)
     model.spots = [(0.0, 1.0, CORE)]
     assert run(model, 60) == []
+    model.stores[StoreId(4)] = replace(model.stores[StoreId(3)], id=StoreId(4), age_ms=2_000_000)
+    model.stores[StoreId(3)] = replace(model.stores[StoreId(3)], other_version=False)
+    assert run(model, 60), "a store that is gone does not count"
 
 
 def test_a_saturated_leader_shares_its_load_with_its_followers() -> None:
@@ -140,10 +145,62 @@ def test_single_replicas_stay_while_nodes_join_that_will_replicate_them() -> Non
     """A move would be wasted, and the region would wait for its replicas once more."""
     model = Model(1, stores=1, regions=8, replicas=1)
     model.bytes_total = 1600.0 * MIB
-    model.stores[StoreId(2)] = replace(model.stores[StoreId(1)], id=StoreId(2), uptime_ms=5000)
+    model.stores[StoreId(2)] = replace(model.stores[StoreId(1)], id=StoreId(2))
     assert run(model, 20) == []
     model.stores[StoreId(3)] = replace(model.stores[StoreId(1)], id=StoreId(3))
     assert OperationKind.REPLACE_PEER not in {one.plan.kind for one in run(model, 60)}
+
+
+@pytest.mark.parametrize(("free_gib", "cores"), [(0, 0.0), (0, 1.0), (3, 0.0)])
+def test_moves_between_workers_leave_disk_space(free_gib: int, cores: float) -> None:
+    model = Model(1, stores=1, regions=16, replicas=1, workers=4)
+    model.bytes_total, model.spots = 3000.0 * MIB, [(0.0, 1.0, cores * CORE)]
+    model.stores[StoreId(1)] = replace(model.stores[StoreId(1)], free_bytes=free_gib << 30)
+    assert run(model, 30) == []
+
+
+def test_no_healthy_replica_is_replaced_while_another_one_is_silent() -> None:
+    model = Model(1, stores=3, regions=8, replicas=3)
+    model.leaders = dict.fromkeys(model.regions, StoreId(1))
+    model.bytes_total, model.spots = 1600.0 * MIB, [(0.0, 1.0, CORE)]
+    model.stores[StoreId(4)] = replace(model.stores[StoreId(1)], id=StoreId(4))
+    model.stores[StoreId(3)] = replace(model.stores[StoreId(3)], age_ms=60_000)
+    assert OperationKind.REPLACE_PEER not in {one.plan.kind for one in run(model, 60)}
+    view = model.view()
+    assert "store 3 sends no heartbeats" in request_for(Replace(StoreId(4), StoreId(2)), view.regions[1], view)
+
+
+@pytest.mark.parametrize("step", [TransferLeader(StoreId(3)), MoveToWorker(StoreId(3), WorkerId(1))])
+def test_a_step_on_a_silent_store_is_given_up(step: Step) -> None:
+    """Its region would stay busy, and the workers of that region would not be relieved."""
+    model = Model(1, stores=3, regions=1, replicas=3, workers=2)
+    assert step_fault(step, RegionId(1), model.view()) == ""
+    model.stores[StoreId(3)] = replace(model.stores[StoreId(3)], age_ms=60_000)
+    assert step_fault(step, RegionId(1), model.view()) == "store 3 sends no heartbeats"
+
+
+def test_nothing_is_split_by_load_if_no_scheduler_moves_the_parts() -> None:
+    model = node()
+    model.spots = [(0.0, 1.0, CORE)]
+    assert run(model, 60, balance_workers=False) == []
+
+
+def test_a_hot_key_does_not_keep_other_data_on_its_worker() -> None:
+    model = Model(1, stores=1, regions=16, replicas=1, workers=4)
+    model.bytes_total, model.spots = 3000.0 * MIB, [(0.3, 0.3 + 1e-15, CORE / 2)]
+    run(model, 120, rest=60)
+    assert max(Counter(model.workers.values()).values()) <= 5
+
+
+def test_a_large_region_with_a_permanent_learner_is_split() -> None:
+    model = Model(1, stores=4, regions=1, replicas=4)
+    (region,) = model.regions.values()
+    follower = next(peer for peer in region.peers if peer.store_id != model.leaders[region.id])
+    peers = tuple(replace(peer, role=PeerRole.LEARNER) if peer is follower else peer for peer in region.peers)
+    model.regions[region.id], model.bytes_total = replace(region, peers=peers), 2000.0 * MIB
+    view = model.view()
+    view = view.with_changed_region(replace(view.regions[region.id], epoch_age_ms=0))
+    assert len(SCHEDULERS["split-by-size"](view, ScheduleSection())) == 1
 
 
 def test_data_is_spread_over_idle_workers() -> None:

@@ -7,13 +7,12 @@ import msgspec
 import pytest
 
 from nokv.config import MIB, ScheduleSection
-from nokv.control.cluster_view import ClusterView
+from nokv.control.cluster_view import FRESH_MS, ClusterView
 from nokv.control.operations import Operation, OperationPlan, OperationQueue
 from nokv.control.schedulers import SCHEDULERS, configured_on
 from nokv.control.schedulers.common import (
     COPIES_MAX,
     COPY_TIMEOUT_PAUSE_MS,
-    FRESH_MS,
     LEARNER_STAYS_MS,
     settled_regions,
 )

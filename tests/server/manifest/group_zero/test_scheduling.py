@@ -312,6 +312,16 @@ def test_a_store_that_joins_an_idle_cluster_gets_replicas_at_once() -> None:
     assert manifest.tick()
 
 
+def test_the_leadership_is_not_given_away_while_that_would_lose_an_operation_or_a_switch() -> None:
+    manifest = SchedulingManifest(1, max_leaders=0, spread_leaders=True)
+    manifest.tick()
+    assert manifest.scheduling.may_hand_over
+    manifest.scheduling.answer(SchedulersRequest("repair", on=False), manifest.now_ms)
+    assert not manifest.scheduling.may_hand_over
+    manifest = SchedulingManifest(6, max_leaders=0, spread_leaders=True)
+    assert manifest.tick() and not manifest.scheduling.may_hand_over
+
+
 def test_schedulers_rarely_run_in_an_idle_cluster() -> None:
     """A pass over thousands of regions delays the oracle, which is in the same process."""
     manifest = SchedulingManifest(9, max_leaders=0, balance_leaders=True, **dict.fromkeys(OFF, True))

@@ -41,6 +41,7 @@ RESTS_FOR_US: Final = 60 * US_PER_S
 """Time without a new operation after which the schedulers count as resting. The loads are measured in this time."""
 RESTS_WITHIN_US: Final = 600 * US_PER_S
 MERGED_WITHIN_US: Final = 1200 * US_PER_S
+EVENTS_MAX: Final = 40_000_000
 ABOVE_MEAN_MAX: Final = 1.3
 HOT_KEY_SHARE: Final = 0.6
 """A worker may exceed the limit if one key causes this share of its load."""
@@ -56,7 +57,7 @@ def draw_cluster(seed: int, *, stores: int = 5, workers: int = 8) -> Options:
         regions=1,
         replicas=min(3, stores),
         clients=1,
-        think_us=8 * US_PER_S,
+        think_us=500 * MS,
         base_us=200,
         turn_us=(500,) * stores,
         sync_us=(1 * MS,) * stores,
@@ -100,6 +101,7 @@ class ScalingWorld(World):
 
     def __init__(self, options: Options, load: str, out: Callable[[str], None] | None = None) -> None:
         super().__init__(options, out)
+        self.loop.events_max = EVENTS_MAX
         self._load: Final = load
         self._crowd: Final = Crowd(load, Random(f"crowd {options.seed}"))
         self._reads: Final = Counter[bytes]()
@@ -114,6 +116,8 @@ class ScalingWorld(World):
         self._is_loaded, began_us = False, self.loop.now_us
         self.loop.run_until(work.done, until_us=began_us + 10 * US_PER_S)
         work.result()
+        for node in self.cluster.nodes.values():
+            node.call_us = CALL_US // 1000  # the usual workload continues, and is no load at its real cost
         while (count := len(self._regions())) > 1:
             if self.loop.now_us - began_us > MERGED_WITHIN_US:
                 raise Broken(f"{MERGED_WITHIN_US // US_PER_S} s after the load there are {count} regions")

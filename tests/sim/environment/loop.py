@@ -100,6 +100,7 @@ class VirtualLoop(Contract):  # type: ignore[misc]
     def __init__(self) -> None:
         self.now_us = 0
         self.events = 0
+        self.events_max = EVENTS_MAX
         self._heap: list[tuple[int, int, Callable[..., object], tuple[Any, ...]]] = []
         self._ready: deque[_Soon] = deque()
         self._sequence = 0
@@ -147,7 +148,7 @@ class VirtualLoop(Contract):  # type: ignore[misc]
                         self.now_us = max(at_us, self.now_us)
                         self.events += events
                         events = 0
-                        if self.events > EVENTS_MAX:
+                        if self.events > self.events_max:
                             raise Livelock(f"{self.events} events within {self.now_us} us")
                     callback(*args)
                 else:

@@ -99,7 +99,7 @@ class Node:
         self.clock: Final = clock
         self._sites: Final = sites
         self.turn_us = turn_us
-        self._call_us: Final = call_us
+        self.call_us = call_us
         self.pace: Final = DiskPace(loop, Random(rng.getrandbits(64)), sync_us=sync_us)
         self.names = names_of(config.node.workers)
         self.router_names: Final = tuple(map(router_name, range(router_count(config))))
@@ -357,9 +357,15 @@ class Node:
         link = SimLink(
             lambda parts: self._to_routers(process, identity, parts), process.arrived, receive_max=receive_max
         )
-        work_us = partial(_work_us, core.host.meter, self._call_us)
+        work = partial(_work_of, core.host.meter)
         surroundings = SimSurroundings(
-            self._events, self.clock, self.pace, process.ready, process.wake_now, work_us=work_us
+            self._events,
+            self.clock,
+            self.pace,
+            process.ready,
+            process.wake_now,
+            work=work,
+            call_us=lambda: self.call_us,
         )
         surroundings.guard = part.engine.guard = process.guard
         open_pipe = self._open_pipe(process)
@@ -446,9 +452,9 @@ class Node:
         return [child for child in self.children.values() if isinstance(child, LoopProcess) and child.core is not None]
 
 
-def _work_us(meter: Meter, call_us: int) -> int:
-    """The CPU time of all work of a process. The weights differ from those that the workers assume, as real ones do."""
-    return call_us * (meter.reads + 3 * meter.writes // 2 + meter.applied_commands + 3 * meter.applied_entries)
+def _work_of(meter: Meter) -> int:
+    """All work of a process, in calls. The weights differ from those that the workers assume, as real ones do."""
+    return meter.reads + 3 * meter.writes // 2 + meter.applied_commands + 3 * meter.applied_entries
 
 
 def node_config(base: NodeConfig, store_id: int, workers: int) -> NodeConfig:

@@ -164,11 +164,13 @@ class SimSurroundings:
         ready: set[int],
         wake: Callable[[], None],
         *,
-        work_us: Callable[[], int],
+        work: Callable[[], int],
+        call_us: Callable[[], int],
     ) -> None:
-        """`work_us`: the CPU time that the work of the process since its start would need."""
-        self._work_us: Final = work_us
-        self._charged_us = self._cpu_us = 0
+        """`work`: what the process has done since its start, in calls. `call_us`: the CPU time of a call."""
+        self._work: Final = work
+        self._call_us: Final = call_us
+        self._charged = self._cpu_us = 0
         self._read_us = loop.now_us
         self._loop: Final = loop
         self._pace: Final = pace
@@ -205,9 +207,9 @@ class SimSurroundings:
 
     def used(self) -> tuple[int, int]:
         """The CPU time for the work so far, but at most one CPU, and no memory. The work takes no virtual time."""
-        work_us, now_us = self._work_us(), self._loop.now_us
-        self._cpu_us += min(work_us - self._charged_us, now_us - self._read_us)
-        self._charged_us, self._read_us = work_us, now_us
+        work, now_us = self._work(), self._loop.now_us
+        self._cpu_us += min((work - self._charged) * self._call_us(), now_us - self._read_us)
+        self._charged, self._read_us = work, now_us
         return self._cpu_us, 0
 
     def cpu_times(self) -> tuple[int, int]:

@@ -86,9 +86,9 @@ def test_events_without_progress_of_time_end_the_run(loop: VirtualLoop) -> None:
         loop.run_for(1)
 
 
-def test_too_many_events_end_the_run(loop: VirtualLoop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_events_end_the_run(loop: VirtualLoop) -> None:
     """Messages that trigger each other without end let time pass, but the run would never reach its end."""
-    monkeypatch.setattr(loop_module, "EVENTS_MAX", 50)
+    loop.events_max = 50
 
     def again() -> None:
         loop.after(1, again)

@@ -156,7 +156,7 @@ def range_of(request: KvRequest) -> tuple[bytes, bytes] | None:
 
 def is_within(request: KvRequest, region_start: bytes, region_end: bytes) -> bool:
     """Whether everything that the request names lies in the region. `region_end` b"": the region has no end."""
-    if type(request) is GetRequest:  # fast path: case `get-1c-1r` of the benchmarks
+    if type(request) is GetRequest:  # fast path: case `get-16b-1r` of the benchmarks
         return region_start <= request.key and (not region_end or request.key < region_end)
     bounds = range_of(request)
     if bounds is not None:  # an empty end means the end of the region

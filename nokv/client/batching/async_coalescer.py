@@ -325,7 +325,6 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
                     batch.succeed(results)
                     # The callers continue before the next flush. Their next calls need no timer to wait for each other.
                     self._leave_round(batch.calls)
-                    batch.calls = []
                     return
         except asyncio.CancelledError:
             error = ClientClosedError("the client was closed")

@@ -65,18 +65,21 @@ class _ThreadState:
 
     def __init__(self) -> None:
         self.free: list[_Connections] = []
-        """The connections that no request uses. There are several if signal handlers use the client. Connections
-        belong to the thread that has popped them from this list, so they need no lock."""
+        """The connections that no request uses. There are several if signal handlers use the client. `take` is
+        atomic, so connections need no lock."""
         self.takes_slot = False
         """Whether a request of this thread has a slot or waits for one."""
 
+    def take(self) -> _Connections | None:
+        """Free connections, which now belong to the caller, or None."""
+        try:
+            return self.free.pop()
+        except IndexError:
+            return None
+
     def close(self) -> None:
         """Close the free connections. Any thread may call this."""
-        while True:
-            try:
-                connections = self.free.pop()
-            except IndexError:
-                return
+        while (connections := self.take()) is not None:
             connections.close()
 
 
@@ -180,6 +183,8 @@ class BlockingNet(Forkable):
             try:
                 slot = self._slots.get_nowait()
             except Empty:
+                slot = None
+            if slot is None:
                 began, slot_due = time.monotonic(), max(due, slot_due)
                 slot = self._slots.get(timeout=max(0.0, slot_due - began))
                 if renew_timestamp is not None and time.monotonic() > began + EXPIRY_TS_AGE_S_MAX:
@@ -202,10 +207,7 @@ class BlockingNet(Forkable):
         if self._closing and self._closed.is_set():
             raise ClientClosedError("the client was closed")
         thread = self._local.state
-        try:
-            connections = thread.free.pop()
-        except IndexError:
-            connections = self._new_connections(thread)
+        connections = thread.take() or self._new_connections(thread)
         try:
             answers = connections.exchange(requests)
         except BaseException:

@@ -122,8 +122,8 @@ class SocketConnections(Forkable):
     def _exchange_one(self, request: Request) -> Answer | None:
         """Send a request on a ready connection, and wait for that connection only. None: it cannot be sent at once.
 
-        This fast path saves a third of the client's CPU time for a get (`./run bench --compare etcd`, blocking
-        processes). If anything but the answer happens first, the link takes over the request.
+        This is a fast path for case `get-16b-1r` of the benchmarks. If anything but the answer happens first, the link
+        takes over the request.
         """
         endpoint, kind, region_id, body, due, trace = request
         node = self._nodes.get(endpoint.address)

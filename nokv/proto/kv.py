@@ -536,6 +536,8 @@ after the write has arrived. Nodes of older versions reply UnknownKind.
 """
 ORACLE_IS_SILENT: Final = "the region's leader gets no timestamp from the oracle"
 """The reason in ServerIsBusy for a prefetched write whose client should ask the oracle itself."""
+OVERTAKEN: Final = "a later request of the same connection writes one of the keys"
+"""The reason in ServerIsBusy for a prefetched write that must not commit after a transaction or delete_range."""
 UNISSUED_START_TS: Final = InvalidArgument("start_ts", "the oracle of this cluster has not issued the timestamp")
 """The refusal of a prefetched write whose start_ts is from the history of another cluster."""
 

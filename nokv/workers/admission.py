@@ -10,9 +10,12 @@ that its request cannot be served.
   refuses the others with DiskFull. A follower replies NotLeader.
 - The epoch in the request is compared with the applied description of the region. The epoch is checked again
   when the entry is applied (state_machine.py).
+- A write never overtakes a prefetched write of the same connection and key, whose caller may have given up and be
+  cleaning up. A blind write waits for a new timestamp too, and so follows the prefetched write. A transaction or
+  delete_range is bound to its start_ts, so the prefetched write is refused instead.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -27,6 +30,7 @@ from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, RegionId, StoreId, Ts, physical_ms
 from nokv.proto.kv import (
+    OVERTAKEN,
     READ_KINDS,
     REQUEST_DECODERS,
     AtomicRequest,
@@ -229,11 +233,21 @@ class Admission:
         write.assign_ts = type(request) in NEEDS_COMMIT_TS
         write.observes = not is_blind(request)
         write.work_bytes = work_bytes_of(request)
-        write.prefetched = prefetched
-        refusal = replica.offer_write(write)
-        if prefetched and refusal is None:
+        overtaken: list[PendingWrite] = []
+        if not prefetched and (earlier := replica.proposals.prefetched_of(address)):
+            if write.observes:
+                overtaken = list(overwritten_by(request, earlier))
+            else:
+                prefetched = next(overwritten_by(request, earlier), None) is not None
+        if prefetched:
+            write.prefetched, write.keys = True, keys_of(request)
+        if (refusal := replica.offer_write(write)) is not None:
+            return refusal
+        if prefetched:
             self._timestamps.waiting[replica.region_id] = replica
-        return refusal
+        elif overtaken:
+            replica.refuse_writes(overtaken, ServerIsBusy(OVERTAKEN), effects)
+        return None
 
     def _unissued(
         self, field: str, ts: Ts, replica: Replica, effects: Effects, now_ms: int
@@ -297,6 +311,17 @@ def is_blind(request: KvRequest) -> bool:
     if isinstance(request, OnePhaseRequest):
         return request.blind and all(mutation.op in BLIND_OPS for mutation in request.mutations)
     return isinstance(request, AtomicRequest)
+
+
+def overwritten_by(request: KvRequest, writes: Sequence[PendingWrite]) -> Iterator[PendingWrite]:
+    """The prefetched writes with a key that the request begins to write."""
+    if isinstance(request, DeleteRangeRequest):
+        start, end = request.start, request.end
+        return (write for write in writes if any(start <= key and (not end or key < end) for key in write.keys))
+    if type(request) not in BEGINNINGS:
+        return iter(())
+    keys = set(keys_of(request))
+    return (write for write in writes if not keys.isdisjoint(write.keys))
 
 
 def calls_of(request: KvRequest) -> int:

@@ -11,7 +11,8 @@ began, so a commit just above it could precede a write that another region has a
 - Requests are numbered, beginning with the random incarnation of the process. So a late or duplicated grant, or one
   for another process, is never taken for the answer to a later request.
 - If the oracle is silent for SILENCE_MS, writes are refused until it answers again. Their clients then ask the oracle
-  themselves: they may still reach it, and otherwise know that nothing was written.
+  themselves: they may still reach it, and otherwise know that nothing was written. The request is repeated until no
+  write has been refused for FORGET_MS. Then it is forgotten, and the next write begins a new one.
 
 `nokv.control` explains why these writes keep all guarantees.
 """
@@ -37,6 +38,9 @@ REPEAT_MS: Final = 100
 SILENCE_MS: Final = 500
 """Longest wait for the oracle: half of a client's first attempt, so that the refusal arrives before the client gives
 the attempt up."""
+FORGET_MS: Final = 3000
+"""Time without a refused write after which a silent oracle is no longer asked. Clients try a prefetched write again
+after 2 s, so they are refused at once for as long as an outage lasts."""
 HOLD_MS: Final = 20
 """Longest time for which a slow region delays the writes of other regions. It is about the time that an entry takes on
 a saturated machine. A region whose entry is still in flight at the next grant delays no further request."""
@@ -66,7 +70,9 @@ class WriteTimestamps:
         self._count = 0  # timestamps in the request in flight; 0: there is no request
         self._asked_ms = 0
         self._sent_ms = 0
+        self._sent_for = RegionId(0)
         self._is_silent = False
+        self._refused_ms = 0
         self._oracle_store = StoreId(0)  # the store that has sent the last grant; 0: unknown
         self._granted: list[Replica] = []  # leaders whose entries the next request waits for
         self._hold_until_ms = 0
@@ -79,6 +85,7 @@ class WriteTimestamps:
         """The refusal of a new write while the oracle is silent. Refused writes cause the request to be repeated."""
         if not self._is_silent or not replica.leads:
             return None
+        self._refused_ms = now_ms
         self._repeat(replica.region_id, effects, now_ms)
         return SILENT
 
@@ -102,7 +109,7 @@ class WriteTimestamps:
         timestamps = chain(range(grant.ts, last, TS_STEP), repeat(last))
         for region_id, replica in asked.items():
             if self._replicas.get(region_id) is replica:
-                replica.receive_write_timestamps(timestamps, effects)
+                replica.receive_write_timestamps(timestamps, effects, now_ms)
                 self._touch(replica)
         proposing = [replica for replica in asked.values() if not len(replica.pipeline)]
         self._granted, self._hold_until_ms = proposing if len(proposing) > 1 else [], now_ms + HOLD_MS
@@ -114,10 +121,15 @@ class WriteTimestamps:
             if not self._holds(now_ms) and self.waiting:
                 self._begin(effects, now_ms)
         elif now_ms - self._asked_ms >= SILENCE_MS:
-            self._is_silent = True
+            if not self._is_silent:
+                self._is_silent, self._refused_ms = True, now_ms
             for replica in (self._asked | self.waiting).values():
                 replica.refuse_prefetched(SILENT, effects)
             self._asked, self.waiting = {}, {}
+            if now_ms - self._refused_ms >= FORGET_MS:
+                self._count, self._is_silent = 0, False
+            elif self._sent_for in self._replicas:
+                self._repeat(self._sent_for, effects, now_ms)
         elif region_ids := [one for one in self._asked | self.waiting if one in self._replicas]:
             self._repeat(region_ids[0], effects, now_ms)
 
@@ -149,7 +161,7 @@ class WriteTimestamps:
     def _send(self, region_id: RegionId, effects: Effects, now_ms: int) -> None:
         """Send the request to the oracle's store, or to this node's manifest, which forwards it. The router finds this
         worker by the region in the grant."""
-        self._sent_ms = now_ms
+        self._sent_ms, self._sent_for = now_ms, region_id
         request = PeerTsoRequest(self._store_id, region_id, NO_TERM, self._number, self._count)
         frame = encode(Kind.PEER_TSO, 0, GROUP_ZERO, encode_body(request))
         if self._oracle_store and self._oracle_store != self._store_id:

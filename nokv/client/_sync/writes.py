@@ -43,6 +43,7 @@ from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 from nokv.proto.kv import (
     ORACLE_IS_SILENT,
+    OVERTAKEN,
     PLAIN_KINDS,
     AtomicOp,
     AtomicReply,
@@ -355,7 +356,7 @@ class Writes:
             self._ids.drop()  # the oracle's clock has jumped, or the cluster was founded again
             if ctx.maybe_applied:
                 return  # the region cannot tell the outcome of the earlier attempt
-        else:
+        elif not (isinstance(detail, ServerIsBusy) and detail.reason == OVERTAKEN):
             return
         raise _PrefetchRefusedError
 

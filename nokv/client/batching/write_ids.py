@@ -2,8 +2,10 @@
 leader gets the time of the commit from the oracle. So the write needs one message instead of two.
 
 - Each timestamp is given out once, whatever threads, signal handlers and forks do.
-- A block is not used when it is old, because regions recognise a repeated write only above the safe point. Nor is it
-  used after a new connection, which may lead to a cluster that was founded again.
+- A block is not used when it is old, because regions recognise a repeated write only above the safe point. Nor do
+  writes that begin after a new connection use it, because the connection may lead to a cluster that was founded again.
+- The write that reconnects keeps its timestamp, because an earlier attempt may have been applied. So copies of one
+  process image share a block until their clocks show its age (docs/processes.md).
 - A block comes with the timestamp of a write that has found none. So a client that seldom writes sends no more messages
   than it would without blocks.
 """

@@ -139,6 +139,7 @@ class Proposals:
         self._gathered_since_us = 0
         self._unasked: list[PendingWrite] = []  # prefetched writes for the next request to the oracle
         self._asked: list[PendingWrite] = []  # prefetched writes of the request in flight
+        self._stamped: list[PendingWrite] = []  # the prefetched writes among the gathered ones
         self._prefetched_bytes = 0
         self._completed_at_grant = -1
         self._max_read_ts = Ts(0)  # highest timestamp of an answered snapshot read
@@ -231,9 +232,16 @@ class Proposals:
             if write.start_ts < ts:
                 write.start_ts = ts
                 self._gather(write)
+                self._stamped.append(write)
             else:
                 unissued.append(write)
         return unissued
+
+    def prefetched_of(self, address: bytes) -> list[PendingWrite]:
+        """The prefetched writes of a connection that are not proposed yet."""
+        if not (self._stamped or self._asked or self._unasked):
+            return []
+        return [write for write in self._stamped + self._asked + self._unasked if write.address == address]
 
     def take_prefetched(self) -> list[PendingWrite]:
         """Remove and return the writes that wait for a timestamp."""
@@ -254,6 +262,8 @@ class Proposals:
             meter = pipeline.meter
             meter.queue.add(meter.now_us - self._gathered_since_us)
             batch = self._next_batch()
+            if self._stamped:
+                self._stamped = [write for write in self._gathered if write.prefetched]
             # The writes of one pass are concurrent, so any order is correct. Sorted by start_ts, each write can commit
             # in the gap after its own start_ts (proto.ids.TS_STEP), and writes of the same key seldom need a later gap.
             batch.sort(key=_start_ts)
@@ -328,6 +338,7 @@ class Proposals:
     def take_all(self) -> list[PendingWrite]:
         """Remove and return all writes that wait to be proposed."""
         gathered, self._gathered, self._gathered_bytes = self._gathered, [], 0
+        self._stamped = []
         return gathered + self.take_prefetched()
 
     def expire(self, now_ms: int) -> list[PendingWrite]:
@@ -335,11 +346,16 @@ class Proposals:
         queues = (self._gathered, self._asked, self._unasked)
         late = [write for queue in queues for write in queue if write.deadline_ms <= now_ms]
         if late:
-            for queue in queues:
-                queue[:] = [write for write in queue if write.deadline_ms > now_ms]
-            self._gathered_bytes = sum(write.cost_bytes for write in self._gathered)
-            self._prefetched_bytes = sum(write.cost_bytes for write in self._asked + self._unasked)
+            self.remove(late)
         return late
+
+    def remove(self, writes: Sequence[PendingWrite]) -> None:
+        """Remove writes that wait to be proposed."""
+        removed = {id(write) for write in writes}
+        for queue in (self._gathered, self._stamped, self._asked, self._unasked):
+            queue[:] = [write for write in queue if id(write) not in removed]
+        self._gathered_bytes = sum(write.cost_bytes for write in self._gathered)
+        self._prefetched_bytes = sum(write.cost_bytes for write in self._asked + self._unasked)
 
 
 _start_ts: Final = attrgetter("start_ts")

@@ -371,14 +371,21 @@ class Replica:
         if self.leads and term == self.term:
             self.timestamp_floor.received(ts, now_ms, version)
 
-    def receive_write_timestamps(self, timestamps: Iterator[int], effects: Effects) -> None:
+    def receive_write_timestamps(self, timestamps: Iterator[int], effects: Effects, now_ms: int) -> None:
         """Handle the timestamps that were requested for prefetched writes (nokv.workers.write_timestamps)."""
+        if late := self.proposals.expire(now_ms):
+            self._answer_all(late, errors.DeadlineExceeded("propose"), effects)
         if unissued := self.proposals.receive_timestamps(timestamps):
             self._answer_all(unissued, UNISSUED_START_TS, effects)
 
     def refuse_prefetched(self, detail: errors.ErrorDetail, effects: Effects) -> None:
         """Refuse the writes that wait for a timestamp."""
         self._answer_all(self.proposals.take_prefetched(), detail, effects)
+
+    def refuse_writes(self, writes: Sequence[PendingWrite], detail: errors.ErrorDetail, effects: Effects) -> None:
+        """Refuse writes that were offered and are not proposed yet."""
+        self.proposals.remove(writes)
+        self._answer_all(writes, detail, effects)
 
     def propose_empty(self) -> None:
         """Propose an entry without effect. When this entry is committed, a quorum durably knows which

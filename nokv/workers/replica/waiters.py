@@ -25,7 +25,10 @@ class PendingWrite(Waiter, gc=False):
     observes: bool = False
     """Whether the write depends on the data at `start_ts`, so that it counts as a snapshot read at `start_ts`."""
     prefetched: bool = False
-    """Whether `start_ts` is older than the call, so that the write must wait for a new timestamp."""
+    """Whether the write must wait for a new timestamp: `start_ts` is older than the call, or the write follows such a
+    write (nokv.workers.admission)."""
+    keys: tuple[bytes, ...] = ()
+    """The keys of a prefetched write."""
     work_bytes: int = 0
     """Cost of applying the write, as extra bytes that count towards the size limit of an entry."""
     cost_bytes: int = 0

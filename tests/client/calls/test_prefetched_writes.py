@@ -12,7 +12,7 @@ from nokv.client.batching.write_ids import AGE_S_MAX, BLOCK_SIZE
 from nokv.proto.errors import ErrorDetail, ServerIsBusy, SnapshotTooOld, UnknownKind
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
-from nokv.proto.kv import ORACLE_IS_SILENT, UNISSUED_START_TS
+from nokv.proto.kv import ORACLE_IS_SILENT, OVERTAKEN, UNISSUED_START_TS
 from nokv.testing import ManualClock, MemoryClient
 from tests.client.fakes.fake_cluster import FakeCluster, Fault, ReceivedRequest
 from tests.client.fakes.simulation import Simulation
@@ -112,6 +112,16 @@ def test_a_refused_write_continues_with_a_new_timestamp(sim: Simulation, refusal
     run_with_block(sim, scenario)
     assert sent(sim) == ["prefetched", "timestamp", "plain", "timestamp", "plain"]
     assert len(set(start_timestamps(sim))) == 3
+
+
+def test_an_overtaken_write_continues_as_a_plain_write_without_a_pause(sim: Simulation) -> None:
+    async def scenario(db: nokv.AsyncClient) -> None:
+        sim.cluster.fail_next(Kind.KV_ATOMIC, ServerIsBusy(OVERTAKEN))
+        assert await db.add(b"k") == 1
+        assert await db.add(b"k") == 2
+
+    run_with_block(sim, scenario)
+    assert sent(sim) == ["prefetched", "timestamp", "plain", "prefetched"]
 
 
 def test_an_older_node_is_asked_again_only_after_a_pause(sim: Simulation) -> None:

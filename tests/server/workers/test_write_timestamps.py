@@ -9,7 +9,7 @@ from nokv.proto.control import PeerTsoGrant, PeerTsoRequest
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import TS_STEP, RegionId, StoreId, Ts, ts_of
 from nokv.proto.region import FIRST_EPOCH
-from nokv.workers.write_timestamps import HOLD_MS, NO_TERM, SILENCE_MS, SILENT
+from nokv.workers.write_timestamps import FORGET_MS, HOLD_MS, NO_TERM, REPEAT_MS, SILENCE_MS, SILENT
 from tests.server.workers.cluster import Cluster, Store, region
 
 Token = tuple[bytes, int]
@@ -208,13 +208,109 @@ def test_writes_are_refused_while_the_oracle_is_silent() -> None:
     for write in (scene.add(), scene.add()):
         assert scene.cluster.answer(write, within_ms=SILENCE_MS + 100).detail == SILENT
     scene.cluster.run(1000)
-    scene.requests.clear()
     assert scene.cluster.answer(scene.add(), within_ms=1).detail == SILENT
 
     scene.grant()
 
     write = scene.add()
     assert scene.grant() + 1 == scene.reply(write).commit_ts
+
+
+def test_the_first_write_after_an_outage_of_the_oracle_is_accepted() -> None:
+    scene = Scene()
+    assert scene.cluster.answer(scene.add()).detail == SILENT
+
+    scene.cluster.oracle_answers = True
+    scene.cluster.run(3 * REPEAT_MS)
+
+    scene.reply(scene.add())
+
+
+def test_an_idle_worker_stops_asking_a_silent_oracle_and_begins_anew_with_the_next_write() -> None:
+    scene = Scene()
+    assert scene.cluster.answer(scene.add()).detail == SILENT
+    scene.cluster.run(FORGET_MS)
+    forgotten = scene.requests[-1]
+    scene.requests.clear()
+    scene.cluster.run(3 * REPEAT_MS)
+    assert not scene.requests
+
+    write = scene.add()
+    scene.grant(forgotten)
+
+    assert scene.waits(write)
+    assert scene.grant() + 1 == scene.reply(write).commit_ts
+
+
+def test_a_write_whose_timestamp_arrives_after_its_deadline_is_not_committed() -> None:
+    scene = Scene()
+    late, timely = scene.send(deadline_ms=2), scene.send()
+    scene.cluster.run(4)
+
+    scene.grant()
+
+    assert isinstance(scene.cluster.answer(late).detail, errors.DeadlineExceeded)
+    assert scene.reply(timely).current == b"1"
+
+
+def waiting_add(scene: Scene, gathered: bool) -> Token:
+    """A prefetched write of b"k" that is not proposed. `gathered`: it has its timestamp, and waits for an entry."""
+    write = scene.add()
+    if gathered:
+        scene.cluster.sync_delay_ms = 10
+        scene.cluster.send(1, *plain_write("put", b"other", next(scene.block)))
+        scene.cluster.run(1)
+        scene.grant()
+    return write
+
+
+def plain_write(name: str, key: bytes, ts: Ts) -> tuple[Kind, kv.KvRequest]:
+    mutations = (kv.Mutation(kv.MutationOp.PUT, key, b"later"),)
+    if name == "delete_range":
+        return Kind.KV_DELETE_RANGE, kv.DeleteRangeRequest(FIRST_EPOCH, key, key + b"\0", ts, 100)
+    if name == "prewrite":
+        return Kind.KV_PREWRITE, kv.PrewriteRequest(FIRST_EPOCH, mutations, key, ts, 3000)
+    return Kind.KV_ONE_PHASE, kv.OnePhaseRequest(FIRST_EPOCH, mutations, ts, name == "put")
+
+
+@pytest.mark.parametrize("gathered", [False, True])
+def test_a_plain_put_follows_the_prefetched_write_of_its_connection_and_key(gathered: bool) -> None:
+    scene = Scene()
+    ts = scene.cluster.timestamp()
+    earlier = waiting_add(scene, gathered)
+
+    later = scene.cluster.send(1, *plain_write("put", b"k", ts))
+    scene.cluster.oracle_answers = True
+
+    assert not scene.cluster.answer(later).refused
+    assert scene.reply(earlier).current == b"1"
+    assert scene.cluster.value(scene.cluster.answer(scene.cluster.get(1, b"k"))) == b"later"
+
+
+@pytest.mark.parametrize("gathered", [False, True])
+@pytest.mark.parametrize("name", ["transaction", "prewrite", "delete_range"])
+def test_a_write_at_a_fixed_timestamp_refuses_the_prefetched_write_of_its_connection(name: str, gathered: bool) -> None:
+    scene = Scene()
+    ts = scene.cluster.timestamp()
+    earlier = waiting_add(scene, gathered)
+
+    later = scene.cluster.send(1, *plain_write(name, b"k", ts))
+
+    assert not scene.cluster.answer(later).refused
+    assert scene.cluster.answer(earlier).detail == errors.ServerIsBusy(kv.OVERTAKEN)
+    assert not len(scene.cluster.core(1).host.replicas[RegionId(1)].proposals)
+
+
+@pytest.mark.parametrize("name", ["put", "transaction", "delete_range"])
+def test_writes_of_other_keys_and_reads_pass_a_prefetched_write(name: str) -> None:
+    scene = Scene()
+    earlier = scene.add()
+
+    assert not scene.cluster.answer(scene.cluster.send(1, *plain_write(name, b"j", scene.cluster.timestamp()))).refused
+    assert scene.cluster.value(scene.cluster.answer(scene.cluster.get(1, b"k"))) is None
+
+    scene.grant()
+    assert scene.reply(earlier).current == b"1"
 
 
 def test_waiting_writes_count_towards_the_limit_and_end_at_their_deadline() -> None:

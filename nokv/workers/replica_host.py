@@ -371,6 +371,9 @@ class ReplicaHost:
     def checkpoint_written(self) -> None:
         """Use the engine again, because only the sync of the checkpoint is left."""
         self.checkpoint.advance(Progress.WRITTEN)
+        for replica, applied in self._in_checkpoint:
+            replica.checkpoint_written = applied
+        self.snapshots.sender.checkpoint_written()
         self._visit_deferred()
 
     def end_checkpoint(self, *, committed: bool) -> bool:

@@ -149,7 +149,7 @@ class Worker:
 
     @property
     def wants_checkpoint(self) -> bool:
-        """Whether a checkpoint must begin now, because a drain, a received snapshot or a move waits for it."""
+        """Whether a checkpoint must begin now, because a drain, a snapshot or a move waits for it."""
         return (
             self._drain_wants_checkpoint or self.host.snapshots.wants_checkpoint or self._changes.moves.wants_checkpoint
         )
@@ -158,7 +158,9 @@ class Worker:
     def checkpoint_blocks_engine(self) -> bool:
         """See Core. A replica that is new or was removed relies on the state of the checkpoint."""
         return (
-            self.wants_checkpoint
+            self._drain_wants_checkpoint
+            or self.host.snapshots.receiver.wants_checkpoint
+            or self._changes.moves.wants_checkpoint
             or self._changes.moves.awaits_checkpoint
             or self._changes.merges.awaits_checkpoint
             or bool(self.host.new_replicas)

@@ -164,6 +164,8 @@ class Replica:
         self.applied = applied
         self.applied_term = applied_term
         self.checkpointed = applied
+        self.checkpoint_written = applied
+        """The applied index in the last checkpoint that could be read before it was durable."""
         self.pending_sync: Final = PendingSync(peer_id, log)
 
         # state that exists only in memory
@@ -199,7 +201,7 @@ class Replica:
         Raises:
             SnapshotTemporarilyUnavailable: no checkpoint contains this replica, or its state is being replaced.
         """
-        index, log = self.checkpointed, self.log
+        index, log = max(self.checkpointed, self.checkpoint_written), self.log
         if not index or index < log.first_index() - 1 or self.state is State.RESTORING:
             raise SnapshotTemporarilyUnavailable
         _hard_state, members = log.initial_state()

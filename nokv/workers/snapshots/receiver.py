@@ -154,7 +154,7 @@ class SnapshotReceiver:
 
         self.disk_full = False
         """Whether the disk is full. On a full disk, no chunk is staged or installed, because the open transaction
-        could not be made durable and would only grow."""
+        could not be made durable and would only grow. No chunk is requested either, so that the sender gives up."""
 
     @property
     def due_ms(self) -> int:
@@ -246,6 +246,8 @@ class SnapshotReceiver:
 
     def _refusal(self, replica: Replica, head: SnapshotHead) -> str:
         """The reason why a snapshot cannot be accepted, or "" if it can."""
+        if self.disk_full:
+            return "the disk is nearly full"
         present = self._incoming.get(replica.region_id)
         if replica.state is State.RESTORING or (present is not None and present.durable and not present.offered):
             return "another snapshot is being installed"
@@ -411,7 +413,7 @@ class SnapshotReceiver:
                 continue
             if snapshot.offered or now_ms - snapshot.received_ms >= ABANDONED_MS:
                 self._drop(snapshot)  # Raft has not accepted the snapshot, or the sender no longer exists
-            elif now_ms - snapshot.received_ms >= REPEAT_ACK_MS and not snapshot.staged.complete:
+            elif now_ms - snapshot.received_ms >= REPEAT_ACK_MS and not (snapshot.staged.complete or self.disk_full):
                 self._ack_staged(snapshot)
 
     def _drop(self, snapshot: IncomingSnapshot) -> None:

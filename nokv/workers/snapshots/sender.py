@@ -4,6 +4,8 @@ served.
 - A chunk has about raft.snapshot_piece_bytes.
 - Each replica gets at most one transfer at a time. A transfer reads one checkpoint, and ends if the sender loses the
   leadership.
+- The checkpoint need not be durable, because it contains only committed entries. So a snapshot can begin while the
+  checkpoint is being synced.
 - The receiver says how many chunks may lack an acknowledgement. At first only one chunk is sent, because a busy
   receiver refuses a snapshot many times.
 - One pass of the loop reads at most one chunk. No chunk is read ahead. Only the position of each chunk is kept in
@@ -44,6 +46,10 @@ SILENCE_MS_MAX: Final = 20_000
 """Time without an acknowledgement after which a transfer fails. While a transfer reads its checkpoint, the engine
 cannot reuse old pages, so a transfer must not wait for ever. A receiver's checkpoint takes less time even on a slow
 disk."""
+STALL_MS_MAX: Final = 60_000
+"""Time without progress after which a transfer fails, although the receiver answers. A receiver of an older version
+answers while its disk is full. A healthy receiver needs less time to delete old records or to apply its last
+entries."""
 TRANSFERS_MAX: Final = 2
 """Maximum number of snapshots that one worker reads at a time. Raft requests further ones again. More transfers would
 share the same time, so each would keep its log and the old pages of the engine for longer. With a single one, a slow
@@ -54,7 +60,7 @@ class Transfer:
     """A snapshot on its way to one replica. Times are monotonic milliseconds."""
 
     def __init__(
-        self, replica: Replica, to: PeerId, store_id: StoreId, id: int, head: SnapshotHead, view: View
+        self, replica: Replica, to: PeerId, store_id: StoreId, id: int, head: SnapshotHead, view: View, now_ms: int
     ) -> None:
         self.replica: Final = replica
         """The sender's own replica."""
@@ -72,10 +78,10 @@ class Transfer:
         self.acked = 0
         self.next = 0
         self.window = 1
-        self.acked_ms = 0
+        self.acked_ms = now_ms
         self.sent_ms = 0
-        self.advanced_ms = 0
-        """Time at which a further chunk was last acknowledged."""
+        self.advanced_ms = now_ms
+        """Time at which a further chunk was last acknowledged, or at which the transfer began."""
 
     @property
     def total(self) -> int:
@@ -91,6 +97,10 @@ class Transfer:
     def may_send(self) -> bool:
         """Whether there is another chunk and the window has room for it."""
         return self.next < self.acked + self.window and (not self.total or self.next < self.total)
+
+    def is_active(self, now_ms: int) -> bool:
+        """Whether the transfer counts against TRANSFERS_MAX. A stalled transfer must not hold up the others."""
+        return not self.delivered and now_ms - self.advanced_ms < SILENCE_MS_MAX
 
 
 class SnapshotSender:
@@ -131,6 +141,10 @@ class SnapshotSender:
         """Replica that is being sent a snapshot -> index of this snapshot. The replica needs all later entries."""
         return {to: transfer.index for (region, to), transfer in self._transfers.items() if region == region_id}
 
+    def has_progress(self, region_id: RegionId) -> bool:
+        """Whether a replica of the region has accepted chunks of a current transfer."""
+        return any(transfer.acked for (region, _to), transfer in self._transfers.items() if region == region_id)
+
     # ---- beginning and ending --------------------------------------------------------------------------------------
 
     def begin(self, replica: Replica, message: Message, now_ms: int) -> bool:
@@ -143,7 +157,7 @@ class SnapshotSender:
         key = (replica.region_id, message.to)
         if key in self._transfers:
             self._end(self._transfers[key])
-        if sum(not transfer.delivered for transfer in self._transfers.values()) >= TRANSFERS_MAX:
+        if sum(transfer.is_active(now_ms) for transfer in self._transfers.values()) >= TRANSFERS_MAX:
             return False
         peer = replica.region.peer(message.to)
         if peer is None:
@@ -151,8 +165,8 @@ class SnapshotSender:
         view = self._engine.snapshot()
         region = stored_region(view, replica.region_id)
         metadata = message.snapshot.metadata
-        # Raft's snapshot is not the last checkpoint if a newer one has ended since, or is not durable yet. A checkpoint
-        # with an older description may lack the receiving member, or have keys that were split off.
+        # Raft's snapshot is not the last checkpoint if a newer one was written since. A checkpoint with an older
+        # description may lack the receiving member, or have keys that were split off.
         if (
             region is None
             or region.epoch != replica.region.epoch
@@ -168,14 +182,14 @@ class SnapshotSender:
         snapshot = msgspec.structs.replace(message.snapshot, metadata=metadata)
         raft_message = encode_message(msgspec.structs.replace(message, snapshot=snapshot))
         head = SnapshotHead(raft_message, region, read_records(view, region.id))
-        transfer = Transfer(replica, message.to, peer.store_id, id, head, view)
-        transfer.index, transfer.acked_ms = metadata.index, now_ms
+        transfer = Transfer(replica, message.to, peer.store_id, id, head, view, now_ms)
+        transfer.index = metadata.index
         self._transfers[key] = transfer
         self._meter.snapshots_begun += 1
         return True
 
-    def checkpointed(self) -> None:
-        """Handle a complete checkpoint. The responses to heartbeats make Raft request the snapshots again."""
+    def checkpoint_written(self) -> None:
+        """Handle a checkpoint that can be read. The responses to heartbeats make Raft request the snapshots again."""
         for replica in self._awaiting_checkpoint.values():
             replica.node.send_heartbeats()
         self._awaiting_checkpoint.clear()
@@ -192,7 +206,7 @@ class SnapshotSender:
                 # If the log was truncated during the transfer, Raft does not continue by itself. The report of a
                 # delivered snapshot makes Raft probe the replica.
                 replica.node.report_snapshot(transfer.to, ok=True)
-            elif now_ms - transfer.acked_ms >= SILENCE_MS_MAX:
+            elif now_ms - transfer.acked_ms >= SILENCE_MS_MAX or now_ms - transfer.advanced_ms >= STALL_MS_MAX:
                 self._fail(transfer)
             elif transfer.delivered:
                 if now_ms - transfer.acked_ms >= RESEND_MS:

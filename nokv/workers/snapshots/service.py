@@ -80,6 +80,6 @@ class Snapshots:
         self.receiver.step(effects, now_ms)
 
     def checkpointed(self) -> None:
-        """Handle a checkpoint that has become durable."""
-        self.sender.checkpointed()
+        """Handle a complete checkpoint."""
+        self.sender.checkpoint_written()
         self.receiver.checkpointed()

@@ -62,6 +62,12 @@ MOVING: Final = "the region is moving to another worker"
 STOPPING: Final = "the node is stopping"
 DISK_FULL: Final = "the disk is nearly full"
 BUSY: Final = "the region is being split or merged, or its members are being changed"
+SENDS_SNAPSHOT: Final = "the replica sends a snapshot to another store"
+SNAPSHOT_WAIT_MS_MAX: Final = 60_000
+"""A move ends the snapshots that the replica sends, so the move waits for them, but at most this long. Snapshots may
+follow each other without end, for example if the worker is overloaded and needs the move."""
+SNAPSHOT_WAIT_EXPIRY_MS: Final = 600_000
+"""Time after which a further request to move the same replica counts as a new move, which waits again."""
 
 NOT_LOGGED: Final = 1 << 62
 """Placeholder for `_Deletion.log_position` until the region's log is deleted, after the next checkpoint."""
@@ -112,9 +118,11 @@ class WorkerMoves:
 
         self._outgoing: OutgoingCopy | None = None
         self._for_merge = False
+        """Whether the outgoing replica moves because a merge needs it in the other worker."""
         self._awaits_new_replica = False
         """Whether a move was refused because no checkpoint contains the replica yet."""
-        """Whether the outgoing replica moves because a merge needs it in the other worker."""
+        self._snapshot_waits: dict[RegionId, int] = {}
+        """Region -> time at which its move was first refused because of a snapshot."""
         self._refusal: MoveFailed | None = None
         """The reason for which the target has refused the copy."""
         self._incoming: dict[RegionId, IncomingCopy] = {}
@@ -350,6 +358,8 @@ class WorkerMoves:
         )
         if replica is not None and not fault and not message.for_merge and self._obstacle(replica):
             fault = BUSY
+        if not fault and not message.for_merge and self._waits_for_snapshot(message.region_id, now_ms):
+            fault = SENDS_SNAPSHOT
         if replica is None or fault or self.draining:
             self._awaits_new_replica |= replica is not None and replica.activity is Activity.NEW
             failure = MoveFailed(STOPPING) if self.draining else MoveFailed(fault, temporary=True)
@@ -359,7 +369,17 @@ class WorkerMoves:
             self._config, self._engine, self._host, replica, id=message.id, target=message.target, now_ms=now_ms
         )
         self._for_merge = message.for_merge
+        self._snapshot_waits.pop(message.region_id, None)
         self._report(message.id, message.region_id, MoveStage.COPYING, effects, now_ms)
+
+    def _waits_for_snapshot(self, region_id: RegionId, now_ms: int) -> bool:
+        """Whether a move must let the replica finish a snapshot first. The first call begins the wait."""
+        if not self._host.snapshots.sender.has_progress(region_id):
+            return False
+        self._snapshot_waits = {
+            id: since_ms for id, since_ms in self._snapshot_waits.items() if now_ms - since_ms < SNAPSHOT_WAIT_EXPIRY_MS
+        }
+        return now_ms - self._snapshot_waits.setdefault(region_id, now_ms) < SNAPSHOT_WAIT_MS_MAX
 
     def _advance(self, outgoing: OutgoingCopy, effects: Effects, now_ms: int) -> None:
         """Open the checkpoint from which the replica is copied, and stop the replica when little is left to send."""

@@ -90,6 +90,8 @@ class OutgoingCopy:
         self._initial_commit: Final = replica.commit
         """Commit index when the move began. Any entries that must be applied again after a crash are at or below this
         index."""
+        self._initial_last_index: Final = replica.log.last_index()
+        """End of the log when the move began. The log may already be long, because it is kept for a lagging replica."""
         self._extent: Final = extent_of(replica.region)
 
         # position of the next chunk
@@ -206,7 +208,7 @@ class OutgoingCopy:
             raise MoveFailed("the region has changed during the copy", temporary=True)
         if self._next_entry and self._next_entry < replica.log.first_index():
             raise MoveFailed("a snapshot has replaced the region's log during the copy", temporary=True)
-        if not self.stopped and replica.log.bytes_behind(replica.log.first_index()) > 2 * raft.log_lag_bytes_max:
+        if not self.stopped and replica.log.bytes_behind(self._initial_last_index) > 2 * raft.log_lag_bytes_max:
             raise MoveFailed("clients write to the region faster than the replica is copied")
 
     def _make_chunk(self) -> CopyChunk:

@@ -381,3 +381,18 @@ def test_the_move_of_a_new_replica_does_not_wait_for_the_next_regular_checkpoint
     assert right.id in worker.core(1).host.new_replicas
     worker.receive_from_manifest(StartMove(MOVE, right.id, WorkerId(1)))
     worker.until(lambda: not worker.core(1).host.new_replicas, within_ms=100)
+
+
+@pytest.mark.parametrize(("written_during_move", "stage"), [(False, MoveStage.STOPPED), (True, MoveStage.FAILED)])
+def test_only_the_log_that_is_written_during_a_move_can_cancel_it(written_during_move: bool, stage: MoveStage) -> None:
+    """A leader keeps a long log for a replica that gets a snapshot."""
+    cluster = Cluster(config=NodeConfig(raft=RaftSection(log_retain_bytes=1000, log_lag_bytes_max=1000)))
+    leader = cluster.leader()
+    if written_during_move:
+        stages = begin_move(cluster, leader)
+        cluster.until(lambda: bool(stages))
+        cluster.put(leader, b"k", b"v" * 3000)
+    else:
+        put(cluster, b"k", b"v" * 3000)
+        stages = begin_move(cluster, leader)
+    cluster.until(lambda: stage in stages)

@@ -1,11 +1,17 @@
 """A new replica installs the chunks of its first snapshot as they arrive, and catches up with its region."""
 
-from nokv.proto.frame import Frame, Kind
-from nokv.proto.ids import StoreId
+import pytest
+
+from nokv.proto.frame import Frame, Kind, encode, encode_body
+from nokv.proto.ids import StoreId, WorkerId
+from nokv.proto.placement.moves import MoveProgress, MoveStage, StartMove, decode_message
 from nokv.proto.raft import decode_chunk
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import encode_key, staged_chunk_key
 from nokv.storage.snapshot import read_staged
+from nokv.workers.region_changes.moves import moves
+from nokv.workers.snapshots import sender
+from tests.server.workers.cluster import Store
 from tests.server.workers.region_changes.members import (
     ADD,
     REMOVE,
@@ -98,3 +104,95 @@ def test_one_snapshot_is_enough_although_the_region_is_written_and_split_meanwhi
     complete(cluster)
     assert right.id in cluster.core(NEW).host.replicas
     assert snapshots_installed(cluster, NEW) == 1
+
+
+@pytest.mark.pure_python
+def test_a_receiver_with_a_full_disk_holds_no_transfer_open(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An open transfer keeps the log and the old pages of the leader's engine."""
+    monkeypatch.setattr(sender, "SILENCE_MS_MAX", 2000)
+    cluster = half_copied()
+    host = cluster.core(cluster.leader()).host
+    cluster.core(NEW).set_disk(free_bytes=0, full=True)
+    cluster.until(lambda: host.meter.snapshots_send_failed == 3, within_ms=3000)
+    assert cluster.core(NEW).host.meter.snapshots_refused == 2
+    cluster.core(NEW).set_disk(free_bytes=1 << 40, full=False)
+    complete(cluster)
+
+
+@pytest.mark.pure_python
+def test_a_stalled_transfer_makes_room_and_then_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The receiver repeats its acknowledgement, but gets no further."""
+    monkeypatch.setattr(sender, "TRANSFERS_MAX", 1)
+    monkeypatch.setattr(sender, "SILENCE_MS_MAX", 2000)
+    monkeypatch.setattr(sender, "STALL_MS_MAX", 4000)
+    cluster = half_copied()
+    leader = cluster.leader()
+    meter, away = cluster.core(leader).host.meter, leader % 3 + 1
+    cluster.change((REMOVE, away))
+    cluster.until(lambda: has_only_tombstone(cluster, away))
+    cluster.change((ADD, away))
+    cluster.until(lambda: meter.snapshots_begun == 2)
+    assert meter.snapshots_send_failed == 0
+    cluster.until(lambda: meter.snapshots_send_failed == 1, within_ms=4000)
+
+
+def test_a_snapshot_neither_needs_a_blocking_checkpoint_nor_waits_for_a_sync() -> None:
+    """If checkpoints follow each other without a pause, nearly every request for a snapshot arrives during a sync."""
+    cluster = member_cluster()
+    fill(cluster, 30)
+    core = cluster.core(cluster.leader())
+    blocking: list[bool] = []
+    take_checkpoint = cluster.checkpoint
+
+    def leave_unsynced(store_id: int) -> None:
+        if cluster.core(store_id) is not core:
+            take_checkpoint(store_id)
+        elif core.wants_checkpoint and not core.host.checkpoint.is_running:
+            blocking.append(core.checkpoint_blocks_engine)
+            core.host.begin_checkpoint()
+            core.engine.checkpoint()
+            core.host.checkpoint_written()
+
+    cluster.checkpoint(cluster.leader())
+    cluster.checkpoint = leave_unsynced  # type: ignore[method-assign]
+    cluster.change((ADD, NEW))
+    complete(cluster)
+    assert blocking == [False]
+    assert not core.wants_checkpoint
+
+
+def try_move(cluster: MemberCluster, *, for_merge: bool = False) -> MoveProgress:
+    """Ask the leader to move to another worker, and return its first report."""
+    reports: list[MoveProgress] = []
+
+    def listen(_store: Store, frame: Frame) -> None:
+        if frame.kind == Kind.MOVE and isinstance(message := decode_message(frame.body), MoveProgress):
+            reports.append(message)
+
+    cluster.on_manifest_frame = listen
+    start = encode(Kind.MOVE, 0, ONE, encode_body(StartMove(cluster.now_ms, ONE, WorkerId(1), for_merge)))
+    cluster.stores[cluster.leader()].inbox.append((b"M", start))
+    cluster.until(lambda: bool(reports))
+    return reports[0]
+
+
+def test_the_move_of_a_leader_waits_for_its_snapshot() -> None:
+    cluster = half_copied()
+    report = try_move(cluster)
+    assert (report.stage, report.reason, report.temporary) == (MoveStage.FAILED, moves.SENDS_SNAPSHOT, True)
+    complete(cluster)
+    cluster.run(200)
+    assert try_move(cluster).stage is MoveStage.COPYING
+
+
+@pytest.mark.pure_python
+def test_a_move_waits_for_a_snapshot_only_for_a_limited_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(moves, "SNAPSHOT_WAIT_MS_MAX", 500)
+    cluster = half_copied()
+    assert try_move(cluster).stage is MoveStage.FAILED
+    cluster.run(500)
+    assert try_move(cluster).stage is MoveStage.COPYING
+
+
+def test_a_move_for_a_merge_does_not_wait_for_a_snapshot() -> None:
+    assert try_move(half_copied(), for_merge=True).stage is MoveStage.COPYING

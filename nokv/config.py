@@ -27,6 +27,8 @@ ROUTERS_MAX: Final = 64
 ONE_ROUTER_WORKERS_MAX: Final = 2
 """Most workers of a node that has one router by default. Such a node has no cores for more routers. A larger node has a
 router for each worker, because a single small request costs a router's loop nearly as much CPU time as its worker."""
+TIMESTAMP_INTERVAL_MS_MAX: Final = 16
+"""Longest time between two combined requests for timestamps. A longer time lowers the rate of writes."""
 IO_THREADS_MAX: Final = 16
 SHARED_IO_THREADS: Final = 2
 """Default number of I/O threads in each of several routers. Reading and writing a connection costs one and a half times
@@ -349,6 +351,9 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Longest such time."""
     io_threads: int = 0
     """Threads of each router that read, write and encrypt its connections. 0: 1 if the node has one router, else 2."""
+    timestamp_interval_ms: int = 0
+    """Time between two combined requests for timestamps; 1: they never wait. 0: automatic, which is 1 unless many
+    clients queue at a worker."""
 
 
 class ManifestSection(Struct, frozen=True, forbid_unknown_fields=True):
@@ -672,6 +677,7 @@ _ZERO_ALLOWED: Final = frozenset(
         "node.workers",
         "node.routers",
         "router.io_threads",
+        "router.timestamp_interval_ms",
         "raft.hibernate_ticks",
         "raft.lease_drift_ms",
         "router.linger_ms",
@@ -830,6 +836,8 @@ def _check_limits(config: NodeConfig) -> None:
 def _check_router(router: RouterSection) -> None:
     _at_most("router.message_bytes_max", router.message_bytes_max, FRAME_BYTES_MAX, "the size of a frame")
     _at_most("router.io_threads", router.io_threads, IO_THREADS_MAX, "the limit of a router")
+    why = "the longest useful wait"
+    _at_most("router.timestamp_interval_ms", router.timestamp_interval_ms, TIMESTAMP_INTERVAL_MS_MAX, why)
     why = "above router.heartbeat_ms"
     _at_least("router.heartbeat_timeout_ms", router.heartbeat_timeout_ms, router.heartbeat_ms + 1, why)
     why = "router.client_queue_bytes_max, the limit of one client"

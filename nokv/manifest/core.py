@@ -461,15 +461,23 @@ class ManifestCore:
         refusal = self._oracle.refusal(request.count, request.above)
         if refusal is not None:
             self._answer(address, frame, refusal)
-        elif self._admit(address, frame):
+            return
+        if not self._admit(address, frame):
+            return
+        # The read queue would add a visit of the replica to the pass.
+        granted = None if self._replica.reads else self._replica.read_at_once(request, self._clock_ms)
+        if granted is None:
             deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.read_timeout_ms)
-            read = PendingRead(address, frame.request_id, frame.kind, request, deadline_ms)
-            detail = self._replica.offer_read(read)
+            detail = self._replica.offer_read(PendingRead(address, frame.request_id, frame.kind, request, deadline_ms))
             if detail is not None:
                 self._answer(address, frame, detail)
                 return
-            self.host.pending[address, frame.request_id] = (frame.kind, self.host.meter.now_us, frame.trace, 1)
             self.host.touch(self._replica)
+        self.host.pending[address, frame.request_id] = (frame.kind, self.host.meter.now_us, frame.trace, 1)
+        if granted is not None:
+            self.host.meter.lease_reads += 1
+            reply = encode(Kind.OK, frame.request_id, GROUP_ZERO, encode_body(granted))
+            self.host.effects.reply(address, frame.request_id, reply)
 
     def _alloc_ids(self, address: bytes, frame: Frame, request: control.AllocIdsRequest, now_ms: int) -> None:
         if not self._replica.leads:

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from nokv.config import NodeConfig, router_count
+from nokv.config import TIMESTAMP_INTERVAL_MS_MAX, NodeConfig, router_count
 from nokv.proto.control import TsoReply, TsoRequest
 from nokv.proto.errors import ServerIsBusy, encode_error
 from nokv.proto.frame import DECODE_ERRORS, HEADER, HEADER_BYTES, MAGIC, VERSION, Frame, Kind, encode_body
@@ -28,13 +28,12 @@ request, or may be waiting for other stores."""
 LOST_MS: Final = 1000
 """Time after `limits.read_timeout_ms` at which a combined request counts as lost. The manifest answers earlier."""
 
-CLIENTS_PER_MS: Final = 32
-"""Number of clients whose writes keep a worker busy for about a millisecond."""
+CLIENTS_PER_MS: Final = 16
+"""Number of clients whose writes keep a worker and its routers busy for about a millisecond."""
+CLIENTS_MIN: Final = 64
+"""Fewest queued clients for which there is an interval."""
 SHARE_MIN: Final = 8
 """Fewest clients of one router from which it estimates the clients of all routers."""
-INTERVAL_MS_MAX: Final = 16
-"""Longest interval between combined requests. A longer one would save little, because an idle manifest wakes every
-100 ms too."""
 OBSERVE_MS: Final = 250
 """Time over which the load is observed to choose the interval."""
 
@@ -71,10 +70,11 @@ class _Pace:
     Intervals are powers of two and end at their multiples on the clock, so all routers of a node send together.
     """
 
-    __slots__ = ("_interval_ms", "_routers", "_until_ms", "askers", "batch")
+    __slots__ = ("_fixed_ms", "_interval_ms", "_routers", "_until_ms", "askers", "batch")
 
-    def __init__(self, routers: int) -> None:
-        self._routers: Final = routers
+    def __init__(self, config: NodeConfig) -> None:
+        self._routers: Final = router_count(config)
+        self._fixed_ms: Final = config.router.timestamp_interval_ms
         self._interval_ms = 1
         self._until_ms = 0
         self.askers: Final[set[bytes]] = set()
@@ -85,14 +85,17 @@ class _Pace:
     def next_ms(self, now_ms: int) -> int:
         """The time at which to send a request that arrives now."""
         if now_ms >= self._until_ms:
-            is_recent = now_ms < self._until_ms + OBSERVE_MS
-            share = min(len(self.askers), self.batch)
-            clients = share * self._routers if is_recent and share >= SHARE_MIN else 0
-            pass_ms = max(1, clients // CLIENTS_PER_MS)
-            self._interval_ms = min(1 << (pass_ms.bit_length() - 1), INTERVAL_MS_MAX)
+            self._interval_ms = self._fixed_ms or self._observed_interval_ms(now_ms)
             self._until_ms, self.batch = now_ms + OBSERVE_MS, 0
             self.askers.clear()
         return now_ms + -now_ms % self._interval_ms
+
+    def _observed_interval_ms(self, now_ms: int) -> int:
+        share = min(len(self.askers), self.batch)
+        clients = share * self._routers
+        if now_ms >= self._until_ms + OBSERVE_MS or share < SHARE_MIN or clients < CLIENTS_MIN:
+            return 1
+        return min(1 << ((clients // CLIENTS_PER_MS).bit_length() - 1), TIMESTAMP_INTERVAL_MS_MAX)
 
 
 class TimestampCombiner:
@@ -107,7 +110,7 @@ class TimestampCombiner:
         self._retry_after_ms: Final = config.router.retry_after_ms
         self._reply: Final = reply
 
-        self._pace: Final = _Pace(router_count(config))
+        self._pace: Final = _Pace(config)
         self._paced_ms: int | None = None
         """The time that the pace has chosen for the unsent requests."""
         self._last_id = int(incarnation)

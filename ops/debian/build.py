@@ -55,7 +55,7 @@ Recommends: systemd
 Installed-Size: {kib}
 Maintainer: The NoKV developers <nokv@localhost>
 Description: replicated, range-sharded, transactional key-value store
- A node is one router, one manifest and a worker for each core, all in Python. The service is off until its
+ A node is a manifest, routers and a worker for each core, all in Python. The service is off until its
  settings in /etc/nokv/nokv.toml have been looked at: systemctl enable --now nokv
 """
 POSTINST: Final = """\

@@ -28,7 +28,7 @@ CONNECTIONS = 64
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(nodes=1, workers=1, settings={"node.routers": 3}) as running:
+    with LocalCluster(nodes=1, workers=1, settings={"node.routers": 3, "router.timestamp_interval_ms": 4}) as running:
         yield running
 
 
@@ -96,9 +96,10 @@ def test_of_two_nodes_that_start_at_the_same_moment_one_runs(tmp_path: Path) -> 
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("curve", [False, True])
-def test_no_write_is_lost_while_each_router_of_a_cluster_is_killed(curve: bool) -> None:
-    with LocalCluster(nodes=3, workers=1, settings={"node.routers": 2}, curve=curve) as cluster:
+@pytest.mark.parametrize(("curve", "interval_ms"), [(False, 4), (True, 0)])
+def test_no_write_is_lost_while_each_router_of_a_cluster_is_killed(curve: bool, interval_ms: int) -> None:
+    settings = {"node.routers": 2, "router.timestamp_interval_ms": interval_ms}
+    with LocalCluster(nodes=3, workers=1, settings=settings, curve=curve) as cluster:
 
         def count(_task: int) -> None:
             with nokv.Client(cluster.url, timeout=30.0) as db:

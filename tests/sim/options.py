@@ -178,9 +178,14 @@ def _with_apply_limit(seed: int, config: NodeConfig) -> NodeConfig:
 
 
 def _with_routers(seed: int, config: NodeConfig) -> NodeConfig:
-    """Choose the number of routers of each node, whatever the number of its workers is."""
-    routers = Random(f"routers {seed}").choice((1, 1, 1, 2, 3))
-    return msgspec.structs.replace(config, node=msgspec.structs.replace(config.node, routers=routers))
+    """Choose the number of routers of each node, whatever the number of its workers is. A run has too few clients for
+    an automatic interval between timestamp requests, so some runs have a fixed one."""
+    rng = Random(f"routers {seed}")
+    routers = rng.choice((1, 1, 1, 2, 3))
+    interval_ms = rng.choice((0, 4)) if routers > 1 else 0
+    node = msgspec.structs.replace(config.node, routers=routers)
+    router = msgspec.structs.replace(config.router, timestamp_interval_ms=interval_ms)
+    return msgspec.structs.replace(config, node=node, router=router)
 
 
 def _with_hibernation(seed: int, config: NodeConfig) -> NodeConfig:

@@ -3,11 +3,12 @@
 import msgspec
 import pytest
 
-from nokv.config import LimitsSection, ManifestSection, NodeConfig, NodeSection
+from nokv.config import LimitsSection, ManifestSection, NodeConfig, NodeSection, RouterSection
 from nokv.proto.control import TsoReply, TsoRequest
 from nokv.proto.errors import ErrorDetail, NotLeader, ServerIsBusy, decode_error, encode_error
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, Ts
+from nokv.proto.link import combiner_address
 from nokv.router.dispatch import Dispatcher
 from nokv.router.timestamps import LOST_MS, OBSERVE_MS, PATIENCE_MS
 from tests.server.router.wire import dispatcher, get, links, routing, routing_message
@@ -37,7 +38,7 @@ def count_of(request: Frame) -> int:
 
 def grant(d: Dispatcher, request: Frame, first: int, count: int = 0) -> None:
     body = encode_body(TsoReply(Ts(first), count or count_of(request), 16, ORIGIN))
-    d.from_link([b"m", b"T\0", encode(Kind.OK, request.request_id, 0, body)])
+    d.from_link([b"m", combiner_address(0), encode(Kind.OK, request.request_id, 0, body)])
 
 
 def outcomes(d: Dispatcher) -> dict[tuple[bytes, int], TsoReply | ErrorDetail]:
@@ -181,10 +182,10 @@ def crowd(d: Dispatcher, *, asking: int, answered: int) -> None:
 @pytest.mark.parametrize(
     ("routers", "asking", "answered", "sent_ms"),
     [
-        (1, 256, 256, 264),
-        (4, 64, 64, 264),
+        (1, 128, 128, 264),
+        (4, 32, 32, 264),
         (1, 2000, 2000, 272),
-        (1, 16, 16, 257),
+        (1, 63, 63, 257),
         (1, 256, 4, 257),
         (1, 1, 256, 257),
         (64, 2, 2, 257),
@@ -204,3 +205,12 @@ def test_the_interval_ends_with_the_load() -> None:
     crowd(d, asking=256, answered=256)
     d.from_client(ALICE, tso(1))
     assert combined(d, 2 * OBSERVE_MS + 1)
+
+
+def test_the_setting_replaces_the_automatic_interval() -> None:
+    never, always = (started(NodeConfig(router=RouterSection(timestamp_interval_ms=ms))) for ms in (1, 8))
+    crowd(never, asking=256, answered=256)
+    for d in (never, always):
+        d.from_client(ALICE, tso(1))
+    assert combined(never, 257) and not combined(always, 257)
+    assert always.wait_ms(257, 1000) == 7 and combined(always, 264)

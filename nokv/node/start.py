@@ -31,6 +31,7 @@ from nokv.node.startup import joining, preflight, readmission, rehoming, summary
 from nokv.node.startup.seeds import SeedDiscovery
 from nokv.node.supervision.children import ChildSpec, node_children
 from nokv.node.supervision.console import Console
+from nokv.node.supervision.hanging_routers import HangingRouters
 from nokv.node.supervision.service_manager import ServiceManager
 from nokv.node.supervision.supervisor import Supervisor
 from nokv.node.supervision.supervisor_status import SupervisorStatus
@@ -287,7 +288,12 @@ class _Node:
             missing_data=partial(preflight.missing_data, data),
             status=status,
             manager=self._service_manager(),
+            hanging_routers=self._hanging_routers(),
         )
+
+    def _hanging_routers(self) -> HangingRouters | None:
+        config, routers = self._config, router_count(self._config)
+        return HangingRouters(config.node.run_dir, routers, config.router.stats_ms) if routers > 1 else None
 
     def _service_manager(self) -> ServiceManager:
         node = self._config.node

@@ -43,6 +43,8 @@ from ops.cluster_tests.program import Log, Program
 CALM_S: Final = (0.3, 1.5)
 """Range of the random time between the first write to every region and the kill."""
 READERS: Final = 4
+ROUTER_PAUSE_S: Final = 4.0
+"""Shortest pause after which a supervisor may replace one of several routers: 5 s since its last status."""
 
 
 class Options(Struct, frozen=True):
@@ -229,11 +231,13 @@ class _Run:
         """Suspend one child for a random time. Returns when that began."""
         seconds = self._random.uniform(0.1, self._options.pause_s)
         result.victim += f" {seconds:.1f} s"
+        shares_ports = victim.kind == "router" and len(victim.node.children("router")) > 1
+        may_be_replaced = shares_ports and seconds >= ROUTER_PAUSE_S
         with suspended(victim.process):
             began = self._load.mark()
             await asyncio.sleep(seconds)
         result.served_s = await self._load.until_served("again")
-        assert is_alive(victim.process), f"{victim.name} ended because of a pause"
+        assert may_be_replaced or is_alive(victim.process), f"{victim.name} ended because of a pause"
         return began
 
     def _not_served_by(self, victim: Victim) -> list[int]:

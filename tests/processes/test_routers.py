@@ -61,6 +61,18 @@ def test_all_routers_serve_and_the_end_of_one_leaves_the_connections_of_the_othe
 
 
 @pytest.mark.soak
+def test_a_router_that_hangs_is_replaced_and_the_others_stay(cluster: LocalCluster) -> None:
+    (node,) = cluster.nodes
+    first, *others = node.children("router")
+    with suspended(first):
+        wait_until(lambda: not first.is_running() and is_whole(cluster, node), "the router is replaced")
+    assert node.children("router")[1:] == others
+    assert "router does not respond while other routers do" in node.log_path.read_text()
+    with ExitStack() as stack:
+        assert all(stack.enter_context(RawClient(node.client_addr)).timestamp() for _ in range(CONNECTIONS))
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize("routers", ["1", "2"])
 def test_a_second_node_is_refused_also_while_all_routers_are_down(
     cluster: LocalCluster, tmp_path: Path, routers: str

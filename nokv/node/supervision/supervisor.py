@@ -23,6 +23,7 @@ from random import Random
 from typing import Final
 
 from nokv.node.supervision.children import Children, ChildSlot, ChildSpec
+from nokv.node.supervision.hanging_routers import HangingRouters
 from nokv.node.supervision.service_manager import ServiceManager
 from nokv.node.supervision.signals import SignalInbox
 from nokv.node.supervision.supervisor_status import SupervisorStatus
@@ -67,6 +68,7 @@ class Supervisor:
         random: Random,
         status: SupervisorStatus | None = None,
         manager: ServiceManager | None = None,
+        hanging_routers: HangingRouters | None = None,
         missing_data: Callable[[ChildSpec], str] = lambda _spec: "",
     ) -> None:
         """Connect the supervisor with the node that it runs.
@@ -77,6 +79,7 @@ class Supervisor:
             on_reload: writes the effective configuration again.
             log: logs a message with its level.
             write: writes the lines of the children.
+            hanging_routers: None if the node has only one router.
             missing_data: why a child would not find its data; "" if it would.
         """
         self._why_not_ready = why_not_ready
@@ -90,6 +93,7 @@ class Supervisor:
 
         self._status = status
         self._manager = manager
+        self._hanging_routers = hanging_routers
         self._missing_data = missing_data
 
         self.phase = Phase.STARTING
@@ -137,13 +141,14 @@ class Supervisor:
         self._write("")  # retry lines that did not fit before
 
     def _do_due_work(self) -> None:
-        """Do what is due in this phase: readiness check, restarts, or killing children that do not end."""
+        """Do what is due in this phase: readiness check, restarts, or killing children that hang or do not end."""
         now_ms = clocks.monotonic_ms()
         if self.phase is Phase.STARTING and now_ms >= self._next_check_ms:
             self._check_ready(now_ms)
         if self.phase in (Phase.STARTING, Phase.SERVING):
             for slot in self._children.due_starts(now_ms):
                 self._start(slot)
+            self._kill_hanging_routers(now_ms)
             return
         if self.phase is Phase.DRAINING and not self._children.of_kind("manifest"):
             self._stop_children(self._exit_code, self._kill_at_ms)
@@ -160,6 +165,8 @@ class Supervisor:
                 due = self._next_check_ms if due is None else min(due, self._next_check_ms)
         now_ms = clocks.monotonic_ms()
         waits_ms = [] if due is None else [max(0, due - now_ms)]
+        if self._hanging_routers is not None and self.phase in (Phase.STARTING, Phase.SERVING):
+            waits_ms.append(self._hanging_routers.wait_ms(now_ms))
         if self._status is not None:
             waits_ms.append(self._status.wait_ms(now_ms))
         if self._manager is not None and (wait_ms := self._manager.wait_ms(now_ms)) is not None:
@@ -218,6 +225,16 @@ class Supervisor:
             self._log("warning", f"not ready after {(now_ms - self._began_ms) // 1000} s: {reason}")
 
     # ---- ended children and signals ----
+
+    def _kill_hanging_routers(self, now_ms: int) -> None:
+        """Kill the routers that hang. They are restarted like any child that has ended."""
+        if self._hanging_routers is None:
+            return
+        hanging = self._hanging_routers.check(now_ms, self._children.pids())
+        for slot in self._children.slots:
+            if slot.child is not None and slot.child.pid in hanging:
+                self._log("error", f"{slot.spec.name} does not respond while other routers do: killed")
+                slot.child.signal(signal.SIGKILL)
 
     def _on_end(self, slot: ChildSlot, code: int) -> None:
         how = signal.Signals(-code).name if code < 0 else f"code {code}"

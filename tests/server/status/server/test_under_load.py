@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import signal
 import subprocess
 import sys
 import threading
@@ -16,6 +15,7 @@ from nokv.cli.common.reach import Reach
 from nokv.cli.inspect.status import ask_health
 from nokv.status.health import HealthState
 from nokv.testing.cluster import LocalCluster
+from nokv.testing.faults import suspended
 from tests.server.status.server.live import document, settle, wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.xdist_group("status")]
@@ -113,19 +113,14 @@ def test_the_figures_in_top_add_up_to_what_the_client_has_done(cluster: LocalClu
 
 
 def test_the_status_command_reports_a_stopped_router(cluster: LocalCluster) -> None:
-    """If the router is stopped, the status command asks the node over HTTP."""
-    router = cluster.nodes[0].children("router")[0]
-    router.suspend()
-    try:
-        with Reach("", str(cluster.topology_path)) as reach:
+    """If all routers are stopped, the status command asks the node over HTTP."""
+    with suspended(*cluster.nodes[0].children("router")), Reach("", str(cluster.topology_path)) as reach:
 
-            def told() -> bool:
-                (row,) = ask_health(reach, cluster=True, timeout_ms=2000).nodes
-                return row.state == "degraded" and row.error == "its router is down"
+        def told() -> bool:
+            (row,) = ask_health(reach, cluster=True, timeout_ms=2000).nodes
+            return row.state == "degraded" and row.error == f"{WORKERS} of {WORKERS} routers are down"
 
-            wait_for("the stopped router in the status", told)
-    finally:
-        router.send_signal(signal.SIGCONT)
+        wait_for("the stopped router in the status", told)
     wait_for(
         "a healthy node",
         lambda: node("status", "--topology", str(cluster.topology_path), "--timeout", "2").returncode == 0,

@@ -307,7 +307,7 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Messages that wait in a worker for each router that does not read; further ones are dropped."""
     link_send_hwm: int = 64
     """Messages that the router sends to a worker that does not read; the rest waits in
-    `router.worker_queue_bytes_max`."""
+    `router.worker_queue_bytes_max`. Several routers get equal shares of at least 4, or of this value if it is lower."""
     flush_bytes: int = MIB
     """Requests and replies for one receiver are combined into messages of about this size."""
     frames_per_turn_max: int = 4096
@@ -320,7 +320,7 @@ class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Replies that wait for one client that does not read; further ones are dropped and counted."""
     clients_queue_bytes_max: int = 128 * MIB
     """Replies that wait for all clients together. It bounds the memory of the routers, which get equal shares of at
-    least `router.client_queue_bytes_max`."""
+    least `router.client_queue_bytes_max`. When a share is full, replies are dropped from the longest queues."""
     worker_queue_bytes_max: int = 16 * MIB
     """Requests that wait for one busy worker; further ones are refused as busy, and Raft messages are dropped.
     Several routers get equal shares."""

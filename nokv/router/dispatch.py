@@ -303,8 +303,8 @@ class Dispatcher:
 
     def client_full(self, identity: bytes, message: bytes, now_ms: int) -> None:
         """Report that a client accepts no more messages, because it does not read."""
-        if not self._slow.put_back(identity, message, now_ms):
-            self.counters.dropped_reply += count_frames(message)
+        for dropped in self._slow.put_back(identity, message, now_ms):
+            self.counters.dropped_reply += count_frames(dropped)
 
     def client_gone(self, identity: bytes, message: bytes) -> None:
         """Drop the replies to a client that has disconnected."""
@@ -502,8 +502,8 @@ class Dispatcher:
     def _reply(self, identity: bytes, frames: bytes) -> None:
         slow = self._slow
         if identity in slow.identities:
-            if not slow.add(identity, frames):
-                self.counters.dropped_reply += count_frames(frames)
+            for dropped in slow.add(identity, frames):
+                self.counters.dropped_reply += count_frames(dropped)
             return
         chunks = self._replies.get(identity)
         if chunks is None:

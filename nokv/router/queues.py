@@ -9,13 +9,16 @@ a full queue are refused with a typed error, and dropped frames are counted.
 
 from collections import deque
 from collections.abc import Collection, Sequence
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from typing import Final
 
 from nokv.config import RouterSection
 
 DUE_CLIENTS_MAX: Final = 64
 """Maximum number of slow clients that are tried again in one pass, so that they do not delay other clients."""
+SPARE_DIVISOR: Final = 16
+"""When the queues of slow clients are full, this fraction of their limit is freed, so that the search for the longest
+queues is not repeated for each reply."""
 
 
 class Batch:
@@ -147,7 +150,8 @@ class _Slow:
 
 class SlowClients:
     """Replies to clients that do not read fast enough, with a limit for each client and a limit for all clients
-    together."""
+    together. At the second limit the longest queues lose their newest replies, so that clients that have stalled do not
+    displace the replies of clients that are only briefly behind."""
 
     __slots__ = (
         "_bytes_max",
@@ -175,21 +179,16 @@ class SlowClients:
         self.identities: Final[Collection[bytes]] = self._clients
         """The clients whose replies must wait because earlier replies are waiting."""
 
-    def add(self, identity: bytes, message: bytes) -> bool:
-        """Queue a reply for a slow client. Returns False if there is no space, and the reply must be dropped."""
+    def add(self, identity: bytes, message: bytes) -> list[bytes]:
+        """Queue a reply for a slow client. Returns the replies, to any client, that were dropped for lack of space."""
         slow = self._clients[identity]
         if slow.bytes + len(message) > self._each_bytes_max and slow.messages:
-            return False
-        if self.bytes + len(message) > self._bytes_max:
-            return False
+            return [message]
         slow.messages.append(message)
-        slow.bytes += len(message)
-        self.bytes += len(message)
-        return True
+        return self._grow(slow, len(message))
 
-    def put_back(self, identity: bytes, message: bytes, now_ms: int) -> bool:
-        """Put back a message that the client did not accept. Returns False if there is no space, and the message must
-        be dropped."""
+    def put_back(self, identity: bytes, message: bytes, now_ms: int) -> list[bytes]:
+        """Put back a message that the client did not accept. Returns the dropped replies, like `add`."""
         slow = self._clients.get(identity)
         if slow is None:
             slow = self._clients[identity] = _Slow()
@@ -199,12 +198,8 @@ class SlowClients:
         slow.trying = False
         slow.wait_ms = min(max(2 * slow.wait_ms, self._wait_ms), self._wait_ms_max)
         self._schedule(identity, slow, now_ms + slow.wait_ms)
-        if self.bytes + len(message) > self._bytes_max:
-            return False
         slow.messages.appendleft(message)
-        slow.bytes += len(message)
-        self.bytes += len(message)
-        return True
+        return self._grow(slow, len(message))
 
     def drop(self, identity: bytes) -> list[bytes]:
         """Remove a disconnected client. Returns the replies that were waiting for the client."""
@@ -235,6 +230,24 @@ class SlowClients:
     def next_due_ms(self) -> int | None:
         """Time at which the next slow client must be tried again, or None if there is no slow client."""
         return self._due[0][0] if self._due else None
+
+    def _grow(self, slow: _Slow, size: int) -> list[bytes]:
+        """Count a queued message, and enforce the limit for all clients. Returns the dropped replies."""
+        slow.bytes += size
+        self.bytes += size
+        if self.bytes <= self._bytes_max:
+            return []
+        longest = [(-one.bytes, identity) for identity, one in self._clients.items()]
+        heapify(longest)
+        dropped: list[bytes] = []
+        while self.bytes > self._bytes_max - self._bytes_max // SPARE_DIVISOR:
+            identity = heappop(longest)[1]
+            victim = self._clients[identity]
+            dropped.append(victim.messages.pop())
+            victim.bytes -= len(dropped[-1])
+            self.bytes -= len(dropped[-1])
+            heappush(longest, (-victim.bytes, identity))
+        return dropped
 
     def _next_message(self, slow: _Slow) -> bytes:
         chunks: list[bytes] = []

@@ -37,6 +37,8 @@ SOCKETS_MAX: Final = 64
 number of connections is limited by file descriptors and not by this value."""
 KEEPALIVE_PROBES: Final = 3
 KEEPALIVE_INTERVAL_S: Final = 10
+LINK_SHARE_MIN: Final = 4
+"""Smallest share of `router.link_send_hwm`, in messages, so that a burst need not wait for another pass."""
 ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
 """The address of the ZAP handler, fixed by RFC 27."""
 
@@ -180,10 +182,16 @@ def _bind(socket: Socket, config: NodeConfig, plane: str) -> None:
     socket.bind(f"tcp://{host}:{port}")
 
 
+def link_share(config: NodeConfig) -> int:
+    """The number of messages that one router keeps for a process that does not read."""
+    total = config.router.link_send_hwm
+    return max(total // router_count(config), min(total, LINK_SHARE_MIN))
+
+
 def _open_link(config: NodeConfig, index: int, poll: select.epoll) -> Links:
     """Open the Unix socket to which workers and the manifest connect."""
     path, limits = link_path(config, index), config.router
     try:
-        return Links(path, poll, backlog=limits.backlog, waiting_max=limits.link_send_hwm)
+        return Links(path, poll, backlog=limits.backlog, waiting_max=link_share(config))
     except OSError as error:
         raise BindRefused(f"run directory: {path} cannot be bound: {error.strerror}") from error

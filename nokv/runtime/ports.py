@@ -5,9 +5,10 @@ routers that run. But that option would also admit the routers of a second node 
 a node with several routers first claims the port:
 
 1. It listens without SO_REUSEPORT. Only one socket can do that, also if two nodes start at the same moment.
-2. It stops listening, so that it gets no connections. The socket stays bound.
-3. It replaces SO_REUSEADDR by SO_REUSEPORT. From now on only sockets with SO_REUSEPORT can be bound, even while no
+2. It replaces SO_REUSEADDR by SO_REUSEPORT. From now on only sockets with SO_REUSEPORT can be bound, even while no
    router runs. No node binds such a socket without a claim.
+3. It stops listening, so that it gets no connections. The socket stays bound. This step is the last one, because a
+   socket with SO_REUSEADDR that does not listen would admit a second claim.
 """
 
 import socket
@@ -39,9 +40,9 @@ def claim(address: tuple[str, int]) -> socket.socket:
         OSError: the address is in use or cannot be bound.
     """
     holder = listen(address, backlog=0, shared=False)
-    holder.shutdown(socket.SHUT_RD)
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+    holder.shutdown(socket.SHUT_RD)
     return holder
 
 

@@ -40,14 +40,14 @@ def test_slow_clients_get_all_replies_that_fit_into_their_queues() -> None:
         name = bytes((rng.randrange(20),))
         message = b"%d;" % step
         if name in slow.identities:
-            if slow.add(name, message):
+            if not slow.add(name, message):
                 expected[name] = expected.get(name, b"") + message
-        elif slow.put_back(name, message, now_ms):
+        elif not slow.put_back(name, message, now_ms):
             expected[name] = expected.get(name, b"") + message
         now_ms += rng.randrange(3)
         for identity, taken in slow.take_due(now_ms):
             if rng.random() < 0.5:
-                assert slow.put_back(identity, taken, now_ms)
+                assert not slow.put_back(identity, taken, now_ms)
             else:
                 got[identity] = got.get(identity, b"") + taken
     while len(slow.identities):
@@ -55,6 +55,15 @@ def test_slow_clients_get_all_replies_that_fit_into_their_queues() -> None:
         for identity, taken in slow.take_due(now_ms):
             got[identity] = got.get(identity, b"") + taken
     assert got == expected and slow.bytes == 0
+
+
+def test_stalled_clients_lose_their_newest_replies_to_make_space_for_other_clients() -> None:
+    slow = SlowClients(RouterSection(client_queue_bytes_max=100, clients_queue_bytes_max=100))
+    old, new, short = b"o" * 40, b"n" * 30, b"s" * 30
+    assert slow.put_back(b"stalled", old, 0) + slow.add(b"stalled", new) + slow.put_back(b"behind", short, 0) == []
+    assert slow.put_back(b"healthy", b"reply", 0) == [new]
+    assert slow.add(b"behind", short) == [short], "now this client has the longest queue"
+    assert dict(slow.take_due(1)) == {b"stalled": old, b"behind": short, b"healthy": b"reply"} and slow.bytes == 0
 
 
 def test_one_pass_tries_a_bounded_number_of_slow_clients() -> None:

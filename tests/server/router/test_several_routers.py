@@ -16,6 +16,7 @@ from nokv.proto.link import by_router, client_prefix, combiner_address
 from nokv.router.dispatch import Dispatcher
 from nokv.router.link import Links
 from nokv.router.queues import LinkQueue, SlowClients
+from nokv.router.sockets import link_share
 from nokv.runtime import ports
 from nokv.testing.ports import PortLease, is_free
 from nokv.workers.transport.sockets import open_link
@@ -60,6 +61,26 @@ def test_a_claimed_port_is_refused_to_other_nodes_also_while_no_router_runs(addr
         with socket.socket() as client:
             assert client.connect_ex(address) == errno.ECONNREFUSED
     assert is_free(address[1])
+
+
+def test_a_port_is_refused_to_other_nodes_before_its_claim_is_complete(
+    address: tuple[str, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shutdown = socket.socket.shutdown
+
+    def shut_down_and_compete(holder: socket.socket, how: int) -> None:
+        monkeypatch.undo()
+        assert_refused_to_other_nodes(address)
+        shutdown(holder, how)
+        assert_refused_to_other_nodes(address)
+        with pytest.raises(OSError, match="in use"):
+            rival.listen()
+
+    with socket.socket() as rival:  # another node, which has bound the port first but does not listen yet
+        rival.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        rival.bind(address)
+        monkeypatch.setattr(socket.socket, "shutdown", shut_down_and_compete)
+        ports.claim(address).close()
 
 
 def test_the_port_of_a_single_router_cannot_be_claimed(address: tuple[str, int]) -> None:
@@ -148,4 +169,10 @@ def test_routers_share_the_limit_of_a_worker_that_does_not_read() -> None:
 
 def test_routers_share_the_limit_for_clients_that_do_not_read() -> None:
     slow = SlowClients(RouterSection(client_queue_bytes_max=100, clients_queue_bytes_max=800), routers=4)
-    assert [slow.put_back(identity, bytes(100), 0) for identity in (b"a", b"b", b"c")] == [True, True, False]
+    assert slow.put_back(b"a", bytes(100), 0) + slow.put_back(b"b", bytes(100), 0) == []
+    assert slow.put_back(b"c", bytes(1), 0) == [bytes(100)]
+
+
+@pytest.mark.parametrize(("total", "routers", "share"), [(64, 1, 64), (64, 8, 8), (64, 64, 4), (2, 3, 2), (1, 8, 1)])
+def test_routers_share_the_messages_that_wait_in_the_links_to_a_worker(total: int, routers: int, share: int) -> None:
+    assert link_share(NodeConfig(node=NodeSection(routers=routers), router=RouterSection(link_send_hwm=total))) == share

@@ -5,11 +5,12 @@ A split helps only if both parts keep their share of the requests. So the key mu
 the newest ones. With keys that only grow, such as timestamps or counters, no key does.
 """
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import Counter, deque
 from collections.abc import Sequence
-from itertools import chain, islice
-from typing import Final
+from itertools import accumulate, chain, islice
+from operator import itemgetter
+from typing import Final, NamedTuple
 
 from nokv.proto.stats import Skew
 
@@ -24,8 +25,20 @@ PART_MIN: Final = 0.15
 """Minimum share of the requests for each part when a region is split by load. With a smaller share, the other part
 would be nearly as busy as before."""
 HOT_SHARE_MIN: Final = 0.1
-"""A key is hot if it gets at least this share of its region's requests. Random variation alone does not reach this
-share."""
+HOT_SAMPLES_MIN: Final = 4
+"""A key is hot if it gets a tenth of its region's requests, in several samples. Random variation alone does not reach
+this."""
+
+_key_of: Final = itemgetter(0)
+_weight_of: Final = itemgetter(2)
+
+
+class _Sample(NamedTuple):
+    """A key, and the number of keys of its request for which it stands."""
+
+    key: bytes
+    is_write: bool
+    weight: float
 
 
 class KeySamples:
@@ -34,12 +47,12 @@ class KeySamples:
     __slots__ = ("_current", "_periods")
 
     def __init__(self) -> None:
-        self._periods: Final[deque[Sequence[tuple[bytes, bool]]]] = deque(maxlen=PERIODS)
-        self._current: deque[tuple[bytes, bool]] = deque(maxlen=PERIOD_SAMPLES_MAX)
+        self._periods: Final[deque[Sequence[_Sample]]] = deque(maxlen=PERIODS)
+        self._current: deque[_Sample] = deque(maxlen=PERIOD_SAMPLES_MAX)
 
-    def add(self, key: bytes, *, is_write: bool) -> None:
-        """Add the key of a request."""
-        self._current.append((key, is_write))
+    def add(self, key: bytes, *, is_write: bool, weight: float = 1.0) -> None:
+        """Add a key of a request. `weight`: the keys of the request, divided by the number that are added."""
+        self._current.append(_Sample(key, is_write, weight))
 
     def end_period(self) -> None:
         """Begin a new period, and drop the oldest one. A period without samples does not count."""
@@ -50,30 +63,34 @@ class KeySamples:
     def division(self) -> tuple[bytes, Skew]:
         """The key that divides the requests most evenly. Without such a key, b"" and the reason if it is known."""
         periods = self._periods
-        keys = sorted(key for period in periods for key, _is_write in period)
-        if len(keys) < SAMPLES_MIN or len(periods) < PERIODS_MIN:
+        samples = sorted(chain.from_iterable(periods), key=_key_of)
+        if len(samples) < SAMPLES_MIN or len(periods) < PERIODS_MIN:
             return b"", Skew.NONE
-        middle = keys[len(keys) // 2]
-        before, behind = bisect_left(keys, middle), bisect_left(keys, middle + b"\0")
-        at = min(before, behind, key=lambda border: abs(2 * border - len(keys)))
-        if not PART_MIN * len(keys) <= at <= (1 - PART_MIN) * len(keys):
+        below = list(accumulate(map(_weight_of, samples), initial=0.0))
+        total = below[-1]
+        middle = samples[bisect_right(below, total / 2) - 1].key
+        before, behind = bisect_left(samples, middle, key=_key_of), bisect_right(samples, middle, key=_key_of)
+        at = min(before, behind, key=lambda border: abs(2 * below[border] - total))
+        if not PART_MIN <= below[at] / total <= 1 - PART_MIN:
             return b"", Skew.HOT_KEY
-        third = len(periods) // 3
+        key, third = samples[at].key, len(periods) // 3
         for part in (islice(periods, third), islice(reversed(periods), third)):
-            below = [key < keys[at] for period in part for key, _is_write in period]
-            if not PART_MIN / 2 * len(below) <= sum(below) <= (1 - PART_MIN / 2) * len(below):
+            if not PART_MIN / 2 <= _share_below(key, list(chain.from_iterable(part))) <= 1 - PART_MIN / 2:
                 return b"", Skew.MOVING_KEYS
-        return keys[at], Skew.NONE
+        return key, Skew.NONE
 
     def hot_keys(self) -> list[tuple[bytes, float, float]]:
         """The hot keys, each with the shares of all requests that read it and that write it."""
-        samples = Counter(chain.from_iterable(self._periods))
-        total = samples.total()
-        if total < SAMPLES_MIN:
+        samples = list(chain.from_iterable(self._periods))
+        if len(samples) < SAMPLES_MIN:
             return []
-        counts = ((key, samples[key, False], samples[key, True]) for key in dict.fromkeys(key for key, _ in samples))
-        return [
-            (key, reads / total, writes / total)
-            for key, reads, writes in counts
-            if reads + writes >= HOT_SHARE_MIN * total
-        ]
+        total, counts = sum(map(_weight_of, samples)), Counter(map(_key_of, samples))
+        shares = {key: [0.0, 0.0] for key, count in counts.items() if count >= HOT_SAMPLES_MIN}
+        for key, is_write, weight in samples:
+            if key in shares:
+                shares[key][is_write] += weight / total
+        return [(key, reads, writes) for key, (reads, writes) in shares.items() if reads + writes >= HOT_SHARE_MIN]
+
+
+def _share_below(key: bytes, samples: Sequence[_Sample]) -> float:
+    return sum([one.weight for one in samples if one.key < key]) / sum(map(_weight_of, samples))

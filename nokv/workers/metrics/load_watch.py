@@ -30,7 +30,7 @@ from nokv.workers.replica_host import ReplicaHost
 SAMPLES_PER_S: Final = 80
 """Number of requests that a worker examines per second. The distance between two of them is random, so that periodic
 requests are sampled fairly."""
-KEYS_PER_SAMPLE_MAX: Final = 4
+KEYS_PER_SAMPLE_MAX: Final = 8
 """Number of keys that are taken from a request with many keys."""
 HOT_KEYS_MAX: Final = 8
 """Maximum number of hot keys that a worker reports."""
@@ -157,9 +157,10 @@ class LoadWatch:
             return  # admission refuses and counts an invalid request
         bounds = range_of(request)
         keys = keys_of(request) if bounds is None else (bounds[0],)
-        for key in keys if len(keys) <= KEYS_PER_SAMPLE_MAX else self._rng.sample(keys, KEYS_PER_SAMPLE_MAX):
+        taken = keys if len(keys) <= KEYS_PER_SAMPLE_MAX else self._rng.sample(keys, KEYS_PER_SAMPLE_MAX)
+        for key in taken:
             if replica.region.covers(key):
-                known.samples.add(key, is_write=frame.kind not in READ_KINDS)
+                known.samples.add(key, is_write=frame.kind not in READ_KINDS, weight=len(keys) / len(taken))
         known.load = None
         self._load_changed[region_id] = replica
 

@@ -52,6 +52,17 @@ def test_several_growing_streams_are_separated(streams: int) -> None:
     assert 0 < int(key) < streams * 10_000
 
 
+def test_a_large_request_counts_with_all_its_keys() -> None:
+    """Otherwise a split would separate a few single calls from a batch that has all the load."""
+    samples = KeySamples()
+    for number in range(PERIODS * 10):
+        samples.add(b"a%d" % (number % 7), is_write=False)
+        samples.add(b"b%03d" % number, is_write=True, weight=100)
+        if number % 10 == 9:
+            samples.end_period()
+    assert samples.division() == (b"", Skew.MOVING_KEYS)
+
+
 def test_a_short_measurement_has_no_result() -> None:
     assert sampled(lambda number: number % 7, PERIODS_MIN - 1).division() == (b"", Skew.NONE)
 

@@ -120,9 +120,9 @@ def test_the_busiest_keys_and_the_regions_that_they_make_indivisible_are_reporte
     watch.loads(0)
     put = encode_body(OnePhaseRequest(FIRST_EPOCH, (Mutation(MutationOp.PUT, b"busy", b"v"),), Ts(5), blind=True))
     for second in range(1, 5):
-        for number in range(36):
+        for number in range(35):
             sample_get(watch, b"hot" if number else b"rare")
-        for _ in range(4):
+        for _ in range(5):
             watch.sample(next(split(encode(Kind.KV_ONE_PHASE, 1, 1, put, deadline_ms=100))))
         watch.loads(second * 1000)
     assert watch.hot() == watch.skewed() == (), "keys of refused requests must not be reported"
@@ -131,8 +131,8 @@ def test_the_busiest_keys_and_the_regions_that_they_make_indivisible_are_reporte
             cluster.answer(cluster.get(leader, b"a"))
         watch.loads(second * 1000)
     hot, busy = watch.hot()
-    assert (hot.key, hot.region_id, hot.reads_per_s, hot.writes_per_s) == ('"hot"', ONE, pytest.approx(17.5, 0.1), 0.0)
-    assert (busy.key, busy.reads_per_s, busy.writes_per_s) == ('"busy"', 0.0, pytest.approx(2, 0.1))
+    assert (hot.key, hot.region_id, hot.reads_per_s, hot.writes_per_s) == ('"hot"', ONE, pytest.approx(17, 0.1), 0.0)
+    assert (busy.key, busy.reads_per_s, busy.writes_per_s) == ('"busy"', 0.0, pytest.approx(2.5, 0.1))
     assert watch.skewed() == ((ONE, Skew.HOT_KEY),)
 
 

@@ -3,8 +3,8 @@ began, so a commit just above it could precede a write that another region has a
 
 - Each write gets its own timestamp from a request that was first sent after the write had arrived. From then on the
   leader treats the write like one whose client has asked the oracle.
-- A worker has one request in flight, for the waiting writes of all its regions. It asks when one of these regions can
-  propose (`Proposals.wants_timestamps`), so the oracle gets at most one request for each log entry.
+- A worker has one request in flight, for the waiting writes of all its regions. So the busier the worker, the more
+  writes share a request. A request overlaps with the region's entry in flight.
 - After a grant for several regions, the next request waits for all their entries, at most HOLD_MS. So the regions keep
   proposing in the same pass, and their entries share messages and syncs (`./run bench --compare versions`, case
   `put-8c-8r`).
@@ -90,13 +90,18 @@ class WriteTimestamps:
         return SILENT
 
     def ask(self, effects: Effects, now_ms: int) -> None:
-        """Send a request if none is in flight and a leader could propose its waiting writes."""
+        """Send a request for the waiting writes, unless one is in flight."""
         if self._count or self._holds(now_ms):
             return
-        for replica in self.waiting.values():
-            if replica.proposals.wants_timestamps:
-                self._begin(effects, now_ms)
-                return
+        waiting, self.waiting = self.waiting, {}
+        for region_id, replica in waiting.items():
+            if count := replica.proposals.ask_for_timestamps():  # 0: the writes were refused in the meantime
+                self._asked[region_id] = replica
+                self._count += count
+        if self._count:
+            self._number += 1
+            self._asked_ms = now_ms
+            self._send(next(iter(self._asked)), effects, now_ms)
 
     def receive(self, grant: PeerTsoGrant, effects: Effects, now_ms: int) -> None:
         """Give the timestamps of a grant to the writes of its request."""
@@ -115,12 +120,10 @@ class WriteTimestamps:
         self._granted, self._hold_until_ms = proposing if len(proposing) > 1 else [], now_ms + HOLD_MS
 
     def tick(self, effects: Effects, now_ms: int) -> None:
-        """Repeat the request or give it up. Writes wait at most one tick for an entry in flight before they are asked
-        for, so that a slow region is not mistaken for a silent oracle."""
+        """Repeat the request or give it up."""
         if not self._count:
-            if not self._holds(now_ms) and self.waiting:
-                self._begin(effects, now_ms)
-        elif now_ms - self._asked_ms >= SILENCE_MS:
+            return
+        if now_ms - self._asked_ms >= SILENCE_MS:
             if not self._is_silent:
                 self._is_silent, self._refused_ms = True, now_ms
             for replica in (self._asked | self.waiting).values():
@@ -141,17 +144,6 @@ class WriteTimestamps:
                     return True
         self._granted = []
         return False
-
-    def _begin(self, effects: Effects, now_ms: int) -> None:
-        waiting, self.waiting = self.waiting, {}
-        for region_id, replica in waiting.items():
-            if count := replica.proposals.ask_for_timestamps():  # 0: the writes were refused in the meantime
-                self._asked[region_id] = replica
-                self._count += count
-        if self._count:
-            self._number += 1
-            self._asked_ms = now_ms
-            self._send(next(iter(self._asked)), effects, now_ms)
 
     def _repeat(self, region_id: RegionId, effects: Effects, now_ms: int) -> None:
         if now_ms - self._sent_ms >= REPEAT_MS:

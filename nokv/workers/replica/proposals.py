@@ -48,8 +48,6 @@ class Pipeline:
         self._waiting: dict[int, Sequence[Waiter]] = {}
         self._began_us: dict[int, int] = {}
         self._earliest_deadline_ms = 0
-        self.last_completed = 0
-        """Sequence number of the last proposal that was applied."""
 
         self.meter: Final = meter
 
@@ -80,7 +78,6 @@ class Pipeline:
         start has no waiters."""
         if incarnation != self._incarnation:
             return ()
-        self.last_completed = sequence
         began_us = self._began_us.pop(sequence, None)
         if began_us is not None:
             self.meter.committed += 1
@@ -141,7 +138,6 @@ class Proposals:
         self._asked: list[PendingWrite] = []  # prefetched writes of the request in flight
         self._stamped: list[PendingWrite] = []  # the prefetched writes among the gathered ones
         self._prefetched_bytes = 0
-        self._completed_at_grant = -1
         self._max_read_ts = Ts(0)  # highest timestamp of an answered snapshot read
         self.max_known_ts = Ts(0)
         """Highest timestamp that the oracle is known to have issued."""
@@ -204,17 +200,6 @@ class Proposals:
 
     # ---- prefetched writes -------------------------------------------------------------------------------------------
 
-    @property
-    def wants_timestamps(self) -> bool:
-        """Whether prefetched writes should get their timestamps now. While the entry with the last ones is in flight,
-        they could not be proposed anyway, and a later request serves more writes."""
-        pipeline = self.pipeline
-        return bool(self._unasked) and (
-            not len(pipeline)
-            or pipeline.last_completed != self._completed_at_grant
-            or self._prefetched_bytes >= self._eager_bytes
-        )
-
     def ask_for_timestamps(self) -> int:
         """Assign the prefetched writes that have arrived to a request that is sent now. Returns their number."""
         assert not self._asked, "one request is in flight at a time"
@@ -224,7 +209,6 @@ class Proposals:
     def receive_timestamps(self, timestamps: Iterator[int]) -> list[PendingWrite]:
         """Gather the writes of the answered request. Returns those whose start_ts this oracle has not issued."""
         asked, self._asked = self._asked, []
-        self._completed_at_grant = self.pipeline.last_completed
         unissued: list[PendingWrite] = []
         for write in asked:
             ts = Ts(next(timestamps))

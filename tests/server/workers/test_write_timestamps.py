@@ -97,17 +97,14 @@ def test_the_regions_of_a_worker_share_one_request() -> None:
     assert [request.count for request in scene.requests] == [3]
 
 
-def test_writes_that_wait_for_an_entry_in_flight_share_one_request() -> None:
+def test_writes_that_arrive_during_a_request_share_the_next_one_which_does_not_wait_for_the_entry() -> None:
     scene = Scene()
-    scene.cluster.sync_delay_ms = 10
-    first = scene.add()
+    first, *_others = (scene.add() for _ in range(4))
+
     scene.grant()
 
-    for _ in range(3):
-        scene.add()
-    scene.reply(first)
-
     assert [request.count for request in scene.requests] == [1, 3]
+    assert first not in scene.cluster.answers
 
 
 def three_regions(sync_delay_ms: int) -> Scene:

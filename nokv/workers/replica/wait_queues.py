@@ -11,6 +11,8 @@ timestamp of the call, so all regions serve the calls in the same order, and no 
 - Older clients and transactions with a single attempt do not queue, but repeat the refused write. The repeated write is
   admitted, and so are further writes of a connection that never queues. Otherwise a queue that never empties would
   exclude them. These writes cannot stop the queue: after a granted attempt has failed, the reservation is `strict`.
+- A strict reservation is not granted while an earlier prewrite is unanswered. Its holder would meet that lock, whose
+  owner may have to write a reserved key in another region first.
 - The queues exist only in the leader's memory and are dropped when the leadership or the region changes. Isolation
   depends only on the checks of nokv.mvcc.
 """
@@ -82,6 +84,8 @@ class _Reservation:
     __slots__ = (
         "behind",
         "contended",
+        "earlier",
+        "earlier_until_ms",
         "expires_ms",
         "hold_ms",
         "keys",
@@ -103,6 +107,9 @@ class _Reservation:
         """None after the reply."""
         self.hold_ms = 0
         self.strict = False
+        self.earlier: list[tuple[bytes, int]] = []
+        """Prewrites that were unanswered when a strict reservation arrived. It waits for their locks to appear."""
+        self.earlier_until_ms = 0
         self.expires_ms = 0
         """Before the reply: the end of the wait. After the reply: the end of the reservation."""
         self.lock: tuple[bytes, int] | None = None
@@ -144,7 +151,7 @@ class _RegionQueues:
 
     # ---- requests ----------------------------------------------------------------------------------------------------
 
-    def reserve(self, request: _Request, body: ReserveRequest, trace: int, effects: Effects) -> None:
+    def reserve(self, request: _Request, body: ReserveRequest, trace: int, effects: Effects, now_ms: int) -> None:
         """Add, replace or release the reservation of a call."""
         self._has_requests = True
         self._exempt_until_ms.pop(request.address, None)
@@ -168,6 +175,9 @@ class _RegionQueues:
         reservation = reservation or self._add(body.priority, keys, trace)
         reservation.request, reservation.expires_ms = request, request.due_ms
         reservation.hold_ms, reservation.strict, reservation.lock = body.hold_ms, body.strict, None
+        pending = effects.pending.items() if body.strict else ()
+        reservation.earlier = [write for write, (kind, *_) in pending if kind == Kind.KV_PREWRITE]
+        reservation.earlier_until_ms = now_ms + LOCK_REPORT_MS
 
     def _add(self, priority: Ts, keys: tuple[bytes, ...], trace: int) -> _Reservation:
         reservation = self._reservations[priority] = _Reservation(priority, keys, trace)
@@ -257,6 +267,8 @@ class _RegionQueues:
         for priority in sorted(self._reservations):
             reservation = self._reservations[priority]
             if reservation.behind or reservation.request is None:
+                continue
+            if now_ms < reservation.earlier_until_ms and any(write in effects.pending for write in reservation.earlier):
                 continue
             lock = self._lock_of(reservation)
             if lock is not None:
@@ -351,7 +363,7 @@ class WaitQueues:
             queues = self.regions[region_id] = _RegionQueues(replica, self._engine)
         request = _Request(address, frame, body.wait_ms, now_ms)
         if isinstance(body, ReserveRequest):
-            queues.reserve(request, body, frame.trace, effects)
+            queues.reserve(request, body, frame.trace, effects, now_ms)
         else:
             queues.await_unlock(request, body)
 

@@ -79,10 +79,14 @@ def unneeded_borders(view: ClusterView, settings: ScheduleSection) -> list[tuple
 
 
 def merging_soon(view: ClusterView, settings: ScheduleSection) -> set[RegionId]:
-    """The regions that only wait for `merge_after_s` to pass. Moving them would be a waste, and delay their merge."""
-    pairs = unneeded_borders(view, settings) if settings.merge_small else []
-    waited_ms = min(settings.merge_after_s * 2000, MERGE_WAIT_MS_MAX)
-    return {one.id for pair in pairs if min(each.epoch_age_ms for each in pair) < waited_ms for one in pair}
+    """The regions that only wait for time to pass, and the small ones whose load has just ended. Moving them would be a
+    waste, and delay their merge."""
+    if not settings.merge_small:
+        return set()
+    pairs, waited_ms = unneeded_borders(view, settings), min(settings.merge_after_s * 2000, MERGE_WAIT_MS_MAX)
+    waiting = {one.id for pair in pairs if min(each.epoch_age_ms for each in pair) < waited_ms for one in pair}
+    small = (one for one in view.regions.values() if one.peak_us_per_s and 2 * one.size_bytes <= settings.merge_bytes)
+    return waiting | {one.id for one in small if one.load is None or 1.5 * one.load.cost_us_per_s < one.peak_us_per_s}
 
 
 def _are_small(left: RegionView, right: RegionView, settings: ScheduleSection) -> bool:

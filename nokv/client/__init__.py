@@ -15,11 +15,11 @@ Modules
 ::
 
     _async/          the client itself: client (the public methods), reads, writes, loader, scan, snapshot, txn,
-                     commits, locks, cluster; request_sender, their only way to the nodes
+                     commits, locks, split_ahead, cluster; request_sender, their only way to the nodes
     _sync/           the same for threads, generated from _async by `ops/unasync.py`
     connections/     requests over ZeroMQ: handshake, answers, timeouts, limits in flight
     routing/         region cache, decisions after a failed attempt, key ranges
-    batching/        concurrent single-key calls and timestamps in shared requests
+    batching/        concurrent single-key calls and timestamps in shared requests; start timestamps in blocks
     transactions/    the commit state machine, the write buffer, the decorators
     spaces/          typed views of keys, codecs
     watching/        the changes of a key range as they happen
@@ -34,7 +34,8 @@ attempt     One request of a call to one store. It may use a part of the call's 
 route       A region with its leader, as the region cache knows it. It may be outdated; then the store refuses.
 remedy      What to do after a refusal. `proto.errors.REMEDY` defines it, and `routing/retry.py` applies it.
 link        One connection to one node, from the handshake to its end. A new connection is a new link.
-oracle      The source of timestamps in group 0. Writes and snapshots take a timestamp from it.
+oracle      The source of timestamps in group 0. Transactions and snapshots take a timestamp from it. A single write
+            takes its start timestamp from a block that was fetched in advance, and its leader asks the oracle.
 
 Guarantees
 ----------
@@ -45,7 +46,8 @@ Guarantees
   repeated request and returns the first outcome.
 - An error says truthfully whether something may have been written. Its `outcome` is "not_applied" only if it is certain
   that nothing was written.
-- A timestamp is issued after the call that uses it began. Batching never returns an older one.
+- A timestamp that orders a call is issued after this call began. Batching never returns an older one. The prefetched
+  start timestamp of a single write only identifies the write.
 - The clock, the network and the random source can be replaced: `AsyncClient(dial=..., random=...)` on a loop with
   virtual time runs a whole program deterministically.
 
@@ -55,7 +57,7 @@ How a call works
 
     db.put(k, v)                                               client            checks k and v, sets the deadline
       │ coalescer.submit(...)                                  async_coalescer   several calls, one request
-      │ start_ts = oracle.get_timestamp()                      async_oracle      several calls, one request
+      │ start_ts from the current block                        write_ids         without a block: async_oracle
       ▼
     RequestSender.call ◄───────────────────────┐               request_sender
       │ find_leader(k) -> route, endpoint      │               region_cache
@@ -76,7 +78,7 @@ Example: a leader dies during a write
 -------------------------------------
 Store 1 leads region 7. A program calls `put(b"k", b"v")` with a timeout of 5 s.
 
-1. 0 ms: the call joins the next request for timestamps. 1 ms: it gets start_ts 96.
+1. 0 ms: the call takes start_ts 96 from the client's block of timestamps.
 2. 1 ms: the write goes to store 1, which proposes it and dies before it answers.
 3. 3 ms: the connection breaks. The attempt ends with LOST_ANSWER. From now on the write may be applied, and store 1 is
    skipped.

@@ -119,10 +119,10 @@ Jumps of the clocks are counted, and `status` and `doctor` name a node whose clo
 
 TS_STEP: timestamps for one-phase commits
 -----------------------------------------
-A put needs one round trip. The client has a start timestamp S from the oracle, and the leader of the region chooses the
-commit timestamp without asking the oracle. The leader's commit timestamp must be above S, different from all start
-timestamps, and below every timestamp that is issued later, so that transactions that begin after the reply see the
-value.
+A one-phase commit needs only one timestamp S from the oracle: its start timestamp, or for a prefetched write (below) a
+timestamp that the region's leader has requested. The leader derives the commit timestamp from S. The commit timestamp
+must be above S, different from all start timestamps, and below every timestamp that is issued later, so that
+transactions that begin after the reply see the value.
 
 Issued timestamps are multiples of 16 (TS_STEP). So S + 1 to S + 15 meet all three conditions. If the key already has a
 newer commit, a blind write may get a higher commit timestamp, up to 15 above the newest timestamp that the leader of
@@ -162,7 +162,8 @@ Design decisions
 Modules
 -------
 Replicated state: `state` (the state machine), `directory`, `allocator` (ids), `store_lifecycle` (states of stores),
-`safe_point`. Leader of group 0: `tso` (the oracle), `voters` (which stores vote in group 0), `schedulers` (plan changes
-from a `cluster_view`), `operations` and `steps` (how these changes are carried out). Every store: `heartbeats`,
+`safe_point`. Leader of group 0: `tso` (the oracle), `oracle_placement` (which store should lead), `voters` (which
+stores vote in group 0), `schedulers` (plan changes from a `cluster_view` and the `load_history`), `operations` and
+`steps` (how these changes are carried out), `added_learners` (learners of lost operations). Every store: `heartbeats`,
 `change_detector` and `resync_backoff`.
 """

@@ -3,7 +3,7 @@
 Group 0 is the Raft group of the control plane; its rules are in `nokv.control`. A manifest process
 
 - answers clients that look for regions, timestamps, ids or the status of the node,
-- tells the workers which replicas they serve, and tells the router which worker serves each replica,
+- tells the workers which replicas they serve, and tells the routers which worker serves each replica,
 - exchanges a *store heartbeat* with all other manifest processes every second,
 - does the work of group 0's leader while its replica leads: it issues timestamps, advances the safe point, runs the
   schedulers, and lets stores join and leave.
@@ -12,7 +12,7 @@ Vocabulary
 ----------
 store heartbeat     What a store reports to all other stores: its addresses, the regions that it leads, their load.
 worker heartbeat    What a worker reports to the manifest process of its node: its replicas and their state.
-report              What the router, or one side of a move between workers, tells the manifest process.
+report              What a router, or one side of a move between workers, tells the manifest process.
 catalog             The list of this store's replicas with the worker that serves each of them.
 registry            Group 0's list of all stores.
 run                 The time from one start of a node to its end. Runs are numbered, to recognise copied disks.
@@ -22,7 +22,7 @@ Modules
 `core`              Receives messages and the time, and returns effects. Connects all other modules.
 `__main__`          Opens the data directory, and starts the loop and the status page.
 `bootstrap`         Founds, joins or reopens the store; `identity` records its ids and number of workers.
-`processes`         Communicates with workers and router; `status` builds the node's status from their reports.
+`processes`         Communicates with workers and routers; `status` builds the node's status from their reports.
 `catalog`           The replicas on this store; `reconciliation` compares them with group 0's directory.
 `group_zero`        The replica of group 0, the work of its leader, and requests of region leaders.
 `stores`            The addresses and runs of other stores, and how stores join and leave.

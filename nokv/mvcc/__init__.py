@@ -90,6 +90,9 @@ timestamp when it proposes the entry:
     commit_ts < every future           so a transaction that starts after the reply sees the write, and no other
     timestamp of the oracle            start_ts or commit_ts can be equal to it (proto.ids.TS_STEP)
 
+The start_ts of a prefetched write may be seconds old, so the leader also commits such a write above a timestamp that it
+has requested after the write arrived (nokv.control).
+
 A conflict (a commit above start_ts) refuses the request, unless it is blind. All mutations of a blind request are
 committed at max(commit_ts, newest commit + 1), as long as the result is at most `ts_limit`. Up to `ts_limit`, the
 leader guarantees the third rule above. Two more rules handle duplicates: a request that finds its own commit on any key

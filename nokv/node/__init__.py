@@ -1,7 +1,7 @@
 """Runs a node: merges the settings, checks the machine and the data directory, and supervises the node's processes.
 
 A node consists of a supervisor, which starts, watches and restarts its child processes: the manifest (control plane and
-directory of regions), the router (sockets of clients and other nodes) and the workers (data). This package implements
+directory of regions), the routers (sockets of clients and other nodes) and the workers (data). This package implements
 the supervisor. The child processes are the packages `nokv.manifest`, `nokv.router` and `nokv.workers`; they import
 nothing from here.
 

@@ -12,6 +12,7 @@ peer        A member of a region's Raft group, on one store. Its id is never use
 epoch       (version, conf_ver). `version` rises with every change of the range, `conf_ver` with every change of the
             replicas. Epochs are compared by `version` first. A request names the epoch that its sender knows, and the
             region refuses any other epoch with EpochNotMatch.
+border      The key at which a region begins. Schedulers may remove an automatic border, but not a fixed border.
 route       A region and the store that probably leads it. A wrong route costs a round trip and is never an error.
 directory   Group 0's list of all regions. A `RouteTable` is a partial copy of it, in clients for example.
 tombstone   The record that remains of a removed replica, so that the same peer cannot come back.

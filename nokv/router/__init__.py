@@ -1,5 +1,5 @@
 """The router processes of a node. A router receives messages of clients and other stores, and forwards them by region
-to the node's workers and its manifest, without decoding their bodies.
+to the node's workers and its manifest, without decoding the requests for keys.
 
 A node with many workers has several routers on the same two ports (nokv.runtime.ports). Each connection stays with one
 router, and each router has a link to each worker and to the manifest. Routers share nothing.

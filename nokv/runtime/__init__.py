@@ -1,1 +1,1 @@
-"""What all processes of a node share: start-up, logging, clocks, exit codes, and fault injection for tests."""
+"""What all processes of a node share: start-up, ports, logging, clocks, exit codes, and fault injection for tests."""

@@ -1,8 +1,8 @@
 """Worker processes: each one runs the replicas of a part of its store's regions.
 
 A worker has one write-ahead log and one LMDB environment for all its replicas. Workers share no memory with each other.
-All messages from clients, other stores and the manifest of its node arrive through the router. Messages to other stores
-leave the worker directly, without the router.
+All messages from clients, other stores and the manifest of its node arrive through the node's routers. Messages to
+other stores leave the worker directly, without a router.
 
 The main classes, from the outside to the inside:
 
@@ -23,7 +23,8 @@ The loop handles all messages that have arrived in one pass:
 
     1. receive   Admission checks the requests of clients and gives them to their replicas. Raft messages go to the Raft
                  node of their replica.
-    2. propose   Each replica batches its queued writes into a few log entries (replica/proposals.py).
+    2. propose   Each replica batches its queued writes into a few log entries (replica/proposals.py). Prefetched writes
+                 first wait for a timestamp of the oracle (write_timestamps.py).
     3. collect   Each Raft node returns its new records and messages.
     4. flush     The records of all replicas are written to the log at once. A helper thread syncs the log.
     5. send      Messages that do not depend on the sync are sent now, such as a leader's entries for its followers
@@ -35,8 +36,8 @@ The loop handles all messages that have arrived in one pass:
 Votes, vote requests and acknowledgements of entries wait until the log is synced (replica/pending_sync.py). Messages
 that wait for the log are sent in the pass after the sync. So a put on a leader takes this path:
 
-    client -> admission -> proposals -> Raft -> log ----> synced ---> committed -> applied -> reply
-                                           \\-> followers -> acknowledged -/
+    client -> admission -> timestamp -> proposals -> Raft -> log ----> synced ---> committed -> applied -> reply
+                                                        \\-> followers -> acknowledged -/
 
 From time to time the loop commits the open transaction as a checkpoint. After a crash, the log is replayed from the
 last checkpoint.
@@ -44,12 +45,14 @@ last checkpoint.
 The sub-packages:
 
     replica/         proposals, reads, leases, state machine and stored state of one replica
-    transport/       which Raft messages leave when, and the connections to other stores
+    transport/       which Raft messages leave when, and the connections to routers and other stores
     hibernation/     idle replicas get no ticks and send nothing; one heartbeat for all groups replaces theirs
     region_changes/  splits, merges, changes of members, and moves of replicas between the workers of a store
     snapshots/       snapshots for replicas whose log entries are already truncated
     gc/              garbage collection of old versions and abandoned locks
     metrics/         counters, loads, sizes and reports
+
+Snapshots, moves and deletions of replicas yield to requests (pacing.py).
 
 All modules of this package follow these rules:
 

@@ -15,6 +15,7 @@ Backup
 
 Restore
 - All blocks are checked before anything is written. An incremental backup is restored together with its parents.
+- The cluster creates and places the regions for the data before the first write (layout.py).
 - Each batch contains keys of one region, and several batches are written at once. An interrupted restore continues when
   it is repeated.
 - A cluster that contains keys is refused unless `overwrite` or `replace` is set.

@@ -12,8 +12,8 @@ A scheduler is called as `scheduler(view, settings) -> plans`, and must keep to 
 `tests/server/control/test_schedulers.py` runs the schedulers on model clusters and checks that they converge.
 
 `repair` replaces replicas on stores that are gone or leaving, and `replica_count` adds replicas up to the configured
-number. `leader_balance`, `replica_balance` and `worker_balance` spread the load, of which `worker_loads` has the
-picture. `splits` and `merges` change regions. `bulk_loads` does the work of several schedulers in advance, on request.
+number. `leader_balance`, `replica_balance` and `worker_balance` spread load and data; `worker_loads` has the CPU time
+of each worker. `splits` and `merges` change regions. `bulk_loads` splits and places regions ahead of a bulk load.
 `missing_replicas` explains why `repair` and `add-replicas` have not given a region its replicas yet.
 """
 

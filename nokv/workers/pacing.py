@@ -26,7 +26,7 @@ NOTHING_DUE_MS: Final = 1 << 62
 
 SHARE_MAX: Final = 0.25
 """Share of the time for one kind of work, if the node serves requests and has CPUs to spare."""
-SHARE_MIN: Final = 0.05
+SHARE_MIN: Final = 0.1
 """Share of the time on a machine whose CPUs are overloaded. A region of 256 MiB is still copied within a minute."""
 COPY_PER_REQUEST_TIME: Final = 1 / 3
 """Guaranteed time for snapshots and deletions, relative to the time for requests: a quarter of a saturated worker."""
@@ -106,7 +106,7 @@ class Pacer:
         if not self.yields:
             return 1.0
         guaranteed = min(self.request_share * COPY_PER_REQUEST_TIME, SHARE_MAX)
-        return max(SHARE_MAX * self._cpu_availability**2, SHARE_MIN, guaranteed)
+        return max(SHARE_MAX * self._cpu_availability, SHARE_MIN, guaranteed)
 
     def move_source_share(self) -> float:
         """The share for sending a replica to another worker."""

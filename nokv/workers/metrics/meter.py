@@ -139,7 +139,7 @@ class Meter(Registry):
             latency.sum_us += us * calls
             key = (kind, outcome)
             outcomes[key] = outcomes.get(key, 0) + calls
-            if us >= slow_us:
+            if us >= slow_us and kind != Kind.CHANGE_PEERS:  # that request waits for a new replica to catch up
                 self.slow += 1
                 if len(self._slow_ones) < SLOW_KEPT_MAX:
                     self._slow_ones.append(SlowRequest(kind, outcome, us, request_id, client, trace))

@@ -72,6 +72,7 @@ def test_slow_requests_are_recorded_up_to_a_limit_and_counted_beyond_it() -> Non
     meter.slow_us = 1000
     meter.half_done([((Kind.KV_GET, 0, 50 + at, 1), 0, at, b"Cx") for at in range(SLOW_KEPT_MAX + 5)], 1000)
     meter.half_done([((Kind.KV_GET, 1000, 1, 1), 0, 99, b"Cx")], 1999)
+    meter.half_done([((Kind.CHANGE_PEERS, 0, 1, 1), 0, 99, b"Cx")], 1999)  # it is expected to wait
     assert meter.slow == SLOW_KEPT_MAX + 5
     told = meter.take_slow()
     assert len(told) == SLOW_KEPT_MAX

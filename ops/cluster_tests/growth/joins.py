@@ -50,6 +50,8 @@ CHANGE_MB_PER_S_MIN: Final = 4.0
 """A phase has failed if the schedulers still work after CHANGE_S_MIN plus the time for the data at this speed."""
 PAUSE_S_MAX: Final = 5.0
 """A longer time without operations is not part of a phase of change."""
+QUIET_S_MAX: Final = 60.0
+"""Only the beginning of a quiet phase is compared with its change, because the speed of a shared machine drifts."""
 COMPARED_AT_ONCE: Final = 4
 PENDING: Final = (OperationState.QUEUED, OperationState.RUNNING)
 
@@ -217,7 +219,7 @@ class Growth:
         found = self._wait_until_quiet(change, joined_s, watch_s)
         periods = self._operations.periods((began_s, joined_s))
         during = self._record(change, periods, found)
-        after = self._record(quiet, [(periods[-1][1], time.monotonic())], found)
+        after = self._record(quiet, [(periods[-1][1], min(time.monotonic(), periods[-1][1] + QUIET_S_MAX))], found)
         report.faults += [f"{quiet}: {fault}" for fault in distribution_faults(found, self._options.split_mib)]
         if joins:
             report.copy_mb_per_s[change] = round(sum(found.nodes_mb[-joins:]) / during.seconds, 1)

@@ -11,7 +11,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from nokv.cli.common.entry import run
+import nokv
+from nokv.cli.common.entry import CommandError, run
 from nokv.cli.common.reach import Reach
 from nokv.cli.doctor.cluster_checks import check_cluster
 from nokv.cli.doctor.cluster_facts import cluster_facts
@@ -372,3 +373,15 @@ def test_writes_succeed_if_one_of_three_nodes_has_a_stalled_worker() -> None:
 
 def test_a_cluster_without_nodes_is_unavailable() -> None:
     assert assess_health((), {}, []).state is HealthState.UNAVAILABLE
+
+
+@pytest.mark.parametrize(("outcome", "words"), [("unknown", "may still be split"), ("not_applied", "was not split")])
+def test_a_failed_split_says_whether_it_may_still_happen(
+    monkeypatch: pytest.MonkeyPatch, outcome: str, words: str
+) -> None:
+    def fail(*_arguments: object, **_options: object) -> None:
+        raise nokv.TransientError("no answer", outcome=outcome)
+
+    monkeypatch.setattr(nokv, "Client", fail)
+    with pytest.raises(CommandError, match=words):
+        node.main(["regions", "split", "--key", "t"], standalone_mode=False)

@@ -21,7 +21,7 @@ from nokv.proto.stores import StoreState, StoreView
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE
 
 if TYPE_CHECKING:
-    from nokv import Client
+    from nokv import Client, NokvError
 
 MIB: Final = 1 << 20
 LISTED_S: Final = 3.0
@@ -91,7 +91,7 @@ def list_all(ctx: click.Context) -> None:
 
     BORDER describes the border at START: a fixed border stays until you merge the regions, and the cluster removes an
     automatic border when it is no longer needed. MIB and KEYS include old versions and deleted keys until garbage
-    collection removes them.
+    collection removes them, and are a few seconds old.
     """
     load, as_json = ctx.obj
     rows: list[RegionRow] = load()
@@ -172,7 +172,8 @@ def split(ctx: click.Context, region_id: int | None, keys: tuple[str, ...], as_h
     except nokv.NokvError as error:
         subject = "the region" if region_id is None else f"region {region_id}"
         ending = EXIT_USAGE if isinstance(error, nokv.UsageError) else EXIT_UNREACHABLE
-        raise CommandError(f"{subject} was not split: {error}", ending) from error
+        verdict = "may still be split" if error.outcome == "unknown" else "was not split"
+        raise CommandError(f"{subject} {verdict}: {error}", ending) from error
     wait_until_listed(place, lambda rows: all(_is_listed(part, rows) for part in parts))
     rows = [row_of(part, 0, (), state=part.state.name.lower()) for part in parts]
     if as_json:
@@ -200,6 +201,13 @@ def need_keys_inside(listed: Sequence[Region], region_id: int, keys: Iterable[by
             raise CommandError(text, EXIT_USAGE)
 
 
+def may_still_finish(error: "NokvError") -> bool:
+    """Whether a change of a region may take effect although its call has failed."""
+    import nokv
+
+    return error.outcome == "unknown" or isinstance(error, nokv.TimeoutError | nokv.UnavailableError)
+
+
 @regions.command("merge")
 @click.argument("source", type=int)
 @click.argument("target", type=int)
@@ -222,10 +230,10 @@ def merge(ctx: click.Context, source: int, target: int, wait: float) -> None:
             region = db.cluster.merge(source, target)
     except nokv.UsageError as error:
         raise CommandError(f"region {source} was not merged: {error}", EXIT_USAGE) from error
-    except (nokv.TimeoutError, nokv.UnavailableError) as error:
-        text = f"region {source} is not merged yet ({error}); the merge may still finish: see nokv-node regions"
-        raise CommandError(text, EXIT_UNREACHABLE) from error
     except nokv.NokvError as error:
+        if may_still_finish(error):
+            text = f"region {source} is not merged yet ({error}); the merge may still finish: see nokv-node regions"
+            raise CommandError(text, EXIT_UNREACHABLE) from error
         raise CommandError(f"region {source} was not merged: {error}", EXIT_UNREACHABLE) from error
     wait_until_listed(place, lambda rows: _is_listed(region, rows))
     if as_json:
@@ -260,11 +268,12 @@ def move(ctx: click.Context, region_id: int, worker: int, store: int | None, wai
             db.cluster.move_worker(region_id, stores[0], worker)
     except nokv.UsageError as error:
         raise CommandError(f"region {region_id} was not moved: {error}", EXIT_USAGE) from error
-    except (nokv.TimeoutError, nokv.UnavailableError) as error:
-        text = f"the move may still finish ({error}): see nokv-node regions show {region_id}"
-        raise CommandError(text, EXIT_UNREACHABLE) from error
     except nokv.NokvError as error:
-        raise CommandError(f"region {region_id} was not moved: {error}", EXIT_UNREACHABLE) from error
+        if may_still_finish(error):
+            text = f"the move may still finish ({error}): see nokv-node regions show {region_id}"
+            raise CommandError(text, EXIT_UNREACHABLE) from error
+        verdict = f"region {region_id} was not moved: "
+        raise CommandError(verdict + str(error).removeprefix(verdict), EXIT_UNREACHABLE) from error
     served = {"store": stores[0], "worker": worker}
     wait_until_listed(
         place,

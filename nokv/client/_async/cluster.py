@@ -14,6 +14,7 @@ from nokv.client.call_context import CallContext
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.net import Request
 from nokv.client.errors import ProtocolError, UsageError, error_of
+from nokv.client.limits import as_bytes
 from nokv.client.results import ClusterStatus, NodeView
 from nokv.proto.control import RegionRoute, StatusReply, StatusRequest, StoreInfo, TsoReply, TsoRequest
 from nokv.proto.errors import decode_error
@@ -220,7 +221,7 @@ class AsyncCluster:
             LimitError: a key is too long, or there are more than 1,024 keys.
             NokvError: as for a write.
         """
-        body = encode_body(PrepareLoadRequest(starts))
+        body = encode_body(PrepareLoadRequest(tuple(as_bytes("key", start) for start in starts)))
         reply = await self._request_preparation(body)
         pending, progress_s = reply.pending, self._net.now()
         while reply.pending and self._net.now() - progress_s < patience:
@@ -256,7 +257,7 @@ class AsyncCluster:
         with self._begin("split") as ctx:
             if not keys:
                 raise ctx.failed(UsageError("split was given no key: pass at least one key"))
-            return await self._changes.split(ctx, set(keys))
+            return await self._changes.split(ctx, {as_bytes("key", key) for key in keys})
 
     async def merge(self, source: int, target: int) -> Region:
         """Merge region `source` into its neighbour `target`. Returns the target, which then has the keys of both.

@@ -70,6 +70,8 @@ def test_a_load_splits_nothing_if_the_scheduler_is_off() -> None:
 
 def test_the_scheduler_merges_only_automatic_borders() -> None:
     with LocalCluster(nodes=3, workers=2, regions=1, settings=SETTINGS) as cluster, nokv.Client(cluster.url) as db:
+        with pytest.raises(TypeError, match="the key is a str"):
+            db.cluster.prepare_load("b")
         assert not db.cluster.prepare_load(b"b", b"c", b"d", patience=30).pending
         db.cluster.split(b"c", b"e")
         wait_until(lambda: borders(db) == {b"b": True, b"c": False, b"d": True, b"e": False}, "the borders", 30)

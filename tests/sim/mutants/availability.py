@@ -10,7 +10,7 @@ from nokv.workers.replica import timestamp_floor
 from tests.sim.mutants.kinds import Patches, mutant
 
 
-@mutant(impaired="link-cut", workload="registers", seed=1)
+@mutant(impaired="link-cut", workload="registers", seed=22)
 def timestamps_only_by_the_direct_way() -> Patches:
     """A new leader sends its requests only to its own manifest, even if this manifest has no link to
     group 0's leader."""
@@ -40,7 +40,7 @@ def leaders_need_no_answers() -> Patches:
     return [patch.object(replication, "check_quorum", lambda _raft: None)]
 
 
-@mutant(impaired="node-lossy", workload="registers", seed=27)
+@mutant(impaired="node-lossy", workload="registers", seed=29)
 def leaderships_stay_with_a_lossy_network() -> Patches:
     """A store that loses half of its packets continues to lead."""
     return [patch.object(LeaderEviction, "_leave_lossy_network", lambda _self, _ticks: None)]

@@ -39,7 +39,7 @@ def vote_not_persisted() -> Patches:
     return [patch.object(RaftLog, "set_hard_state", patched)]
 
 
-@mutant(faults="disk-stall,heir-stalled,power-off,power-off-all", workload="registers", seed=11)
+@mutant(faults="disk-stall,heir-stalled,power-off,power-off-all", workload="registers", seed=6)
 def votes_asked_for_too_early() -> Patches:
     """A candidate requests votes before its term is durable. After a power failure, the candidate may lead the same
     term again."""
@@ -94,7 +94,7 @@ def written_counts_as_durable() -> Patches:
     return [patch.object(ReplicaHost, "checkpoint_written", patched)]
 
 
-@mutant(faults="process", workload="registers", seed=6, seconds=9)
+@mutant(faults="process", workload="registers", seed=41, seconds=9)
 def segment_dropped_too_early() -> Patches:
     """A log segment is removed although some of its entries are still needed."""
 

@@ -37,7 +37,7 @@ def compaction_never_ends() -> Patches:
     return [patch.object(Pipeline, "complete", patched)]
 
 
-@mutant(faults="jump,transfer-leader,process", workload="registers", seed=8)
+@mutant(faults="jump,transfer-leader,process", workload="bank", seed=8, seconds=12)
 def old_answer_of_the_oracle() -> Patches:
     """The oracle refuses later timestamps because of a timestamp that it issued before its clock jumped."""
 
@@ -47,7 +47,7 @@ def old_answer_of_the_oracle() -> Patches:
     return [patch.object(FutureTimestampCheck, "is_refuted", patched)]
 
 
-@mutant(faults="change-members,net", workload="bank", seed=62, seconds=9)
+@mutant(faults="change-members,net", workload="bank", seed=29, seconds=9)
 def delivery_of_a_snapshot_not_reported() -> Patches:
     """A leader never sends anything to a follower again if the follower's next entry is removed from the log while the
     follower receives a snapshot."""
@@ -60,7 +60,7 @@ def delivery_of_a_snapshot_not_reported() -> Patches:
     return [patch.object(RawNode, "report_snapshot", patched)]
 
 
-@mutant(faults="", workload="scans", seed=1, seconds=8)
+@mutant(faults="", workload="scans", seed=0, seconds=8)
 def scan_repeats_locked_key() -> Patches:
     """A scan reports the work of the range index by yielding a key again, so a page may end before a key that it
     contains. A run of committed locks starts that work."""

@@ -33,7 +33,7 @@ def promises_left_behind() -> Patches:
     return [patch.object(IncomingCopy, "write", patched)]
 
 
-@mutant(faults="move-power,move-worker", workload="bank", seed=171, seconds=8)
+@mutant(faults="move-power,move-worker", workload="bank", seed=5, seconds=8)
 def decided_before_the_copy_is_durable() -> Patches:
     """The target worker reports that the copy of a replica is complete while log and records of the copy are still in
     memory."""
@@ -59,7 +59,7 @@ def the_source_goes_on() -> Patches:
     return [patch.object(ReplicaHost, "stop", patched)]
 
 
-@mutant(faults="move-worker,split", workload="bank", seed=123, seconds=8)
+@mutant(faults="move-worker,split", workload="bank", seed=5, seconds=8)
 def copied_without_its_newest_entries() -> Patches:
     """The copy of a moved replica lacks the newest entries of the log."""
     return [patch.object(OutgoingCopy, "_last_sendable", property(lambda copy: copy.replica.checkpointed))]

@@ -53,7 +53,7 @@ def read_index_skipped() -> Patches:
     return [patch.object(Lease, "valid", lambda self, term, now_ms: True)]
 
 
-@mutant(faults="stall-cut,transfer-leader", workload="hot", seed=13)
+@mutant(faults="stall-cut,transfer-leader", workload="hot", seed=10)
 def lease_by_own_settings() -> Patches:
     """A leader assumes that the election timeouts of other replicas are as long as its own timeout."""
     return [patch("nokv.workers.replica.replica.lease_ms", lambda raft: election_timeout_ms(raft) - raft.tick_ms)]
@@ -66,7 +66,7 @@ def lease_not_looked_at_again() -> Patches:
     return [patch.object(ReadQueue, "lease_held", lambda *_given: True)]
 
 
-@mutant(faults="heir-stalled", workload="hot", seed=3)
+@mutant(faults="heir-stalled", workload="hot", seed=2)
 def reads_before_the_first_own_entry() -> Patches:
     """A new leader answers reads although it has not applied all entries that earlier leaders have acknowledged."""
     return [
@@ -89,7 +89,7 @@ def votes_right_after_a_restart() -> Patches:
     return [patch.object(Replica, "step", patched)]
 
 
-@mutant(faults="isolate,partial,slow-link", workload="hot", seed=2, seconds=5)
+@mutant(faults="isolate,partial,slow-link", workload="hot", seed=3, seconds=5)
 def followers_answer_unproven() -> Patches:
     """A follower answers reads without asking the leader for the index that it must have applied."""
     add = ReadQueue.add

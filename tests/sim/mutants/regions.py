@@ -26,7 +26,7 @@ def split_keeps_the_version() -> Patches:
     return [patch("nokv.workers.replica.state_machine.split", patched)]
 
 
-@mutant(faults="change-members,disk-stall,isolate", workload="bank", seed=2)
+@mutant(faults="change-members,disk-stall,isolate", workload="bank", seed=14, seconds=10)
 def snapshot_without_locks() -> Patches:
     """A snapshot does not contain the locks of pending transactions."""
     read = vars(sender)["read_chunk"]

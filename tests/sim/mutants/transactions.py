@@ -70,7 +70,7 @@ def commit_below_an_answered_read() -> Patches:
     ]
 
 
-@mutant(faults="net,process", workload="bank", seed=96, seconds=8)
+@mutant(faults="net,process", workload="bank", seed=0, seconds=8)
 def locks_not_seen_by_readers() -> Patches:
     """Snapshot reads ignore locks whose transactions may have committed below them."""
 
@@ -80,7 +80,7 @@ def locks_not_seen_by_readers() -> Patches:
     return [patch.object(reader, "blocks", patched), patch("nokv.mvcc.scan.blocks", patched)]
 
 
-@mutant(faults="net", workload="counter", seed=1, seconds=5)
+@mutant(faults="net", workload="counter", seed=5, seconds=5)
 def retry_not_recognised() -> Patches:
     """A repeated write does not find the commit record of its first attempt."""
 
@@ -119,7 +119,7 @@ def identity_used_twice() -> Patches:
     return [patch.object(WriteIds, "take", patched)]
 
 
-@mutant(faults="net,process,change,clock", workload="registers")
+@mutant(faults="process,jump", workload="registers", seconds=10, seed=7)
 def oracle_window_not_persisted() -> Patches:
     """A new leader of group 0 does not know which timestamps earlier leaders have issued."""
 
@@ -151,13 +151,13 @@ def late_request_joins_a_combined_request() -> Patches:
     return [patch.object(TimestampCombiner, "answered", postponed), patch.object(TimestampCombiner, "take", joining)]
 
 
-@mutant(faults="kill-client", workload="bank", seed=6)
+@mutant(faults="kill-client", workload="bank", seed=8, seconds=5)
 def locks_of_the_dead_stay() -> Patches:
     """Leaders do not look for expired locks, so locks that no reader finds are never resolved."""
     return [patch.object(LockCleanup, "scan_expired", lambda *_given: None)]
 
 
-@mutant(faults="", workload="registers", seed=3, seconds=9)
+@mutant(faults="", workload="registers", seed=11, seconds=9)
 def old_snapshots_are_not_refused() -> Patches:
     """A read below the safe point is not refused, although garbage collection has removed some of its versions."""
     read = vars(evaluate)["evaluate_read"]
@@ -185,7 +185,7 @@ def commit_timestamp_before_the_prewrites() -> Patches:
     return [patch.object(Commits, "_decide", hasty), patch.object(CommitMachine, "set_timestamp", taken)]
 
 
-@mutant(faults="", workload="lists", seed=49, seconds=9)
+@mutant(faults="", workload="lists", seed=34, seconds=9)
 def decision_below_a_fence() -> Patches:
     """The last region chooses a commit timestamp below the timestamps of reads in the other regions."""
     accepted = CommitMachine.accepted

@@ -119,7 +119,7 @@ def recent_changes_used_too_early() -> Patches:
     return [patch.object(RecentChanges, "since", property(lambda self: self._forgotten_ts))]
 
 
-@mutant(workload="watch", seed=5, seconds=4)
+@mutant(workload="watch", seed=0, seconds=4)
 def watch_begins_without_a_fence() -> Patches:
     """A watch begins at a timestamp below which a write in flight can still commit."""
 

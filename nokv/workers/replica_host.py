@@ -84,6 +84,7 @@ class ReplicaHost:
         self._touched: dict[RegionId, Replica] = {}  # replicas to visit in this pass
         self._deferred: dict[RegionId, Replica] = {}  # replicas that were visited while the engine was blocked
         self._awaiting_sync: dict[RegionId, Replica] = {}
+        self._awaiting_tick: dict[RegionId, Replica] = {}  # followers that apply later; they may be hibernating
         self._sync_ended = False
         self._has_ticked = False
         self._in_checkpoint: list[tuple[Replica, LogIndex]] = []  # with their applied indexes
@@ -205,6 +206,9 @@ class ReplicaHost:
     def tick(self, now_ms: int, ticks: int) -> None:
         """Advance the logical clocks of awake replicas by one tick. `ticks` tick intervals have passed."""
         self._has_ticked = True  # followers must now apply entries, even if the sync has not ended
+        if self._awaiting_tick:
+            waiting, self._awaiting_tick = self._awaiting_tick, {}
+            self._touched.update((id_, one) for id_, one in waiting.items() if self.replicas.get(id_) is one)
         for replica in self.awake.values():
             replica.tick(self.effects, now_ms)
             self._touched[replica.region_id] = replica
@@ -287,7 +291,10 @@ class ReplicaHost:
             if self.replicas.get(replica.region_id) is not replica:
                 continue  # the replica has ended because another replica has just installed a snapshot
             may_wait = not (replica.leads or has_ticked or replica.has_backlog or replica.reads.has_stale)
-            if may_wait and ((not sync_ended and replica.pending_sync) or replica.may_defer_apply()):
+            if may_wait and not sync_ended and replica.pending_sync:
+                continue
+            if may_wait and replica.may_defer_apply():
+                self._awaiting_tick[replica.region_id] = replica
                 continue
             while not checkpoint.transaction_full and replica.apply(effects):
                 replica.propose(effects, now_ms)  # applying entries has made room for gathered writes

@@ -41,3 +41,21 @@ def test_a_stale_read_gets_the_waiting_entries_applied() -> None:
     cluster.run(1)
 
     assert follower.applied >= commit
+
+
+def test_a_hibernating_follower_applies_its_waiting_entries_although_it_gets_no_ticks() -> None:
+    """Its leader may have removed it, and then sends nothing more. The replica ends only when it has applied them."""
+    cluster = Cluster(config=NodeConfig(raft=RaftSection(lazy_appends=0, hibernate_ticks=1)))
+    assert cluster.leader() == 1
+    host = cluster.core(2).host
+    cluster.until(lambda: not host.awake)
+    cluster.until(lambda: cluster.stores[StoreId(2)].ticking.due_ms - cluster.now_ms > 90)
+    for _ in range(4):
+        cluster.answer(cluster.put(1, b"k", b"v"))
+    follower = host.replicas[RegionId(1)]
+    assert follower.commit - follower.applied >= 2 and not host.awake
+    cluster.blocked = {(1, 2), (2, 1)}
+
+    cluster.until(lambda: follower.applied == follower.commit, within_ms=600)
+
+    assert not host.awake

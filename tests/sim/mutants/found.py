@@ -9,6 +9,7 @@ from nokv.mvcc import scan
 from nokv.proto.ids import Ts
 from nokv.raft import RawNode
 from nokv.workers.effects import Effects
+from nokv.workers.replica import log_retention
 from nokv.workers.replica.proposals import Pipeline, Waiter
 from nokv.workers.replica.timestamp_floor import CHECK_VALID_MS, FutureTimestampCheck
 from tests.sim.mutants.kinds import Patches, mutant
@@ -47,17 +48,18 @@ def old_answer_of_the_oracle() -> Patches:
     return [patch.object(FutureTimestampCheck, "is_refuted", patched)]
 
 
-@mutant(faults="change-members,net", workload="bank", seed=29, seconds=9)
+@mutant(faults="change-members,net", workload="bank", seed=62, seconds=9)
 def delivery_of_a_snapshot_not_reported() -> Patches:
     """A leader never sends anything to a follower again if the follower's next entry is removed from the log while the
-    follower receives a snapshot."""
+    follower receives a snapshot. A run writes too little to exceed the log that is kept for such a follower, so none is
+    kept."""
     reported = RawNode.report_snapshot
 
     def patched(self: RawNode, peer: Any, ok: bool) -> None:
         if not ok:
             reported(self, peer, ok)
 
-    return [patch.object(RawNode, "report_snapshot", patched)]
+    return [patch.object(RawNode, "report_snapshot", patched), patch.object(log_retention, "CATCH_UP_FACTOR", 0)]
 
 
 @mutant(faults="", workload="scans", seed=0, seconds=8)

@@ -43,7 +43,7 @@ def members_change_without_a_new_epoch() -> Patches:
     return [patch.object(membership, "_with", patched)]
 
 
-@mutant(faults="change-members", workload="registers", seed=2, seconds=5)
+@mutant(faults="change-members", workload="registers", seed=60, seconds=5)
 def tombstone_without_an_epoch() -> Patches:
     """The tombstone of a removed replica has no epoch, so it does not show which descriptions of the
     region are newer."""

@@ -33,7 +33,7 @@ def promises_left_behind() -> Patches:
     return [patch.object(IncomingCopy, "write", patched)]
 
 
-@mutant(faults="move-power,move-worker", workload="bank", seed=5, seconds=8)
+@mutant(faults="move-power,move-worker", workload="bank", seed=8, seconds=8)
 def decided_before_the_copy_is_durable() -> Patches:
     """The target worker reports that the copy of a replica is complete while log and records of the copy are still in
     memory."""

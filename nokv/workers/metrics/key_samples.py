@@ -84,7 +84,7 @@ class KeySamples:
         samples = list(chain.from_iterable(self._periods))
         if len(samples) < SAMPLES_MIN:
             return []
-        total, counts = sum(map(_weight_of, samples)), Counter(map(_key_of, samples))
+        total, counts = _weight(samples), Counter(map(_key_of, samples))
         shares = {key: [0.0, 0.0] for key, count in counts.items() if count >= HOT_SAMPLES_MIN}
         for key, is_write, weight in samples:
             if key in shares:
@@ -93,4 +93,9 @@ class KeySamples:
 
 
 def _share_below(key: bytes, samples: Sequence[_Sample]) -> float:
-    return sum([one.weight for one in samples if one.key < key]) / sum(map(_weight_of, samples))
+    return _weight([one for one in samples if one.key < key]) / _weight(samples)
+
+
+def _weight(samples: Sequence[_Sample]) -> float:
+    # Without the 0.0, compiled code would expect an int.
+    return sum(map(_weight_of, samples), 0.0)

@@ -15,6 +15,8 @@ import pytest
 from nokv.router.link import SPARES, LinkClosedError, LinkEnd, Links, encode_message
 from tests.server.router.rig import Rig, open_descriptors, wait_until
 
+pytestmark = pytest.mark.pure_python  # PolledLinks extends a class that is compiled otherwise
+
 
 @pytest.fixture
 def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:

@@ -136,6 +136,7 @@ def test_the_busiest_keys_and_the_regions_that_they_make_indivisible_are_reporte
     assert watch.skewed() == ((ONE, Skew.HOT_KEY),)
 
 
+@pytest.mark.pure_python
 def test_the_cpu_time_of_a_copy_is_no_load_of_a_region(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the schedulers would split the regions of each worker that sends a snapshot."""
     cluster, leader = written({b"a": b"1"})

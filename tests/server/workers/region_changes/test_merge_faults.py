@@ -705,6 +705,7 @@ def test_a_frozen_replica_that_missed_the_rollback_and_its_removal_ends() -> Non
     assert tombstone is not None and tombstone.epoch == newer.epoch
 
 
+@pytest.mark.pure_python
 def test_a_replica_that_is_frozen_by_a_snapshot_takes_part_in_the_merge() -> None:
     """The target's leader commits a merge only if its own worker knows that the source is frozen."""
     cluster = two_regions(config=SHORT_LOGS)

@@ -23,6 +23,7 @@ from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
 from nokv.config import HTTP_AUTO_STEP
 from nokv.node.admin import AdminError
+from nokv.node.startup.summary import counted
 from nokv.proto.ids import StoreId
 from nokv.proto.region import Region, printable
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_PORT, EXIT_UNEXPECTED
@@ -246,8 +247,8 @@ class Run:
         await asyncio.sleep(max(0.0, self._began + self._seconds / 2 - time.monotonic()))
         await self._rejoin(victim)
         self._say(
-            f"chaos       t={report.killed_at_s:.0f}s SIGKILL node {victim.store_id} ({len(led)} leaders)  ->  writes "
-            f"to its regions back after {report.writes_back_s:.1f} s   node {victim.store_id} rejoined "
+            f"chaos       t={report.killed_at_s:.0f}s SIGKILL node {victim.store_id} ({counted(len(led), 'leader')})  "
+            f"->  writes to its regions back after {report.writes_back_s:.1f} s   node {victim.store_id} rejoined "
             f"t={report.rejoined_at_s:.0f}s, caught up {report.caught_up_s:.1f} s"
         )
 
@@ -333,7 +334,8 @@ class Run:
         replicas = max((len(view.replicas) for view in views), default=0)
         self._say(
             f"verify      {report.acknowledged:,} acknowledged writes to {report.keys:,} keys: "
-            f"{'all there' if not findings else f'{len(findings)} keys wrong'};   {len(views)} regions x {replicas} "
-            f"replicas: {'all equal' if not unequal else f'{len(unequal)} unequal'}      "
+            f"{'all there' if not findings else f'{len(findings)} keys wrong'};   "
+            f"{counted(len(views), 'region')} x {replicas} replicas: "
+            f"{'all equal' if not unequal else f'{len(unequal)} unequal'}      "
             f"{'PASS' if report.passed else 'FAIL'}"
         )

@@ -53,7 +53,7 @@ def opening(
 def rehomed(done: Rehomed) -> list[str]:
     """The line about regions that were moved because the number of workers has changed."""
     progress = done.progress
-    moved = f"{_count(progress.moved, 'region')} moved" if progress.moved else "nothing to move"
+    moved = f"{counted(progress.moved, 'region')} moved" if progress.moved else "nothing to move"
     copied = f", {progress.records} records, {progress.bytes / 1e6:.1f} MB" if progress.records else ""
     took = f"{done.took_ms / 1000:.1f} s"
     return [
@@ -69,7 +69,7 @@ def ready(config: NodeConfig, status: StatusReply, routes: RoutesReply, *, took_
     up = sum(worker.state == "up" for worker in node.workers)
     lines = [line("peers", peers or "none")]
     lines += _regions(store_id, status.regions, routes)
-    regions = f"{_count(len(routes.regions), 'region')}, {node.leaders} led here"
+    regions = f"{counted(len(routes.regions), 'region')}, {node.leaders} led here"
     lines.append(line("ready", f"{up}/{len(node.workers)} workers, {regions}     {took_ms / 1000:.1f} s"))
     url = client_addr(config)
     flag = "" if url == "127.0.0.1:6658" else f" --url nokv://{url}"
@@ -84,11 +84,12 @@ def _regions(store_id: StoreId, started: Sequence[RegionStatus], routes: RoutesR
         return [line("regions", "no regions, waiting for bootstrap")]
     absent = sum(route.region.peer_on(store_id) is None for route in routes.regions)
     total = len(routes.regions)
-    text = f"{total} in the directory, {_count(len(started), 'peer')} started here, {absent} without this store"
+    text = f"{total} in the directory, {counted(len(started), 'peer')} started here, {absent} without this store"
     samples = [line("", route.region.describe()) for route in routes.regions[:SAMPLE_REGIONS]]
     more = total - len(samples)
     return [line("regions", text), *samples, *([line("", f"... and {more} more")] if more else [])]
 
 
-def _count(number: int, noun: str) -> str:
+def counted(number: int, noun: str) -> str:
+    """A number with its noun: "1 region", "2 regions"."""
     return f"{number} {noun}{'' if number == 1 else 's'}"

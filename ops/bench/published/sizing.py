@@ -103,7 +103,8 @@ def large_cluster(control: Report, data: Report, idle: Report) -> str:
     counts = [LARGE_DATA_GB * GB / size for size in (control["split_bytes"], control["split_bytes"] / 2)]
 
     def slope(name: str) -> float:
-        return float((many[name] - few[name]) / (many["regions"] - few["regions"]))
+        """The cost of one more region. Noise can make a small cost appear negative."""
+        return max(float((many[name] - few[name]) / (many["regions"] - few["regions"])), 0.0)
 
     def extrapolated(name: str, unit: str, factor: float = 1.0) -> list[str]:
         return [f"{about((many[name] + slope(name) * (count - many['regions'])) * factor)} {unit}" for count in counts]

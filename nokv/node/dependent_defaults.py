@@ -2,9 +2,12 @@
 of them should not have to find and change the others.
 
 A dependent setting keeps its default as long as that default fits, and always keeps a value that the operator chose.
+
+Two schedulers of version 0.2 were off by default and followed other rules. A configuration that switches one of them on
+keeps these rules, unless it also has the setting that chooses between the rules (`defaults_of_switches`).
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
 from nokv.config import ENTRY_BYTES_PER_KEY, ENVELOPE_BYTES, MIB
@@ -19,6 +22,28 @@ Rule = Callable[[Values, Any], object]
 
 VALUE_BYTES_MAX: Final = 31 * MIB
 """Largest value that the other defaults can follow. `cas` and watches send two values in one frame of 64 MiB."""
+
+_SWITCHES: Final[Mapping[tuple[str, str], Values]] = {
+    ("schedule.split_by_load", "schedule.split_requests_per_s"): {"schedule.split_requests_per_s": 3000.0},
+    ("schedule.merge_small", "schedule.merge_fixed"): {
+        "schedule.merge_fixed": True,
+        "schedule.merge_bytes": 16 * MIB,
+        "schedule.merge_requests_per_s": 10.0,
+        "schedule.merge_after_s": 3600.0,
+    },
+}
+"""(switch, setting that chooses the rule) -> the defaults of version 0.2."""
+
+
+def defaults_of_switches(values: Values, given: Collection[str]) -> dict[str, Any]:
+    """The defaults that follow from schedulers that are switched on explicitly. `given`: the settings that are set."""
+    return {
+        path: value
+        for (switch, choice), defaults in _SWITCHES.items()
+        if switch in given and values[switch] and choice not in given
+        for path, value in defaults.items()
+        if path not in given
+    }
 
 
 def _pair_bytes(values: Values) -> int:

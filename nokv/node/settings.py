@@ -34,7 +34,7 @@ from nokv.config import (
     check,
     http_addr,
 )
-from nokv.node.dependent_defaults import RULES, VALUE_BYTES_MAX
+from nokv.node.dependent_defaults import RULES, VALUE_BYTES_MAX, defaults_of_switches
 from nokv.node.runtime_settings import CHANGEABLE
 from nokv.proto.region import PeerRole
 from nokv.runtime.text_files import NotTextError, bare, decode_text
@@ -351,6 +351,8 @@ def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
     if (value_bytes := values["limits.value_bytes_max"]) > VALUE_BYTES_MAX and not is_chosen["limits.txn_bytes_max"]:
         reason = f"{value_bytes} is above {VALUE_BYTES_MAX} (31 MiB): divide larger values among several keys"
         raise ConfigError("limits.value_bytes_max", reason)
+    for path, value in defaults_of_switches(values, {path for layer in layers for path in layer.values}).items():
+        values[path], defaults[path], origins[path] = value, value, DEPENDENT_ORIGIN
     for path, rule in RULES.items():
         if not is_chosen[path] and (value := rule(values, defaults[path])) != defaults[path]:
             values[path], origins[path] = value, DEPENDENT_ORIGIN

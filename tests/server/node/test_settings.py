@@ -370,6 +370,23 @@ def test_a_default_does_not_follow_beyond_a_chosen_limit(tmp_path: Path, path: s
     assert NodeConfig().limits.entry_bytes_max < config.limits.entry_bytes_max <= 32 << 20
 
 
+def test_a_scheduler_that_is_switched_on_explicitly_keeps_the_rules_of_the_previous_version() -> None:
+    schedule = merge([file_layer("[schedule]\nsplit_by_load = true\nmerge_small = true\nmerge_after_s = 5", "f")])[
+        0
+    ].schedule
+    assert (schedule.split_requests_per_s, schedule.merge_fixed) == (3000, True)
+    assert (schedule.merge_bytes, schedule.merge_requests_per_s, schedule.merge_after_s) == (16 << 20, 10, 5)
+
+
+def test_a_configuration_that_chooses_the_rules_of_its_schedulers_has_the_present_defaults() -> None:
+    text = "[schedule]\nsplit_by_load = true\nsplit_requests_per_s = 0\nmerge_small = true\nmerge_fixed = false"
+    assert merge([file_layer(text, "f")])[0] == NodeConfig()
+
+
+def test_resuming_merges_on_a_running_node_keeps_fixed_borders() -> None:
+    assert with_changes(NodeConfig(), {"schedule.merge_small": "true"}) == NodeConfig()
+
+
 def test_defaults_that_a_file_lists_unchanged_follow_too() -> None:
     config, _origins = merge([file_layer("[limits]\nvalue_bytes_max = '4MiB'\nscan_page_bytes = '2MiB'", "f")])
     assert config.limits.scan_page_bytes == (4 << 20) + 400

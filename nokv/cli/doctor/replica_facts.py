@@ -18,9 +18,11 @@ import msgspec
 from nokv.cli.doctor.facts import ReplicaFacts
 from nokv.node.admin import Address, AdminClient, AdminError, AdminRequest, hash_request
 from nokv.proto.control import RegionRoute, ReplicaHashReply, TsoReply, TsoRequest
+from nokv.proto.errors import NotLeader
 from nokv.proto.frame import Kind
 from nokv.proto.ids import StoreId, Ts
 from nokv.proto.kv import GetReply, GetRequest
+from nokv.proto.region import Region
 
 HASH_TIMEOUT_MS: Final = 3_000
 IDLE_TIMEOUT_S: Final = 1.0
@@ -101,12 +103,13 @@ def _at_one_timestamp(
 ) -> list[ReplicaFacts]:
     """The hash of what a read at a new timestamp returns, for each replica, the leader first."""
     region = route.region
-    stores = sorted((peer.store_id for peer in region.peers), key=lambda store_id: store_id != route.leader_store)
+    leader = route.leader_store or region.peers[0].store_id
     try:
         ts = oracle_ts(admin, addresses.values(), timeout_ms=HASH_TIMEOUT_MS)
-        _make_final(admin, addresses[stores[0]], route, ts)
+        leader = _make_final(admin, addresses, leader, region, ts)
     except AdminError as error:
-        return [ReplicaFacts(region.id, stores[0], error=error.reason)]
+        return [ReplicaFacts(region.id, leader, error=error.reason)]
+    stores = sorted((peer.store_id for peer in region.peers), key=lambda store_id: store_id != leader)
     found: list[ReplicaFacts] = []
     floor = 0
     for store_id in stores:
@@ -116,15 +119,29 @@ def _at_one_timestamp(
     return found
 
 
-def _make_final(admin: AdminClient, leader: Address, route: RegionRoute, ts: Ts) -> None:
-    """Read at `ts` on the leader. From then on, only locks that already exist can still commit at or below `ts`.
+def _make_final(
+    admin: AdminClient, addresses: Mapping[StoreId, Address], leader: StoreId, region: Region, ts: Ts
+) -> StoreId:
+    """Read at `ts` on the leader, and return its store. From then on, only locks that already exist can still commit at
+    or below `ts`. `leader` may be outdated: comparing the earlier regions can take minutes.
 
     Raises:
         AdminError: the leader did not answer in time.
     """
-    body = msgspec.msgpack.encode(GetRequest(route.region.epoch, route.region.start or b"\0", ts))
-    request = AdminRequest(leader, Kind.KV_GET, body, route.region.id)
-    _request_until_answered(admin, request, GetReply)
+    body = msgspec.msgpack.encode(GetRequest(region.epoch, region.start or b"\0", ts))
+    deadline = time.monotonic() + SETTLE_S
+    while True:
+        request = AdminRequest(addresses[leader], Kind.KV_GET, body, region.id)
+        try:
+            admin.request(request, GetReply, timeout_ms=HASH_TIMEOUT_MS)
+        except AdminError as error:
+            if time.monotonic() >= deadline:
+                raise
+            if isinstance(error.detail, NotLeader) and error.detail.leader_store in addresses:
+                leader = error.detail.leader_store
+            time.sleep(POLL_S)
+        else:
+            return leader
 
 
 def _hash_visible(

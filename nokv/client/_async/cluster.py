@@ -3,7 +3,8 @@
 Requests for the status go to the manifest processes, not to the workers, so even a busy node answers.
 """
 
-from collections.abc import Callable
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -13,7 +14,7 @@ from nokv.client._async.request_sender import RequestSender
 from nokv.client.call_context import CallContext
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.net import Request
-from nokv.client.errors import ProtocolError, UsageError, error_of
+from nokv.client.errors import ProtocolError, TimeoutError, UsageError, error_of
 from nokv.client.limits import as_bytes
 from nokv.client.results import ClusterStatus, NodeView
 from nokv.proto.control import RegionRoute, StatusReply, StatusRequest, StoreInfo, TsoReply, TsoRequest
@@ -42,8 +43,10 @@ from nokv.proto.stores import (
 
 STATUS_S: Final = 3.0
 """How long to wait for the status of a node."""
-PREPARE_POLL_S: Final = 0.05
-"""Interval for polling the progress of a load's regions."""
+LISTED_S: Final = 3.0
+"""How long to wait until a node lists a changed region. Leaders report changes about once a second."""
+POLL_S: Final = 0.05
+"""Interval for polling the list of regions, or the progress of a load's regions."""
 
 _decode_prepare: Final = msgspec.msgpack.Decoder(PrepareLoadReply).decode
 _decode_operations: Final = msgspec.msgpack.Decoder(OperationsReply).decode
@@ -63,6 +66,8 @@ class AsyncCluster:
         self._sender = sender
         self._routes = sender.routes
         self._changes = RegionChanges(sender)
+        self._changed: tuple[Region, ...] = ()
+        """The results of the last split or merge, until `regions` has waited for them."""
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
@@ -79,12 +84,19 @@ class AsyncCluster:
         """All regions in key order, with the leaders that the first answering node knows.
 
         `route.region.automatic_start` says whether the cluster may remove the border at which the region begins.
+        The list includes this client's last `split` or `merge`, unless the node needs more than 3 s to learn of it.
 
         Raises:
             ConnectError: no node answers.
         """
         with self._begin("regions") as ctx:
-            return (await self._routes.load(ctx)).regions
+            changed, self._changed = self._changed, ()
+            until = min(ctx.started + LISTED_S, (ctx.started + ctx.deadline) / 2)
+            while True:
+                routes = (await self._routes.load(ctx)).regions
+                if all(_is_listed(region, routes) for region in changed) or self._net.now() >= until:
+                    return routes
+                await self._net.sleep(POLL_S)
 
     async def status(self) -> ClusterStatus:
         """The status of every node. A node that does not answer is listed with the reason.
@@ -225,7 +237,7 @@ class AsyncCluster:
         reply = await self._request_preparation(body)
         pending, progress_s = reply.pending, self._net.now()
         while reply.pending and self._net.now() - progress_s < patience:
-            await self._net.sleep(PREPARE_POLL_S)
+            await self._net.sleep(POLL_S)
             reply = await self._request_preparation(body)
             if reply.pending < pending:
                 pending, progress_s = reply.pending, self._net.now()
@@ -257,7 +269,8 @@ class AsyncCluster:
         with self._begin("split") as ctx:
             if not keys:
                 raise ctx.failed(UsageError("split was given no key: pass at least one key"))
-            return await self._changes.split(ctx, {as_bytes("key", key) for key in keys})
+            self._changed = await self._changes.split(ctx, {as_bytes("key", key) for key in keys})
+            return self._changed
 
     async def merge(self, source: int, target: int) -> Region:
         """Merge region `source` into its neighbour `target`. Returns the target, which then has the keys of both.
@@ -271,7 +284,13 @@ class AsyncCluster:
             NokvError: as for a write.
         """
         with self._begin("merge") as ctx:
-            return await self._changes.merge(ctx, source, target)
+            try:
+                merged = await self._changes.merge(ctx, source, target)
+            except TimeoutError as error:
+                error.args = (f"{error}; a merge waits until all nodes with its replicas are up", *error.args[1:])
+                raise
+            self._changed = (merged,)
+            return merged
 
     async def transfer_leader(self, region: int, store: int) -> None:
         """Transfer the leadership of a region to the replica on `store`. Returns when that replica is the leader.
@@ -355,3 +374,10 @@ def _node_view(store: StoreInfo, code: int, body: bytes) -> NodeView:
     except msgspec.MsgspecError as error:
         return NodeView(store, error=f"unreadable answer: {error}")
     return NodeView(store, error=body.decode(errors="replace"))
+
+
+def _is_listed(region: Region, routes: Sequence[RegionRoute]) -> bool:
+    """Whether the routes have this version of the region's first key, or a later one."""
+    at = bisect_right(routes, region.start, key=lambda route: route.region.start) - 1
+    listed = routes[at].region if at >= 0 else None
+    return listed is not None and listed.covers(region.start) and listed.epoch.version >= region.epoch.version

@@ -6,7 +6,8 @@
 Requests for the status go to the manifest processes, not to the workers, so even a busy node answers.
 """
 
-from collections.abc import Callable
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -16,7 +17,7 @@ from nokv.client._sync.request_sender import RequestSender
 from nokv.client.call_context import CallContext
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.net import Request
-from nokv.client.errors import ProtocolError, UsageError, error_of
+from nokv.client.errors import ProtocolError, TimeoutError, UsageError, error_of
 from nokv.client.limits import as_bytes
 from nokv.client.results import ClusterStatus, NodeView
 from nokv.proto.control import RegionRoute, StatusReply, StatusRequest, StoreInfo, TsoReply, TsoRequest
@@ -45,8 +46,10 @@ from nokv.proto.stores import (
 
 STATUS_S: Final = 3.0
 """How long to wait for the status of a node."""
-PREPARE_POLL_S: Final = 0.05
-"""Interval for polling the progress of a load's regions."""
+LISTED_S: Final = 3.0
+"""How long to wait until a node lists a changed region. Leaders report changes about once a second."""
+POLL_S: Final = 0.05
+"""Interval for polling the list of regions, or the progress of a load's regions."""
 
 _decode_prepare: Final = msgspec.msgpack.Decoder(PrepareLoadReply).decode
 _decode_operations: Final = msgspec.msgpack.Decoder(OperationsReply).decode
@@ -66,6 +69,8 @@ class Cluster:
         self._sender = sender
         self._routes = sender.routes
         self._changes = RegionChanges(sender)
+        self._changed: tuple[Region, ...] = ()
+        """The results of the last split or merge, until `regions` has waited for them."""
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
@@ -82,12 +87,19 @@ class Cluster:
         """All regions in key order, with the leaders that the first answering node knows.
 
         `route.region.automatic_start` says whether the cluster may remove the border at which the region begins.
+        The list includes this client's last `split` or `merge`, unless the node needs more than 3 s to learn of it.
 
         Raises:
             ConnectError: no node answers.
         """
         with self._begin("regions") as ctx:
-            return (self._routes.load(ctx)).regions
+            changed, self._changed = self._changed, ()
+            until = min(ctx.started + LISTED_S, (ctx.started + ctx.deadline) / 2)
+            while True:
+                routes = (self._routes.load(ctx)).regions
+                if all(_is_listed(region, routes) for region in changed) or self._net.now() >= until:
+                    return routes
+                self._net.sleep(POLL_S)
 
     def status(self) -> ClusterStatus:
         """The status of every node. A node that does not answer is listed with the reason.
@@ -228,7 +240,7 @@ class Cluster:
         reply = self._request_preparation(body)
         pending, progress_s = reply.pending, self._net.now()
         while reply.pending and self._net.now() - progress_s < patience:
-            self._net.sleep(PREPARE_POLL_S)
+            self._net.sleep(POLL_S)
             reply = self._request_preparation(body)
             if reply.pending < pending:
                 pending, progress_s = reply.pending, self._net.now()
@@ -260,7 +272,8 @@ class Cluster:
         with self._begin("split") as ctx:
             if not keys:
                 raise ctx.failed(UsageError("split was given no key: pass at least one key"))
-            return self._changes.split(ctx, {as_bytes("key", key) for key in keys})
+            self._changed = self._changes.split(ctx, {as_bytes("key", key) for key in keys})
+            return self._changed
 
     def merge(self, source: int, target: int) -> Region:
         """Merge region `source` into its neighbour `target`. Returns the target, which then has the keys of both.
@@ -274,7 +287,13 @@ class Cluster:
             NokvError: as for a write.
         """
         with self._begin("merge") as ctx:
-            return self._changes.merge(ctx, source, target)
+            try:
+                merged = self._changes.merge(ctx, source, target)
+            except TimeoutError as error:
+                error.args = (f"{error}; a merge waits until all nodes with its replicas are up", *error.args[1:])
+                raise
+            self._changed = (merged,)
+            return merged
 
     def transfer_leader(self, region: int, store: int) -> None:
         """Transfer the leadership of a region to the replica on `store`. Returns when that replica is the leader.
@@ -358,3 +377,10 @@ def _node_view(store: StoreInfo, code: int, body: bytes) -> NodeView:
     except msgspec.MsgspecError as error:
         return NodeView(store, error=f"unreadable answer: {error}")
     return NodeView(store, error=body.decode(errors="replace"))
+
+
+def _is_listed(region: Region, routes: Sequence[RegionRoute]) -> bool:
+    """Whether the routes have this version of the region's first key, or a later one."""
+    at = bisect_right(routes, region.start, key=lambda route: route.region.start) - 1
+    listed = routes[at].region if at >= 0 else None
+    return listed is not None and listed.covers(region.start) and listed.epoch.version >= region.epoch.version

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 import nokv
+from nokv.proto.control import RoutesRequest
 from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Kind
 from nokv.proto.ids import RegionId, StoreId, WorkerId
@@ -77,5 +78,32 @@ def test_a_worker_move_that_times_out_says_what_it_waited_for() -> None:
                 await db.cluster.move_worker(1, 1, 0)
             sim.cluster.moves.append(MoveWorkerReply(done=True, worker_id=WorkerId(0)))
             await db.cluster.move_worker(1, 1, 0)
+
+    sim.run(scenario())
+
+
+def test_the_list_of_regions_shows_a_split_of_this_client_although_the_node_learns_of_it_later(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sim = Simulation()
+    present, before = sim.cluster.routes, sim.cluster.routes(RoutesRequest(b"", 100))
+    monkeypatch.setattr(sim.cluster, "routes", lambda request: before if sim.now() < 1 else present(request))
+
+    async def scenario() -> list[bytes]:
+        async with sim.client() as db:
+            await db.cluster.split(b"m")
+            return [route.region.start for route in await db.cluster.regions()]
+
+    assert sim.run(scenario()) == [b"", b"m"]
+
+
+def test_a_merge_that_times_out_says_that_it_needs_all_nodes() -> None:
+    sim = Simulation(FakeCluster(cuts=(b"m",)))
+    sim.cluster.rule(lambda received: Fault.LOSE_REQUEST if received.kind == Kind.MERGE_REGION else None)
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            with pytest.raises(nokv.TimeoutError, match="until all nodes with its replicas are up"):
+                await db.cluster.merge(2, 1)
 
     sim.run(scenario())

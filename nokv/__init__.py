@@ -10,25 +10,26 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
+    from nokv.client._async.attempts import AsyncAttempts as AsyncAttempts
     from nokv.client._async.client import AsyncClient as AsyncClient
     from nokv.client._async.loader import AsyncLoader as AsyncLoader
     from nokv.client._async.scan import AsyncScan as AsyncScan
     from nokv.client._async.scan import AsyncTxnScan as AsyncTxnScan
     from nokv.client._async.snapshot import AsyncSnapshot as AsyncSnapshot
-    from nokv.client._async.txn import AsyncAttempts as AsyncAttempts
     from nokv.client._async.txn import AsyncTxn as AsyncTxn
+    from nokv.client._sync.attempts import Attempts as Attempts
     from nokv.client._sync.client import Client as Client
     from nokv.client._sync.loader import Loader as Loader
     from nokv.client._sync.scan import Scan as Scan
     from nokv.client._sync.scan import TxnScan as TxnScan
     from nokv.client._sync.snapshot import Snapshot as Snapshot
-    from nokv.client._sync.txn import Attempts as Attempts
     from nokv.client._sync.txn import Txn as Txn
     from nokv.client.config import ClientConfig as ClientConfig
     from nokv.client.deadline import deadline as deadline
     from nokv.client.errors import AlreadyExistsError as AlreadyExistsError
     from nokv.client.errors import AsyncCommitUnknownError as AsyncCommitUnknownError
     from nokv.client.errors import AuthError as AuthError
+    from nokv.client.errors import BoundsError as BoundsError
     from nokv.client.errors import BusyError as BusyError
     from nokv.client.errors import ClientClosedError as ClientClosedError
     from nokv.client.errors import ClientForkedError as ClientForkedError
@@ -74,6 +75,7 @@ if TYPE_CHECKING:
     from nokv.client.spaces.codecs import Raw as Raw
     from nokv.client.spaces.codecs import Tuple as Tuple
     from nokv.client.spaces.codecs import Utf8 as Utf8
+    from nokv.client.transactions.read_set import Isolation as Isolation
     from nokv.client.transactions.transactional import transactional as transactional
     from nokv.client.transactions.transactional import transactional_async as transactional_async
     from nokv.client.watching.async_watch import AsyncWatch as AsyncWatch
@@ -89,10 +91,8 @@ _HOMES: Final = {
         "AsyncTxnScan",
     ),
     "nokv.client._async.snapshot": ("AsyncSnapshot",),
-    "nokv.client._async.txn": (
-        "AsyncAttempts",
-        "AsyncTxn",
-    ),
+    "nokv.client._async.txn": ("AsyncTxn",),
+    "nokv.client._async.attempts": ("AsyncAttempts",),
     "nokv.client._sync.client": ("Client",),
     "nokv.client._sync.loader": ("Loader",),
     "nokv.client._sync.scan": (
@@ -100,16 +100,15 @@ _HOMES: Final = {
         "TxnScan",
     ),
     "nokv.client._sync.snapshot": ("Snapshot",),
-    "nokv.client._sync.txn": (
-        "Attempts",
-        "Txn",
-    ),
+    "nokv.client._sync.txn": ("Txn",),
+    "nokv.client._sync.attempts": ("Attempts",),
     "nokv.client.deadline": ("deadline",),
     "nokv.client.config": ("ClientConfig",),
     "nokv.client.errors": (
         "AlreadyExistsError",
         "AsyncCommitUnknownError",
         "AuthError",
+        "BoundsError",
         "BusyError",
         "ClientClosedError",
         "ClientForkedError",
@@ -160,6 +159,7 @@ _HOMES: Final = {
         "Tuple",
         "Utf8",
     ),
+    "nokv.client.transactions.read_set": ("Isolation",),
     "nokv.client.transactions.transactional": (
         "transactional",
         "transactional_async",

@@ -31,6 +31,7 @@ WORDS: Final = (
     (r"await ", ""),
     (r"`async for`", "`for`"),
     (r"Awaitable[R]", "R"),
+    (r"Awaitable[bytes | None]", "bytes | None"),
     (r"Awaitable[float]", "float"),
     (r"Awaitable[None]", "None"),
     (r"anext", "next"),

@@ -185,14 +185,25 @@ class TransientError(NokvError):
 
 class ConflictError(TransientError):
     """Another transaction has committed the key first, or has reserved it. `other_ts` is the timestamp of that commit,
-    0 if it is not known."""
+    0 if it is not known.
+
+    A serializable transaction also conflicts if a key that it has read has changed or expired. If the key is part of a
+    scan, `range` is the (start, end) that the transaction has read, with None for no end.
+    """
 
     default_code = "conflict"
+    range: tuple[bytes, bytes | None] | None = None
 
     def __init__(self, message: str, *, key: bytes = b"", other_ts: int = 0) -> None:
         super().__init__(message)
         self.key = key
         self.other_ts = other_ts
+
+    def in_range(self, start: bytes, end: bytes) -> None:
+        """Complete the error with the scanned range that contains the key. b"" as end: no bound."""
+        self.range = start, end or None
+        bounds = f"[{printable(start)}, {printable(end) if end else 'the end'})"
+        self.args = (f"{self}; the transaction has scanned the range {bounds}", *self.args[1:])
 
 
 class LockedError(TransientError):
@@ -394,6 +405,18 @@ class AlreadyExistsError(NokvError):
         self.key = key
 
 
+class BoundsError(NokvError):
+    """The sum of a transaction's `add` would pass its `min` or `max`, so the transaction has written nothing. `value`
+    is the number before that `add`."""
+
+    default_code = "bounds"
+
+    def __init__(self, message: str, *, key: bytes = b"", value: int = 0) -> None:
+        super().__init__(message)
+        self.key = key
+        self.value = value
+
+
 class MembershipError(NokvError):
     """The region's leader refuses a change of its replicas. `code` is the reason. If the reason is temporary,
     `retryable` is true."""
@@ -477,6 +500,8 @@ TransactionDetail = (
     | wire.CommitTsTooLow
     | wire.TxnNotFound
     | wire.TypeMismatch
+    | wire.ReadConflict
+    | wire.OutOfBounds
 )
 
 
@@ -488,6 +513,14 @@ def _transaction_error(detail: TransactionDetail) -> NokvError:
         case wire.WriteConflict():
             text = f"{_key_text(detail.key)} has a commit newer than {detail.start_ts}"
             return ConflictError(text, key=detail.key, other_ts=detail.conflict_commit_ts)
+        case wire.ReadConflict():
+            change = "has changed" if detail.conflict_commit_ts else "has expired"
+            text = f"{_key_text(detail.key)} {change} since transaction {detail.start_ts} has read it"
+            return ConflictError(text, key=detail.key, other_ts=detail.conflict_commit_ts)
+        case wire.OutOfBounds():
+            side = "below the minimum" if detail.value + detail.n < detail.bound else "above the maximum"
+            text = f"{_key_text(detail.key)}: {detail.value} {detail.n:+} is {side} {detail.bound}"
+            return BoundsError(text, key=detail.key, value=detail.value)
         case wire.RolledBack():
             return ConflictError(f"transaction {detail.start_ts} was rolled back", key=detail.key)
         case wire.AlreadyExists():

@@ -34,9 +34,10 @@ from nokv.mvcc.one_phase import ts_above_commits, write_commit
 from nokv.mvcc.records import NO_TS, TxnRecordTag, WriteKind, decode_commit, encode_refused_record
 from nokv.mvcc.two_phase.commit import expiry_ms
 from nokv.mvcc.two_phase.rollback import write_rollback_record
-from nokv.proto.errors import KeyIsLocked, LimitExceeded, SnapshotTooOld, TypeMismatch, WriteConflict
+from nokv.proto.errors import KeyIsLocked, SnapshotTooOld, WriteConflict
 from nokv.proto.ids import Ts
-from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, AtomicOp, AtomicReply, AtomicRequest, integer_of
+from nokv.proto.kv import AtomicOp, AtomicReply, AtomicRequest
+from nokv.proto.updates import Add, Append, Max, Min, Step, StepRefusal, apply_steps
 from nokv.storage.engine import ColumnFamily, Engine, Reader
 from nokv.storage.keys import encode_ts
 
@@ -44,8 +45,7 @@ INTEGER_OPS: Final = frozenset({AtomicOp.ADD, AtomicOp.MIN, AtomicOp.MAX})
 RENEWING_OPS: Final = frozenset({AtomicOp.COMPARE_AND_SET, AtomicOp.TOUCH})
 """Operations that set a new expiry of the value. All other operations keep the expiry, as in Redis."""
 
-OperationRefusal = TypeMismatch | LimitExceeded
-AtomicRefusal = KeyIsLocked | WriteConflict | SnapshotTooOld | OperationRefusal
+AtomicRefusal = KeyIsLocked | WriteConflict | SnapshotTooOld | StepRefusal
 
 
 class Swap(Struct, frozen=True, gc=False):
@@ -83,7 +83,7 @@ def atomic(
     if state.lock is not None:
         return locked_error(state.key, state.lock)
     effective_ts = ts_above_commits((state,), commit_ts)
-    seen_ts, current, expire_ms = _current(engine, state, effective_ts)
+    seen_ts, current, expire_ms = current_value(engine, state, effective_ts)
     outcome = operate(request, current, value_bytes_max=limits.append_bytes_max)
     if not isinstance(outcome, Swap):
         txn_record = encode_refused_record(seen_ts)
@@ -103,39 +103,25 @@ def atomic(
     return AtomicReply(True, None if request.op is AtomicOp.TOUCH else outcome.value, effective_ts)
 
 
-def operate(request: AtomicRequest, current: bytes | None, *, value_bytes_max: int) -> Swap | NoSwap | OperationRefusal:
+def operate(request: AtomicRequest, current: bytes | None, *, value_bytes_max: int) -> Swap | NoSwap | StepRefusal:
     """Evaluate the operation on the value `current` (None: absent)."""
     if request.op is AtomicOp.COMPARE_AND_SET:
         return Swap(request.operand) if current == request.expect else NoSwap()
     if request.op is AtomicOp.TOUCH:
         return NoSwap() if current is None else Swap(current)
     assert request.operand is not None
-    if request.op is AtomicOp.APPEND:
-        size = len(current or b"") + len(request.operand)
-        if size > value_bytes_max:
-            return LimitExceeded("append_bytes_max", value_bytes_max, size)
-        return Swap((current or b"") + request.operand)
-    operand = integer_of(request.operand)
-    assert operand is not None
-    if current is None:
-        return Swap(request.operand)
-    number = integer_of(current)
-    if number is None:
-        return TypeMismatch(request.key, "value is not an integer or out of range")
-    result = _combine(request.op, number, operand)
-    if not INTEGER_MIN <= result <= INTEGER_MAX:
-        return TypeMismatch(request.key, "increment or decrement would overflow")
-    return Swap(b"%d" % result)
+    value = apply_steps(request.key, current, (_step(request.op, request.operand),), value_bytes_max)
+    return Swap(value) if isinstance(value, bytes) else value
 
 
-def _combine(op: AtomicOp, number: int, operand: int) -> int:
-    assert op in INTEGER_OPS
-    if op is AtomicOp.ADD:
-        return number + operand
-    return min(number, operand) if op is AtomicOp.MIN else max(number, operand)
+def _step(op: AtomicOp, operand: bytes) -> Step:
+    if op is AtomicOp.APPEND:
+        return Append(operand)
+    number = int(operand)
+    return Add(number) if op is AtomicOp.ADD else Min(number) if op is AtomicOp.MIN else Max(number)
 
 
-def _current(reader: Reader, state: KeyState, ts: Ts) -> tuple[Ts, bytes | None, int]:
+def current_value(reader: Reader, state: KeyState, ts: Ts) -> tuple[Ts, bytes | None, int]:
     """Commit timestamp, value and expiry of the newest version. Returns (0, None, 0) if the key has no value, or if
     the value has expired at `ts`."""
     version = newest_version(reader, state.encoded, state.newest)
@@ -146,7 +132,7 @@ def _current(reader: Reader, state: KeyState, ts: Ts) -> tuple[Ts, bytes | None,
 
 def _repeated(
     reader: Reader, request: AtomicRequest, state: KeyState, limits: ApplyLimits
-) -> AtomicReply | WriteConflict | OperationRefusal:
+) -> AtomicReply | WriteConflict | StepRefusal:
     """The reply to a repeated request, which is the same as for the first one."""
     assert state.outcome is not None
     if state.outcome != ROLLED_BACK:

@@ -11,15 +11,18 @@ from typing import Final, assert_never
 
 from nokv.mvcc.atomic import atomic
 from nokv.mvcc.delete_range import delete_range
+from nokv.mvcc.extended_one_phase import extended_one_phase
 from nokv.mvcc.gc import gc
 from nokv.mvcc.limits import APPLY_LIMITS, LIMITS, ApplyLimits, Limits
 from nokv.mvcc.one_phase import one_phase
 from nokv.mvcc.reader import batch_get, get
 from nokv.mvcc.records import NO_TS
+from nokv.mvcc.refresh import refresh
 from nokv.mvcc.scan import scan
 from nokv.mvcc.scan_index.range_index import RangeIndex
 from nokv.mvcc.two_phase.commit import commit
 from nokv.mvcc.two_phase.prewrite import prewrite
+from nokv.mvcc.two_phase.prewrite_updates import prewrite_updates
 from nokv.mvcc.two_phase.resolve import resolve
 from nokv.mvcc.two_phase.rollback import rollback
 from nokv.mvcc.two_phase.txn_status import check_txn_status, heartbeat
@@ -36,12 +39,15 @@ from nokv.proto.kv import (
     CheckTxnStatusRequest,
     CommitRequest,
     DeleteRangeRequest,
+    ExtendedOnePhaseRequest,
     GcRequest,
     GetRequest,
     KvReply,
     OnePhaseRequest,
     PrewriteRequest,
+    PrewriteUpdatesRequest,
     ReadRequest,
+    RefreshRequest,
     ResolveLockRequest,
     ScanRequest,
     TxnHeartbeatRequest,
@@ -51,7 +57,16 @@ from nokv.storage.engine import Engine, Reader
 
 __all__ = ["NEEDS_COMMIT_TS", "evaluate", "evaluate_read", "keys_of", "observed_ts", "range_of", "validate"]
 
-NEEDS_COMMIT_TS: Final = frozenset({OnePhaseRequest, PrewriteRequest, AtomicRequest, DeleteRangeRequest})
+NEEDS_COMMIT_TS: Final = frozenset(
+    {
+        OnePhaseRequest,
+        ExtendedOnePhaseRequest,
+        PrewriteRequest,
+        PrewriteUpdatesRequest,
+        AtomicRequest,
+        DeleteRangeRequest,
+    }
+)
 """Requests for which the region's leader assigns a commit timestamp, or a lower bound of it, when it proposes them."""
 
 
@@ -81,8 +96,14 @@ def evaluate(
     REQUIRES: validate(request) found nothing on the node that proposed it.
     """
     match request:
+        case ExtendedOnePhaseRequest():
+            return extended_one_phase(
+                engine, request, commit_ts=commit_ts, ts_limit=ts_limit, limits=limits, safe_point=safe_point
+            )
         case OnePhaseRequest():
             return one_phase(engine, request, commit_ts=commit_ts, ts_limit=ts_limit, safe_point=safe_point)
+        case PrewriteUpdatesRequest():
+            return prewrite_updates(engine, request, commit_ts=commit_ts, limits=limits, safe_point=safe_point)
         case PrewriteRequest():
             return prewrite(engine, request, commit_ts=commit_ts, safe_point=safe_point)
         case CommitRequest():
@@ -163,6 +184,18 @@ def evaluate_read(
                 min(request.end or region_end, region_end or request.end),
                 limits=limits,
                 recent=recent,
+            )
+        case RefreshRequest():
+            if request.start_ts < safe_point:  # deletions above this timestamp may have been collected
+                return SnapshotTooOld(request.start_ts, safe_point)
+            return refresh(
+                reader,
+                request.reads,
+                request.start_ts,
+                request.ts,
+                versions_ts=request.ts,
+                visited_max=limits.scan_visited_max,
+                index=index,
             )
         case _:
             assert_never(request)

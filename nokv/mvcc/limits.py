@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from nokv.mvcc.records import SHORT_VALUE_BYTES_MAX, TTL_MS_MAX
 from nokv.proto.region import KEY_BYTES_MAX
+from nokv.proto.updates import APPEND_BYTES_MAX
 
 KIB: Final = 1 << 10
 MIB: Final = 1 << 20
@@ -70,7 +71,7 @@ class Limits(Struct, frozen=True):
 class ApplyLimits(Struct, frozen=True):
     """Limits for the work of one applied command, which are equal on all replicas."""
 
-    append_bytes_max: int = MIB
+    append_bytes_max: int = APPEND_BYTES_MAX
     """Longest value that APPEND may produce, in bytes."""
     resolve_visited_max: int = 4096
     """Maximum number of locks, of any transaction, that one resolve request without keys reads."""
@@ -78,6 +79,8 @@ class ApplyLimits(Struct, frozen=True):
     """Maximum number of keys and locks that one delete_range request reads."""
     delete_range_keys_max: int = 1024
     """Maximum number of keys that one delete_range request deletes."""
+    refresh_visited_max: int = 2048
+    """Maximum number of records that a one-phase commit reads to refresh the reads of its transaction."""
     gc_visited_max: int = 8192
     """Maximum number of keys that one gc request reads."""
     gc_records_max: int = 4096
@@ -91,6 +94,7 @@ class ApplyLimits(Struct, frozen=True):
         assert self.resolve_visited_max > 0
         assert self.delete_range_visited_max > 0
         assert self.delete_range_keys_max > 0
+        assert self.refresh_visited_max > 0
         assert self.gc_visited_max > 0
         assert self.gc_records_max > 0
         assert self.gc_bytes_max > 0

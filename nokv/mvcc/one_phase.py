@@ -77,20 +77,26 @@ def one_phase(
     # Whether a key has a value depends on the timestamp, because values expire. A blind request checks the expiry at
     # its commit timestamp, and other requests check the expiry at their snapshot.
     seen_ts = effective_ts if request.blind else request.start_ts
-    refusal = _conflict(states, request.blind, too_high) or _existence(engine, request.mutations, states, seen_ts)
+    conflict = _conflict(states, request.blind, too_high)
+    refusal = conflict or existence_refusal(engine, request.mutations, states, seen_ts)
     if refusal is not None:
         if request.blind and states[0].outcome is None:
             write_rollback_record(engine, states[0].encoded, request.start_ts)
         return refusal
     for mutation, state in zip(request.mutations, states, strict=True):
-        if mutation.op is not MutationOp.CHECK_NOT_EXISTS:
-            kind = KIND_OF[mutation.op]
-            if kind is WriteKind.PUT:
-                expire_ms = expiry_ms(effective_ts, mutation.ttl_ms)
-                write_commit(engine, state, kind, mutation.value, effective_ts, expire_ms=expire_ms)
-            else:
-                write_commit(engine, state, kind, None, effective_ts)
+        write_mutation(engine, mutation, state, effective_ts)
     return OnePhaseReply(effective_ts)
+
+
+def write_mutation(engine: Engine, mutation: Mutation, state: KeyState, commit_ts: Ts) -> None:
+    """Commit one mutation that is not an update. REQUIRES: as for `write_commit`."""
+    if mutation.op is MutationOp.CHECK_NOT_EXISTS:
+        return
+    kind = KIND_OF[mutation.op]
+    if kind is WriteKind.PUT:
+        write_commit(engine, state, kind, mutation.value, commit_ts, expire_ms=expiry_ms(commit_ts, mutation.ttl_ms))
+    else:
+        write_commit(engine, state, kind, None, commit_ts)
 
 
 def ts_above_commits(states: Sequence[KeyState], commit_ts: Ts) -> Ts:
@@ -136,7 +142,7 @@ def _conflict(states: Sequence[KeyState], blind: bool, too_high: bool) -> WriteC
     return None
 
 
-def _existence(
+def existence_refusal(
     engine: Engine, mutations: Sequence[Mutation], states: Sequence[KeyState], seen_ts: Ts
 ) -> AlreadyExists | None:
     """The first key that must have no value, but has one at `seen_ts`."""

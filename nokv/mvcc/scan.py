@@ -62,8 +62,8 @@ def scan(
     if limit == 0:
         return ScanReply(())
     low, high = encode_bounds(start, end)
-    skips = _Skips(None if ts == LATEST else index, ts)  # a read at LATEST also returns expired values
-    versions = _versions_down(reader, low, high, skips) if reverse else _versions_up(reader, low, high, skips)
+    skips = Skips(None if ts == LATEST else index, ts, empty_since=ts)  # a read at LATEST also returns expired values
+    versions = _versions_down(reader, low, high, skips) if reverse else versions_up(reader, low, high, skips)
     locks = Locks(reader, low, high, ts, reverse)
     pairs: list[tuple[bytes, bytes | None]] = []
     expiries: list[tuple[int, int]] = []
@@ -147,13 +147,15 @@ class Locks:
         self.encoded, self.raw = next(self._records, (b"", b""))
 
 
-class _Skips:
+class Skips:
     """Finds the runs of dead keys that one scan can skip."""
 
-    __slots__ = ("_index", "dead", "explored", "ts")
+    __slots__ = ("_empty_since", "_index", "dead", "explored", "ts")
 
-    def __init__(self, index: RangeIndex | None, ts: Ts) -> None:
+    def __init__(self, index: RangeIndex | None, ts: Ts, *, empty_since: Ts) -> None:
+        """The scan reads at `ts`, and skips keys that have had no value from `empty_since` on."""
         self._index: Final = index
+        self._empty_since: Final = empty_since
         self.dead = 0
         """Number of keys without a value that were read one by one since the last key with a value."""
         self.explored = 0
@@ -162,18 +164,18 @@ class _Skips:
 
     def beyond(self, encoded: bytes, raw: bytes, *, reverse: bool = False) -> bytes:
         """The key at which the scan continues after a key with this commit record. b"": at the next key."""
-        if self._index is None or _has_value(raw, self.ts):
+        if self._index is None or _has_value(raw, self._empty_since):
             self.dead = 0
             return b""
         if not self.dead:
             self._index.process_pending()
         self.dead += 1
         skip = self._index.ranges.skip_down if reverse else self._index.ranges.skip_up
-        found = skip(encoded, self.ts)
+        found = skip(encoded, self._empty_since)
         if found or self.dead < _DEAD_MAX:
             return found
         self.explored += self._index.explore(encoded)
-        return skip(encoded, self.ts)
+        return skip(encoded, self._empty_since)
 
 
 def _has_value(raw: bytes, ts: Ts) -> bool:
@@ -181,7 +183,7 @@ def _has_value(raw: bytes, ts: Ts) -> bool:
     return is_permanent_put(raw) or (not is_deletion(raw) and decode_commit(raw).has_value_at(ts))
 
 
-def _versions_up(reader: Reader, low: bytes, high: bytes, skips: _Skips) -> Iterator[Found]:
+def versions_up(reader: Reader, low: bytes, high: bytes, skips: Skips) -> Iterator[Found]:
     """All keys of the range that have commits, in order, each with its newest commit at or below the timestamp."""
     position: bytes | None = low
     while position is not None:
@@ -190,7 +192,7 @@ def _versions_up(reader: Reader, low: bytes, high: bytes, skips: _Skips) -> Iter
             return
 
 
-def _step_up(reader: Reader, low: bytes, high: bytes, skips: _Skips) -> Generator[Found, None, bytes | None]:
+def _step_up(reader: Reader, low: bytes, high: bytes, skips: Skips) -> Generator[Found, None, bytes | None]:
     """Read record by record. If skipping records is cheaper, return the key at which to continue. Skipping is cheaper
     for a key with many newer versions, and before a run of keys without a value."""
     current = b""
@@ -222,8 +224,8 @@ def _step_up(reader: Reader, low: bytes, high: bytes, skips: _Skips) -> Generato
     return None
 
 
-def _versions_down(reader: Reader, low: bytes, high: bytes, skips: _Skips) -> Iterator[Found]:
-    """Like `_versions_up`, but in descending order. One seek finds a key, and another seek finds its version."""
+def _versions_down(reader: Reader, low: bytes, high: bytes, skips: Skips) -> Iterator[Found]:
+    """Like `versions_up`, but in descending order. One seek finds a key, and another seek finds its version."""
     bound, ts = high, skips.ts
     while True:
         below = reader.seek_back(_WRITE, bound)

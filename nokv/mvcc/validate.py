@@ -13,8 +13,10 @@ from nokv.mvcc.atomic import INTEGER_OPS
 from nokv.mvcc.limits import Limits
 from nokv.mvcc.records import NO_TS, TXN_SIZE_MAX
 from nokv.proto.errors import CommitTsTooLow, InvalidArgument, LimitExceeded
-from nokv.proto.ids import LATEST, Ts
+from nokv.proto.frame import DECODE_ERRORS
+from nokv.proto.ids import LATEST, Ts, start_of_step
 from nokv.proto.kv import (
+    SPANS_MAX,
     AtomicOp,
     AtomicRequest,
     BatchGetRequest,
@@ -23,6 +25,7 @@ from nokv.proto.kv import (
     CheckTxnStatusRequest,
     CommitRequest,
     DeleteRangeRequest,
+    ExtendedOnePhaseRequest,
     GcRequest,
     GetRequest,
     KvRequest,
@@ -30,15 +33,21 @@ from nokv.proto.kv import (
     MutationOp,
     OnePhaseRequest,
     PrewriteRequest,
+    PrewriteUpdatesRequest,
+    RefreshRequest,
     ResolveLockRequest,
     ScanRequest,
+    Span,
     TxnHeartbeatRequest,
+    are_within,
     integer_of,
 )
 from nokv.proto.region import KEY_BYTES_MAX
+from nokv.proto.updates import Append, decode_steps
 
 Refusal = InvalidArgument | LimitExceeded | CommitTsTooLow
 
+_UPDATE: Final = MutationOp.UPDATE
 GIVING_VALUES: Final = frozenset({MutationOp.PUT, MutationOp.INSERT})
 """Mutations to which limits.key_bytes_max applies. `limits.key_bytes_max` may have been lowered after longer keys were
 written. Keys longer than a lowered limit can still be read and deleted, and their transactions can be finished."""
@@ -64,6 +73,21 @@ def validate(request: KvRequest, limits: Limits) -> Refusal | None:
                 or _read_ts(request.ts, snapshot=True)
                 or _ts("after_ts", request.after_ts, least=0)
                 or _ts("start_ts", request.start_ts, least=0)
+            )
+        case RefreshRequest():
+            return (
+                _spans(request.reads)
+                or _ts("start_ts", request.start_ts)
+                or _ts("ts", request.ts, least=request.start_ts)
+            )
+        case ExtendedOnePhaseRequest():
+            return (
+                _at_least("mutations", len(request.mutations), 1)
+                or _mutations(request.mutations, limits, updates=True)
+                or _ts("start_ts", request.start_ts)
+                or _ts("min_commit_ts", request.min_commit_ts, least=0)
+                or _spans(request.reads)
+                or (InvalidArgument("blind", "an extended commit cannot be blind") if request.blind else None)
             )
         case OnePhaseRequest():
             # A request without mutations leaves no record, so a repeated request could not be recognised.
@@ -122,7 +146,7 @@ def validate(request: KvRequest, limits: Limits) -> Refusal | None:
 
 
 def keys_of(request: KvRequest) -> tuple[bytes, ...]:
-    """The keys that must be in the region. The result is empty for a request that names a range."""
+    """The keys that must be in the region. The result is empty for a request that names a range or only spans."""
     match request:
         case GetRequest() | AtomicRequest():
             return (request.key,)
@@ -134,7 +158,7 @@ def keys_of(request: KvRequest) -> tuple[bytes, ...]:
             return tuple(mutation.key for mutation in request.mutations)
         case CheckTxnStatusRequest() | TxnHeartbeatRequest():
             return (request.primary,)
-        case ScanRequest() | ChangesRequest() | DeleteRangeRequest() | GcRequest():
+        case ScanRequest() | ChangesRequest() | RefreshRequest() | DeleteRangeRequest() | GcRequest():
             return ()
         case _:
             assert_never(request)
@@ -162,6 +186,10 @@ def is_within(request: KvRequest, region_start: bytes, region_end: bytes) -> boo
     if bounds is not None:  # an empty end means the end of the region
         start, end = bounds
         return region_start <= start and (not region_end or (start < region_end and end <= region_end))
+    if isinstance(request, (ExtendedOnePhaseRequest, RefreshRequest)) and not are_within(
+        request.reads, region_start, region_end
+    ):
+        return False
     keys = keys_of(request)
     return not keys or (region_start <= min(keys) and (not region_end or max(keys) < region_end))
 
@@ -174,8 +202,10 @@ def observed_ts(request: KvRequest) -> Ts:
     delete_range must remain valid at start_ts.
     """
     match request:
-        case GetRequest() | BatchGetRequest() | ScanRequest() | ChangesRequest():
+        case GetRequest() | BatchGetRequest() | ScanRequest() | ChangesRequest() | RefreshRequest():
             return request.ts if request.ts != LATEST else NO_TS
+        case ExtendedOnePhaseRequest():  # its reads are refreshed in the step of its commit timestamp
+            return max(request.start_ts, start_of_step(request.min_commit_ts))
         case OnePhaseRequest() | PrewriteRequest() | AtomicRequest() | DeleteRangeRequest():
             return request.start_ts
         case _:
@@ -201,8 +231,11 @@ def requested_commit_ts(request: KvRequest) -> Ts:
 
 
 def _prewrite(request: PrewriteRequest, limits: Limits) -> Refusal | None:
+    updates = isinstance(request, PrewriteUpdatesRequest)
+    if updates and any(mutation.op is not _UPDATE for mutation in request.mutations):
+        return InvalidArgument("mutations", "a mutation is not an update")
     return (
-        _mutations(request.mutations, limits)
+        _mutations(request.mutations, limits, updates=updates)
         or _key("primary", request.primary)
         or _ts("start_ts", request.start_ts)
         or _ts("min_commit_ts", request.min_commit_ts, least=0)
@@ -257,7 +290,7 @@ def _atomic(request: AtomicRequest, limits: Limits) -> Refusal | None:
 # ---- fields ---------------------------------------------------------------------------------------------------------
 
 
-def _mutations(mutations: Sequence[Mutation], limits: Limits) -> Refusal | None:
+def _mutations(mutations: Sequence[Mutation], limits: Limits, *, updates: bool = False) -> Refusal | None:
     if len(mutations) > limits.txn_keys_max:
         return LimitExceeded("txn_keys_max", limits.txn_keys_max, len(mutations))
     seen: set[bytes] = set()
@@ -265,7 +298,11 @@ def _mutations(mutations: Sequence[Mutation], limits: Limits) -> Refusal | None:
     key_bytes_max, value_bytes_max = limits.key_bytes_max, limits.value_bytes_max
     for at, mutation in enumerate(mutations):
         key, value_bytes = mutation.key, len(mutation.value)
-        if not 0 < len(key) <= key_bytes_max or value_bytes > value_bytes_max or mutation.ttl_ms or key in seen:
+        is_update = mutation.op is _UPDATE
+        if is_update and not updates:
+            return InvalidArgument(f"mutations[{at}].op", "this kind of request cannot contain an update")
+        is_too_long = len(key) > key_bytes_max or value_bytes > value_bytes_max
+        if not key or is_too_long or is_update or mutation.ttl_ms or key in seen:
             refusal = _mutation(f"mutations[{at}]", mutation, limits, twice=key in seen)
             if refusal is not None:
                 return refusal
@@ -278,11 +315,31 @@ def _mutations(mutations: Sequence[Mutation], limits: Limits) -> Refusal | None:
 
 def _mutation(field: str, mutation: Mutation, limits: Limits, *, twice: bool) -> Refusal | None:
     """The error in one mutation, or None if it is valid."""
-    key_bytes_max = limits.key_bytes_max if mutation.op in GIVING_VALUES else KEY_BYTES_MAX
-    refusal = _key(f"{field}.key", mutation.key, key_bytes_max) or _value(mutation.value, limits)
+    if mutation.op is _UPDATE:
+        refusal = _key(f"{field}.key", mutation.key, limits.key_bytes_max) or _steps(field, mutation.value, limits)
+    else:
+        key_bytes_max = limits.key_bytes_max if mutation.op in GIVING_VALUES else KEY_BYTES_MAX
+        refusal = _key(f"{field}.key", mutation.key, key_bytes_max) or _value(mutation.value, limits)
     if refusal is None and mutation.ttl_ms:
         refusal = _mutation_ttl(f"{field}.ttl_ms", mutation, limits)
     return refusal or (InvalidArgument(f"{field}.key", "the key occurs twice in the request") if twice else None)
+
+
+def _steps(field: str, value: bytes, limits: Limits) -> Refusal | None:
+    try:
+        steps = decode_steps(value)
+    except DECODE_ERRORS as error:
+        return InvalidArgument(f"{field}.value", f"the steps of the update are invalid: {error}")
+    return _value(b"".join([step.suffix for step in steps if isinstance(step, Append)]), limits)
+
+
+def _spans(spans: Sequence[Span]) -> Refusal | None:
+    if len(spans) > SPANS_MAX:
+        return LimitExceeded("spans_max", SPANS_MAX, len(spans))
+    for start, end in spans:
+        if (refusal := _key("reads", start) if end is None else bounds_fault(start, end)) is not None:
+            return refusal
+    return None
 
 
 def _read_keys(keys: Sequence[bytes], limits: Limits) -> Refusal | None:

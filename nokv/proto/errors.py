@@ -266,6 +266,24 @@ class TypeMismatch(Struct, array_like=True, frozen=True, tag=41):
     reason: str
 
 
+class ReadConflict(Struct, array_like=True, frozen=True, tag=42):
+    """A key that the transaction has read, alone or in a range, has changed since `start_ts`. `conflict_commit_ts` 0:
+    its value has expired."""
+
+    key: bytes
+    start_ts: Ts
+    conflict_commit_ts: Ts = Ts(0)
+
+
+class OutOfBounds(Struct, array_like=True, frozen=True, tag=43):
+    """Adding `n` to the key's `value` would pass `bound`."""
+
+    key: bytes
+    value: int
+    n: int
+    bound: int
+
+
 ErrorDetail = (
     NotLeader
     | EpochNotMatch
@@ -296,6 +314,8 @@ ErrorDetail = (
     | TxnNotFound
     | SnapshotTooOld
     | TypeMismatch
+    | ReadConflict
+    | OutOfBounds
 )
 
 REMEDY: Final[dict[type, Remedy]] = {
@@ -328,6 +348,8 @@ REMEDY: Final[dict[type, Remedy]] = {
     TxnNotFound: Remedy.FAIL,
     SnapshotTooOld: Remedy.FAIL,
     TypeMismatch: Remedy.FAIL,
+    ReadConflict: Remedy.RETRY_TXN,
+    OutOfBounds: Remedy.FAIL,
 }
 assert set(REMEDY) == set(get_args(ErrorDetail)), "every refusal has a remedy"
 

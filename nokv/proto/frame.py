@@ -81,6 +81,9 @@ class Kind(IntEnum):
     """KV_ONE_PHASE with a start_ts that was fetched before the call began (kv.PLAIN_KINDS)."""
     KV_ATOMIC_PREFETCHED = 34
     """The same for KV_ATOMIC."""
+    KV_EXTENDED_ONE_PHASE = 35
+    KV_PREWRITE_UPDATES = 36
+    KV_REFRESH = 37
 
     # -- client plane, manifest (region id 0): 48..79
     TSO = 48

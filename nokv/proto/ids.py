@@ -50,6 +50,16 @@ def ts_of(physical_ms: int, logical: int = 0) -> Ts:
     return Ts((physical_ms << TS_LOGICAL_BITS) + logical)
 
 
+def start_of_step(ts: Ts) -> Ts:
+    """The timestamp of the oracle at or just below `ts`. A *step* is such a timestamp and the 15 that follow it."""
+    return Ts(ts - ts % TS_STEP)
+
+
+def end_of_step(ts: Ts) -> Ts:
+    """The last timestamp in the step of `ts`."""
+    return Ts(ts - ts % TS_STEP + TS_STEP - 1)
+
+
 def physical_ms(ts: Ts) -> int:
     """The physical part of a timestamp, in milliseconds since the epoch."""
     return ts >> TS_LOGICAL_BITS

@@ -8,6 +8,7 @@
 """
 
 import re
+from collections.abc import Iterable
 from enum import IntEnum
 from typing import Annotated, Final
 
@@ -168,6 +169,42 @@ class ChangesReply(Struct, array_like=True, frozen=True):
     resume_ts: Ts = Ts(0)
 
 
+Span = tuple[bytes, bytes | None]
+"""Keys that a transaction has read: (key, None), or (start, end) of a range. b"" as end: the end of the key space."""
+SPANS_MAX: Final = 1024
+"""Spans in one request, so that no request occupies a node for long."""
+
+
+def are_within(spans: Iterable[Span], region_start: bytes, region_end: bytes) -> bool:
+    """Whether all keys of the spans lie in the region. `region_end` b"": the region has no end."""
+    for start, end in spans:
+        if start < region_start:
+            return False
+        if region_end and (start >= region_end or (end is not None and not b"" < end <= region_end)):
+            return False
+    return True
+
+
+class RefreshRequest(Struct, array_like=True, frozen=True):
+    """Confirm that the spans are the same at `ts` as at `start_ts`. Locks of the transaction `start_ts` are ignored.
+
+    The request is a snapshot read at `ts`: after the reply, no transaction commits in the spans at or below `ts`.
+    """
+
+    epoch: RegionEpoch
+    reads: tuple[Span, ...]
+    start_ts: Ts
+    ts: Ts
+
+
+class RefreshReply(Struct, array_like=True, frozen=True, gc=False):
+    """The first `done` spans are unchanged. If a limit has ended the request, the next span is unchanged below the key
+    `resume`."""
+
+    done: int
+    resume: bytes = b""
+
+
 # ---- writes ---------------------------------------------------------------------------------------------------------
 
 
@@ -182,6 +219,9 @@ class MutationOp(IntEnum):
     """Puts a value if the key has none. If the key has a value, the request fails with AlreadyExists."""
     CHECK_NOT_EXISTS = 4
     """The request fails with AlreadyExists if the key has a value. CHECK_NOT_EXISTS writes and locks nothing."""
+    UPDATE = 5
+    """Atomic operations on the newest value (updates.py). Only in ExtendedOnePhaseRequest and
+    PrewriteUpdatesRequest."""
 
 
 class Mutation(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -211,6 +251,17 @@ class OnePhaseRequest(Struct, array_like=True, frozen=True, forbid_unknown_field
     start_ts: Ts
     blind: bool = False
     min_commit_ts: Ts = Ts(0)
+
+
+class ExtendedOnePhaseRequest(OnePhaseRequest, frozen=True):
+    """A one-phase commit that may contain updates, and is refused if `reads` have changed since `start_ts`. It is never
+    blind."""
+
+    reads: tuple[Span, ...] = ()
+
+
+REFRESH_LIMIT: Final = "refresh_visited_max"
+"""`what` in the LimitExceeded for reads that are too many for one log entry. RefreshRequests can check them."""
 
 
 class OnePhaseReply(Struct, array_like=True, frozen=True, gc=False):
@@ -249,6 +300,16 @@ class PrewriteReply(Struct, array_like=True, frozen=True):
 
     errors: tuple[PrewriteError, ...] = ()
     min_commit_ts: Ts = Ts(0)
+
+
+class PrewriteUpdatesRequest(PrewriteRequest, frozen=True):
+    """The prewrite of mutations that are all updates. The commit timestamp must come from the oracle afterwards."""
+
+
+class PrewriteUpdatesReply(PrewriteReply, frozen=True):
+    """`first_expiry`: (expiry, key) of the updated value that expires first. The commit must be before that time."""
+
+    first_expiry: tuple[int, bytes] | None = None
 
 
 class CommitRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -449,6 +510,7 @@ KvRequest = (
     | BatchGetRequest
     | ScanRequest
     | ChangesRequest
+    | RefreshRequest
     | OnePhaseRequest
     | PrewriteRequest
     | CommitRequest
@@ -460,7 +522,7 @@ KvRequest = (
     | DeleteRangeRequest
     | GcRequest
 )
-ReadRequest = GetRequest | BatchGetRequest | ScanRequest | ChangesRequest
+ReadRequest = GetRequest | BatchGetRequest | ScanRequest | ChangesRequest | RefreshRequest
 WriteRequest = (
     OnePhaseRequest
     | PrewriteRequest
@@ -478,6 +540,7 @@ KvReply = (
     | BatchGetReply
     | ScanReply
     | ChangesReply
+    | RefreshReply
     | OnePhaseReply
     | PrewriteReply
     | CommitReply
@@ -505,6 +568,9 @@ REQUEST_OF: Final[dict[int, type]] = {
     Kind.KV_DELETE_RANGE: DeleteRangeRequest,
     Kind.KV_GC: GcRequest,
     Kind.KV_CHANGES: ChangesRequest,
+    Kind.KV_EXTENDED_ONE_PHASE: ExtendedOnePhaseRequest,
+    Kind.KV_PREWRITE_UPDATES: PrewriteUpdatesRequest,
+    Kind.KV_REFRESH: RefreshRequest,
 }
 REPLY_OF: Final[dict[int, type]] = {
     Kind.KV_GET: GetReply,
@@ -521,9 +587,14 @@ REPLY_OF: Final[dict[int, type]] = {
     Kind.KV_DELETE_RANGE: DeleteRangeReply,
     Kind.KV_GC: GcReply,
     Kind.KV_CHANGES: ChangesReply,
+    Kind.KV_EXTENDED_ONE_PHASE: OnePhaseReply,
+    Kind.KV_PREWRITE_UPDATES: PrewriteUpdatesReply,
+    Kind.KV_REFRESH: RefreshReply,
 }
-READ_KINDS: Final = frozenset({Kind.KV_GET, Kind.KV_BATCH_GET, Kind.KV_SCAN, Kind.KV_CHANGES})
+READ_KINDS: Final = frozenset({Kind.KV_GET, Kind.KV_BATCH_GET, Kind.KV_SCAN, Kind.KV_CHANGES, Kind.KV_REFRESH})
 WRITE_KINDS: Final = frozenset(REQUEST_OF) - READ_KINDS
+FORMAT_2_KINDS: Final = frozenset({Kind.KV_EXTENDED_ONE_PHASE, Kind.KV_PREWRITE_UPDATES, Kind.KV_REFRESH})
+"""Requests that nodes of data format 1 do not know."""
 
 PLAIN_KINDS: Final[dict[int, int]] = {
     Kind.KV_ONE_PHASE_PREFETCHED: Kind.KV_ONE_PHASE,

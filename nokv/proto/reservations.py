@@ -15,6 +15,8 @@ from nokv.proto.region import KEY_BYTES_MAX, RegionEpoch
 
 RESERVED_KEYS_MAX: Final = 10_000
 """Keys of one reservation, as many as a transaction has by default. A larger write reserves its lowest keys."""
+RESERVED_RANGES_MAX: Final = 32
+"""Ranges of one reservation. The leader compares every write with them."""
 CONTENDED_KEYS_MAX: Final = 64
 """Contended keys that one reply names."""
 WAIT_MS_MAX: Final = 2000
@@ -38,6 +40,9 @@ class ReserveRequest(Struct, array_like=True, frozen=True):
     the reply. With `hold_ms` 0, the caller only waits for the older reservations.
 
     `strict`: also refuse the writes of callers that do not queue, because a granted attempt of this call has failed.
+
+    `ranges`: (start, end) of keys that the call only reads. While the reservation is granted, younger calls do not
+    write these keys, but may read them too. Nodes of older versions ignore the field.
     """
 
     epoch: RegionEpoch
@@ -46,6 +51,7 @@ class ReserveRequest(Struct, array_like=True, frozen=True):
     wait_ms: _WaitMs
     hold_ms: Annotated[int, Meta(ge=0, le=HOLD_MS_MAX)]
     strict: bool = False
+    ranges: Annotated[tuple[tuple[bytes, bytes], ...], Meta(max_length=RESERVED_RANGES_MAX)] = ()
 
 
 class ReserveReply(Struct, array_like=True, frozen=True):

@@ -47,7 +47,7 @@ BOUNDS_US: Final = tuple((1 << power) - 1 for power in range(6, 25))
 """64 us to 17 s. Durations are whole microseconds, so "below 2^k" is "at most 2^k - 1"."""
 
 _LES: Final = (*(str((bound + 1) / 1e6) for bound in BOUNDS_US), "+Inf")
-_TXN_KINDS: Final = (Kind.KV_ONE_PHASE, Kind.KV_ATOMIC)
+_TXN_KINDS: Final = (Kind.KV_ONE_PHASE, Kind.KV_EXTENDED_ONE_PHASE, Kind.KV_ATOMIC)
 _USUAL: Final = (Kind.KV_GET, Kind.KV_SCAN, Kind.KV_ONE_PHASE, Kind.KV_PREWRITE, Kind.KV_COMMIT, Kind.KV_RESOLVE_LOCK)
 _DROPS: Final = {
     "dropped_peer": "peer",

@@ -67,7 +67,7 @@ _KERNEL_STATES: Final = {
     "R": "busy, and has not written its status",
     "S": "alive, and has not written its status",
 }
-_ONE_PHASE: Final = (Kind.KV_ONE_PHASE, Kind.KV_ATOMIC)
+_ONE_PHASE: Final = (Kind.KV_ONE_PHASE, Kind.KV_EXTENDED_ONE_PHASE, Kind.KV_ATOMIC)
 _CONFLICTS: Final = (tag_of(WriteConflict), tag_of(AlreadyExists))
 _UNKNOWN: Final = tag_of(OutcomeUnknown)
 

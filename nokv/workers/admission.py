@@ -40,12 +40,14 @@ from nokv.proto.kv import (
     CheckTxnStatusRequest,
     CommitRequest,
     DeleteRangeRequest,
+    ExtendedOnePhaseRequest,
     GcRequest,
     GetRequest,
     KvRequest,
     MutationOp,
     OnePhaseRequest,
     PrewriteRequest,
+    PrewriteUpdatesRequest,
     ReadMode,
     ReadRequest,
     ResolveLockRequest,
@@ -78,9 +80,14 @@ RANGE_KEYS: Final = 1024
 """A command over a range counts as this many keys. Such a command may read thousands of keys (nokv.mvcc.validate), at a
 microsecond each."""
 
+REFRESHED_RANGE_KEYS: Final = 256
+"""The ranges that a commit refreshes count as this many keys (ApplyLimits.refresh_visited_max, at 1 µs each)."""
+
 BLIND_OPS: Final = frozenset({MutationOp.PUT, MutationOp.DELETE})
 
-BEGINNINGS: Final = frozenset({OnePhaseRequest, PrewriteRequest, AtomicRequest})
+BEGINNINGS: Final = frozenset(
+    {OnePhaseRequest, ExtendedOnePhaseRequest, PrewriteRequest, PrewriteUpdatesRequest, AtomicRequest}
+)
 """Requests that begin a write. All other writes end transactions or clean up."""
 
 _transfer_decoder: Final = msgspec.msgpack.Decoder(TransferLeaderRequest)
@@ -232,6 +239,7 @@ class Admission:
         write = PendingWrite(address, frame.request_id, deadline_ms, frame.whole, start_ts)
         write.assign_ts = type(request) in NEEDS_COMMIT_TS
         write.observes = not is_blind(request)
+        write.refreshes = type(request) is ExtendedOnePhaseRequest and bool(request.reads)
         write.work_bytes = work_bytes_of(request)
         overtaken: list[PendingWrite] = []
         if not prefetched and (earlier := replica.proposals.prefetched_of(address)):
@@ -308,6 +316,8 @@ class Admission:
 
 def is_blind(request: KvRequest) -> bool:
     """Whether a write is independent of the data at its start_ts. Such a write commits above all existing versions."""
+    if isinstance(request, ExtendedOnePhaseRequest):
+        return not request.reads and all(mutation.op is MutationOp.UPDATE for mutation in request.mutations)
     if isinstance(request, OnePhaseRequest):
         return request.blind and all(mutation.op in BLIND_OPS for mutation in request.mutations)
     return isinstance(request, AtomicRequest)
@@ -327,6 +337,8 @@ def overwritten_by(request: KvRequest, writes: Sequence[PendingWrite]) -> Iterat
 def calls_of(request: KvRequest) -> int:
     """The number of calls in a request. Clients combine calls of concurrent tasks."""
     match request:
+        case ExtendedOnePhaseRequest():
+            return 1
         case OnePhaseRequest():
             return len(request.mutations)
         case BatchGetRequest():
@@ -341,6 +353,9 @@ def work_bytes_of(request: KvRequest) -> int:
     """The cost of applying a write, as extra bytes that count towards the size limit of an entry. Small requests can
     cause much work."""
     match request:
+        case ExtendedOnePhaseRequest():
+            has_range = any(end is not None for _, end in request.reads)
+            keys = len(request.mutations) + len(request.reads) + (REFRESHED_RANGE_KEYS if has_range else 0)
         case OnePhaseRequest() | PrewriteRequest():
             keys = len(request.mutations)
         case CommitRequest() | BatchRollbackRequest() | ResolveLockRequest():

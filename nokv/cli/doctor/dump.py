@@ -25,12 +25,14 @@ from nokv.proto.kv import (
     CommitRequest,
     DeleteRangeRequest,
     KvRequest,
+    MutationOp,
     OnePhaseRequest,
     PrewriteRequest,
     ResolveLockRequest,
 )
 from nokv.proto.raft import Entry, EntryType
 from nokv.proto.region import Region, printable
+from nokv.proto.updates import decode_steps
 from nokv.storage import keys
 from nokv.storage.datadir import worker_directory
 from nokv.storage.engine import ColumnFamily, CorruptionError, Reader, StorageError
@@ -280,6 +282,8 @@ def _effect(request: KvRequest, key: bytes) -> str:
     match request:
         case OnePhaseRequest() | PrewriteRequest():
             own = next((one for one in request.mutations if one.key == key), None)
+            if own is not None and own.op is MutationOp.UPDATE:
+                return "UPDATE " + ", ".join(f"{step!r:.80}" for step in decode_steps(own.value))
             return "" if own is None else f"{own.op.name}{f' value {_shown(own.value)}' if own.value else ''}"
         case AtomicRequest():
             operand = _shown(request.operand) if request.operand is not None else "nothing"

@@ -177,12 +177,11 @@ class Commits:
         """Resolve the locks that block the commit. Returns how long to wait for live ones (seconds)."""
         met, machine.locks_met = machine.locks_met, []
         contended = [lock for lock in met if not self._background.is_cleaning_up(lock.start_ts)]
-        if machine.yields and contended and self._resolver.is_new(contended[0], machine.start_ts):
-            machine.give_up(contended[0])  # the owner is probably alive, and asking for its status takes a log entry
+        refused = [lock for lock in contended if not machine.may_wait_for(lock)]
+        if machine.yields and refused and self._resolver.is_new(refused[0], machine.start_ts):
+            machine.give_up(refused[0])  # the owner is probably alive, and asking for its status takes a log entry
             return 0.0
-        if all(map(machine.may_wait_for, contended)) and await self._resolver.wait_if_new(
-            ctx, met[0], machine.start_ts
-        ):
+        if not refused and await self._resolver.wait_if_new(ctx, met[0], max(machine.start_ts, met[0].start_ts)):
             return 0.0
         live = await self._resolver.resolve(ctx, met)
         if not live:

@@ -93,7 +93,7 @@ class Reservations(Forkable):
 
     def release(self, reservation: Reservation, written: Collection[bytes] = ()) -> None:
         """End a reservation. `written` has the keys that the call has committed."""
-        if reservation.is_queued and not all(key in written for key in reservation.keys):
+        if reservation.is_queued and (reservation.ranges or not all(key in written for key in reservation.keys)):
             reservation.is_queued = False
             self._unused.append(reservation)
             self._release_task.wake()
@@ -180,7 +180,9 @@ class Reservations(Forkable):
         requests: list[Request] = []
         for route, keys in groups:
             store_id, endpoint = await self._sender.leader_for(ctx, route)
-            request = ReserveRequest(route.region.epoch, tuple(keys), reservation.priority, wait_ms, hold_ms, strict)
+            request = ReserveRequest(
+                route.region.epoch, tuple(keys), reservation.priority, wait_ms, hold_ms, strict, reservation.ranges
+            )
             asked.append((route, store_id))
             requests.append((endpoint, Kind.KV_RESERVE, route.region.id, encode_body(request), due, reservation.trace))
         was_queued, reservation.is_queued = reservation.is_queued, True  # the caller may be cancelled while it waits

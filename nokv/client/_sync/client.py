@@ -13,8 +13,9 @@ from datetime import datetime
 from os import PathLike
 from random import Random
 from types import TracebackType
-from typing import Concatenate, Literal, NoReturn, ParamSpec, Self, TypeVar, overload
+from typing import Concatenate, Literal, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
+from nokv.client._sync.attempts import Attempts, OnRetry
 from nokv.client._sync.cluster import Cluster
 from nokv.client._sync.commits import Commits
 from nokv.client._sync.loader import Loader, LoaderParts
@@ -25,7 +26,7 @@ from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.reservations import Reservations
 from nokv.client._sync.scan import Scan
 from nokv.client._sync.snapshot import Snapshot
-from nokv.client._sync.txn import Attempts, Txn, OnRetry, TxnParts
+from nokv.client._sync.txn import Txn, TxnParts
 from nokv.client._sync.writes import Writes, check_size
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext, TraceIds
@@ -53,6 +54,8 @@ from nokv.client.results import CasResult, Change
 from nokv.client.routing.scan_range import scan_range, watch_range
 from nokv.client.spaces.blocking_space import Space
 from nokv.client.spaces.codecs import Codec
+from nokv.client.transactions.read_set import Isolation, checked_isolation
+from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.watching.blocking_watch import Watch, BlockingWatches
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import AtomicOp, Mutation, MutationOp, ReadMode
@@ -62,6 +65,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 P = ParamSpec("P")
 R = TypeVar("R")
+Args = TypeVarTuple("Args")
 
 
 class Client:
@@ -79,6 +83,7 @@ class Client:
         connect_timeout: seconds within which a first node must answer.
         max_inflight: requests in flight at the same time. Further ones wait until their deadline.
         read: "leader", the only value. For a single read, see `get(read_mode=)`.
+        isolation: "snapshot" (the default) or "serializable", for transactions that name no level.
         client_name: name in the nodes' lists of clients.
         cluster_id: refuse nodes of other clusters.
         topology: path of the static topology file, instead of a URL.
@@ -109,6 +114,7 @@ class Client:
         hooks: Sequence[Hooks] = (),
         dial: BlockingDial | None = None,
         random: Random | None = None,
+        isolation: Isolation | None = None,
     ) -> None:
         given = {
             "timeout": timeout,
@@ -122,6 +128,7 @@ class Client:
             "server_key": server_key,
             "key_file": key_file,
             "curve": curve,
+            "isolation": isolation,
         }
         self.config = config_of(url, given)
         self._timeout_s = self.config.timeout
@@ -511,32 +518,49 @@ class Client:
 
     # ---- transactions -----------------------------------------------------------------------------------------------
 
-    def begin(self, *, timeout: float | None = None) -> Txn:
+    def begin(self, *, timeout: float | None = None, isolation: Isolation | None = None) -> Txn:
         """A transaction for a `with` block. It commits at the end of the block and is not repeated after a conflict.
 
-        `timeout`: seconds until it must have ended (None: the client's txn_timeout).
+        Args:
+            timeout: seconds until it must have ended (None: the client's txn_timeout).
+            isolation: "snapshot" or "serializable" (None: the client's level).
 
         Raises:
             UsageError: the client is closed. At the end of the block: see `Txn.commit`.
         """
-        return Txn(self._txn_parts, deadline=self._txn_deadline(timeout))
+        return Txn(self._txn_parts, deadline=self._txn_deadline(timeout), isolation=self._isolation(isolation))
 
+    @overload
     def run(
+        self, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
+    @overload
+    def run(
+        self, function: Callable[[Txn, *Args], R], /, *args: *Args, isolation: Isolation
+    ) -> R: ...
+    def run(  # type: ignore[misc]  # a ParamSpec cannot be combined with another keyword argument
         self, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
     ) -> R:
         """Call `function(tx, *args, **kwargs)`, commit, and return its result. Repeats both after a conflict.
 
-        The function may run several times, so it should only read and write through `tx`.
+        The function may run several times, so it should only read and write through `tx`. The keyword argument
+        `isolation` is the level of the transaction, unless the function has a parameter of this name.
 
         Raises:
             CommitUnknownError: the last attempt may be committed.
             NokvError: nothing was written before the deadline.
             Exception: any exception from the function. Nothing was written.
         """
-        return self.attempts().run(function, *args, **kwargs)
+        isolation = take_isolation(function, kwargs) if "isolation" in kwargs else None
+        return self.attempts(isolation=isolation).run(function, *args, **kwargs)
 
     def attempts(
-        self, *, timeout: float | None = None, max_attempts: int | None = None, on_retry: OnRetry | None = None
+        self,
+        *,
+        timeout: float | None = None,
+        max_attempts: int | None = None,
+        on_retry: OnRetry | None = None,
+        isolation: Isolation | None = None,
     ) -> Attempts:
         """Transactions to try until one has committed. Iterate over them, and use each in a `with` block.
 
@@ -553,6 +577,7 @@ class Client:
             timeout: seconds for all attempts together (None: the client's txn_timeout).
             max_attempts: the highest number of attempts (None: no limit but the time).
             on_retry: called before each retry with the error and the number of the attempt that failed.
+            isolation: "snapshot" or "serializable" (None: the client's level).
 
         Raises:
             UsageError: `max_attempts` is below 1, or the client is closed. The block of the last attempt raises the
@@ -563,9 +588,13 @@ class Client:
             self._net,
             self._random,
             deadline=self._txn_deadline(timeout),
+            isolation=self._isolation(isolation),
             max_attempts=max_attempts,
             on_retry=on_retry,
         )
+
+    def _isolation(self, isolation: Isolation | None) -> Isolation:
+        return self.config.isolation if isolation is None else checked_isolation(isolation)
 
     def _txn_deadline(self, timeout: float | None) -> float:
         self._net.check()

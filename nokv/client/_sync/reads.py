@@ -98,11 +98,15 @@ class Reads:
         Raises:
             NokvError: see RequestSender.call.
         """
+        return (self.get_version(ctx, key, ts)).value
+
+    def get_version(self, ctx: CallContext, key: bytes, ts: Ts) -> GetReply:
+        """As `get`, with the commit timestamp and the expiry of the value."""
         assert ts != LATEST
-        value = (self.read_version(ctx, key, ts)).value
-        if value is None:
+        found = self.read_version(ctx, key, ts)
+        if found.value is None:
             self._check_history(ctx, ts)
-        return value
+        return found
 
     def read_version(
         self, ctx: CallContext, key: bytes, ts: Ts = LATEST, mode: ReadMode = ReadMode.LEASE, staleness_ms: int = 0

@@ -11,7 +11,7 @@ A range may be larger than memory, and the first pair should not wait for the la
 """
 
 from collections import deque
-from collections.abc import Iterator, Callable
+from collections.abc import Iterator, Awaitable, Callable
 from copy import copy
 
 from nokv.client._sync.protected_timestamps import Holds
@@ -22,7 +22,8 @@ from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import WrongThreadError
 from nokv.client.results import KV, pairs_of
 from nokv.client.routing.key_range import Cursor, KeyRange, successor
-from nokv.client.transactions.write_buffer import WriteBuffer, value_of
+from nokv.client.transactions.read_set import ScannedRange
+from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation
 
@@ -111,6 +112,8 @@ class TxnScan(Iterator[KV]):
         oracle: BlockingOracle,
         buffer: WriteBuffer,
         use: Callable[[], None],
+        own_value: Callable[[Mutation], bytes | None],
+        scanned: ScannedRange,
         wanted: KeyRange,
         *,
         ts: Ts,
@@ -119,10 +122,13 @@ class TxnScan(Iterator[KV]):
         keys_only: bool,
         page: int,
     ) -> None:
-        """`use` raises an error if the transaction has ended or belongs to another task."""
+        """`use` raises an error if the transaction has ended or belongs to another task. `own_value` returns the value
+        after a write of the transaction. The scan records its progress in `scanned`."""
         # Constant
         self._buffer = buffer
         self._use = use
+        self._own_value = own_value
+        self._scanned = scanned
         self._reverse = reverse
         self._keys_only = keys_only
         # Each delete of the transaction may hide a stored pair, so request one extra pair per delete.
@@ -146,6 +152,7 @@ class TxnScan(Iterator[KV]):
             stored = self._peek()
             own = self._buffer.next_written(self._wanted, reverse=self._reverse)
             if stored is None and own is None:
+                self._scanned.reached = None
                 break
             pair = self._merge(stored, own)
             if pair is not None:
@@ -169,18 +176,23 @@ class TxnScan(Iterator[KV]):
             assert stored is not None
             self._peeked = None
             self._continue_after(stored.key)
+            if stored.expire_ms:
+                self._scanned.has_expiring_values = True
             return stored
+        value = self._own_value(own)
         if stored is not None and stored.key == own.key:
             self._peeked = None
         self._continue_after(own.key)
-        value = value_of(own)
         return None if value is None else KV(own.key, b"" if self._keys_only else value)
 
     def _is_before(self, one: bytes, other: bytes) -> bool:
         return one > other if self._reverse else one < other
 
     def _continue_after(self, key: bytes) -> None:
-        wanted = self._wanted
+        wanted, scanned = self._wanted, self._scanned
+        scanned.pairs += 1
+        if scanned.reached is not None:  # a write after the end of the scan may be returned too
+            scanned.reached = key
         if not self._reverse:
             self._wanted = KeyRange(successor(key), wanted.end)
         elif key == wanted.start:

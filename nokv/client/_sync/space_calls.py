@@ -10,14 +10,17 @@ Arguments are checked before anything is sent.
 from collections.abc import Iterator, Callable, Iterable, Mapping
 from copy import copy
 from datetime import datetime
-from typing import Generic, Literal, Protocol, Self, TypeVar, cast, overload
+from functools import partial
+from typing import Any, Generic, Literal, Protocol, Self, TypeVar, cast, overload
 
 from nokv.client._sync.loader import Loader
+from nokv.client._sync.txn import Txn
 from nokv.client.errors import CodecError, UsageError
 from nokv.client.limits import BytesLike, ReadModeName, as_bytes
 from nokv.client.results import KV, CasResult, Change, SpaceCas
 from nokv.client.routing.scan_range import scan_range
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
+from nokv.client.transactions.read_set import Isolation
 from nokv.client.watching.blocking_watch import Watch
 from nokv.client.watching.delivery import Decode
 from nokv.proto.region import printable
@@ -153,11 +156,24 @@ class SpaceCalls(Generic[K, V]):
 
     @overload
     def get(
-        self, key: K, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+        self,
+        key: K,
+        *,
+        read_mode: ReadModeName | None = None,
+        max_staleness: float | None = None,
+        for_update: bool = False,
+        isolation: Isolation | None = None,
     ) -> V | None: ...
     @overload
     def get(
-        self, key: K, default: V | D, *, read_mode: ReadModeName | None = None, max_staleness: float | None = None
+        self,
+        key: K,
+        default: V | D,
+        *,
+        read_mode: ReadModeName | None = None,
+        max_staleness: float | None = None,
+        for_update: bool = False,
+        isolation: Isolation | None = None,
     ) -> V | D: ...
     def get(
         self,
@@ -166,20 +182,25 @@ class SpaceCalls(Generic[K, V]):
         *,
         read_mode: ReadModeName | None = None,
         max_staleness: float | None = None,
+        for_update: bool = False,
+        isolation: Isolation | None = None,
     ) -> V | D | None:
         """The value of a key, or `default`. `read_mode` and `max_staleness` are those of the client's `get`.
+        `for_update` and `isolation` are those of a transaction's `get`.
 
         Raises:
-            UsageError: `read_mode` or `max_staleness` is given in a transaction or snapshot.
+            UsageError: the client, transaction or snapshot of this space does not have the option.
             CodecError: the stored bytes cannot be decoded.
             NokvError: as the client's `get`.
         """
         raw = self.raw_key(key)
-        if read_mode is None and max_staleness is None:
-            found = self._target.get(raw)
-        else:
-            store = self._store("read_mode and max_staleness")
+        store = None if read_mode is None and max_staleness is None else self._store("read_mode and max_staleness")
+        if for_update or isolation is not None:
+            found = self._txn("for_update or isolation").get(raw, for_update=for_update, isolation=isolation)
+        elif store is not None:
             found = store.get(raw, read_mode=read_mode, max_staleness=max_staleness)
+        else:
+            found = self._target.get(raw)
         return default if found is None else self.decoded_value(raw, found)
 
     def exists(self, key: K) -> bool:
@@ -190,11 +211,19 @@ class SpaceCalls(Generic[K, V]):
         """
         return self._target.get(self.raw_key(key)) is not None
 
-    def get_many(self, keys: Iterable[K], *, errors: OnCodecError = "strict") -> dict[K, V]:
+    def get_many(
+        self,
+        keys: Iterable[K],
+        *,
+        errors: OnCodecError = "strict",
+        for_update: bool = False,
+        isolation: Isolation | None = None,
+    ) -> dict[K, V]:
         """Values by key from one snapshot. Keys without a value are missing.
 
         Args:
             errors: as for `scan`.
+            for_update, isolation: as for `get`.
 
         Raises:
             NokvError: as for `get`.
@@ -202,7 +231,13 @@ class SpaceCalls(Generic[K, V]):
         on_error = codec_error_handler(errors)
         raw = {self.raw_key(key): key for key in keys}
         found: dict[K, V] = {}
-        for key, value in (self._target.get_many(raw)).items():
+        if for_update or isolation is not None:
+            stored = self._txn("for_update or isolation").get_many(
+                raw, for_update=for_update, isolation=isolation
+            )
+        else:
+            stored = self._target.get_many(raw)
+        for key, value in stored.items():
             try:
                 found[raw[key]] = self.decoded_value(key, value)
             except CodecError as error:
@@ -220,6 +255,7 @@ class SpaceCalls(Generic[K, V]):
         reverse: bool = False,
         page: int = 1000,
         errors: OnCodecError = "strict",
+        isolation: Isolation | None = None,
     ) -> SpaceScan[K, V]:
         """Pairs of `start <= key < end` in the order of the encoded keys.
 
@@ -228,12 +264,13 @@ class SpaceCalls(Generic[K, V]):
             after: continue after this key, e.g. the last one of the previous page.
             errors: what to do with a pair that cannot be decoded. "strict": raise CodecError, which names the key.
                 "ignore": leave it out. A function: call it with the error, and leave the pair out.
+            isolation: as for `get`.
 
         Raises:
             UsageError: an argument is invalid. While iterating: CodecError, NokvError.
         """
         wanted = self._range(start, end, prefix, after, reverse=reverse)
-        pairs = self._stored_pairs(wanted, errors, limit, reverse=reverse, page=page)
+        pairs = self._stored_pairs(wanted, errors, limit, reverse=reverse, page=page, isolation=isolation)
         return SpaceScan(pairs, self._decoded_pair, errors, limit)
 
     def scan_keys(
@@ -247,10 +284,13 @@ class SpaceCalls(Generic[K, V]):
         reverse: bool = False,
         page: int = 1000,
         errors: OnCodecError = "strict",
+        isolation: Isolation | None = None,
     ) -> KeyScan[K]:
         """The keys of `scan`. The values are not fetched."""
         wanted = self._range(start, end, prefix, after, reverse=reverse)
-        pairs = self._stored_pairs(wanted, errors, limit, reverse=reverse, page=page, keys_only=True)
+        pairs = self._stored_pairs(
+            wanted, errors, limit, reverse=reverse, page=page, isolation=isolation, keys_only=True
+        )
         return KeyScan(pairs, lambda pair: self.decoded_key(pair.key), errors, limit)
 
     @overload
@@ -400,15 +440,29 @@ class SpaceCalls(Generic[K, V]):
         done = self._store().cas(raw, expected, value, ttl=ttl)
         return SpaceCas(done.swapped, None if done.current is None else self.decoded_value(raw, done.current))
 
-    def add(self, key: K, n: int = 1) -> int:
-        """Add to a key that holds a number in the format of `Counter`. Returns the sum. See the client's `add`.
+    def lock(self, *keys: K) -> None:
+        """Make the commit fail if another transaction commits one of the keys meanwhile; see a transaction's `lock`.
 
         Raises:
-            UsageError: this is a space on a transaction or a snapshot.
+            UsageError: this is not a space on a transaction.
+        """
+        self._txn("lock").lock(*map(self.raw_key, keys))
+
+    def add(self, key: K, n: int = 1, *, min: int | None = None, max: int | None = None) -> int | Any:
+        """Add to a key that holds a number in the format of `Counter`.
+
+        On a client, returns the sum; see the client's `add`. On a transaction, returns None, because the sum is not
+        known before the commit; see a transaction's `add`, also for the bounds `min` and `max`.
+
+        Raises:
+            UsageError: this is a space on a snapshot, or bounds are given outside a transaction.
             WrongTypeError: the value is not a number.
             NokvError: the request has failed.
         """
-        return self._store().add(self.raw_key(key), n)
+        if min is None and max is None and not isinstance(self._target, Txn):
+            return self._store().add(self.raw_key(key), n)
+        self._txn("an add with bounds").add(self.raw_key(key), n, min=min, max=max)
+        return None
 
     def ttl(self, key: K) -> float | None:
         """Seconds until a key's value expires. None: never. 0.0: the key has no value.
@@ -518,10 +572,13 @@ class SpaceCalls(Generic[K, V]):
         *,
         reverse: bool,
         page: int,
+        isolation: Isolation | None,
         keys_only: bool = False,
     ) -> Iterator[KV]:
         """The pairs to decode. If undecodable pairs may be skipped, the decoder applies `limit`, not the scan."""
-        scan = self._target.scan
+        scan: Callable[..., Iterator[KV]] = self._target.scan
+        if isolation is not None:
+            scan = partial(self._txn("isolation").scan, isolation=isolation)
         if errors == "strict" or limit is None or limit <= 0:
             return scan(*wanted, limit=limit, reverse=reverse, keys_only=keys_only, page=page)
         return scan(*wanted, reverse=reverse, keys_only=keys_only, page=min(page, limit))
@@ -530,6 +587,11 @@ class SpaceCalls(Generic[K, V]):
         if not hasattr(self._target, "put"):
             raise UsageError("a snapshot is read-only: write through a client or a transaction")
         return cast("Writable", self._target)
+
+    def _txn(self, wanted: str) -> Txn:
+        if not isinstance(self._target, Txn):
+            raise UsageError(f"{wanted} needs a transaction: use space.on(tx)")
+        return self._target
 
     def _store(self, wanted: str = "this operation") -> Store:
         if not hasattr(self._target, "delete_range"):

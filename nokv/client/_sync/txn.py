@@ -3,22 +3,20 @@
 # ruff: noqa
 """Transactions: reads from one snapshot, buffered writes, and a commit that applies all of them or none.
 
-`Txn` is one attempt. `Attempts` repeats it after a conflict.
+`Txn` is one attempt. attempts.py repeats it after a conflict.
 
 - Every read sees the snapshot at start_ts and the transaction's own writes. Nothing is sent for a write before the
   commit.
-- The isolation level is snapshot isolation. Of two concurrent transactions that write or `lock` the same key, only one
-  commits. Keys that were only read are not protected.
-- An attempt is repeated only if it has written nothing (TransientError with the outcome "not_applied").
-- After a conflict, the next attempt begins when it has reserved the keys of the failed attempt (reservations.py).
+- Of two concurrent transactions that write or `lock` the same key, only one commits.
+- With snapshot isolation, keys that were only read are not protected. The commit of a serializable transaction fails if
+  one of its reads has changed.
+- Atomic operations are evaluated by the store and do not conflict. If the transaction has read the key, before or after
+  the operation, the client evaluates the operation and puts the result.
 """
 
-import warnings
-import weakref
-from collections.abc import Iterator, Awaitable, Callable, Collection, Hashable, Iterable, Mapping
-from random import Random
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from types import TracebackType
-from typing import Concatenate, Literal, NamedTuple, ParamSpec, TypeVar, overload
+from typing import Literal, NamedTuple, TypeVar, overload
 
 from nokv.client._sync.commits import Commits
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
@@ -28,40 +26,36 @@ from nokv.client._sync.reservations import Reservations
 from nokv.client._sync.scan import TxnScan
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
-from nokv.client.connections.blocking_net import BlockingNet, current_owner
-from nokv.client.deadline import block_deadline
+from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import (
     ConflictError,
     LimitError,
-    LockedError,
-    NokvError,
-    TimeoutError,
-    TransientError,
     TxnClosedError,
-    UnavailableError,
     UsageError,
     WrongThreadError,
 )
 from nokv.client.fences import last_given, may_be_behind
 from nokv.client.hooks import Hooks
-from nokv.client.limits import BytesLike, checked_key, checked_page, checked_ttl, checked_value
-from nokv.client.routing.backoff import Backoff
-from nokv.client.routing.retry import txn_log
+from nokv.client.limits import BytesLike, checked_integer, checked_key, checked_page, checked_ttl, checked_value
 from nokv.client.routing.scan_range import scan_range
 from nokv.client.transactions.commit_machine import CommitMachine, Phase, lock_ttl_ms
-from nokv.client.transactions.contention import LOOPS, Reservation, identity_of, is_nested
-from nokv.client.transactions.txn_function import check_blocking
-from nokv.client.transactions.write_buffer import WriteBuffer, value_of
+from nokv.client.transactions.read_set import (
+    Isolation,
+    ReadSet,
+    ReadSpans,
+    ScannedRange,
+    checked_isolation,
+    range_with,
+    read_spans,
+)
+from nokv.client.transactions.write_buffer import WriteBuffer, updated, value_of
 from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.kv import Mutation, MutationOp
+from nokv.proto.kv import GetReply, Mutation, MutationOp
+from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps
 
 D = TypeVar("D")
-P = ParamSpec("P")
-R = TypeVar("R")
 
 TxnState = Literal["open", "committed", "rolled_back", "unknown"]
-OnRetry = Callable[[NokvError, int], None]
-"""Called before a retry, with the error and the number of the attempt that failed."""
 
 
 class TxnParts(NamedTuple):
@@ -90,7 +84,15 @@ class Txn:
     `client.attempts` try again.
     """
 
-    def __init__(self, parts: TxnParts, *, deadline: float, attempt: int = 1, managed: bool = False) -> None:
+    def __init__(
+        self,
+        parts: TxnParts,
+        *,
+        deadline: float,
+        isolation: Isolation = "snapshot",
+        attempt: int = 1,
+        managed: bool = False,
+    ) -> None:
         """The whole transaction must end by `deadline`. A `managed` transaction is committed only by its block."""
         # Constant
         self._parts = parts
@@ -108,7 +110,15 @@ class Txn:
         self._owner: object = None
 
         # Volatile
+        self._isolation = isolation
         self._buffer = WriteBuffer()
+        self._reads = ReadSet()
+        """The reads that have the level of the transaction."""
+        self._serializable_reads = ReadSet()
+        """The reads that are serializable at every level."""
+        self._locked: set[bytes] = set()
+        self._has_updates = False
+        self._refreshed: ReadSpans | None = None
         self._answered_s = 0.0
         self._commit_ts = 0
         self._outcome: TxnState = "open"
@@ -146,6 +156,11 @@ class Txn:
     def outcome(self) -> TxnState:
         """ "open", "committed", "rolled_back", or "unknown" if the commit was sent but not answered."""
         return self._outcome
+
+    @property
+    def isolation(self) -> Isolation:
+        """ "snapshot" or "serializable"."""
+        return self._isolation
 
     @property
     def size_bytes(self) -> int:
@@ -196,7 +211,9 @@ class Txn:
         """Commit before the end of the block. This ends the transaction.
 
         Raises:
-            ConflictError: another transaction has committed a key; nothing was written.
+            ConflictError: another transaction has committed a key, or a serializable read has changed; nothing was
+                written.
+            BoundsError, WrongTypeError: an atomic operation has failed; nothing was written.
             LockedError: a younger transaction is committing a key; nothing was written.
             CommitUnknownError: the transaction may be committed; see `outcome`.
             UsageError: the transaction is managed by `run`, `attempts` or a decorator, which commit it.
@@ -218,40 +235,55 @@ class Txn:
             raise UsageError("rollback() was called in a managed transaction: raise an exception to roll back")
         self._outcome = "rolled_back"
 
+    def make_serializable(self) -> None:
+        """Raise the isolation level to "serializable", also for the reads so far.
+
+        Raises:
+            UsageError: the transaction has ended.
+        """
+        self._check_usable()
+        self._isolation = "serializable"
+
     # ---- reads ------------------------------------------------------------------------------------------------------
 
     @overload
-    def get(self, key: BytesLike, *, for_update: bool = False) -> bytes | None: ...
+    def get(
+        self, key: BytesLike, *, for_update: bool = False, isolation: Isolation | None = None
+    ) -> bytes | None: ...
     @overload
-    def get(self, key: BytesLike, default: D, *, for_update: bool = False) -> bytes | D: ...
-    def get(self, key: BytesLike, default: D | None = None, *, for_update: bool = False) -> bytes | D | None:
+    def get(
+        self, key: BytesLike, default: D, *, for_update: bool = False, isolation: Isolation | None = None
+    ) -> bytes | D: ...
+    def get(
+        self, key: BytesLike, default: D | None = None, *, for_update: bool = False, isolation: Isolation | None = None
+    ) -> bytes | D | None:
         """The value of a key, or `default`.
 
-        `for_update` also locks the key (see `lock`): the commit fails if another transaction commits it meanwhile.
+        Args:
+            for_update: also lock the key (see `lock`): the commit fails if another transaction commits it meanwhile.
+            isolation: the level of this read. "snapshot": the commit does not depend on the read, even if the
+                transaction is serializable or has an atomic operation on the key. "serializable": the commit fails if
+                the key changes meanwhile, at every level of the transaction.
 
         Raises:
+            BoundsError, WrongTypeError: an atomic operation of the transaction fails on the value.
             NokvError: the request has failed.
         """
         self._check_usable()
-        key = checked_key(key)
+        key, reads = checked_key(key), self._read_set(isolation)
         if for_update:
-            self._buffer.write(Mutation(MutationOp.LOCK, key), self._session.limits)
+            self.lock(key)
         own = self._buffer.written(key)
-        if own is not None:
-            value = value_of(own)
-        else:
-            with self._begin_call("get") as ctx:
-                value = self._parts.reads.get(ctx, key, self._start_ts)
-            self._answered_s = self._net.now()
+        value = (self._read(key, reads)).value if own is None else self._own_value(own, reads)
         return default if value is None else value
 
-    def exists(self, key: BytesLike) -> bool:
-        """Whether a key has a value.
+    def exists(self, key: BytesLike, *, isolation: Isolation | None = None) -> bool:
+        """Whether a key has a value. `isolation`: as for `get`.
 
         Raises:
             NokvError: the request has failed.
         """
-        return self.get(key) is not None
+        return self.get(key, isolation=isolation) is not None
 
     def written_at(self, key: BytesLike) -> int | None:
         """The commit timestamp of a key's value in the snapshot, or None. The transaction's own writes do not count.
@@ -260,27 +292,33 @@ class Txn:
             NokvError: the request has failed.
         """
         self._check_usable()
-        with self._begin_call("get") as ctx:
-            found = self._parts.reads.read_version(ctx, checked_key(key), self._start_ts)
+        found = self._read(checked_key(key), self._reads)
         return None if found.value is None else found.commit_ts
 
-    def get_many(self, keys: Iterable[BytesLike]) -> dict[bytes, bytes]:
-        """Values by key, in the order of `keys`. Keys without a value are missing.
+    def get_many(
+        self, keys: Iterable[BytesLike], *, for_update: bool = False, isolation: Isolation | None = None
+    ) -> dict[bytes, bytes]:
+        """Values by key, in the order of `keys`. Keys without a value are missing. The options are those of `get`.
 
         Raises:
             NokvError: the request has failed.
         """
         self._check_usable()
-        distinct = list(dict.fromkeys(map(checked_key, keys)))
+        distinct, reads = list(dict.fromkeys(map(checked_key, keys))), self._read_set(isolation)
+        if for_update:
+            self.lock(*distinct)
         own = {key: written for key in distinct if (written := self._buffer.written(key)) is not None}
         found: dict[bytes, bytes] = {}
         stored = [key for key in distinct if key not in own]
         if stored:
             found = self._parts.reads.get_all(self._begin_call, stored, self._start_ts)
             self._answered_s = self._net.now()
+        if reads is not None:
+            for key in stored:
+                reads.add_key(key, None if key in found else 0)
         if not own:
             return found
-        merged = {key: value_of(own[key]) if key in own else found.get(key) for key in distinct}
+        merged = {key: self._own_value(own[key], reads) if key in own else found.get(key) for key in distinct}
         return {key: value for key, value in merged.items() if value is not None}
 
     def scan(
@@ -294,24 +332,32 @@ class Txn:
         reverse: bool = False,
         keys_only: bool = False,
         page: int = 1000,
+        isolation: Isolation | None = None,
     ) -> TxnScan:
         """Pairs of `start <= key < end` with `prefix`, in key order, with the transaction's own writes.
 
         It also returns writes that are made during the iteration, if the scan has not passed their keys yet. See the
-        client's `scan`.
+        client's `scan`, and `get` for `isolation`. A serializable scan protects its range up to the last pair that it
+        has returned, and the whole range once it has found no further pair.
 
         Raises:
             UsageError: the range or a limit is invalid. While iterating: NokvError.
         """
         self._check_usable()
-        parts = self._parts
+        parts, reads = self._parts, self._read_set(isolation)
+        wanted = scan_range(start, end, prefix, after, reverse=reverse)
+        scanned = ScannedRange(wanted, reverse=reverse)
+        if reads is not None:
+            reads.add_scan(scanned)
         return TxnScan(
             self._begin_call,
             parts.reads,
             parts.oracle,
             self._buffer,
             self._check_usable,
-            scan_range(start, end, prefix, after, reverse=reverse),
+            lambda own: self._own_value(own, reads),
+            scanned,
+            wanted,
             ts=self._start_ts,
             limit=limit,
             reverse=reverse,
@@ -385,8 +431,9 @@ class Txn:
     def lock(self, *keys: BytesLike) -> None:
         """Make the commit fail if another transaction commits one of the keys meanwhile. The keys do not change.
 
-        Snapshot isolation allows write skew: each of two transactions reads what the other one writes. To prevent it,
-        lock the keys that were read. The locks are taken during the commit, which may wait for the commit of an older
+        Snapshot isolation allows write skew: each of two transactions reads what the other one writes. Locking the keys
+        that were read prevents it for these keys, but not for keys that are inserted into a scanned range: that needs
+        a serializable transaction. The locks are taken during the commit, which may wait for the commit of an older
         transaction. See `commit` for the errors.
 
         Raises:
@@ -397,6 +444,42 @@ class Txn:
         limits = self._session.limits
         for key in list(map(checked_key, keys)):
             self._buffer.write(Mutation(MutationOp.LOCK, key), limits)
+            self._locked.add(key)
+
+    # ---- atomic operations ------------------------------------------------------------------------------------------
+
+    def add(self, key: BytesLike, n: int = 1, *, min: int | None = None, max: int | None = None) -> None:
+        """Add to a key that holds a decimal integer of 64 bits (no value counts as 0), when the transaction commits.
+
+        `add`, `min`, `max` and `append` are evaluated on the newest value, so they do not conflict with other writes of
+        the key. If the transaction reads or locks the key, they conflict like a `put`. The key keeps its expiry.
+
+        Args:
+            min, max: bounds of the sum. If the sum passes one, the commit raises BoundsError and writes nothing.
+
+        Raises:
+            UsageError: `min` is above `max`, or the transaction has ended.
+            LimitError: as for `put`.
+            BoundsError, WrongTypeError: the operation fails on a value that the transaction has written.
+        """
+        low, high = (None if bound is None else checked_integer(bound) for bound in (min, max))
+        if low is not None and high is not None and low > high:
+            raise UsageError(f"min is {low}, which is above max, {high}")
+        self._update(key, Add(checked_integer(n), low, high))
+
+    def min(self, key: BytesLike, n: int) -> None:
+        """Set an integer key to `n` if `n` is lower than its value at the commit, or if it has none. See `add`."""
+        self._update(key, Min(checked_integer(n)))
+
+    def max(self, key: BytesLike, n: int) -> None:
+        """Set an integer key to `n` if `n` is higher than its value at the commit, or if it has none. See `add`."""
+        self._update(key, Max(checked_integer(n)))
+
+    def append(self, key: BytesLike, suffix: BytesLike) -> None:
+        """Append bytes to the value that a key has at the commit (no value counts as b""). See `add`."""
+        self._update(key, Append(checked_value(suffix, self._session.limits)))
+
+    # ---- the commit -------------------------------------------------------------------------------------------------
 
     def before_commit(self, step: Callable[[], None]) -> None:
         """Call `step` when the commit begins. It may still use the transaction. If it raises, nothing is written.
@@ -422,6 +505,60 @@ class Txn:
     def _begin_call(self, name: str) -> CallContext:
         return self._parts.begin(name, min(self._deadline, self._net.now() + self._parts.sender.config.timeout))
 
+    def _read_set(self, isolation: Isolation | None) -> ReadSet | None:
+        """The set for a read with this level. None: the commit does not depend on the read."""
+        if isolation is None:
+            return self._reads
+        return self._serializable_reads if checked_isolation(isolation) == "serializable" else None
+
+    def _read(self, key: bytes, reads: ReadSet | None) -> GetReply:
+        with self._begin_call("get") as ctx:
+            found = self._parts.reads.get_version(ctx, key, self._start_ts)
+        self._answered_s = self._net.now()
+        if reads is not None:
+            reads.add_key(key, found.expire_ms)
+        return found
+
+    def _own_value(self, own: Mutation, reads: ReadSet | None) -> bytes | None:
+        """The value of a key that the transaction has written. An update becomes a put unless `reads` is None."""
+        if own.op is not MutationOp.UPDATE:
+            return value_of(own)
+        found = self._read(own.key, reads)
+        value = updated(own.key, found.value, decode_steps(own.value))
+        if reads is not None and found.expire_ms:
+            self.put_until(own.key, value, found.expire_ms)
+        elif reads is not None:
+            self.put(own.key, value)
+        return value
+
+    def _update(self, key: BytesLike, step: Step) -> None:
+        self._check_usable()
+        limits = self._session.limits
+        key = checked_key(key, limits.key_bytes_max)
+        old = self._buffer.written(key)
+        self._buffer.update(key, step, limits)
+        self._has_updates = True
+        until, new = self._expiry_times.get(key), self._buffer.written(key)
+        if until is not None and until[0] is old and new is not None:
+            self._expiry_times[key] = new, until[1]
+
+    def _evaluate_read_updates(self) -> None:
+        """Turn the updates of keys that were read or locked into puts."""
+        updates = {update.key: update for update in self._buffer.updates()}
+        read = {*self._reads.covered(updates), *self._serializable_reads.covered(updates), *self._locked}
+        for key, update in updates.items():
+            if key in read:
+                self._own_value(update, self._reads)
+
+    def _spans_to_refresh(self) -> ReadSpans | None:
+        """The serializable reads. Raises LimitError."""
+        sets = (
+            (self._reads, self._serializable_reads)
+            if self._isolation == "serializable"
+            else (self._serializable_reads,)
+        )
+        return read_spans(sets, self._buffer.keys()) if any(map(len, sets)) else None
+
     def _check_usable(self) -> None:
         """Raises an error unless the transaction is open and belongs to the current task or thread."""
         if self._outcome != "open" or self._is_committing:
@@ -436,8 +573,11 @@ class Txn:
         try:
             while self._before_commit:
                 self._before_commit.pop(0)()
+            if self._has_updates:
+                self._evaluate_read_updates()
             if self._expiry_times:
                 self._convert_expiry_times()
+            reads = self._refreshed = self._spans_to_refresh() if len(self._buffer) else None
         except BaseException:
             self._outcome = "rolled_back"
             raise
@@ -446,7 +586,9 @@ class Txn:
             return
         parts = self._parts
         self._is_committing = True
-        machine = CommitMachine(self._buffer.mutations(), self._start_ts, begun_s=self._begun_s, yields=self._yields())
+        machine = CommitMachine(
+            self._buffer.mutations(), self._start_ts, begun_s=self._begun_s, yields=self._yields(), reads=reads
+        )
         if self._expiry_ts:
             machine.set_timestamp(self._expiry_ts, self._net.now())
         try:
@@ -454,10 +596,16 @@ class Txn:
                 self._check_age()
                 self._prepare_commit(ctx)
                 age_s, pause_s = ctx.started - self._begun_s, ctx.started - self._answered_s
+                may_have_expired = reads is not None and reads.has_expiring_values
+                is_behind = may_have_expired or may_be_behind(self._last_given, age_s=age_s, pause_s=pause_s)
                 # `_expiry_ts` is new, and a later timestamp would delay the expiry of the values.
-                if not self._expiry_ts and may_be_behind(self._last_given, age_s=age_s, pause_s=pause_s):
+                if is_behind and not self._expiry_ts:
                     machine.set_timestamp(parts.oracle.get_timestamp(ctx), self._net.now())
                 parts.commits.commit(ctx, machine)
+        except ConflictError as conflict:
+            if reads is not None and (scanned := range_with(reads.ranges(), conflict.key)) is not None:
+                conflict.in_range(*scanned)
+            raise
         finally:
             self._is_committing = False
             self._commit_ts = machine.commit_ts if machine.committed else 0
@@ -481,228 +629,3 @@ class Txn:
         limit_ms = self._session.limits.lock_ttl_ms_max
         if ttl_ms > limit_ms:
             raise LimitError("lock_ttl_ms_max", limit_ms, ttl_ms)
-
-
-class Attempts(Iterator["Attempt"]):
-    """The result of `attempts`: an iterator that yields transactions until one has committed.
-
-    Use each of them in a `with` block. The block suppresses an error that the next attempt may avoid, so the loop must
-    run to its end. After a `return` or `break` in the loop there is no next attempt. The block cannot see these
-    statements, so the iterator issues a warning if it is dropped while a retry is pending.
-    """
-
-    def __init__(
-        self,
-        parts: TxnParts,
-        net: BlockingNet,
-        random: Random,
-        *,
-        deadline: float,
-        max_attempts: int | None = None,
-        on_retry: OnRetry | None = None,
-    ) -> None:
-        # Constant
-        self._parts = parts
-        self._net = net
-        self._deadline = deadline
-        self._max_attempts = max_attempts
-        self._on_retry = on_retry
-        self._backoff = Backoff(random)
-        self.begun_s = net.now()
-
-        # Volatile
-        self._function: Hashable = LOOPS
-        self._reservation: Reservation | None = None
-        self._count = 0
-        self._delay_s = 0.0
-        self._is_conflict = False
-        """Whether the last attempt has failed because of another transaction. A reservation replaces its delay."""
-        self._continues = True
-        self._last: Attempt | None = None
-        self._suppressed = ""
-        """The error of the last attempt, until the next attempt starts. Kept as text: an exception keeps frames
-        alive."""
-
-        # Checked last, because __del__ uses the fields above.
-        if max_attempts is not None and not isinstance(max_attempts, int):
-            raise TypeError(f"max_attempts must be an int, not {type(max_attempts).__name__}")
-        if max_attempts is not None and max_attempts < 1:
-            raise UsageError(f"max_attempts must be 1 or more, not {max_attempts}")
-
-    def __iter__(self) -> "Attempts":
-        return self
-
-    def __next__(self) -> "Attempt":
-        self._suppressed = ""
-        if self._last is not None and not self._last.was_entered:
-            raise UsageError("the previous attempt was not entered: use every attempt in a with block")
-        if not self._continues:
-            raise StopIteration
-        if self._last is None:
-            self._reservation = self._parts.reservations.hot_keys.predict(self._function)
-        elif self._delay_s and self._reservation is None:
-            self._net.sleep(self._delay_s)
-        self._count += 1
-        self._continues = False
-        self._last = Attempt(self._parts, self, deadline=self._deadline, attempt=self._count)
-        return self._last
-
-    def run(
-        self, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
-    ) -> R:
-        """Call the function with a transaction until one has committed, and return its result.
-
-        Raises:
-            NokvError: the last attempt failed, or its outcome is unknown. Any error of the function.
-        """
-        check_blocking(function)
-        self._function = identity_of(function)
-        try:
-            for attempt in self:
-                with attempt as tx:
-                    result = function(tx, *args, **kwargs)
-                if not self._continues:
-                    return result
-        finally:
-            self._suppressed = ""  # an interrupt between two attempts is not a mistake in the program
-        raise AssertionError("the last attempt neither committed nor raised")
-
-    @property
-    def reservation(self) -> Reservation | None:
-        """The keys that the attempts reserve. None before the first conflict."""
-        return self._reservation
-
-    @property
-    def is_last(self) -> bool:
-        """Whether `max_attempts` allows no attempt after the current one."""
-        return self._max_attempts is not None and self._count >= self._max_attempts
-
-    def reserve(self, ctx: CallContext, reservation: Reservation) -> None:
-        """Wait until the keys are reserved for the current attempt, or else for the delay after the previous attempt.
-
-        Raises:
-            NokvError: see Reservations.acquire.
-        """
-        began_s = self._net.now()
-        try:
-            if self._parts.reservations.acquire(ctx, reservation) and self._is_conflict:
-                return
-        except ConflictError as conflict:
-            self._parts.reservations.hot_keys.record_timeout(self._function)
-            conflict.gave_up(self._count, self._net.now() - self.begun_s)
-            raise
-        if (left_s := began_s + self._delay_s - self._net.now()) > 0:
-            self._net.sleep(left_s)
-
-    def add_conflict(self, key: bytes, written: Iterable[bytes], start_ts: Ts, attempt_s: float) -> None:
-        """Let the next attempt reserve the keys of a commit that has failed because of `key`."""
-        self._reservation = self._reservation or Reservation()
-        self._reservation.add_conflict(key, written, start_ts, attempt_s)
-
-    def committed(self, written: Collection[bytes], attempt_s: float) -> None:
-        """Record that the current attempt has committed these keys in `attempt_s` seconds."""
-        self._parts.reservations.hot_keys.record(self._function, self._reservation, written, attempt_s)
-
-    def may_go_on(self, error: BaseException) -> bool:
-        """Whether another attempt follows after this error. If so, the error is suppressed."""
-        now = self._net.now()
-        if not isinstance(error, TransientError) or error.outcome != "not_applied":
-            if self._count > 1 and isinstance(error, TimeoutError | UnavailableError):
-                error.gave_up(self._count, now - self.begun_s)
-            return False
-        delay_s = self._backoff.next(getattr(error, "retry_after", 0.0))
-        if self.is_last or now + delay_s >= min(self._deadline, block_deadline()):
-            error.gave_up(self._count, now - self.begun_s)
-            return False
-        self._delay_s, self._is_conflict = delay_s, isinstance(error, ConflictError | LockedError)
-        self._continues = True
-        txn_log.debug(
-            "attempt %d failed: %s/%s; next in %.3f s", self._count, type(error).__name__, error.code, delay_s
-        )
-        for hook in self._parts.hooks:
-            hook.retry("txn", self._count, error, delay_s, error.trace)
-        if self._on_retry is not None:
-            self._on_retry(error, self._count)
-        self._suppressed = f"{type(error).__name__}: {error}"
-        return True
-
-    def __del__(self) -> None:
-        """Warn if the loop was left while a retry was pending, because the program may not have seen any error.
-
-        A finalizer cannot see an exception that leaves the loop, so a program may get both the exception and the
-        warning.
-        """
-        if self._suppressed:
-            text = (
-                f"a transaction was NOT committed: attempt {self._count} failed ({self._suppressed}), and the loop "
-                "over attempts() was left before the next one; return or break after the loop, not inside it"
-            )
-            txn_log.error("%s", text)
-            warnings.warn(text, RuntimeWarning, stacklevel=2)
-
-
-class Attempt(Txn):
-    """A transaction of `Attempts`."""
-
-    def __init__(self, parts: TxnParts, attempts: Attempts, *, deadline: float, attempt: int) -> None:
-        super().__init__(parts, deadline=deadline, attempt=attempt, managed=True)
-        self._attempts = weakref.ref(attempts)  # this object must not keep a dropped iterator alive
-        self._reservation = attempts.reservation
-        self._is_last = attempts.is_last
-        self._first_begun_s = attempts.begun_s
-
-    def __enter__(self) -> "Txn":
-        if self._reservation is None:
-            return super().__enter__()
-        try:
-            super().__enter__()
-        except BaseException:
-            self._parts.reservations.release(self._reservation)
-            raise
-        if not is_nested():
-            self._reservation.use()
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> bool:
-        reservation, written = self._reservation, self._buffer.keys()
-        if reservation is not None:
-            reservation.is_in_use = False
-        is_followed = False
-        try:
-            super().__exit__(kind, error, trace)
-        except TransientError as failure:
-            is_followed = self._is_followed(failure, at_commit=True)
-            if not is_followed:
-                raise
-        else:
-            if error is not None:
-                is_followed = self._is_followed(error, at_commit=False)
-            elif (attempts := self._attempts()) is not None:
-                attempts.committed(written, self._net.now() - self._begun_s)
-        finally:
-            if reservation is not None and not is_followed:
-                self._parts.reservations.release(reservation, written if self._outcome == "committed" else ())
-        return is_followed
-
-    def _prepare_begin(self, ctx: CallContext) -> None:
-        if self._reservation is not None and (attempts := self._attempts()) is not None:
-            attempts.reserve(ctx, self._reservation)
-
-    def _prepare_commit(self, ctx: CallContext) -> None:
-        if self._reservation is not None:
-            ctx.reservation, ctx.trace = self._reservation, self._reservation.trace or ctx.trace
-
-    def _yields(self) -> bool:
-        allowed_s = min(self._deadline, block_deadline()) - self._first_begun_s
-        return not self._is_last and self._parts.reservations.can_queue(allowed_s)
-
-    def _is_followed(self, error: BaseException, *, at_commit: bool) -> bool:
-        """Whether another attempt follows. None does after the iterator was dropped."""
-        attempts = self._attempts()
-        if attempts is None:
-            return False
-        if at_commit and isinstance(error, ConflictError | LockedError):
-            attempts.add_conflict(error.key, self._buffer.keys(), self._start_ts, self._net.now() - self._begun_s)
-        return attempts.may_go_on(error)

@@ -12,6 +12,10 @@ There are three ways to commit:
 - **Two phases**, as in Percolator. A commit switches to two phases as soon as it has to wait for a lock or takes long,
   because only a locked primary can be kept alive by heartbeats. Large transactions use two phases from the start.
 
+A transaction may have *updates*, which are evaluated at the commit, and reads to *refresh*, if it is serializable. If
+all of these lie in the primary's region, the one-phase request includes them. Otherwise the commit has two phases: it
+locks the updates after the other keys, and refreshes the reads between TIMESTAMP and COMMIT.
+
 States::
 
     ONE_PHASE ── committed ──► COMMIT_SECONDARIES (none: DONE)
@@ -20,7 +24,7 @@ States::
         │                         └── a lock in the way, or it takes long ──► PREWRITE
         ├── the region was split, and an answer is missing or a lock was met
         │                         └──► CHECK_STATUS ──► COMMIT_SECONDARIES, ROLLBACK_SECONDARIES
-        ├── it takes long ──► PREWRITE
+        ├── it takes long, or updates or reads need two phases ──► PREWRITE
         └── refused ──► ROLLBACK_PRIMARY (nothing is locked: DONE)
 
     PREWRITE ── all locked ──► TIMESTAMP ──► COMMIT ── primary committed ──► COMMIT_SECONDARIES ──► DONE
@@ -28,6 +32,9 @@ States::
         │ refused, given up        │   └───────┘ └── given up without an answer ──► UNKNOWN
         ▼                          ▼ too low   ▼ rolled back by another client
     ROLLBACK_PRIMARY ◄─────────────┴─────── ROLLBACK_SECONDARIES ──► DONE
+
+    TIMESTAMP ── there are reads ──► REFRESH ── all unchanged ──► COMMIT
+                                        └── refused, given up ──► ROLLBACK_PRIMARY
 
 Invariants:
 
@@ -42,6 +49,9 @@ Invariants:
 5. `may_be_committed` is true from the moment a deciding request is sent until an answer proves the outcome.
 6. Two transactions never wait for each other: a transaction waits only for locks of older ones (`may_wait_for`). A
    transaction that will be repeated does not wait at all: it `yields`, and its caller reserves the keys.
+7. Updates are the exception, because they must not conflict: they wait for every lock. They are locked last and in key
+   order, so they do not wait for each other in a cycle. Any other cycle ends after YOUNGER_LOCK_ROUNDS_MAX.
+8. The reads are refreshed at the commit timestamp, and again whenever that timestamp changes.
 """
 
 import math
@@ -50,6 +60,8 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from nokv.client.limits import EXPIRY_TS_AGE_S_MAX
+from nokv.client.transactions.read_set import ReadSpans
+from nokv.client.transactions.refresh_progress import RefreshProgress
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import (
     REMEDY,
@@ -59,30 +71,41 @@ from nokv.proto.errors import (
     DeadlineExceeded,
     ErrorDetail,
     KeyIsLocked,
+    LimitExceeded,
     LockNotFound,
     OutcomeUnknown,
+    OutOfBounds,
+    ReadConflict,
     Remedy,
     RolledBack,
+    TypeMismatch,
     WriteConflict,
 )
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import Ts
+from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import (
+    REFRESH_LIMIT,
     BatchRollbackRequest,
     CheckTxnStatusReply,
     CheckTxnStatusRequest,
     CommitReply,
     CommitRequest,
+    ExtendedOnePhaseRequest,
     Mutation,
     MutationOp,
     OnePhaseReply,
     OnePhaseRequest,
     PrewriteReply,
     PrewriteRequest,
+    PrewriteUpdatesReply,
+    PrewriteUpdatesRequest,
+    RefreshReply,
+    RefreshRequest,
     TxnHeartbeatRequest,
     WriteRequest,
+    are_within,
 )
-from nokv.proto.region import RegionEpoch
+from nokv.proto.region import Region, RegionEpoch
 from nokv.proto.reservations import reserved_key
 
 LOCK_TTL_MS: Final = 3000
@@ -100,6 +123,8 @@ ONE_PHASE_BYTES_MAX: Final = 4 << 20
 BATCH_KEYS_MAX: Final = 1024
 BATCH_BYTES_MAX: Final = 1 << 20
 """Limits of one prewrite, commit or rollback request. Larger ones are split into several, which are sent together."""
+YOUNGER_LOCK_ROUNDS_MAX: Final = 10
+"""How often an update meets the same lock of a younger transaction before it assumes a deadlock: about a second."""
 
 
 class Phase(IntEnum):
@@ -115,17 +140,19 @@ class Phase(IntEnum):
     """Lock every key."""
     TIMESTAMP = 5
     """All keys are locked. The commit needs a timestamp."""
-    COMMIT = 6
+    REFRESH = 6
+    """Confirm that the reads are the same at the commit timestamp."""
+    COMMIT = 7
     """Commit the primary, which commits the transaction."""
-    COMMIT_SECONDARIES = 7
+    COMMIT_SECONDARIES = 8
     """The transaction is committed. Commit the other keys."""
-    ROLLBACK_PRIMARY = 8
+    ROLLBACK_PRIMARY = 9
     """Roll back the primary, which rolls back the transaction."""
-    ROLLBACK_SECONDARIES = 9
+    ROLLBACK_SECONDARIES = 10
     """The transaction is rolled back. Roll back the other keys."""
-    DONE = 10
+    DONE = 11
     """Nothing is left to send."""
-    UNKNOWN = 11
+    UNKNOWN = 12
     """Given up without an answer to a deciding request."""
 
 
@@ -133,11 +160,17 @@ class Phase(IntEnum):
 _LAST_OPEN: Final = Phase.COMMIT
 _LAST_CLEANUP: Final = Phase.ROLLBACK_SECONDARIES
 _CHECK: Final = MutationOp.CHECK_NOT_EXISTS
+_UPDATE: Final = MutationOp.UPDATE
 _PREWRITE: Final = int(Kind.KV_PREWRITE)
+_PREWRITE_UPDATES: Final = int(Kind.KV_PREWRITE_UPDATES)
+_PREWRITES: Final = (_PREWRITE, _PREWRITE_UPDATES)
+_EXTENDED_ONE_PHASE: Final = int(Kind.KV_EXTENDED_ONE_PHASE)
+_REFRESH: Final = int(Kind.KV_REFRESH)
 _ONE_PHASE: Final = int(Kind.KV_ONE_PHASE)
 _COMMIT: Final = int(Kind.KV_COMMIT)
 _ROLLBACK: Final = int(Kind.KV_BATCH_ROLLBACK)
 _STATUS: Final = int(Kind.KV_CHECK_TXN_STATUS)
+_FINAL_REFUSALS: Final = (WriteConflict, AlreadyExists, ReadConflict, OutOfBounds, TypeMismatch)
 
 KeyGroup = tuple[RegionRoute, Sequence[bytes]]
 """Keys of one region."""
@@ -149,7 +182,7 @@ class RegionRequest(NamedTuple):
     kind: int
     route: RegionRoute
     keys: tuple[bytes, ...]
-    request: WriteRequest
+    request: WriteRequest | RefreshRequest
 
     @property
     def body(self) -> bytes:
@@ -174,16 +207,23 @@ class CommitMachine:
         "_decision_in_flight",
         "_decision_keys",
         "_decision_unanswered",
+        "_first_expiry",
         "_has_expiring_values",
         "_locked_since_s",
         "_min_commit_ts",
         "_mutations",
-        "_one_phase_met_lock",
+        "_needs_two_phases",
+        "_one_phase_may_succeed",
         "_pending",
         "_prewrite_unanswered",
         "_prewritten",
+        "_reads",
+        "_refresh",
         "_size_bytes",
         "_timestamp_s",
+        "_timestamp_too_low",
+        "_updates",
+        "_younger_locks",
         "commit_ts",
         "failure",
         "locks_met",
@@ -194,11 +234,20 @@ class CommitMachine:
         "yields",
     )
 
-    def __init__(self, mutations: Iterable[Mutation], start_ts: Ts, *, begun_s: float, yields: bool = False) -> None:
+    def __init__(
+        self,
+        mutations: Iterable[Mutation],
+        start_ts: Ts,
+        *,
+        begun_s: float,
+        yields: bool = False,
+        reads: ReadSpans | None = None,
+    ) -> None:
         """Begin the commit of mutations of distinct keys. At least one of them must lock its key.
 
         `begun_s` is the time at which start_ts was issued, on the clock of all `now_s` arguments. `yields`: give up
-        at a live lock or a reserved key, because the caller queues and tries again.
+        at a live lock or a reserved key, because the caller queues and tries again. `reads`: the commit fails if these
+        have changed. REQUIRES: updates are in key order.
         """
         # Constant
         self._mutations: dict[bytes, Mutation] = {}
@@ -208,6 +257,8 @@ class CommitMachine:
         self._size_bytes = 0
         self._all_keys_lock = True
         self._has_expiring_values = False
+        self._reads: Final = reads
+        self._updates: dict[bytes, None] = {}
         self.primary = b""
         for mutation in mutations:
             key = mutation.key
@@ -217,8 +268,12 @@ class CommitMachine:
                 self._has_expiring_values = True
             if mutation.op is _CHECK:
                 self._all_keys_lock = False
+            elif mutation.op is _UPDATE:
+                self._updates[key] = None
             elif not self.primary:
                 self.primary = key
+        if self._updates:  # an update in the primary's region may need no lock
+            self.primary = next(iter(self._updates))
         assert self.primary
 
         # Volatile
@@ -244,8 +299,16 @@ class CommitMachine:
         self._locked_since_s = 0.0
         self._decision_in_flight = False
         self._decision_unanswered = False
-        self._one_phase_met_lock = False
+        self._one_phase_may_succeed = False
+        """Whether a one-phase request was refused for a reason that may pass."""
+        self._needs_two_phases = reads is not None and not reads.fits_entry
+        self._timestamp_too_low = False
         self._prewrite_unanswered = False
+        self._refresh: RefreshProgress | None = None
+        self._first_expiry: tuple[int, bytes] | None = None
+        """See PrewriteUpdatesReply."""
+        self._younger_locks: dict[tuple[bytes, Ts], int] = {}
+        """How often each lock of a younger transaction has blocked an update."""
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
@@ -271,16 +334,20 @@ class CommitMachine:
 
     def keys(self) -> Sequence[bytes]:
         """The keys whose regions `requests` needs."""
+        if self._refresh is not None and self.phase is Phase.REFRESH:
+            return self._refresh.starts()
         return (self.primary,) if self.phase is Phase.CHECK_STATUS else tuple(self._pending)
 
     def needs_timestamp(self, now_s: float) -> bool:
         """Whether to call `set_timestamp` before `requests`.
 
         The lifetime of an expiring value begins at the commit, and a one-phase commit may count it from the timestamp
-        that the request carries. So this timestamp is renewed when it is too old.
+        that the request carries. So this timestamp is renewed when it is too old, unless reads or updates depend on it.
         """
-        if self.phase is Phase.TIMESTAMP:
+        if self.phase is Phase.TIMESTAMP or self._timestamp_too_low:
             return True
+        if self._refresh is not None or (self._updates and self.phase is Phase.COMMIT):
+            return False
         return self._has_expiring_values and now_s > self._timestamp_s + EXPIRY_TS_AGE_S_MAX
 
     def may_wait_for(self, lock: KeyIsLocked) -> bool:
@@ -289,6 +356,8 @@ class CommitMachine:
         A commit that yields never waits, because its own locks would delay others. For the other commits, a younger
         owner's commit would be a write conflict anyway. Waiting only for older owners excludes deadlocks.
         """
+        if lock.key in self._updates:
+            return self._younger_locks.get((lock.key, lock.start_ts), 0) <= YOUNGER_LOCK_ROUNDS_MAX
         return not self.yields and lock.start_ts < self.start_ts
 
     def describe(self) -> str:
@@ -310,6 +379,8 @@ class CommitMachine:
                 return self._prewrites(groups, now_s)
             case Phase.PREWRITE:
                 return self._prewrites(groups, now_s)
+            case Phase.REFRESH:
+                return self._refreshes(groups)
             case Phase.COMMIT:
                 # The primary together with the keys of its region: one log entry, so the decision is one step.
                 return self._request_all(_COMMIT, groups[:1])[:1]
@@ -324,30 +395,42 @@ class CommitMachine:
 
     def heartbeat(self, epoch: RegionEpoch, now_s: float, ttl_ms_max: int) -> bytes | None:
         """The body of a heartbeat for the primary's region. None if the primary is not locked."""
-        if self.phase not in (Phase.PREWRITE, Phase.TIMESTAMP, Phase.COMMIT) or self.primary not in self._prewritten:
+        if not Phase.PREWRITE <= self.phase <= Phase.COMMIT or self.primary not in self._prewritten:
             return None
         ttl_ms = min(ttl_ms_max, lock_ttl_ms(now_s - self._begun_s, self._size_bytes))
         return encode_body(TxnHeartbeatRequest(epoch, self.primary, self.start_ts, ttl_ms))
 
     def _one_phase(self, groups: Sequence[KeyGroup], now_s: float) -> list[RegionRequest]:
         route, keys = groups[0]
-        may_have_effect = self.may_be_committed or self._one_phase_met_lock
-        if len(groups) == 1 and (may_have_effect or not self._takes_long(now_s)):
-            mutations = tuple(map(self._mutations.__getitem__, keys))
-            request = OnePhaseRequest(
-                route.region.epoch, mutations, self.start_ts, blind=False, min_commit_ts=self._min_commit_ts
-            )
-            return [RegionRequest(_ONE_PHASE, route, tuple(keys), request)]
+        may_have_effect = self.may_be_committed or self._one_phase_may_succeed
+        can_decide = self._can_decide_in(route.region)
+        if len(groups) == 1 and can_decide and (may_have_effect or not self._takes_long(now_s)):
+            return [self._decision(route, tuple(keys))]
         if may_have_effect:
             self.phase = Phase.CHECK_STATUS
             return [self._request(_STATUS, route, (self.primary,))]
-        if self._prewritten:
+        if self._prewritten or not can_decide:
             self._change_to_two_phases()
             return self._prewrites(groups, now_s)
         self.phase, self._locked_since_s = Phase.PREWRITE_OTHERS, now_s
         self._decision_keys = dict.fromkeys(keys)
         self._drop(keys)
         return self._prewrites(groups[1:], now_s)
+
+    def _can_decide_in(self, region: Region) -> bool:
+        """Whether one log entry of the region can evaluate all updates and refresh all reads."""
+        if self._needs_two_phases or (self._updates and not region.covers_all(tuple(self._updates))):
+            return False
+        return self._reads is None or are_within(self._reads.spans, region.start, region.end)
+
+    def _decision(self, route: RegionRoute, keys: tuple[bytes, ...]) -> RegionRequest:
+        epoch, mutations = route.region.epoch, tuple(map(self._mutations.__getitem__, keys))
+        if self._reads is None and not self._updates:
+            request = OnePhaseRequest(epoch, mutations, self.start_ts, False, self._min_commit_ts)
+            return RegionRequest(_ONE_PHASE, route, keys, request)
+        spans = () if self._reads is None else self._reads.spans
+        request = ExtendedOnePhaseRequest(epoch, mutations, self.start_ts, False, self._min_commit_ts, spans)
+        return RegionRequest(_EXTENDED_ONE_PHASE, route, keys, request)
 
     def _takes_long(self, now_s: float) -> bool:
         """Whether locks outside the primary's region need a heartbeat, which only a locked primary can have."""
@@ -360,21 +443,38 @@ class CommitMachine:
 
     def _prewrites(self, groups: Sequence[KeyGroup], now_s: float) -> list[RegionRequest]:
         ttl_ms = lock_ttl_ms(now_s - self._begun_s, self._size_bytes)
+        if self._updates:
+            others = [(route, [key for key in keys if key not in self._updates]) for route, keys in groups]
+            if not any(keys for _, keys in others):
+                route, keys = min(groups, key=lambda group: group[1][0])
+                return [self._prewrite(route, next(iter(self._chunks(sorted(keys)))), ttl_ms)]
+            groups = [group for group in others if group[1]]
         return [self._prewrite(route, chunk, ttl_ms) for route, keys in groups for chunk in self._chunks(keys)]
 
     def _prewrite(self, route: RegionRoute, keys: tuple[bytes, ...], ttl_ms: int) -> RegionRequest:
-        request = PrewriteRequest(
+        are_updates = keys[0] in self._updates
+        # A reader that meets the lock can push min_commit_ts above its read timestamp instead of waiting. But each push
+        # would make a commit refresh its reads again, so their locks have no min_commit_ts.
+        min_commit_ts = Ts(0 if self._reads is not None and self._reads.spans else self.start_ts + 1)
+        request = (PrewriteUpdatesRequest if are_updates else PrewriteRequest)(
             route.region.epoch,
             tuple(map(self._mutations.__getitem__, keys)),
             self.primary,
             self.start_ts,
             ttl_ms,
-            # A reader that meets the lock can push min_commit_ts above its read timestamp instead of waiting.
-            Ts(self.start_ts + 1),
+            min_commit_ts,
             len(self._mutations),
             assign_min_commit_ts=self.phase is Phase.PREWRITE_OTHERS,
         )
-        return RegionRequest(_PREWRITE, route, keys, request)
+        return RegionRequest(_PREWRITE_UPDATES if are_updates else _PREWRITE, route, keys, request)
+
+    def _refreshes(self, groups: Sequence[KeyGroup]) -> list[RegionRequest]:
+        assert self._refresh is not None
+        return [
+            RegionRequest(_REFRESH, route, (), RefreshRequest(route.region.epoch, spans, self.start_ts, self.commit_ts))
+            for route, starts in groups
+            for spans in self._refresh.spans_in(route.region, starts)
+        ]
 
     def _request_all(self, kind: int, groups: Sequence[KeyGroup]) -> list[RegionRequest]:
         return [
@@ -422,7 +522,7 @@ class CommitMachine:
     def set_timestamp(self, ts: Ts, now_s: float) -> None:
         """Take a new timestamp of the oracle; see `needs_timestamp`. The transaction commits at it or above it."""
         self._min_commit_ts = max(self._min_commit_ts, ts)
-        self._timestamp_s = now_s
+        self._timestamp_s, self._timestamp_too_low = now_s, False
         if self.phase is Phase.TIMESTAMP:
             assert ts > self.start_ts
             # Normally `ts` is above the min_commit_ts of the prewrites. A read at a timestamp in the future can push
@@ -430,12 +530,16 @@ class CommitMachine:
             self.commit_ts = self._min_commit_ts
             self.phase = Phase.COMMIT
             self._pending = {self.primary: None} | dict.fromkeys(self._prewritten)
+            if self._first_expiry is not None and physical_ms(self.commit_ts) >= self._first_expiry[0]:
+                self._fail(ReadConflict(self._first_expiry[1], self.start_ts))
+            elif self._reads is not None and self._reads.spans:
+                self.phase, self._refresh = Phase.REFRESH, RefreshProgress(self._reads.spans)
         elif self.phase is Phase.COMMIT and not self.may_be_committed:
             self.commit_ts = self._min_commit_ts
 
     def sent(self, request: RegionRequest) -> None:
         """Record that the request is being sent and may have an effect from now on."""
-        if request.kind == _PREWRITE:
+        if request.kind in _PREWRITES:
             self._prewritten.update(dict.fromkeys(request.keys))
         elif self._decides(request):
             self._decision_in_flight = True
@@ -449,7 +553,7 @@ class CommitMachine:
         """Handle the loss of the answer to a request that was sent."""
         if self._decides(request):
             self._decision_in_flight, self._decision_unanswered = False, True
-        self._prewrite_unanswered |= request.kind == _PREWRITE
+        self._prewrite_unanswered |= request.kind in _PREWRITES
 
     def accepted(self, request: RegionRequest, reply: object) -> None:
         """Handle the success of a request."""
@@ -459,6 +563,8 @@ class CommitMachine:
                 self._clean_up(Phase.COMMIT_SECONDARIES)
             case PrewriteReply(errors=(), min_commit_ts=min_commit_ts):
                 self._min_commit_ts = max(self._min_commit_ts, min_commit_ts)
+                if isinstance(reply, PrewriteUpdatesReply) and reply.first_expiry is not None:
+                    self._first_expiry = min(reply.first_expiry, self._first_expiry or reply.first_expiry)
                 self._finish_keys(request.keys, Phase.PREWRITE, Phase.TIMESTAMP)
                 self._finish_keys(request.keys, Phase.PREWRITE_OTHERS, Phase.ONE_PHASE)
                 if self.phase is Phase.ONE_PHASE:
@@ -466,6 +572,8 @@ class CommitMachine:
             case PrewriteReply(errors=errors):
                 for error in errors:
                     self._prewrite_refused(error)
+            case RefreshReply():
+                self._refreshed(request, reply)
             case CommitReply(commit_ts=commit_ts):
                 if self.phase is Phase.COMMIT:
                     self._decided(commit_ts)
@@ -487,16 +595,19 @@ class CommitMachine:
             self.unanswered(request)
             return False
         self.not_sent(request)
-        if reserved_key(detail) and self.yields and not self.may_be_committed:
+        reserved = reserved_key(detail)
+        if reserved and self.yields and reserved not in self._updates and not self.may_be_committed:
             self._yield_to_reservation(request, detail)
             return True
         if REMEDY[type(detail)] in (Remedy.REROUTE, Remedy.BACK_OFF) or isinstance(detail, DeadlineExceeded):
             return False
         match request.kind:
-            case Kind.KV_ONE_PHASE:
+            case Kind.KV_ONE_PHASE | Kind.KV_EXTENDED_ONE_PHASE:
                 self._one_phase_refused(detail)
-            case Kind.KV_PREWRITE:
+            case Kind.KV_PREWRITE | Kind.KV_PREWRITE_UPDATES:
                 self._prewrite_refused(detail)
+            case Kind.KV_REFRESH:
+                self._refresh_refused(detail)
             case Kind.KV_COMMIT if self.phase is Phase.COMMIT:
                 self._commit_refused(detail)
             case Kind.KV_CHECK_TXN_STATUS:
@@ -526,7 +637,7 @@ class CommitMachine:
             self.phase = Phase.CHECK_STATUS  # time is left to check the status, which rolls back if not committed
         elif self.may_be_committed:
             self.phase = Phase.UNKNOWN
-        elif self._prewritten or self._one_phase_met_lock:
+        elif self._prewritten or self._one_phase_may_succeed:
             # A late duplicate of a one-phase request that met a lock could still commit. The rollback prevents that.
             self._roll_back()
         else:
@@ -541,7 +652,8 @@ class CommitMachine:
 
     def _decides(self, request: RegionRequest) -> bool:
         """Whether executing the request commits the transaction."""
-        return request.kind == _ONE_PHASE or (request.kind == _COMMIT and self.phase is Phase.COMMIT)
+        kind = request.kind
+        return kind in (_ONE_PHASE, _EXTENDED_ONE_PHASE) or (kind == _COMMIT and self.phase is Phase.COMMIT)
 
     def _decided(self, commit_ts: Ts) -> None:
         self.commit_ts = commit_ts
@@ -571,18 +683,27 @@ class CommitMachine:
             self._drop([key for key in self._pending if not self._locks(key)])
 
     def _yield_to_reservation(self, request: RegionRequest, detail: ErrorDetail) -> None:
-        if request.kind == _PREWRITE and not self._prewrite_unanswered:
+        if request.kind in _PREWRITES and not self._prewrite_unanswered:
             for key in request.keys:  # these keys need no rollback, whose log entries would delay the holder
                 self._prewritten.pop(key, None)
         self.reservation_met = detail
 
     def _one_phase_refused(self, detail: ErrorDetail) -> None:
         if isinstance(detail, KeyIsLocked):
-            self._one_phase_met_lock = True
-            self.locks_met.append(detail)
+            self._one_phase_may_succeed = True
+            self._met(detail)
             return
-        if isinstance(detail, WriteConflict | AlreadyExists):
-            # The conflict is permanent, so duplicates of this request are refused as well.
+        if isinstance(detail, CommitTsTooLow):
+            self._one_phase_may_succeed = self._timestamp_too_low = True
+            return
+        limit = detail.what if isinstance(detail, LimitExceeded) else ""
+        if limit == REFRESH_LIMIT:
+            self._one_phase_may_succeed = self._needs_two_phases = True
+            if not self.may_be_committed:  # otherwise the next request asks for the status
+                self._change_to_two_phases()
+            return
+        if limit == "append_bytes_max" or isinstance(detail, _FINAL_REFUSALS):
+            # The refusal is permanent, so duplicates of this request are refused as well.
             self._decision_unanswered = False
         self.failure = detail
         if self._prewritten and not self.may_be_committed:
@@ -594,10 +715,36 @@ class CommitMachine:
         if self.phase not in (Phase.PREWRITE, Phase.PREWRITE_OTHERS):
             return
         if isinstance(detail, KeyIsLocked):
-            self.locks_met.append(detail)
+            self._met(detail)
             if self.phase is Phase.PREWRITE_OTHERS:
                 self._change_to_two_phases()
             return
+        self._fail(detail)
+
+    def _refreshed(self, request: RegionRequest, reply: RefreshReply) -> None:
+        if self.phase is not Phase.REFRESH:
+            return
+        assert self._refresh is not None and isinstance(request.request, RefreshRequest)
+        self._refresh.confirm(request.request.reads, reply)
+        if not len(self._refresh):
+            self.phase = Phase.COMMIT
+
+    def _refresh_refused(self, detail: ErrorDetail) -> None:
+        if self.phase is not Phase.REFRESH:
+            return
+        if isinstance(detail, KeyIsLocked):
+            self._met(detail)
+        else:
+            self._fail(detail)
+
+    def _met(self, lock: KeyIsLocked) -> None:
+        self.locks_met.append(lock)
+        holds_locks = any(key not in self._pending for key in self._prewritten)
+        if lock.key in self._updates and lock.start_ts > self.start_ts and holds_locks:
+            met = lock.key, lock.start_ts
+            self._younger_locks[met] = self._younger_locks.get(met, 0) + 1
+
+    def _fail(self, detail: ErrorDetail) -> None:
         self.failure = detail
         self._roll_back()
 

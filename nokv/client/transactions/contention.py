@@ -6,14 +6,17 @@ if the last two calls of the same function had to wait for the same keys. `put_m
 such call is enough.
 """
 
-from collections.abc import Callable, Collection, Hashable, Iterable
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from contextvars import ContextVar
 from enum import Enum
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
+from nokv.client.routing.key_range import successor
+from nokv.client.transactions.read_set import range_with
 from nokv.proto.ids import Ts
-from nokv.proto.reservations import HOLD_MS_MAX, RESERVED_KEYS_MAX, WAIT_MS_MAX
+from nokv.proto.kv import Span
+from nokv.proto.reservations import HOLD_MS_MAX, RESERVED_KEYS_MAX, RESERVED_RANGES_MAX, WAIT_MS_MAX
 
 HOLD_MS_MIN: Final = 250
 """Shortest reservation. An attempt takes a few milliseconds, but a busy machine can delay its process."""
@@ -45,6 +48,7 @@ class Reservation:
         "is_queued",
         "keys",
         "priority",
+        "ranges",
         "strictness",
         "trace",
         "waited_s",
@@ -52,6 +56,8 @@ class Reservation:
 
     def __init__(self, keys: Iterable[bytes] = (), attempt_s: float = 0.0, waited_s: float = 0.0) -> None:
         self.keys = tuple(keys)
+        self.ranges: tuple[tuple[bytes, bytes], ...] = ()
+        """Keys that a serializable transaction reads. They are reserved in the regions of `keys`."""
         self.attempt_s = attempt_s
         """The duration of the last attempt."""
         self.waited_s = waited_s
@@ -84,6 +90,14 @@ class Reservation:
         self.keys = tuple(islice(dict.fromkeys(wanted), RESERVED_KEYS_MAX))
         self.priority = self.priority or start_ts
         self.attempt_s = attempt_s
+
+    def add_reads(self, key: bytes, spans: Sequence[Span]) -> None:
+        """Record the reads of an attempt that has failed because of `key`. Reads that have changed are reserved
+        first."""
+        ranges = [(start, successor(start) if end is None else end) for start, end in spans]
+        changed = range_with(ranges, key)
+        wanted = chain(() if changed is None else (changed,), self.ranges, ranges)
+        self.ranges = tuple(islice(dict.fromkeys(wanted), RESERVED_RANGES_MAX))
 
     def granted(self, hold_ms: int) -> None:
         """Record that all leaders have granted the reservation. With `hold_ms` 0 they have not kept it."""

@@ -12,13 +12,15 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import update_wrapper, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
+from nokv.client._async.attempts import OnRetry
 from nokv.client._async.client import AsyncClient
-from nokv.client._async.txn import AsyncTxn, OnRetry
+from nokv.client._async.txn import AsyncTxn
 from nokv.client._sync.client import Client
 from nokv.client._sync.txn import Txn
 from nokv.client.errors import UsageError
 from nokv.client.spaces.async_space import AsyncSpace
 from nokv.client.spaces.blocking_space import Space
+from nokv.client.transactions.read_set import Isolation, checked_isolation
 from nokv.client.transactions.txn_function import check_async_def, check_blocking
 
 P = ParamSpec("P")
@@ -49,7 +51,12 @@ class Transactional(Protocol):
     def __call__(self, function: Callable[Concatenate[Owner, S, P], R], /) -> Callable[Concatenate[Owner, S, P], R]: ...
     @overload
     def __call__(
-        self, *, timeout: float | None = None, max_attempts: int | None = None, on_retry: OnRetry | None = None
+        self,
+        *,
+        timeout: float | None = None,
+        max_attempts: int | None = None,
+        on_retry: OnRetry | None = None,
+        isolation: Isolation | None = None,
     ) -> "Transactional": ...
 
 
@@ -75,7 +82,12 @@ class TransactionalAsync(Protocol):
     ) -> Callable[Concatenate[Owner, A, P], Coroutine[Any, Any, R]]: ...
     @overload
     def __call__(
-        self, *, timeout: float | None = None, max_attempts: int | None = None, on_retry: OnRetry | None = None
+        self,
+        *,
+        timeout: float | None = None,
+        max_attempts: int | None = None,
+        on_retry: OnRetry | None = None,
+        isolation: Isolation | None = None,
     ) -> "TransactionalAsync": ...
 
 
@@ -91,27 +103,30 @@ else:
         timeout: float | None = None,
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
+        isolation: Isolation | None = None,
     ) -> Callable[..., Any]:
         """Run a function of (tx, ...) as a transaction. Call it with a client or an open transaction in place of tx.
 
         A function of (space, ...) is called with a space of a client or of an open transaction. In a method, these
-        arguments follow `self`. The options are those of `client.attempts`. They have no effect if the function joins
-        an open transaction.
+        arguments follow `self`. The options are those of `client.attempts`. If the function joins an open
+        transaction, `isolation="serializable"` makes that transaction serializable, and other options have no effect.
 
         Raises:
             UsageError: when a generator or an async function is decorated.
         """
 
         def decorate(body: Callable[..., Any]) -> Callable[..., Any]:
-            _refuse_descriptors(body)
+            _check_use(body, isolation)
             check_blocking(body)
 
             @wraps(body)
             def call(*args: Any, **kwargs: Any) -> Any:
-                place, db = _find_target(args, Txn, Space, "transactional")
+                place, db = _find_target(args, Txn, Space, "transactional", isolation)
                 if db is None:
                     return body(*args, **kwargs)
-                attempts = db.attempts(timeout=timeout, max_attempts=max_attempts, on_retry=on_retry)
+                attempts = db.attempts(
+                    timeout=timeout, max_attempts=max_attempts, on_retry=on_retry, isolation=isolation
+                )
                 return attempts.run(_bound(body, args, place, kwargs))
 
             return call
@@ -125,6 +140,7 @@ else:
         timeout: float | None = None,
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
+        isolation: Isolation | None = None,
     ) -> Callable[..., Any]:
         """The same for `async def` functions, AsyncClient, AsyncTxn and AsyncSpace.
 
@@ -133,15 +149,17 @@ else:
         """
 
         def decorate(body: Callable[..., Any]) -> Callable[..., Any]:
-            _refuse_descriptors(body)
+            _check_use(body, isolation)
             check_async_def(body)
 
             @wraps(body)
             async def call(*args: Any, **kwargs: Any) -> Any:
-                place, db = _find_target(args, AsyncTxn, AsyncSpace, "transactional_async")
+                place, db = _find_target(args, AsyncTxn, AsyncSpace, "transactional_async", isolation)
                 if db is None:
                     return await body(*args, **kwargs)
-                attempts = db.attempts(timeout=timeout, max_attempts=max_attempts, on_retry=on_retry)
+                attempts = db.attempts(
+                    timeout=timeout, max_attempts=max_attempts, on_retry=on_retry, isolation=isolation
+                )
                 return await attempts.run(_bound(body, args, place, kwargs))
 
             return call
@@ -149,15 +167,19 @@ else:
         return decorate if function is None else decorate(function)
 
 
-def _refuse_descriptors(body: object) -> None:
+def _check_use(body: object, isolation: Isolation | None) -> None:
+    if isolation is not None:
+        checked_isolation(isolation)
     if isinstance(body, classmethod | staticmethod):
         raise UsageError(f"@{type(body).__name__} is below the decorator for transactions: swap the decorators")
 
 
-def _find_target(args: Sequence[Any], txn: type[Any], space: type[Any], decorator: str) -> tuple[int, Any]:
+def _find_target(
+    args: Sequence[Any], txn: type[Any], space: type[Any], decorator: str, isolation: Isolation | None
+) -> tuple[int, Any]:
     """The place of the client, transaction or space in the arguments, and the client that must begin a transaction.
 
-    The client is None if the function joins an open transaction.
+    The client is None if the function joins an open transaction, which then gets at least the level `isolation`.
 
     Raises:
         UsageError: neither of the first two arguments is a client, transaction or space, or a space belongs to a
@@ -166,6 +188,8 @@ def _find_target(args: Sequence[Any], txn: type[Any], space: type[Any], decorato
     for place, given in enumerate(args[:2]):
         target: Any = given.target if isinstance(given, space) else given
         if isinstance(target, txn):
+            if isolation == "serializable":
+                target.make_serializable()
             return place, None
         if callable(getattr(target, "attempts", None)):
             return place, target

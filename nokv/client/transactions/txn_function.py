@@ -11,6 +11,7 @@ from types import CodeType, FunctionType
 from typing import Final
 
 from nokv.client.errors import UsageError
+from nokv.client.transactions.read_set import ISOLATIONS, Isolation, checked_isolation
 
 _GENERATORS: Final = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
@@ -33,6 +34,26 @@ def check_async_def(function: Callable[..., object]) -> None:
     check_async(function)
     if type(function) is FunctionType and not _flags(function) & inspect.CO_COROUTINE:
         raise UsageError("the function with @transactional_async is not async: write `async def`")
+
+
+def take_isolation(function: Callable[..., object], kwargs: dict[str, object]) -> Isolation | None:
+    """Remove the argument `isolation` of `run` from the arguments of the function, and return it.
+
+    The argument stays with a function that names it. A function with `**kwargs` gets all values that are no isolation
+    level.
+
+    Raises:
+        UsageError: the value is no isolation level, and the function cannot take it.
+    """
+    try:
+        parameters = inspect.signature(function).parameters
+    except ValueError:  # a built-in function without a signature
+        return None
+    takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+    if "isolation" in parameters or (takes_any and kwargs["isolation"] not in ISOLATIONS):
+        return None
+    isolation = kwargs.pop("isolation")
+    return None if isolation is None else checked_isolation(isolation)
 
 
 def _flags(function: Callable[..., object]) -> int:

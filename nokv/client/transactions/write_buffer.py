@@ -1,21 +1,24 @@
 """The writes of an open transaction. Nothing is sent before the commit, and the transaction's own reads see them here.
 
-- There is one mutation per key. The last one counts, but a lock does not replace a write.
+- There is one mutation per key. The last one counts, but a lock does not replace a write, and an atomic operation
+  is combined with the earlier write.
 - The limits of a transaction hold after every call. A call that would exceed one changes nothing.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from sortedcontainers import SortedList
 
-from nokv.client.errors import LimitError
+from nokv.client.errors import LimitError, error_of
 from nokv.client.limits import Limits
 from nokv.client.routing.key_range import KeyRange
-from nokv.proto.kv import Mutation, MutationOp
+from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, Mutation, MutationOp
+from nokv.proto.updates import STEPS_MAX, Add, Append, Max, Min, Step, apply_steps, decode_steps, encode_steps
 
 _PUT: Final = MutationOp.PUT
 _LOCK: Final = MutationOp.LOCK
+_UPDATE: Final = MutationOp.UPDATE
 
 
 class WriteBuffer:
@@ -60,13 +63,33 @@ class WriteBuffer:
         if old is None and self._in_order is not None:
             self._in_order.add(key)
 
+    def update(self, key: bytes, step: Step, limits: Limits) -> None:
+        """Add an atomic operation. After a put or delete of the key, the operation is evaluated at once.
+
+        Raises:
+            LimitError: as for `write`; or the key has too many operations, or its value would be too long.
+            BoundsError, WrongTypeError: the operation fails on the value of the earlier write.
+        """
+        old = self.written(key)
+        if old is not None and old.op is not _UPDATE:
+            self.write(Mutation(_PUT, key, updated(key, value_of(old), (step,)), old.ttl_ms), limits)
+            return
+        steps = (step,) if old is None else _with_step(decode_steps(old.value), step)
+        if len(steps) > STEPS_MAX:
+            raise LimitError("operations_per_key_max", STEPS_MAX, len(steps))
+        self.write(Mutation(_UPDATE, key, encode_steps(steps)), limits)
+
+    def updates(self) -> list[Mutation]:
+        """The atomic operations that the store has to evaluate."""
+        return [mutation for mutation in self._by_key.values() if mutation.op is _UPDATE]
+
     def written(self, key: bytes) -> Mutation | None:
-        """The put or delete of a key, or None. A lock is not a write."""
+        """The put, delete or update of a key, or None. A lock is not a write."""
         found = self._by_key.get(key)
         return None if found is None or found.op is _LOCK else found
 
     def next_written(self, wanted: KeyRange, *, reverse: bool) -> Mutation | None:
-        """The first put or delete in a range, in scan direction."""
+        """The first put, delete or update in a range, in scan direction."""
         if not self._by_key or wanted.is_empty:
             return None
         if self._in_order is None:
@@ -83,5 +106,33 @@ class WriteBuffer:
 
 
 def value_of(mutation: Mutation) -> bytes | None:
-    """The value that the transaction reads after this write."""
+    """The value that the transaction reads after a put or delete."""
+    assert mutation.op is not _UPDATE
     return mutation.value if mutation.op is _PUT else None
+
+
+def updated(key: bytes, value: bytes | None, steps: Sequence[Step]) -> bytes:
+    """The value after atomic operations.
+
+    Raises:
+        BoundsError, WrongTypeError, LimitError: an operation fails.
+    """
+    outcome = apply_steps(key, value, steps)
+    if not isinstance(outcome, bytes):
+        raise error_of(outcome)
+    return outcome
+
+
+def _with_step(steps: tuple[Step, ...], step: Step) -> tuple[Step, ...]:
+    """The steps with one more. Steps of the same kind become one if no bound has to be checked between them."""
+    match steps[-1], step:
+        case Add(first, None, None), Add(second, low, high) if INTEGER_MIN <= first + second <= INTEGER_MAX:
+            return (*steps[:-1], Add(first + second, low, high))
+        case Min(first), Min(second):
+            return (*steps[:-1], Min(min(first, second)))
+        case Max(first), Max(second):
+            return (*steps[:-1], Max(max(first, second)))
+        case Append(head), Append(tail):
+            return (*steps[:-1], Append(head + tail))
+        case _:
+            return (*steps, step)

@@ -6,6 +6,8 @@ Grammar (integers big-endian; nokv.storage.keys has the keys)::
                                      primary_bytes u16  primary  [value_ttl_ms u64]  [value]
                            kind   := PUT 0 | DELETE 1 | LOCK 2
                            flags  := INLINE 0x04 | EXPIRES 0x10 kind PUT only: the value follows; it will expire
+                                   | RAISED 0x08 | FIXED 0x20   kind PUT, format 2: it commits above newer commits;
+                                                                with EXPIRES, value_ttl_ms is the expiry itself
     WRITE   key@commit_ts  commit := head u8  start_ts u64  [expire_ms u64]  tail
                            head   := kind | INLINE 0x04 | RAISED 0x08 | EXPIRES 0x10
                            tail   := value                      kind PUT with INLINE
@@ -34,6 +36,8 @@ _KIND_MASK: Final = 0x03
 _INLINE: Final = 0x04
 _RAISED: Final = 0x08
 _EXPIRES: Final = 0x10
+_FIXED: Final = 0x20
+_LOCK_BITS: Final = _INLINE | _RAISED | _EXPIRES | _FIXED
 _HEAD_BITS: Final = _KIND_MASK | _INLINE | _RAISED | _EXPIRES
 
 _LOCK: Final = struct.Struct(">BBQIQIH")
@@ -56,11 +60,13 @@ _RAISED_HEAD_BYTES: Final = 1 + _U64.size
 
 def encode_lock(lock: LockRecord) -> bytes:
     """The bytes of a lock."""
-    flags = (0 if lock.value is None else _INLINE) | (_EXPIRES if lock.value_ttl_ms else 0)
+    lifetime = lock.value_expire_ms or lock.value_ttl_ms
+    flags = (0 if lock.value is None else _INLINE) | (_EXPIRES if lifetime else 0)
+    flags |= (_RAISED if lock.raised else 0) | (_FIXED if lock.value_expire_ms else 0)
     head = _LOCK.pack(
         lock.kind, flags, lock.start_ts, lock.ttl_ms, lock.min_commit_ts, lock.txn_size, len(lock.primary)
     )
-    value_ttl = _U64.pack(lock.value_ttl_ms) if lock.value_ttl_ms else b""
+    value_ttl = _U64.pack(lifetime) if lifetime else b""
     return head + lock.primary + value_ttl + (lock.value or b"")
 
 
@@ -76,14 +82,18 @@ def decode_lock(raw: bytes) -> LockRecord:
     primary_end = _LOCK.size + primary_bytes
     inline, expires = flags & _INLINE, flags & _EXPIRES
     value_at = primary_end + (_U64.size if expires else 0)
-    known = kind < len(_KINDS) and not flags & ~(_INLINE | _EXPIRES) and not (flags and kind != _PUT)
+    known = kind < len(_KINDS) and not flags & ~_LOCK_BITS and not (flags and kind != _PUT)
     if not known or len(raw) < value_at or (not inline and len(raw) > value_at):
         raise CorruptionError(f"lock record {raw[:64].hex()} has an unknown format")
     value_ttl_ms = int.from_bytes(raw[primary_end:value_at]) if expires else 0
-    if expires and not value_ttl_ms:
+    if flags & (_EXPIRES | _FIXED) and not value_ttl_ms:
         raise CorruptionError(f"lock record {raw[:64].hex()} lacks the lifetime of its value")
     primary, value = raw[_LOCK.size : primary_end], raw[value_at:] if inline else None
-    return LockRecord(_KINDS[kind], primary, start_ts, ttl_ms, min_commit_ts, txn_size, value, value_ttl_ms)
+    value_ttl_ms, expire_ms = (0, value_ttl_ms) if flags & _FIXED else (value_ttl_ms, 0)
+    raised = bool(flags & _RAISED)
+    return LockRecord(
+        _KINDS[kind], primary, start_ts, ttl_ms, min_commit_ts, txn_size, value, value_ttl_ms, expire_ms, raised
+    )
 
 
 # ---- commits --------------------------------------------------------------------------------------------------------

@@ -43,7 +43,11 @@ class TxnRecordTag(IntEnum):
 class LockRecord(Struct, frozen=True, gc=False):
     """A prewritten change whose transaction is undecided. `value` is None for a PUT of a long value, which is in the
     transaction record. `value_ttl_ms` of a PUT is the time to live of the value after its commit. 0: the value does
-    not expire."""
+    not expire.
+
+    Only the PUT of an update has the last two fields, which need data format 2. `value_expire_ms`: the expiry that the
+    value keeps, in place of a time to live. `raised`: the key has a commit above start_ts.
+    """
 
     kind: WriteKind
     primary: bytes
@@ -53,6 +57,8 @@ class LockRecord(Struct, frozen=True, gc=False):
     txn_size: int
     value: bytes | None = None
     value_ttl_ms: int = 0
+    value_expire_ms: int = 0
+    raised: bool = False
 
 
 class CommitRecord(Struct, frozen=True, gc=False):

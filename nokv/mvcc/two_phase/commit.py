@@ -12,8 +12,17 @@ resolve.py finishes the locks of transactions whose outcome is already known.
 
 from typing import Final
 
-from nokv.mvcc.key_state import ROLLED_BACK, locked_error, newest_commit, outcome_of
-from nokv.mvcc.records import NO_TS, CommitRecord, LockRecord, WriteKind, decode_lock, encode_commit, encode_put
+from nokv.mvcc.key_state import ROLLED_BACK, locked_error, newest_commit, outcome_of, read_value
+from nokv.mvcc.records import (
+    NO_TS,
+    CommitRecord,
+    LockRecord,
+    WriteKind,
+    decode_lock,
+    encode_commit,
+    encode_put,
+    encode_raised_record,
+)
 from nokv.proto.errors import CommitTsTooLow, KeyIsLocked, LockNotFound, RolledBack, SnapshotTooOld
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import CommitReply, CommitRequest
@@ -75,7 +84,12 @@ def commit_lock(engine: Engine, encoded: bytes, lock: LockRecord, commit_ts: Ts)
     """Replace the lock by its commit record. A long value was stored by prewrite and is not moved."""
     assert check_commit_ts(b"", lock, commit_ts) is None
     if lock.kind is _PUT:
-        record = encode_put(lock.start_ts, lock.value, expire_ms=expiry_ms(commit_ts, lock.value_ttl_ms))
+        expire_ms = lock.value_expire_ms or expiry_ms(commit_ts, lock.value_ttl_ms)
+        record = encode_put(lock.start_ts, lock.value, raised=lock.raised, expire_ms=expire_ms)
+        if lock.raised:
+            long_value = read_value(engine, encoded, CommitRecord(_PUT, lock.start_ts)) if lock.value is None else None
+            txn_record = encode_raised_record(commit_ts, long_value)
+            engine.put(ColumnFamily.DEFAULT, encoded + encode_ts(lock.start_ts), txn_record)
     else:
         record = encode_commit(CommitRecord(lock.kind, lock.start_ts, last_change=_last_change(engine, encoded, lock)))
     engine.put(_WRITE, encoded + encode_ts(commit_ts), record)

@@ -8,6 +8,8 @@ it until the outcome of the primary is known (Percolator, figure 6).
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from nokv.mvcc.key_state import KeyState, are_uncontended, locked_error, read_key_state
 from nokv.mvcc.records import NO_TS, SHORT_VALUE_BYTES_MAX, LockRecord, WriteKind, encode_lock, encode_value_record
 from nokv.proto.errors import AlreadyExists, SnapshotTooOld
@@ -86,10 +88,6 @@ def _refusal(reader: Reader, request: PrewriteRequest, mutation: Mutation, state
 
 def _lock(engine: Engine, request: PrewriteRequest, mutation: Mutation, encoded: bytes, min_commit_ts: Ts) -> None:
     kind = KIND_OF[mutation.op]
-    value = mutation.value if kind is WriteKind.PUT else None
-    if value is not None and len(value) > SHORT_VALUE_BYTES_MAX:
-        engine.put(ColumnFamily.DEFAULT, encoded + encode_ts(request.start_ts), encode_value_record(value))
-        value = None
     lock = LockRecord(
         kind=kind,
         primary=request.primary,
@@ -97,7 +95,15 @@ def _lock(engine: Engine, request: PrewriteRequest, mutation: Mutation, encoded:
         ttl_ms=request.lock_ttl_ms,
         min_commit_ts=min_commit_ts,
         txn_size=request.txn_size,
-        value=value,
+        value=mutation.value if kind is WriteKind.PUT else None,
         value_ttl_ms=mutation.ttl_ms if kind is WriteKind.PUT else 0,
     )
+    write_lock(engine, encoded, lock)
+
+
+def write_lock(engine: Engine, encoded: bytes, lock: LockRecord) -> None:
+    """Store a lock that contains its value. A long value goes to the transaction record."""
+    if lock.value is not None and len(lock.value) > SHORT_VALUE_BYTES_MAX:
+        engine.put(ColumnFamily.DEFAULT, encoded + encode_ts(lock.start_ts), encode_value_record(lock.value))
+        lock = replace(lock, value=None)
     engine.put(ColumnFamily.LOCK, encoded, encode_lock(lock))

@@ -74,13 +74,14 @@ def expired(lock: LockRecord, current_ts: Ts) -> bool:
 def _alive(engine: Engine, encoded: bytes, lock: LockRecord, request: CheckTxnStatusRequest) -> CheckTxnStatusReply:
     """The reply for a live lock. The lock's min_commit_ts is raised if this allows the caller to ignore the lock.
 
-    A lock without min_commit_ts is not changed: its owner does not expect that its commit timestamp can be refused. For
-    a caller at LATEST, min_commit_ts is not raised either. No timestamp is above LATEST, and the lock on a primary does
-    not block such a read.
+    A lock without min_commit_ts is not changed: its owner does not expect that its commit timestamp can be refused. The
+    min_commit_ts of a `raised` lock only keeps the commit above the key's other commits, and is not changed either. Nor
+    does a caller at LATEST raise min_commit_ts. No timestamp is above LATEST, and the lock on a primary does not block
+    such a read.
     """
     caller = request.caller_start_ts
     min_commit_ts = lock.min_commit_ts
-    if min_commit_ts and min_commit_ts <= caller < LATEST:
+    if min_commit_ts and not lock.raised and min_commit_ts <= caller < LATEST:
         min_commit_ts = Ts(max(caller + 1, request.current_ts))
         pushed = replace(lock, min_commit_ts=min_commit_ts)
         engine.put(ColumnFamily.LOCK, encoded, encode_lock(pushed))

@@ -11,7 +11,7 @@ from nokv.client._async.txn import AsyncTxn
 from nokv.client.errors import NokvError
 from nokv.proto.region import printable
 from nokv.recipes._async.lease import TTL_S, AsyncLease, Terms
-from nokv.recipes._async.retries import Retries, clean_up, log
+from nokv.recipes._async.retries import Retries, clean_up, log, transact
 from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at
 
 ERROR_CHARACTERS_MAX: Final = 1000
@@ -129,7 +129,7 @@ class AsyncJob(Generic[V]):
         """
         if tx is None:
             self._lease.stop()
-            if not await self._db.run(self._remove, needs_claim=True):
+            if not await transact(self._db, self._remove, needs_claim=True):
                 raise self._lease.lost()
             self._is_finished = True
         elif await self._is_ours(tx, needs_claim=True):
@@ -168,7 +168,7 @@ class AsyncJob(Generic[V]):
             return await self._remove(tx, needs_claim=self._raises_if_lost and not retries.has_failed)
 
         try:
-            self._is_finished = await retries.run(lambda: self._db.run(remove))
+            self._is_finished = await retries.run(lambda: transact(self._db, remove))
         except BaseException as error:
             await clean_up(self._db, remove, after=error, within_s=self._lease.terms.ttl)
             raise
@@ -194,7 +194,7 @@ class AsyncJob(Generic[V]):
             await clean_up(self._db, end, after=error, within_s=within_s)
             return
         try:
-            await self._db.run(end)
+            await transact(self._db, end)
         except BaseException as failure:
             await clean_up(self._db, end, after=failure, within_s=within_s)
             if not isinstance(failure, NokvError):  # else the claim expires by itself

@@ -26,7 +26,7 @@ from nokv.client.results import KV
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.region import printable
 from nokv.recipes._async.renewer import Renewer
-from nokv.recipes._async.retries import clean_up, log
+from nokv.recipes._async.retries import ISOLATION, clean_up, log
 from nokv.recipes.async_helper import AsyncHelper
 from nokv.recipes.errors import LeaseLostError
 
@@ -88,7 +88,7 @@ class Written(NamedTuple):
 async def run_timed(db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R]]) -> tuple[R, Written]:
     """As `db.run`, and also return when the last attempt ran."""
     now = db.expiry_clock().now
-    async for attempt in db.attempts():
+    async for attempt in db.attempts(isolation=ISOLATION):
         since = now()
         async with attempt as tx:
             result = await work(tx)

@@ -65,7 +65,7 @@ class AsyncLock:
     """A lock for one holder at a time in the whole cluster::
 
         async with AsyncLock(db, b"lock:report") as lock:
-            async with db.begin() as tx:
+            async with db.begin(isolation=ISOLATION) as tx:
                 await lock.guard(tx)  # this transaction commits only if we still have the lock
                 await tx.put(b"report", b"...")
 

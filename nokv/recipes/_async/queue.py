@@ -24,7 +24,7 @@ from nokv.proto.region import printable
 from nokv.recipes._async.job import AsyncJob, add_job, error_text, give_back_job, make_dead, remove_job
 from nokv.recipes._async.lease import TTL_S, AsyncLease, Predecessors, Terms, checked_lease_ttl, seconds_until
 from nokv.recipes._async.line import Blocked, Waiter
-from nokv.recipes._async.retries import Retries, log
+from nokv.recipes._async.retries import Retries, log, transact
 from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, due_ms, job_id_at
 
 CHOICE: Final = 32
@@ -147,7 +147,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         if tx is not None:
             await add_job(tx, self._keys, self._new_suffix(), encoded, delay_s)
         elif delay_s:
-            await self._db.run(add_job, self._keys, self._new_suffix(), encoded, delay_s)
+            await transact(self._db, add_job, self._keys, self._new_suffix(), encoded, delay_s)
         else:
             await self._db.put(self._keys.jobs + job_id_at(await self._db.now(), self._new_suffix()), encoded)
 
@@ -242,7 +242,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
                 await add_job(tx, self._keys, self._new_suffix(), raw)
             return raw is not None
 
-        return await self._db.run(move)
+        return await transact(self._db, move)
 
     async def discard(self, job: DeadJob[V] | str) -> bool:
         """Delete a dead job, or the one with this id. Returns False if it is not among the dead jobs.
@@ -250,7 +250,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         Raises:
             NokvError: the request has failed.
         """
-        return await self._db.run(self._remove_dead, job) is not None
+        return await transact(self._db, self._remove_dead, job) is not None
 
     async def _remove_dead(self, tx: AsyncTxn, job: DeadJob[V] | str) -> bytes | None:
         if not isinstance(job, DeadJob | str):
@@ -349,7 +349,7 @@ class _NextJob(Generic[V]):
             await give_back_job(tx, self._keys, tried.job_id, tried.claim, tried.attempt)
 
     async def is_free(self) -> bool:
-        free, _ = await self._db.run(self._find, 1)
+        free, _ = await transact(self._db, self._find, 1)
         return bool(free)
 
     def watch(self, since: int) -> AsyncWatch[Change[bytes, bytes]]:

@@ -5,7 +5,7 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from random import Random
-from typing import Final, TypeVar
+from typing import Concatenate, Final, ParamSpec, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.txn import AsyncTxn
@@ -28,10 +28,21 @@ CLEANUP_WAIT_S: Final = 0.5
 """How long a cancelled or interrupted call waits for its cleanup, because the program may end next."""
 UNANSWERED_PAUSE_S: Final = 1.0
 """Pause before the cleanup after a write that the cluster has not answered."""
+ISOLATION: Final = "snapshot"
+"""The level of all transactions of recipes, whatever the level of the client. Recipes lock the keys that they depend
+on, and serializable scans of a queue would only add conflicts."""
 
+P = ParamSpec("P")
 R = TypeVar("R")
 
 log: Final = logging.getLogger("nokv.recipes")
+
+
+async def transact(
+    db: AsyncClient, function: Callable[Concatenate[AsyncTxn, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
+) -> R:
+    """As `db.run`, at the level ISOLATION."""
+    return await db.attempts(isolation=ISOLATION).run(function, *args, **kwargs)
 
 
 class Retries:
@@ -127,7 +138,7 @@ async def clean_up(
     async def main() -> None:
         try:
             await helper.wait_for(lambda: False, pause_s)
-            await Retries("a cleanup", within_s).run(lambda: db.run(work))
+            await Retries("a cleanup", within_s).run(lambda: transact(db, work))
         except NokvError as error:
             log.info("a cleanup failed, so its keys stay until they expire: %s", error)
         finally:

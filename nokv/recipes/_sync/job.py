@@ -14,7 +14,7 @@ from nokv.client._sync.txn import Txn
 from nokv.client.errors import NokvError
 from nokv.proto.region import printable
 from nokv.recipes._sync.lease import TTL_S, Lease, Terms
-from nokv.recipes._sync.retries import Retries, clean_up, log
+from nokv.recipes._sync.retries import Retries, clean_up, log, transact
 from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at
 
 ERROR_CHARACTERS_MAX: Final = 1000
@@ -132,7 +132,7 @@ class Job(Generic[V]):
         """
         if tx is None:
             self._lease.stop()
-            if not self._db.run(self._remove, needs_claim=True):
+            if not transact(self._db, self._remove, needs_claim=True):
                 raise self._lease.lost()
             self._is_finished = True
         elif self._is_ours(tx, needs_claim=True):
@@ -171,7 +171,7 @@ class Job(Generic[V]):
             return self._remove(tx, needs_claim=self._raises_if_lost and not retries.has_failed)
 
         try:
-            self._is_finished = retries.run(lambda: self._db.run(remove))
+            self._is_finished = retries.run(lambda: transact(self._db, remove))
         except BaseException as error:
             clean_up(self._db, remove, after=error, within_s=self._lease.terms.ttl)
             raise
@@ -197,7 +197,7 @@ class Job(Generic[V]):
             clean_up(self._db, end, after=error, within_s=within_s)
             return
         try:
-            self._db.run(end)
+            transact(self._db, end)
         except BaseException as failure:
             clean_up(self._db, end, after=failure, within_s=within_s)
             if not isinstance(failure, NokvError):  # else the claim expires by itself

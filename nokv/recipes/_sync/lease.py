@@ -29,7 +29,7 @@ from nokv.client.results import KV
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.region import printable
 from nokv.recipes._sync.renewer import Renewer
-from nokv.recipes._sync.retries import clean_up, log
+from nokv.recipes._sync.retries import ISOLATION, clean_up, log
 from nokv.recipes.blocking_helper import BlockingHelper
 from nokv.recipes.errors import LeaseLostError
 
@@ -91,7 +91,7 @@ class Written(NamedTuple):
 def run_timed(db: Client, work: Callable[[Txn], R]) -> tuple[R, Written]:
     """As `db.run`, and also return when the last attempt ran."""
     now = db.expiry_clock().now
-    for attempt in db.attempts():
+    for attempt in db.attempts(isolation=ISOLATION):
         since = now()
         with attempt as tx:
             result = work(tx)

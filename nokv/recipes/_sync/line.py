@@ -27,7 +27,7 @@ from nokv.client.errors import NokvError, TimeoutError
 from nokv.client.results import Change
 from nokv.client.watching.blocking_watch import Watch
 from nokv.recipes._sync.lease import Written, run_timed
-from nokv.recipes._sync.retries import Retries, clean_up, is_temporary
+from nokv.recipes._sync.retries import ISOLATION, Retries, clean_up, is_temporary, transact
 from nokv.recipes.local_line import Place, line_of
 
 CHECK_S: Final = 3.0
@@ -129,7 +129,7 @@ class Waiter(Generic[T]):
             is_last = not self._retries.left_s
             with deadline(math.inf if self._ticket is None else self._retries.left_s + OVERTIME_S):
                 if self._resource.tried is not None:
-                    self._db.run(self._give_back)
+                    transact(self._db, self._give_back)
                     self._resource.tried = None
                 if is_last:
                     self._leave_local()
@@ -187,12 +187,14 @@ class Waiter(Generic[T]):
         self._was_reserved = blocked.is_reserved
         self._local.add(ticket)
         # Not a blind write: that could arrive after the removal of the ticket.
-        self._db.run(lambda tx: tx.put(ticket.key, b"", ttl=TICKET_TTL_S))
+        transact(self._db, lambda tx: tx.put(ticket.key, b"", ttl=TICKET_TTL_S))
         self._rewrite_at = self._now() + REWRITE_S
 
     def _rewrite(self) -> None:
         """Write the tickets of all waiters of this client. The others send no requests."""
-        self._db.run(lambda tx: tx.put_many(dict.fromkeys(self._local.keys_of_waiters(), b""), ttl=TICKET_TTL_S))
+        transact(
+            self._db, lambda tx: tx.put_many(dict.fromkeys(self._local.keys_of_waiters(), b""), ttl=TICKET_TTL_S)
+        )
         self._rewrite_at = self._now() + REWRITE_S
 
     def _leave_local(self) -> None:
@@ -217,7 +219,7 @@ class Waiter(Generic[T]):
         if self._now() >= self._rewrite_at:
             self._rewrite()
         end = ticket.key + b"\0"
-        with self._db.begin() as tx:
+        with self._db.begin(isolation=ISOLATION) as tx:
             keys = [key for key, _ in tx.scan(self._prefix, end, reverse=True, limit=FAR_PLACES + 1)]
         if keys == [ticket.key]:
             return True

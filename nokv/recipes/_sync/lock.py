@@ -68,7 +68,7 @@ class Lock:
     """A lock for one holder at a time in the whole cluster::
 
         with Lock(db, b"lock:report") as lock:
-            with db.begin() as tx:
+            with db.begin(isolation=ISOLATION) as tx:
                 lock.guard(tx)  # this transaction commits only if we still have the lock
                 tx.put(b"report", b"...")
 

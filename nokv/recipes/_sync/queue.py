@@ -27,7 +27,7 @@ from nokv.proto.region import printable
 from nokv.recipes._sync.job import Job, add_job, error_text, give_back_job, make_dead, remove_job
 from nokv.recipes._sync.lease import TTL_S, Lease, Predecessors, Terms, checked_lease_ttl, seconds_until
 from nokv.recipes._sync.line import Blocked, Waiter
-from nokv.recipes._sync.retries import Retries, log
+from nokv.recipes._sync.retries import Retries, log, transact
 from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, due_ms, job_id_at
 
 CHOICE: Final = 32
@@ -150,7 +150,7 @@ class Queue(Iterator[Job[V]]):
         if tx is not None:
             add_job(tx, self._keys, self._new_suffix(), encoded, delay_s)
         elif delay_s:
-            self._db.run(add_job, self._keys, self._new_suffix(), encoded, delay_s)
+            transact(self._db, add_job, self._keys, self._new_suffix(), encoded, delay_s)
         else:
             self._db.put(self._keys.jobs + job_id_at(self._db.now(), self._new_suffix()), encoded)
 
@@ -245,7 +245,7 @@ class Queue(Iterator[Job[V]]):
                 add_job(tx, self._keys, self._new_suffix(), raw)
             return raw is not None
 
-        return self._db.run(move)
+        return transact(self._db, move)
 
     def discard(self, job: DeadJob[V] | str) -> bool:
         """Delete a dead job, or the one with this id. Returns False if it is not among the dead jobs.
@@ -253,7 +253,7 @@ class Queue(Iterator[Job[V]]):
         Raises:
             NokvError: the request has failed.
         """
-        return self._db.run(self._remove_dead, job) is not None
+        return transact(self._db, self._remove_dead, job) is not None
 
     def _remove_dead(self, tx: Txn, job: DeadJob[V] | str) -> bytes | None:
         if not isinstance(job, DeadJob | str):
@@ -352,7 +352,7 @@ class _NextJob(Generic[V]):
             give_back_job(tx, self._keys, tried.job_id, tried.claim, tried.attempt)
 
     def is_free(self) -> bool:
-        free, _ = self._db.run(self._find, 1)
+        free, _ = transact(self._db, self._find, 1)
         return bool(free)
 
     def watch(self, since: int) -> Watch[Change[bytes, bytes]]:

@@ -8,7 +8,7 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from random import Random
-from typing import Final, TypeVar
+from typing import Concatenate, Final, ParamSpec, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.txn import Txn
@@ -31,10 +31,21 @@ CLEANUP_WAIT_S: Final = 0.5
 """How long a cancelled or interrupted call waits for its cleanup, because the program may end next."""
 UNANSWERED_PAUSE_S: Final = 1.0
 """Pause before the cleanup after a write that the cluster has not answered."""
+ISOLATION: Final = "snapshot"
+"""The level of all transactions of recipes, whatever the level of the client. Recipes lock the keys that they depend
+on, and serializable scans of a queue would only add conflicts."""
 
+P = ParamSpec("P")
 R = TypeVar("R")
 
 log: Final = logging.getLogger("nokv.recipes")
+
+
+def transact(
+    db: Client, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
+) -> R:
+    """As `db.run`, at the level ISOLATION."""
+    return db.attempts(isolation=ISOLATION).run(function, *args, **kwargs)
 
 
 class Retries:
@@ -130,7 +141,7 @@ def clean_up(
     def main() -> None:
         try:
             helper.wait_for(lambda: False, pause_s)
-            Retries("a cleanup", within_s).run(lambda: db.run(work))
+            Retries("a cleanup", within_s).run(lambda: transact(db, work))
         except NokvError as error:
             log.info("a cleanup failed, so its keys stay until they expire: %s", error)
         finally:

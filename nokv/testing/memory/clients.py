@@ -14,6 +14,7 @@ from nokv.client._sync.client import Client
 from nokv.client.connections.connection import Endpoint, Listener
 from nokv.client.expiry_clock import ExpiryClock
 from nokv.client.hooks import Hooks
+from nokv.client.transactions.read_set import Isolation
 from nokv.testing.memory.store import ADDRESS, MemoryStore
 
 URL = f"nokv://{ADDRESS}"
@@ -33,19 +34,22 @@ class MemoryClient(Client):
         max_inflight: int | None = None,
         hooks: Sequence[Hooks] = (),
         random: Random | None = None,
+        isolation: Isolation | None = None,
     ) -> None:
         """Connect to a store.
 
         Args:
             store: the store to use. Without it, `regions`, `splits` and `clock` describe the new one.
-            timeout, max_inflight, hooks, random: as for `nokv.Client`.
+            timeout, max_inflight, hooks, random, isolation: as for `nokv.Client`.
 
         Raises:
             UsageError, ValueError: an argument is wrong.
         """
         self.store = _store(store, regions, splits, clock)
         dial = _BlockingDial(self.store)
-        super().__init__(URL, timeout=timeout, max_inflight=max_inflight, hooks=hooks, random=random, dial=dial)
+        super().__init__(
+            URL, timeout=timeout, max_inflight=max_inflight, hooks=hooks, random=random, dial=dial, isolation=isolation
+        )
 
     def expiry_clock(self) -> ExpiryClock:
         """The clock of the store."""
@@ -66,11 +70,14 @@ class AsyncMemoryClient(AsyncClient):
         max_inflight: int | None = None,
         hooks: Sequence[Hooks] = (),
         random: Random | None = None,
+        isolation: Isolation | None = None,
     ) -> None:
         """See MemoryClient."""
         self.store = _store(store, regions, splits, clock)
         dial = _AsyncDial(self.store)
-        super().__init__(URL, timeout=timeout, max_inflight=max_inflight, hooks=hooks, random=random, dial=dial)
+        super().__init__(
+            URL, timeout=timeout, max_inflight=max_inflight, hooks=hooks, random=random, dial=dial, isolation=isolation
+        )
 
     def expiry_clock(self) -> ExpiryClock:
         """The clock of the store."""

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS, evaluate, evaluate_read
 from nokv.mvcc.limits import LIMITS
 from nokv.mvcc.records import NO_TS
-from nokv.mvcc.validate import keys_of, observed_ts, range_of, requested_commit_ts, validate
+from nokv.mvcc.validate import is_within, observed_ts, requested_commit_ts, validate
 from nokv.proto.errors import EpochNotMatch, ErrorDetail
 from nokv.proto.ids import TS_STEP, Ts
 from nokv.proto.kv import UNISSUED_START_TS, KvReply, KvRequest, ReadRequest
@@ -60,12 +60,5 @@ class Leader:
     def _misrouted(self, request: KvRequest) -> EpochNotMatch | None:
         """Check the epoch, then every key of the request against the region's range."""
         region = self.region
-        bounds = range_of(request)
-        if request.epoch != region.epoch:
-            inside = False
-        elif bounds is None:
-            inside = region.covers_all(keys_of(request))
-        else:  # an empty end means the end of the region
-            start, end = bounds
-            inside = region.start <= start and (not region.end or (start < region.end and end <= region.end))
+        inside = request.epoch == region.epoch and is_within(request, region.start, region.end)
         return None if inside else EpochNotMatch(region.id, (region,))

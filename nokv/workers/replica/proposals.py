@@ -5,6 +5,7 @@ answered.
 
 - A commit timestamp is above every snapshot read that this leader or a leader before it has answered, and below
   every timestamp that the oracle will issue from now on (`ts_limit`).
+- A write that refreshes reads counts as a read in the step of `ts_limit`, so no later write commits in an earlier step.
 - A new leader proposes nothing before it has a timestamp floor (timestamp_floor.py).
 - A prefetched write is gathered only when it has a new timestamp (nokv.workers.write_timestamps). It counts towards
   the limits while it waits.
@@ -251,6 +252,8 @@ class Proposals:
             # The writes of one pass are concurrent, so any order is correct. Sorted by start_ts, each write can commit
             # in the gap after its own start_ts (proto.ids.TS_STEP), and writes of the same key seldom need a later gap.
             batch.sort(key=_start_ts)
+            if any(map(_refreshes, batch)):
+                self.note_read(self.max_known_ts)
             floor = self._max_read_ts
             commands = [(max(write.start_ts, floor) + 1 if write.assign_ts else 0, write.frame) for write in batch]
             ts_limit = Ts(self.max_known_ts + TS_STEP - 1)
@@ -343,3 +346,4 @@ class Proposals:
 
 
 _start_ts: Final = attrgetter("start_ts")
+_refreshes: Final = attrgetter("refreshes")

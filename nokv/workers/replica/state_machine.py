@@ -51,7 +51,9 @@ from nokv.workers.metrics.meter import TxnStatistics, ends_primary
 from nokv.workers.region_changes import merge_entries
 from nokv.workers.replica.stored_state import write_applied, write_region
 
-TWO_PHASE: Final = frozenset({Kind.KV_PREWRITE, Kind.KV_COMMIT, Kind.KV_BATCH_ROLLBACK, Kind.KV_CHECK_TXN_STATUS})
+TWO_PHASE: Final = frozenset(
+    {Kind.KV_PREWRITE, Kind.KV_PREWRITE_UPDATES, Kind.KV_COMMIT, Kind.KV_BATCH_ROLLBACK, Kind.KV_CHECK_TXN_STATUS}
+)
 """Requests that can end a two-phase transaction."""
 
 Result = tuple[int, bytes]

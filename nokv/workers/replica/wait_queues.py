@@ -13,6 +13,9 @@ timestamp of the call, so all regions serve the calls in the same order, and no 
   exclude them. These writes cannot stop the queue: after a granted attempt has failed, the reservation is `strict`.
 - A strict reservation is not granted while an earlier prewrite is unanswered. Its holder would meet that lock, whose
   owner may have to write a reserved key in another region first.
+- A serializable transaction also reserves the ranges that it reads. While its reservation is granted, younger writes of
+  these ranges are refused, and their reservations wait. After a prewrite it lasts until the release, because the
+  transaction has yet to refresh its reads.
 - The queues exist only in the leader's memory and are dropped when the leadership or the region changes. Isolation
   depends only on the checks of nokv.mvcc.
 """
@@ -66,6 +69,8 @@ LOCK_REPORT_MS: Final = 50
 EXPIRY_CHECK_MS: Final = 25
 """Shortest interval between two checks of all deadlines. An idle worker checks them once in each tick."""
 
+_PREWRITES: Final = (Kind.KV_PREWRITE, Kind.KV_PREWRITE_UPDATES)
+
 
 class _Request:
     """A request that waits for its reply until `due_ms`."""
@@ -91,6 +96,7 @@ class _Reservation:
         "keys",
         "lock",
         "priority",
+        "ranges",
         "request",
         "strict",
         "trace",
@@ -100,6 +106,7 @@ class _Reservation:
         self.priority: Final = priority
         self.keys: Final = keys
         self.trace: Final = trace
+        self.ranges: tuple[tuple[bytes, bytes], ...] = ()
         self.behind = 0
         """Number of its keys that have an older reservation."""
         self.contended: tuple[bytes, ...] = ()
@@ -115,6 +122,14 @@ class _Reservation:
         self.lock: tuple[bytes, int] | None = None
         """The last key that was found locked, and the time at which the request first met a lock."""
 
+    def first_read(self, keys: tuple[bytes, ...]) -> bytes:
+        """The first of the keys that lies in one of the ranges, or b""."""
+        for key in keys:
+            for start, end in self.ranges:
+                if start <= key and (not end or key < end):
+                    return key
+        return b""
+
 
 class _RegionQueues:
     """The queues of one region during one term and epoch of its leader."""
@@ -127,6 +142,7 @@ class _RegionQueues:
 
         self._reservations: Final[dict[Ts, _Reservation]] = {}
         self._queues: Final[dict[bytes, list[Ts]]] = {}  # key -> ascending priorities
+        self._readers: Final[dict[Ts, _Reservation]] = {}  # granted reservations with ranges
         self._writes: Final[dict[tuple[bytes, int], _Reservation]] = {}  # unanswered writes of holders
         self._unlocks: Final[dict[tuple[bytes, int], Ts]] = {}  # unanswered requests that end a transaction's locks
         self._lock_waits: list[tuple[_Request, AwaitUnlockRequest]] = []
@@ -175,8 +191,10 @@ class _RegionQueues:
         reservation = reservation or self._add(body.priority, keys, trace)
         reservation.request, reservation.expires_ms = request, request.due_ms
         reservation.hold_ms, reservation.strict, reservation.lock = body.hold_ms, body.strict, None
+        reservation.ranges = body.ranges
+        self._readers.pop(body.priority, None)
         pending = effects.pending.items() if body.strict else ()
-        reservation.earlier = [write for write, (kind, *_) in pending if kind == Kind.KV_PREWRITE]
+        reservation.earlier = [write for write, (kind, *_) in pending if kind in _PREWRITES]
         reservation.earlier_until_ms = now_ms + LOCK_REPORT_MS
 
     def _add(self, priority: Ts, keys: tuple[bytes, ...], trace: int) -> _Reservation:
@@ -216,7 +234,12 @@ class _RegionQueues:
             elif oldest.priority < start_ts and (oldest.strict or not is_exempt):
                 self._note_refusal(address, frame.trace, keys)
                 return key
-        if own is not None and own.request is None:
+        for reader in self._readers.values():
+            may_refuse = reader.priority < start_ts and reader.trace != frame.trace and (reader.strict or not is_exempt)
+            if may_refuse and (key := reader.first_read(keys)):
+                self._note_refusal(address, frame.trace, keys)
+                return key
+        if own is not None and own.request is None and not (own.ranges and frame.kind in _PREWRITES):
             self._writes[address, frame.request_id] = own
         if is_repeated and address not in self._queuing:
             self._exempt_until_ms[address] = now_ms + EXEMPT_MS
@@ -270,6 +293,8 @@ class _RegionQueues:
                 continue
             if now_ms < reservation.earlier_until_ms and any(write in effects.pending for write in reservation.earlier):
                 continue
+            if any(one.priority < priority and one.first_read(reservation.keys) for one in self._readers.values()):
+                continue
             lock = self._lock_of(reservation)
             if lock is not None:
                 since_ms = now_ms if reservation.lock is None else reservation.lock[1]
@@ -312,11 +337,14 @@ class _RegionQueues:
         reservation.request, reservation.expires_ms = None, now_ms + reservation.hold_ms
         if not reservation.hold_ms:
             self._remove(reservation)
+        elif reply.granted and reservation.ranges:
+            self._readers[reservation.priority] = reservation
 
     def _remove(self, reservation: _Reservation) -> None:
         if self._reservations.get(reservation.priority) is not reservation:
             return  # it has expired or was replaced while its write was in progress
         del self._reservations[reservation.priority]
+        self._readers.pop(reservation.priority, None)
         self.reserved_keys -= len(reservation.keys)
         for key in reservation.keys:
             queue = self._queues[key]

@@ -24,6 +24,8 @@ class PendingWrite(Waiter, gc=False):
     """Whether the leader chooses the commit timestamp."""
     observes: bool = False
     """Whether the write depends on the data at `start_ts`, so that it counts as a snapshot read at `start_ts`."""
+    refreshes: bool = False
+    """Whether the write refreshes reads, which must then hold for every timestamp at which it may commit."""
     prefetched: bool = False
     """Whether the write must wait for a new timestamp: `start_ts` is older than the call, or the write follows such a
     write (nokv.workers.admission)."""

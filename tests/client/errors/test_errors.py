@@ -42,6 +42,8 @@ DETAILS: list[wire.ErrorDetail] = [
     wire.TxnNotFound(b"p", Ts(5)),
     wire.SnapshotTooOld(Ts(5), Ts(6)),
     wire.TypeMismatch(b"k", "no integer"),
+    wire.ReadConflict(b"k", Ts(5), Ts(6)),
+    wire.OutOfBounds(b"k", 1, -2, 0),
 ]
 
 

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nokv.mvcc.evaluate import evaluate, evaluate_read, observed_ts
+from nokv.mvcc.validate import is_within
 from nokv.proto import kv
 from nokv.proto.changes import AwaitChangeReply
 from nokv.proto.control import (
@@ -282,7 +283,9 @@ class FakeCluster:
         if self.leaders[region.id] != received.store_id:
             return self._not_leader(region.id)
         request = kv.REQUEST_DECODERS[received.kind].decode(received.body)
-        if request.epoch != region.epoch:
+        if request.epoch != region.epoch or (
+            received.kind in kv.FORMAT_2_KINDS and not is_within(request, region.start, region.end)
+        ):
             return EpochNotMatch(region.id, tuple(self.regions.values()))
         if isinstance(request, kv.ReadRequest):
             if request.ts != LATEST:

@@ -161,7 +161,7 @@ def test_a_space_can_be_used_in_a_transaction(db: MemoryClient, users: Space[str
         assert dict(inside) == {"ada": User("Ada", 1816), "zoe": EVE}
         assert inside.pop("zoe") == EVE
         assert dict(users) == {"ada": ADA}
-        for refused in (lambda: inside.cas("ada", None, None), lambda: inside.add("n"), lambda: inside.clear()):
+        for refused in (lambda: inside.cas("ada", None, None), lambda: inside.clear()):
             with pytest.raises(nokv.UsageError, match="transaction"):
                 refused()
     assert dict(users) == {"ada": User("Ada", 1816)}

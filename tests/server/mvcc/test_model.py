@@ -244,7 +244,7 @@ def keys_of(number: int) -> tuple[bytes, ...]:
 
 def mutations_of(keys: int, ops: int, values: int) -> tuple[Mutation, ...]:
     """A mutation for each key. Puts are twice as likely as other mutations."""
-    kinds = (*MutationOp, MutationOp.PUT)
+    kinds = (*(op for op in MutationOp if op is not MutationOp.UPDATE), MutationOp.PUT)
     found = []
     for at, key in enumerate(keys_of(keys)):
         op = kinds[(ops >> at) % len(kinds)]

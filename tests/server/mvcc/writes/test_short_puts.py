@@ -23,7 +23,7 @@ STEP: st.SearchStrategy[Step] = st.tuples(
     st.sampled_from(KEYS),
     st.integers(0, 3),
     st.sets(st.sampled_from(KEYS)),
-    st.sampled_from(MutationOp),
+    st.sampled_from([op for op in MutationOp if op is not MutationOp.UPDATE]),
 )
 
 

@@ -1,0 +1,279 @@
+# Generated from _async/attempts.py by `python ops/unasync.py`. Do not edit.
+# fmt: off
+# ruff: noqa
+"""Repeats a transaction until it commits. `run`, `attempts` and the decorators all use `Attempts`.
+
+- An attempt is repeated only if it has written nothing (TransientError with the outcome "not_applied").
+- After a conflict, the next attempt begins when it has reserved the keys of the failed attempt (reservations.py).
+"""
+
+import warnings
+import weakref
+from collections.abc import Iterator, Awaitable, Callable, Collection, Hashable, Iterable, Sequence
+from random import Random
+from types import TracebackType
+from typing import Concatenate, ParamSpec, TypeVar
+
+from nokv.client._sync.txn import Txn, TxnParts
+from nokv.client.call_context import CallContext
+from nokv.client.connections.blocking_net import BlockingNet
+from nokv.client.deadline import block_deadline
+from nokv.client.errors import (
+    ConflictError,
+    LockedError,
+    NokvError,
+    TimeoutError,
+    TransientError,
+    UnavailableError,
+    UsageError,
+)
+from nokv.client.routing.backoff import Backoff
+from nokv.client.routing.retry import txn_log
+from nokv.client.transactions.contention import LOOPS, Reservation, identity_of, is_nested
+from nokv.client.transactions.read_set import Isolation
+from nokv.client.transactions.txn_function import check_blocking
+from nokv.proto.ids import Ts
+from nokv.proto.kv import Span
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+OnRetry = Callable[[NokvError, int], None]
+"""Called before a retry, with the error and the number of the attempt that failed."""
+
+
+class Attempts(Iterator["Attempt"]):
+    """The result of `attempts`: an iterator that yields transactions until one has committed.
+
+    Use each of them in a `with` block. The block suppresses an error that the next attempt may avoid, so the loop must
+    run to its end. After a `return` or `break` in the loop there is no next attempt. The block cannot see these
+    statements, so the iterator issues a warning if it is dropped while a retry is pending.
+    """
+
+    def __init__(
+        self,
+        parts: TxnParts,
+        net: BlockingNet,
+        random: Random,
+        *,
+        deadline: float,
+        isolation: Isolation,
+        max_attempts: int | None = None,
+        on_retry: OnRetry | None = None,
+    ) -> None:
+        # Constant
+        self._parts = parts
+        self._net = net
+        self._deadline = deadline
+        self._isolation = isolation
+        self._max_attempts = max_attempts
+        self._on_retry = on_retry
+        self._backoff = Backoff(random)
+        self.begun_s = net.now()
+
+        # Volatile
+        self._function: Hashable = LOOPS
+        self._reservation: Reservation | None = None
+        self._count = 0
+        self._delay_s = 0.0
+        self._is_conflict = False
+        """Whether the last attempt has failed because of another transaction. A reservation replaces its delay."""
+        self._continues = True
+        self._last: Attempt | None = None
+        self._suppressed = ""
+        """The error of the last attempt, until the next attempt starts. Kept as text: an exception keeps frames
+        alive."""
+
+        # Checked last, because __del__ uses the fields above.
+        if max_attempts is not None and not isinstance(max_attempts, int):
+            raise TypeError(f"max_attempts must be an int, not {type(max_attempts).__name__}")
+        if max_attempts is not None and max_attempts < 1:
+            raise UsageError(f"max_attempts must be 1 or more, not {max_attempts}")
+
+    def __iter__(self) -> "Attempts":
+        return self
+
+    def __next__(self) -> "Attempt":
+        self._suppressed = ""
+        if self._last is not None and not self._last.was_entered:
+            raise UsageError("the previous attempt was not entered: use every attempt in a with block")
+        if not self._continues:
+            raise StopIteration
+        if self._last is None:
+            self._reservation = self._parts.reservations.hot_keys.predict(self._function)
+        elif self._delay_s and self._reservation is None:
+            self._net.sleep(self._delay_s)
+        self._count += 1
+        self._continues = False
+        self._last = Attempt(
+            self._parts, self, deadline=self._deadline, isolation=self._isolation, attempt=self._count
+        )
+        return self._last
+
+    def run(
+        self, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Call the function with a transaction until one has committed, and return its result.
+
+        Raises:
+            NokvError: the last attempt failed, or its outcome is unknown. Any error of the function.
+        """
+        check_blocking(function)
+        self._function = identity_of(function)
+        try:
+            for attempt in self:
+                with attempt as tx:
+                    result = function(tx, *args, **kwargs)
+                if not self._continues:
+                    return result
+        finally:
+            self._suppressed = ""  # an interrupt between two attempts is not a mistake in the program
+        raise AssertionError("the last attempt neither committed nor raised")
+
+    @property
+    def reservation(self) -> Reservation | None:
+        """The keys that the attempts reserve. None before the first conflict."""
+        return self._reservation
+
+    @property
+    def is_last(self) -> bool:
+        """Whether `max_attempts` allows no attempt after the current one."""
+        return self._max_attempts is not None and self._count >= self._max_attempts
+
+    def reserve(self, ctx: CallContext, reservation: Reservation) -> None:
+        """Wait until the keys are reserved for the current attempt, or else for the delay after the previous attempt.
+
+        Raises:
+            NokvError: see Reservations.acquire.
+        """
+        began_s = self._net.now()
+        try:
+            if self._parts.reservations.acquire(ctx, reservation) and self._is_conflict:
+                return
+        except ConflictError as conflict:
+            self._parts.reservations.hot_keys.record_timeout(self._function)
+            conflict.gave_up(self._count, self._net.now() - self.begun_s)
+            raise
+        if (left_s := began_s + self._delay_s - self._net.now()) > 0:
+            self._net.sleep(left_s)
+
+    def add_conflict(
+        self, key: bytes, written: Iterable[bytes], reads: Sequence[Span], start_ts: Ts, attempt_s: float
+    ) -> None:
+        """Let the next attempt reserve the keys and reads of a commit that has failed because of `key`."""
+        self._reservation = self._reservation or Reservation()
+        self._reservation.add_conflict(key, written, start_ts, attempt_s)
+        self._reservation.add_reads(key, reads)
+
+    def committed(self, written: Collection[bytes], attempt_s: float) -> None:
+        """Record that the current attempt has committed these keys in `attempt_s` seconds."""
+        self._parts.reservations.hot_keys.record(self._function, self._reservation, written, attempt_s)
+
+    def may_go_on(self, error: BaseException) -> bool:
+        """Whether another attempt follows after this error. If so, the error is suppressed."""
+        now = self._net.now()
+        if not isinstance(error, TransientError) or error.outcome != "not_applied":
+            if self._count > 1 and isinstance(error, TimeoutError | UnavailableError):
+                error.gave_up(self._count, now - self.begun_s)
+            return False
+        delay_s = self._backoff.next(getattr(error, "retry_after", 0.0))
+        if self.is_last or now + delay_s >= min(self._deadline, block_deadline()):
+            error.gave_up(self._count, now - self.begun_s)
+            return False
+        self._delay_s, self._is_conflict = delay_s, isinstance(error, ConflictError | LockedError)
+        self._continues = True
+        txn_log.debug(
+            "attempt %d failed: %s/%s; next in %.3f s", self._count, type(error).__name__, error.code, delay_s
+        )
+        for hook in self._parts.hooks:
+            hook.retry("txn", self._count, error, delay_s, error.trace)
+        if self._on_retry is not None:
+            self._on_retry(error, self._count)
+        self._suppressed = f"{type(error).__name__}: {error}"
+        return True
+
+    def __del__(self) -> None:
+        """Warn if the loop was left while a retry was pending, because the program may not have seen any error.
+
+        A finalizer cannot see an exception that leaves the loop, so a program may get both the exception and the
+        warning.
+        """
+        if self._suppressed:
+            text = (
+                f"a transaction was NOT committed: attempt {self._count} failed ({self._suppressed}), and the loop "
+                "over attempts() was left before the next one; return or break after the loop, not inside it"
+            )
+            txn_log.error("%s", text)
+            warnings.warn(text, RuntimeWarning, stacklevel=2)
+
+
+class Attempt(Txn):
+    """A transaction of `Attempts`."""
+
+    def __init__(
+        self, parts: TxnParts, attempts: Attempts, *, deadline: float, isolation: Isolation, attempt: int
+    ) -> None:
+        super().__init__(parts, deadline=deadline, isolation=isolation, attempt=attempt, managed=True)
+        self._attempts = weakref.ref(attempts)  # this object must not keep a dropped iterator alive
+        self._reservation = attempts.reservation
+        self._is_last = attempts.is_last
+        self._first_begun_s = attempts.begun_s
+
+    def __enter__(self) -> "Txn":
+        if self._reservation is None:
+            return super().__enter__()
+        try:
+            super().__enter__()
+        except BaseException:
+            self._parts.reservations.release(self._reservation)
+            raise
+        if not is_nested():
+            self._reservation.use()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool:
+        reservation, written = self._reservation, self._buffer.keys()
+        if reservation is not None:
+            reservation.is_in_use = False
+        is_followed = False
+        try:
+            super().__exit__(kind, error, trace)
+        except TransientError as failure:
+            is_followed = self._is_followed(failure, at_commit=True)
+            if not is_followed:
+                raise
+        else:
+            if error is not None:
+                is_followed = self._is_followed(error, at_commit=False)
+            elif (attempts := self._attempts()) is not None:
+                attempts.committed(written, self._net.now() - self._begun_s)
+        finally:
+            if reservation is not None and not is_followed:
+                self._parts.reservations.release(reservation, written if self._outcome == "committed" else ())
+        return is_followed
+
+    def _prepare_begin(self, ctx: CallContext) -> None:
+        if self._reservation is not None and (attempts := self._attempts()) is not None:
+            attempts.reserve(ctx, self._reservation)
+
+    def _prepare_commit(self, ctx: CallContext) -> None:
+        if self._reservation is not None:
+            ctx.reservation, ctx.trace = self._reservation, self._reservation.trace or ctx.trace
+
+    def _yields(self) -> bool:
+        allowed_s = min(self._deadline, block_deadline()) - self._first_begun_s
+        return not self._is_last and self._parts.reservations.can_queue(allowed_s)
+
+    def _is_followed(self, error: BaseException, *, at_commit: bool) -> bool:
+        """Whether another attempt follows. None does after the iterator was dropped."""
+        attempts = self._attempts()
+        if attempts is None:
+            return False
+        if at_commit and isinstance(error, ConflictError | LockedError):
+            # Updates do not conflict, and reserving their keys would make them wait for each other.
+            written = {*self._buffer.keys()}.difference(update.key for update in self._buffer.updates())
+            spans = () if self._refreshed is None else self._refreshed.spans
+            attempts.add_conflict(error.key, written, spans, self._start_ts, self._net.now() - self._begun_s)
+        return attempts.may_go_on(error)

@@ -1,0 +1,148 @@
+"""The keys and ranges that an open transaction has read. A serializable transaction refreshes them at its commit, and
+every transaction uses them to find the updates whose keys it has read.
+
+- A key counts whether it had a value or not. A scan counts as far as it has returned pairs.
+- Beyond READS_MAX reads, the set is dropped. A transaction that writes nothing does not need the set, so only a commit
+  that needs it raises the error.
+"""
+
+from bisect import bisect_right
+from collections.abc import Container, Iterable, Sequence
+from typing import Final, Literal, NamedTuple, get_args
+
+from nokv.client.errors import LimitError, UsageError
+from nokv.client.routing.key_range import KeyRange, successor
+from nokv.proto.kv import SPANS_MAX, Span
+
+Isolation = Literal["snapshot", "serializable"]
+"""The isolation level of a transaction or of one of its reads."""
+ISOLATIONS: Final = get_args(Isolation)
+
+READS_MAX: Final = 100_000
+"""Keys and scans that a transaction remembers. They take about 15 MB, and their refresh about a second."""
+ENTRY_PAIRS_MAX: Final = 512
+"""Scanned pairs that the log entry of a commit refreshes. A region reads up to four times as many records for them."""
+
+
+def checked_isolation(isolation: object) -> Isolation:
+    """Check that the argument is an isolation level. Raises UsageError."""
+    if isolation == "snapshot":
+        return "snapshot"
+    if isolation == "serializable":
+        return "serializable"
+    raise UsageError(f'isolation must be "snapshot" or "serializable", not {isolation!r:.80}')
+
+
+class ScannedRange:
+    """The part of its range that a scan has read."""
+
+    __slots__ = ("_reverse", "_wanted", "has_expiring_values", "pairs", "reached")
+
+    def __init__(self, wanted: KeyRange, *, reverse: bool) -> None:
+        self._wanted: Final = wanted
+        self._reverse: Final = reverse
+        self.reached: bytes | None = b""
+        """The last key that the scan has passed. b"": none yet. None: the scan has reached the end of its range."""
+        self.pairs = 0
+        self.has_expiring_values = False
+
+    def read(self) -> KeyRange | None:
+        """The keys that the results depend on."""
+        wanted, reached = self._wanted, self.reached
+        if reached is None:
+            return None if wanted.is_empty else wanted
+        if not reached:
+            return None
+        return KeyRange(reached, wanted.end) if self._reverse else KeyRange(wanted.start, successor(reached))
+
+
+class ReadSet:
+    """Keys and scans."""
+
+    __slots__ = ("dropped", "has_expiring_values", "keys", "scans")
+
+    def __init__(self) -> None:
+        self.keys: dict[bytes, bool] = {}
+        """Key -> whether its value may expire."""
+        self.scans: list[ScannedRange] = []
+        self.has_expiring_values = False
+        """Whether the value of one of the keys is known to expire."""
+        self.dropped = 0
+        """Number of reads that the set has forgotten because of its limit."""
+
+    def __len__(self) -> int:
+        return len(self.keys) + len(self.scans) + self.dropped
+
+    def add_key(self, key: bytes, expire_ms: int | None) -> None:
+        """Add a key with the expiry of its value. 0: it has no value that expires. None: the expiry is not known."""
+        self.keys[key] = expire_ms != 0
+        if expire_ms:
+            self.has_expiring_values = True
+        if len(self.keys) > READS_MAX:
+            self._drop()
+
+    def add_scan(self, scanned: ScannedRange) -> None:
+        """Add a scan, which keeps `scanned` up to date."""
+        self.scans.append(scanned)
+        if len(self.scans) > READS_MAX:
+            self._drop()
+
+    def _drop(self) -> None:
+        self.dropped, self.keys, self.scans = len(self), {}, []
+
+    def covered(self, keys: Iterable[bytes]) -> list[bytes]:
+        """The keys that were read, or may have been read."""
+        ranges = _merged(self.scans)
+        return [key for key in keys if self.dropped or key in self.keys or range_with(ranges, key) is not None]
+
+
+class ReadSpans(NamedTuple):
+    """The reads that a commit refreshes."""
+
+    spans: tuple[Span, ...]
+    """Disjoint, in key order."""
+    fits_entry: bool
+    """Whether one log entry can probably refresh all of them."""
+    has_expiring_values: bool
+
+    def ranges(self) -> list[tuple[bytes, bytes]]:
+        """The spans that are ranges."""
+        return [(start, end) for start, end in self.spans if end is not None]
+
+
+def read_spans(sets: Sequence[ReadSet], written: Container[bytes]) -> ReadSpans:
+    """The spans of all sets. A written key is left out unless its value may expire: its write conflicts with every
+    other change.
+
+    Raises:
+        LimitError: the transaction has read too many keys and ranges.
+    """
+    if (count := sum(map(len, sets))) > READS_MAX:
+        raise LimitError("txn_reads_max", READS_MAX, count)
+    keys = {key for one in sets for key, may_expire in one.keys.items() if may_expire or key not in written}
+    scans = [scan for one in sets for scan in one.scans]
+    expires = any(one.has_expiring_values for one in sets)
+    if not scans:
+        return ReadSpans(tuple([(key, None) for key in sorted(keys)]), len(keys) <= SPANS_MAX, expires)
+    ranges = _merged(scans)
+    spans: list[Span] = [*ranges, *((key, None) for key in keys if range_with(ranges, key) is None)]
+    spans.sort(key=lambda span: span[0])
+    fits_entry = len(spans) <= SPANS_MAX and sum(scan.pairs for scan in scans) <= ENTRY_PAIRS_MAX
+    return ReadSpans(tuple(spans), fits_entry, expires or any(scan.has_expiring_values for scan in scans))
+
+
+def range_with(ranges: Sequence[tuple[bytes, bytes]], key: bytes) -> tuple[bytes, bytes] | None:
+    """The range that contains the key. REQUIRES: the ranges are disjoint and in key order."""
+    at = bisect_right(ranges, key, key=lambda one: one[0]) - 1
+    return ranges[at] if at >= 0 and (not ranges[at][1] or key < ranges[at][1]) else None
+
+
+def _merged(scans: Iterable[ScannedRange]) -> list[tuple[bytes, bytes]]:
+    """The keys of the scans as disjoint ranges in key order."""
+    merged: list[tuple[bytes, bytes]] = []
+    for start, end in sorted((read.start, read.end) for scan in scans if (read := scan.read()) is not None):
+        if not merged or b"" < merged[-1][1] < start:
+            merged.append((start, end))
+        elif merged[-1][1] and (not end or end > merged[-1][1]):
+            merged[-1] = merged[-1][0], end
+    return merged

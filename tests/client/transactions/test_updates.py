@@ -1,0 +1,216 @@
+"""Atomic operations in transactions: their results, and when they conflict."""
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+
+import nokv
+from nokv.proto.frame import Kind
+from nokv.proto.updates import STEPS_MAX
+from nokv.testing import ManualClock, MemoryClient
+from tests.client.fakes.fake_cluster import FakeCluster, Fault
+from tests.client.fakes.simulation import Simulation
+
+LAYOUTS = {"one phase": (), "two phases": (b"b", b"o")}
+
+
+@pytest.fixture
+def clock() -> ManualClock:
+    return ManualClock()
+
+
+@pytest.fixture(params=LAYOUTS)
+def db(request: pytest.FixtureRequest, clock: ManualClock) -> Iterator[MemoryClient]:
+    with MemoryClient(splits=LAYOUTS[request.param], clock=clock) as made:
+        yield made
+
+
+def commit(db: nokv.Client, *steps) -> None:
+    """One attempt that also updates "a" and puts "z", which may be in other regions."""
+    with db.begin() as tx:
+        tx.add(b"a")
+        tx.put(b"z", b"written")
+        for step in steps:
+            step(tx)
+
+
+def test_operations_are_evaluated_on_the_value_at_the_commit(db: MemoryClient) -> None:
+    newer = {b"n": b"10", b"low": b"1", b"high": b"9", b"log": b"x" * 300}
+    commit(
+        db,
+        lambda tx: (tx.add(b"n", 5), tx.min(b"low", 3), tx.max(b"high", 3), tx.append(b"log", b"y")),
+        lambda tx: db.put_many(newer),
+    )
+    assert db.get_many([*newer, b"a"]) == newer | {b"n": b"15", b"log": b"x" * 300 + b"y", b"a": b"1"}
+
+
+def test_operations_on_one_key_take_effect_in_their_order(db: MemoryClient) -> None:
+    commit(db, lambda tx: (tx.add(b"n", 7), tx.add(b"n"), tx.min(b"n", 5), tx.append(b"n", b"0"), tx.add(b"n", -1)))
+    assert db.get(b"n") == b"49"
+
+
+def test_an_operation_follows_an_earlier_write_and_a_later_write_replaces_it(db: MemoryClient) -> None:
+    db.put_many({b"d": b"100", b"r": b"100"})
+    commit(
+        db,
+        lambda tx: (tx.put(b"p", b"5", ttl=60), tx.add(b"p")),
+        lambda tx: (tx.delete(b"d"), tx.add(b"d")),
+        lambda tx: (tx.add(b"r"), tx.put(b"r", b"new")),
+    )
+    assert (db.get_many([b"p", b"d", b"r"]), db.ttl(b"p")) == ({b"p": b"6", b"d": b"1", b"r": b"new"}, 60)
+
+
+def test_any_number_of_plain_adds_fits_but_bounded_adds_have_a_limit(db: MemoryClient) -> None:
+    commit(db, lambda tx: [tx.add(b"n") for _ in range(2 * STEPS_MAX)])
+    assert db.get(b"n") == b"%d" % (2 * STEPS_MAX)
+    with pytest.raises(nokv.LimitError, match="operations_per_key_max"):
+        commit(db, lambda tx: [tx.add(b"n", min=0) for _ in range(2 * STEPS_MAX)])
+
+
+# ---- refusals -------------------------------------------------------------------------------------------------------
+
+REFUSED = {
+    "below": (b"2", lambda tx: tx.add(b"n", -3, min=0), nokv.BoundsError, "2 -3 is below the minimum 0"),
+    "above": (b"2", lambda tx: tx.add(b"n", 3, max=4), nokv.BoundsError, r"2 \+3 is above the maximum 4"),
+    "between": (b"2", lambda tx: (tx.add(b"n", -3, min=0), tx.add(b"n", 9)), nokv.BoundsError, "minimum"),
+    "text": (b"two", lambda tx: tx.max(b"n", 3), nokv.WrongTypeError, "not an integer"),
+    "overflow": (b"1", lambda tx: tx.add(b"n", 2**63 - 1), nokv.WrongTypeError, "overflow"),
+    "too long": (b"x" * 2**20, lambda tx: tx.append(b"n", b"y"), nokv.LimitError, "append_bytes_max"),
+    "no range": (b"2", lambda tx: tx.add(b"n", min=5, max=4), nokv.UsageError, "min is 5"),
+}
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_an_operation_that_fails_ends_the_transaction_without_a_write(db: MemoryClient, name: str) -> None:
+    value, step, error, text = REFUSED[name]
+    db.put(b"n", value)
+    with pytest.raises(error, match=text) as caught:
+        commit(db, step)
+    assert (caught.value.outcome, dict(db.scan())) == ("not_applied", {b"n": value})
+
+
+def test_a_sum_may_reach_its_bound(db: MemoryClient) -> None:
+    db.put(b"n", b"2")
+    commit(db, lambda tx: tx.add(b"n", -2, min=0, max=0))
+    assert db.get(b"n") == b"0"
+
+
+# ---- reads ----------------------------------------------------------------------------------------------------------
+
+READS = {
+    "get": lambda tx: tx.get(b"n"),
+    "get_many": lambda tx: tx.get_many([b"n"])[b"n"],
+    "scan": lambda tx: next(tx.scan(b"m")).value,
+    "reverse scan": lambda tx: next(tx.scan(end=b"o", reverse=True)).value,
+}
+
+
+@pytest.mark.parametrize("read", READS)
+def test_a_read_sees_the_result_of_an_operation(db: MemoryClient, read: str) -> None:
+    db.put(b"n", b"10")
+    seen = []
+    commit(db, lambda tx: tx.add(b"n", 5), lambda tx: seen.append(READS[read](tx)), lambda tx: tx.add(b"n"))
+    assert (seen, db.get(b"n")) == ([b"15"], b"16")
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["before", "after"])
+@pytest.mark.parametrize("read", [*READS, "lock"])
+def test_a_read_or_lock_makes_an_operation_conflict(db: MemoryClient, read: str, order: int) -> None:
+    db.put(b"n", b"10")
+    steps = [READS.get(read, lambda tx: tx.lock(b"n")), lambda tx: tx.add(b"n", 5)][::order]
+    with pytest.raises(nokv.ConflictError):
+        commit(db, *steps, lambda tx: db.add(b"n"))
+    assert db.get(b"n") == b"11"
+
+
+def test_a_snapshot_read_does_not_make_an_operation_conflict(db: MemoryClient) -> None:
+    seen = []
+    commit(
+        db,
+        lambda tx: tx.add(b"n", 5),
+        lambda tx: seen.append(tx.get(b"n", isolation="snapshot")),
+        lambda tx: db.add(b"n"),
+    )
+    assert (seen, db.get(b"n")) == ([b"5"], b"6")
+
+
+def test_a_space_adds_and_locks_in_a_transaction(db: MemoryClient) -> None:
+    stock = db.space(b"stock:", key=nokv.Utf8(), value=nokv.Counter())
+    stock["pen"] = 3
+    commit(db, lambda tx: stock.on(tx).add("pen", -2, min=0), lambda tx: stock.add("pen", 10))
+    assert stock["pen"] == 11
+    for protect in (
+        lambda tx: stock.on(tx).lock("pen"),
+        lambda tx: stock.on(tx).get("pen", for_update=True),
+        lambda tx: stock.on(tx).get_many(["pen"], for_update=True),
+    ):
+        with pytest.raises(nokv.ConflictError):
+            commit(db, protect, lambda tx: stock.add("pen"))
+    for refused in (
+        lambda: stock.lock("pen"),
+        lambda: stock.get("pen", for_update=True),
+        lambda: stock.add("pen", min=0),
+    ):
+        with pytest.raises(nokv.UsageError, match="needs a transaction"):
+            refused()
+
+
+# ---- expiry ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+def test_the_key_keeps_its_expiry(db: MemoryClient, clock: ManualClock, is_read: bool) -> None:
+    db.put(b"n", b"1", ttl=60)
+    clock.advance(20)
+    commit(db, lambda tx: tx.add(b"n"), lambda tx: is_read and tx.get(b"n"))
+    assert (db.get(b"n"), db.ttl(b"n")) == (b"2", 40)
+
+
+def test_a_value_that_has_expired_counts_as_absent(db: MemoryClient, clock: ManualClock) -> None:
+    db.put(b"n", b"7", ttl=1)
+    clock.advance(2)
+    commit(db, lambda tx: tx.add(b"n"))
+    assert (db.get(b"n"), db.ttl(b"n")) == (b"1", None)
+
+
+# ---- concurrent transactions and faults -----------------------------------------------------------------------------
+
+COUNTERS = (b"a", b"k", b"z")
+
+
+async def count(db: nokv.AsyncClient, number: int) -> None:
+    async with db.begin() as tx:
+        for key in COUNTERS[:: -1 if number % 2 else 1]:
+            await tx.add(key)
+        await tx.put(b"order:%d" % number, b"")
+
+
+@pytest.mark.parametrize("cuts", [(), (b"h", b"p")])
+def test_concurrent_transactions_with_operations_all_commit_in_their_only_attempt(cuts: tuple[bytes, ...]) -> None:
+    sim = Simulation(FakeCluster(cuts=cuts))
+
+    async def scenario() -> dict[bytes, bytes]:
+        async with sim.client() as db:
+            await asyncio.gather(*(count(db, number) for number in range(40)))
+            return await db.get_many(COUNTERS)
+
+    assert sim.run(scenario()) == dict.fromkeys(COUNTERS, b"40")
+    assert sim.cluster.locks() == 0
+
+
+@pytest.mark.parametrize("fault", Fault)
+@pytest.mark.parametrize("kind", [Kind.KV_EXTENDED_ONE_PHASE, Kind.KV_PREWRITE_UPDATES, Kind.KV_COMMIT])
+def test_an_operation_takes_effect_once_if_a_message_is_lost(kind: Kind, fault: Fault) -> None:
+    sim = Simulation(FakeCluster(cuts=() if kind is Kind.KV_EXTENDED_ONE_PHASE else (b"h", b"p")))
+
+    async def scenario() -> dict[bytes, bytes]:
+        async with sim.client() as db:
+            async with db.begin() as tx:
+                for key in COUNTERS:
+                    await db.add(key, 10)
+                    await tx.add(key)
+                sim.cluster.fail_next(kind, fault)
+            return await db.get_many(COUNTERS)
+
+    assert sim.run(scenario()) == dict.fromkeys(COUNTERS, b"11")

@@ -127,6 +127,36 @@ The client must not prewrite the keys before this request.
 Atomic operations (atomic.py) follow the same rules. An operation without effect (a failed comparison, a value of the
 wrong type) leaves a record that names the version it read, so that a repetition gets the same answer.
 
+Serializable transactions, and why a refresh is enough
+------------------------------------------------------
+A transaction reads at start_ts and writes at commit_ts. If nothing that it has read differs between the two, it might
+as well have run at commit_ts. The *refresh* (refresh.py) confirms this, in one of two ways:
+
+- Between the two phases, when all keys are locked and commit_ts has come from the oracle. The refresh is a snapshot
+  read at commit_ts. So it meets the lock or the commit of every writer at or below commit_ts, and later writers commit
+  above it.
+- In the log entry of a one-phase commit (extended_one_phase.py). The leader cannot reserve a timestamp for each such
+  commit, and an update may raise the commit timestamp when the entry is applied. So the guarantee is one of *steps*
+  (proto.ids.start_of_step): later writes of the region commit in the same step or in a later one.
+
+The serial order is that of the steps. Within a step, the two-phase commit at its first timestamp comes first, and then
+the one-phase commits in the order in which their deciding entries were applied. Every dependency follows this order:
+
+- B reads what A has written. B's start_ts is a timestamp of the oracle, so B commits in a later step than a one-phase
+  commit that it sees.
+- B overwrites or updates what A has written. B commits above A, and is decided after A.
+- B overwrites what A has read. A's refresh has found neither B's commit nor a lock with which B could commit in A's
+  step or earlier. So B is in a later step, or has reached the key after A was decided, and is in no earlier step.
+
+A snapshot at a timestamp of the oracle sees all earlier steps and nothing else, so read-only transactions need no
+refresh. A transaction that begins after a reply is in a later step, so the order agrees with real time.
+
+Updates
+-------
+An *update* (proto.updates) is an atomic operation inside a transaction. Like a blind write, it does not conflict with
+newer commits, and leaves a RAISED record if there are any. It is evaluated in the entry of a one-phase commit, or else
+when its key is locked (two_phase/prewrite_updates.py).
+
 What is left out, and why
 -------------------------
 - Pessimistic locks: each needs a log entry. Contended transactions queue in the leader's memory instead
@@ -135,7 +165,7 @@ What is left out, and why
   but adds a second definition of "committed", and a reader has to ask for every lock before it knows the outcome.
 - Collapsing rollback records: TiKV does this to keep runs of such records short. In NoKV, reads never meet rollback
   records.
-- Serializable isolation: this is snapshot isolation. A transaction that must prevent write skew locks what it reads.
+- Read locks or a table of read timestamps for each key: every read would pay for them, also at the default level.
 - Raw keys without versions.
 
 Files
@@ -149,6 +179,7 @@ Files
     scan_index     lets scans skip deleted and expired keys
     watch          reads of the changes between two timestamps
     two_phase      the steps of two-phase commit: prewrite, commit, rollback, resolve, txn_status
-    one_phase, atomic, delete_range                    writes that are committed by one log entry
+    refresh        checks that the reads of a serializable transaction are unchanged
+    one_phase, extended_one_phase, atomic, delete_range    writes that are committed by one log entry
     gc             garbage collection, and a region's safe point
 """

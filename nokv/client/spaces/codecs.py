@@ -27,6 +27,7 @@ from typing import Any, Final, Generic, Literal, NoReturn, Protocol, TypeVar, ca
 import msgspec
 
 from nokv.client.errors import CodecError, UsageError
+from nokv.client.spaces.pydantic_types import PydanticJson, PydanticMsgpack, uses_pydantic
 
 T = TypeVar("T")
 A = TypeVar("A")
@@ -237,17 +238,18 @@ _UNREADABLE: Final = (msgspec.MsgspecError, RecursionError)
 
 
 class Json(Generic[T]):
-    """JSON of values of a type, e.g. `Json(dict[str, int])`, a msgspec Struct or a dataclass. Other programs can read
-    it. JSON has no NaN and no infinity: they become null."""
+    """JSON of values of a type, e.g. `Json(dict[str, int])`, a msgspec Struct, a dataclass or a pydantic model. Other
+    programs can read it. JSON has no NaN and no infinity: they become null."""
 
     def __init__(self, kind: type[T]) -> None:
-        self._decode = msgspec.json.Decoder(kind).decode
+        self._pydantic = PydanticJson(kind) if uses_pydantic(kind) else None
+        self._decode = msgspec.json.Decoder(kind).decode if self._pydantic is None else self._pydantic.decode
         self._encode = msgspec.json.Encoder().encode
 
     def encode(self, value: T) -> bytes:
         """The JSON text. TypeError if JSON does not support the value. CodecError if the value does not match the
         declared type; the message names the field."""
-        return _checked(self._encode, self._decode, value)
+        return _checked(self._encode, self._decode, value) if self._pydantic is None else self._pydantic.encode(value)
 
     def decode(self, data: bytes) -> T:
         """The value. CodecError if it does not match the declared type."""
@@ -255,16 +257,17 @@ class Json(Generic[T]):
 
 
 class Msgpack(Generic[T]):
-    """MessagePack of values of a type, e.g. a msgspec Struct or a dataclass. Small and fast."""
+    """MessagePack of values of a type, e.g. a msgspec Struct, a dataclass or a pydantic model. Small and fast."""
 
     def __init__(self, kind: type[T]) -> None:
-        self._decode = msgspec.msgpack.Decoder(kind).decode
+        self._pydantic = PydanticMsgpack(kind) if uses_pydantic(kind) else None
+        self._decode = msgspec.msgpack.Decoder(kind).decode if self._pydantic is None else self._pydantic.decode
         self._encode = msgspec.msgpack.Encoder().encode
 
     def encode(self, value: T) -> bytes:
         """The encoded value. TypeError if MessagePack does not support it. CodecError if the value does not match the
         declared type; the message names the field."""
-        return _checked(self._encode, self._decode, value)
+        return _checked(self._encode, self._decode, value) if self._pydantic is None else self._pydantic.encode(value)
 
     def decode(self, data: bytes) -> T:
         """The value. CodecError if it does not match the declared type."""

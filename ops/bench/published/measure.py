@@ -47,6 +47,7 @@ PARTS: Final = {
     "crash-all": "ops.cluster_tests crashes --kill all --rounds 3",
     "crash-one": "ops.cluster_tests crashes --kill child --rounds 3",
     "contention": "ops.bench.contention --json --processes 16 --rounds 1 --seconds 10",
+    "transactions": "ops.bench.transactions --json",
     "watches": "ops.cluster_tests watch-cost --rounds 3 --seconds 1 --written-mib 48",
     "many-regions": "ops.bench.many_regions --regions 8 1000 --keys 50000 --seconds 2 --warmup 1",
     "idle": "ops.cluster_tests idle-cost --settle 10 --seconds 5",

@@ -142,6 +142,17 @@ def contention(report: Report) -> str:
     )
 
 
+def transactions(report: Report) -> str:
+    """Serializable transactions and atomic operations, each against the variant without their cost."""
+    return table(
+        ("variant", "transactions per second", "compared with", "ratio", "failed calls"),
+        [
+            (row["name"], number(row["per_s"]), number(row["base_per_s"]), f"{row['ratio']:.2f}", row["failures"])
+            for row in report["results"]
+        ],
+    )
+
+
 def many_regions(report: Report) -> str:
     """Few and many regions."""
     return table(
@@ -279,6 +290,7 @@ BLOCKS: Final[dict[str, Block]] = {
     "growth": of_part("growth", growth),
     "control-plane": of_part("control-plane", control_plane),
     "contention": of_part("contention", contention),
+    "transactions": of_part("transactions", transactions),
     "many-regions": of_part("many-regions", many_regions),
     "idle": of_part("idle", idle),
     "watches": of_part("watches", watches),

@@ -244,3 +244,34 @@ def test_a_prefetched_write_is_as_old_as_its_wait_and_not_as_its_start_timestamp
     assert reply(cluster, waited).granted and reply(cluster, behind).granted
 
     assert not cluster.answer(send(cluster, Kind.KV_ONE_PHASE_PREFETCHED, request, 2)).refused
+
+
+def reserve_range(cluster: Cluster, priority: Ts, key: bytes, *, trace: int) -> Token:
+    request = ReserveRequest(FIRST_EPOCH, (key,), priority, 500, 3000, ranges=((b"r", b"s"),))
+    return send(cluster, Kind.KV_RESERVE, request, trace)
+
+
+def test_a_reserved_range_keeps_younger_writers_waiting_but_not_other_readers() -> None:
+    cluster = Cluster()
+    before = cluster.timestamp()
+    assert reply(cluster, reserve_range(cluster, cluster.timestamp(), b"a", trace=1)).granted
+
+    assert reserved_key(put(cluster, b"r1", trace=2).detail) == b"r1"
+    assert not put(cluster, b"s", trace=3).refused
+    assert not put(cluster, b"r2", trace=4, start_ts=before).refused
+    writer = reserve(cluster, cluster.timestamp(), b"r1", trace=2)
+    assert reply(cluster, reserve_range(cluster, cluster.timestamp(), b"b", trace=5)).granted
+    assert waits(cluster, writer)
+
+    assert not put(cluster, b"a", trace=1).refused
+    assert reply(cluster, writer).granted
+
+
+def test_a_range_stays_reserved_after_the_prewrite_of_its_holder() -> None:
+    cluster = Cluster()
+    reply(cluster, reserve_range(cluster, cluster.timestamp(), b"a", trace=1))
+    request = kv.PrewriteRequest(FIRST_EPOCH, (kv.Mutation(kv.MutationOp.PUT, b"a"),), b"a", cluster.timestamp(), 3000)
+
+    assert not cluster.answer(send(cluster, Kind.KV_PREWRITE, request, 1)).refused
+
+    assert reserved_key(put(cluster, b"r1", trace=2).detail) == b"r1"

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from nokv.client.errors import TxnClosedError as TxnClosedError
     from nokv.client.errors import UnavailableError as UnavailableError
     from nokv.client.errors import UnreachableError as UnreachableError
+    from nokv.client.errors import UpgradeRequiredError as UpgradeRequiredError
     from nokv.client.errors import UsageError as UsageError
     from nokv.client.errors import WatchCompactedError as WatchCompactedError
     from nokv.client.errors import WrongThreadError as WrongThreadError
@@ -132,6 +133,7 @@ _HOMES: Final = {
         "TxnClosedError",
         "UnavailableError",
         "UnreachableError",
+        "UpgradeRequiredError",
         "UsageError",
         "WatchCompactedError",
         "WrongThreadError",

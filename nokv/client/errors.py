@@ -417,6 +417,24 @@ class BoundsError(NokvError):
         self.value = value
 
 
+class UpgradeRequiredError(NokvError):
+    """The call needs a feature that the cluster can use only when all its nodes are upgraded and running.
+
+    `data_format` is the format that the feature needs. As far as they are known, `outdated` has the ids of the stores
+    that run an older version, and `silent` those of the stores that do not answer.
+    """
+
+    default_code = "upgrade_required"
+
+    def __init__(
+        self, message: str, *, data_format: int = 0, outdated: tuple[int, ...] = (), silent: tuple[int, ...] = ()
+    ) -> None:
+        super().__init__(message)
+        self.data_format = data_format
+        self.outdated = outdated
+        self.silent = silent
+
+
 class MembershipError(NokvError):
     """The region's leader refuses a change of its replicas. `code` is the reason. If the reason is temporary,
     `retryable` is true."""
@@ -483,6 +501,8 @@ def error_of(detail: wire.ErrorDetail) -> NokvError:
             return StoreRefusedError(detail.reason, code=_reason_name(StoreRefusalReason, detail.code))
         case wire.ServerFault():
             return ServerError(detail.message, code=detail.code)
+        case wire.FormatTooLow():
+            return _upgrade_error(detail)
         case wire.SnapshotTooOld():
             text = f"timestamp {detail.ts} is below the safe point {detail.safe_point}"
             return SnapshotTooOldError(text, ts=detail.ts, safepoint=detail.safe_point)
@@ -553,6 +573,15 @@ def _busy_error(detail: wire.ServerIsBusy | wire.DiskFull | wire.ShuttingDown) -
             assert_never(detail)
 
 
+def _upgrade_error(detail: wire.FormatTooLow) -> UpgradeRequiredError:
+    text = f"this call needs data format {detail.needed}, so all nodes must be upgraded first"
+    if detail.outdated:
+        text += f"; an older version runs on {_stores_text(detail.outdated)}"
+    if detail.silent:
+        text += f"; no heartbeats come from {_stores_text(detail.silent)}: start or decommission nodes that are down"
+    return UpgradeRequiredError(text, data_format=detail.needed, outdated=detail.outdated, silent=detail.silent)
+
+
 def _protocol_error(
     detail: wire.MalformedFrame | wire.ProtocolMismatch | wire.UnknownKind | wire.ClusterMismatch,
 ) -> ProtocolError:
@@ -588,6 +617,10 @@ def _routing_text(detail: wire.NotLeader | wire.EpochNotMatch | wire.StaleComman
 def _reason_name(reasons: type[IntEnum], number: int) -> str:
     """The name of a reason. A newer node may send a number that is not known here."""
     return reasons(number).name.lower() if number in set(reasons) else f"reason_{number}"
+
+
+def _stores_text(stores: tuple[int, ...]) -> str:
+    return f"store{'s' if len(stores) > 1 else ''} {', '.join(map(str, stores))}"
 
 
 def _key_text(key: bytes) -> str:

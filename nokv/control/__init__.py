@@ -22,7 +22,7 @@ What group 0 decides
 Its log entries decide which ids are taken (AllocIds), up to which timestamp a leader may issue (ExtendTsoWindow), which
 stores exist and in which state (RegisterStore, ChangeStore), where they are reached (PutStore), which description of a
 region is the newest one (PutRegion), who still reads old versions (HoldSafePoint), the safe point (AdvanceSafePoint),
-and up to where old versions may be collected (AdvanceCollection).
+up to where old versions may be collected (AdvanceCollection), and which data format the nodes may write (RaiseFormat).
 
 The log of a region decides about its leader, its entries, its range, its replicas and its transactions. The leader of
 the region reports the result, and group 0 records it if the epoch is newer. Group 0 may therefore be out of date, but
@@ -162,8 +162,8 @@ Design decisions
 Modules
 -------
 Replicated state: `state` (the state machine), `directory`, `allocator` (ids), `store_lifecycle` (states of stores),
-`safe_point`. Leader of group 0: `tso` (the oracle), `oracle_placement` (which store should lead), `voters` (which
-stores vote in group 0), `schedulers` (plan changes from a `cluster_view` and the `load_history`), `operations` and
-`steps` (how these changes are carried out), `added_learners` (learners of lost operations). Every store: `heartbeats`,
-`change_detector` and `resync_backoff`.
+`safe_point`, `data_format`. Leader of group 0: `tso` (the oracle), `oracle_placement` (which store should lead),
+`voters` (which stores vote in group 0), `schedulers` (plan changes from a `cluster_view` and the `load_history`),
+`operations` and `steps` (how these changes are carried out), `added_learners` (learners of lost operations). Every
+store: `heartbeats`, `change_detector` and `resync_backoff`.
 """

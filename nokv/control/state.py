@@ -1,4 +1,4 @@
-"""The replicated state machine of group 0: timestamps, ids, stores, regions and the safe point.
+"""The replicated state machine of group 0: timestamps, ids, stores, regions, the safe point and the data format.
 
 The state changes only by applied log entries, so it survives the loss of any minority of the voters. The state is
 stored in the engine and kept in memory.
@@ -7,7 +7,7 @@ stored in the engine and kept in memory.
   clock, no setting and no leader hint.
 - `apply` writes only to the open transaction of the engine. The caller writes the applied index to the same
   transaction.
-- `tso_ahead` and `next_id` never decrease.
+- `tso_ahead`, `next_id` and `data_format` never decrease.
 - A refused command is a reply, not an exception.
 """
 
@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from nokv.control.allocator import FIRST_ID, IdAllocator
+from nokv.control.data_format import outdated_fault
 from nokv.control.directory import Directory, region_fault
 from nokv.control.safe_point import HoldOutcome, SafePoint
 from nokv.control.store_lifecycle import TRANSITIONS, event_fault, join_fault, store_with_nonce
@@ -35,6 +36,7 @@ from nokv.proto.control import (
     StoreInfo,
 )
 from nokv.proto.errors import InvalidArgument, LimitExceeded, StoreRefused
+from nokv.proto.formats import FIRST_FORMAT, RaiseFormat
 from nokv.proto.frame import encode_body
 from nokv.proto.ids import StoreId, Ts
 from nokv.proto.region import Region
@@ -42,6 +44,7 @@ from nokv.proto.stores import ChangeStore, RegisterStore, StoreRecord, StoreRefu
 from nokv.region.route_table import tiling_fault
 from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
 from nokv.storage.keys import (
+    CONTROL_FORMAT_KEY,
     CONTROL_NEXT_ID_KEY,
     CONTROL_REGION_PREFIX,
     CONTROL_SAFE_POINT_KEY,
@@ -60,9 +63,9 @@ from nokv.storage.keys import (
 Refusal = InvalidArgument | LimitExceeded | StoreRefused
 ControlReply = AllocIdsReply | HoldOutcome | StoreInfo | StoreRecord | bool | Refusal | None
 """The result of a command. ExtendTsoWindow, AdvanceSafePoint and AdvanceCollection return None. AllocIds returns
-AllocIdsReply, and HoldSafePoint returns HoldOutcome. PutStore and PutRegion return whether anything has changed.
-RegisterStore returns the store with its id, and ChangeStore returns the new state of the store. A Refusal means
-that the command had no effect."""
+AllocIdsReply, and HoldSafePoint returns HoldOutcome. PutStore, PutRegion and RaiseFormat return whether anything has
+changed. RegisterStore returns the store with its id, and ChangeStore returns the new state of the store. A Refusal
+means that the command had no effect."""
 
 T = TypeVar("T")
 
@@ -85,6 +88,7 @@ class ControlSnapshot(Struct, frozen=True):
     records: tuple[tuple[StoreId, StoreRecord], ...]
     regions: tuple[Region, ...]
     safe_point: SafePoint = SafePoint()
+    data_format: int = FIRST_FORMAT
 
 
 class ControlSeedError(ValueError):
@@ -121,6 +125,7 @@ class ControlState:
         self._records: dict[StoreId, StoreRecord] = {}
         self._directory = Directory()
         self._safe_point = SafePoint()
+        self._data_format = FIRST_FORMAT
         self.reload()
 
     def reload(self) -> None:
@@ -140,6 +145,7 @@ class ControlState:
         self._records = read_store_records(engine)
         self._directory = Directory(read_regions(engine))
         self._safe_point = read_safe_point(engine)
+        self._data_format = _read_int(engine, CONTROL_FORMAT_KEY, FIRST_FORMAT)
 
     @classmethod
     def seed(
@@ -204,6 +210,11 @@ class ControlState:
         """The safe point with its holders, and the collection's timestamp."""
         return self._safe_point
 
+    @property
+    def data_format(self) -> int:
+        """The data format of the cluster. See nokv.control.data_format."""
+        return self._data_format
+
     def store(self, store_id: StoreId) -> StoreInfo | None:
         """The addresses of a store, or None if it is not registered or has left."""
         return self._stores.get(store_id)
@@ -265,6 +276,8 @@ class ControlState:
             case AdvanceCollection():
                 self._put_safe_point(self._safe_point.collecting(command))
                 return None
+            case RaiseFormat():
+                return self._apply_raise_format(command)
             case _:
                 assert_never(command)
 
@@ -324,6 +337,9 @@ class ControlState:
         return True
 
     def _apply_register(self, command: RegisterStore) -> StoreInfo | Refusal:
+        outdated = outdated_fault(command.store.id, known=command.known_format, cluster=self._data_format)
+        if outdated is not None:
+            return outdated
         known = store_with_nonce(command.nonce, self._records)
         if known is not None:
             left = StoreRefused(
@@ -358,6 +374,15 @@ class ControlState:
             self._put_record(store_id, after)
         return after
 
+    def _apply_raise_format(self, command: RaiseFormat) -> bool | InvalidArgument:
+        if command.data_format <= self._data_format:
+            return False
+        if unchecked := self._stores.keys() - command.stores:
+            return InvalidArgument("stores", f"store {min(unchecked)} may not know data format {command.data_format}")
+        self._data_format = command.data_format
+        self._put_int(CONTROL_FORMAT_KEY, command.data_format)
+        return True
+
     def _apply_put_region(self, region: Region) -> bool | InvalidArgument:
         fault = region_fault(region)
         if fault is not None:
@@ -375,9 +400,9 @@ class ControlState:
     def snapshot(self) -> ControlSnapshot:
         """The complete state. The state of group 0 is equal on all replicas with the same applied index, because it
         contains no leader hints."""
-        records = tuple(self.store_records().items())
+        records, regions = tuple(self.store_records().items()), tuple(self._directory)
         return ControlSnapshot(
-            self._tso_ahead, self.next_id, self.stores(), records, tuple(self._directory), self._safe_point
+            self._tso_ahead, self.next_id, self.stores(), records, regions, self._safe_point, self._data_format
         )
 
     # ---- records ----------------------------------------------------------------------------------------------------

@@ -23,6 +23,7 @@ from nokv.config import NodeConfig
 from nokv.control.change_detector import ChangeDetector
 from nokv.control.heartbeats import HeartbeatDelta, Heartbeats, RoundTrips
 from nokv.manifest.bootstrap import Started
+from nokv.manifest.group_zero.data_format import FormatDriver, RaiseDirectory
 from nokv.manifest.group_zero.grants import ANSWERS, Grants, Relays
 from nokv.manifest.group_zero.oracle import OracleDriver
 from nokv.manifest.group_zero.safe_point import SafePointDriver
@@ -35,7 +36,7 @@ from nokv.manifest.stores.addresses import TRY_MS, Addresses, authenticated
 from nokv.manifest.stores.lifecycle import StoreLifecycle
 from nokv.manifest.stores.membership import ALIAS_STEP, StoreMembership
 from nokv.manifest.stores.runs import Runs, RunStatus
-from nokv.proto import control, errors, stores
+from nokv.proto import control, errors, formats, stores
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, WorkerId, physical_ms
 from nokv.proto.link import (
@@ -78,6 +79,7 @@ _client_decoders: Final[dict[int, "msgspec.msgpack.Decoder[object]"]] = {
     Kind.STORE_LIST: msgspec.msgpack.Decoder(stores.StoresRequest),
     Kind.DECOMMISSION: msgspec.msgpack.Decoder(stores.DecommissionRequest),
     Kind.READMIT_STORE: msgspec.msgpack.Decoder(stores.ReadmitRequest),
+    Kind.RAISE_FORMAT: msgspec.msgpack.Decoder(formats.RaiseFormatRequest),
 }
 _register: Final = msgspec.msgpack.Decoder(control.Register)
 _worker_heartbeat: Final = msgspec.msgpack.Decoder(control.WorkerHeartbeat)
@@ -111,6 +113,7 @@ class ManifestCore:
         incarnation: Incarnation,
         pid: int,
         clock_ms: Callable[[], int],
+        raise_directory: RaiseDirectory,
         stopwatch_us: Callable[[], int] | None = None,
         exchange: StatusExchange | None = None,
         may_join: Callable[[str], bool] | None = None,
@@ -171,6 +174,9 @@ class ManifestCore:
         self._scheduler: Final = SchedulerDriver(config, state, replica, self.heartbeats, self.moves)
         self._safe_point: Final = SafePointDriver(
             config.gc, self.store_id, incarnation, state, machine.oracle, workers=workers
+        )
+        self._format: Final = FormatDriver(
+            state, replica, self.heartbeats, raise_directory, self._status.format_of_workers, clock_ms()
         )
 
         # Attributes that the loop reads
@@ -268,6 +274,7 @@ class ManifestCore:
     def tick(self, now_ms: int, wall_ms: int, ticks: int) -> None:
         """Do periodic work. Called every `raft.tick_ms`."""
         self.host.tick(now_ms, ticks)
+        self._tick_format(now_ms)
         self._oracle_driver.tick(wall_ms, now_ms)
         self._status.set_problems("oracle", self._oracle_driver.problems(self._config.manifest.tso_window_ms))
         self._propose_all(self._safe_point.tick(self.host.effects, now_ms))
@@ -289,6 +296,15 @@ class ManifestCore:
         self._scheduler.tick(self.host.effects, now_ms)
         if self.processes.draining and self.processes.is_drained(now_ms):
             self.stopped = self._oracle_driver.finish(now_ms)
+
+    def _tick_format(self, now_ms: int) -> None:
+        """Follow the data format of the cluster. As the leader, also raise it."""
+        if self._format.tick(now_ms):
+            self._next_heartbeat_ms = now_ms
+        self.processes.set_data_format(self._format.formats.cluster, self.host.effects)
+        command = self._format.command(now_ms)
+        if command is not None and self._replica.propose_control(encode_body(command), None):
+            self.host.touch(self._replica)
 
     def _tick_stores(self, now_ms: int) -> None:
         """Follow changes of the registry. As the leader, also advance stores that join or leave."""
@@ -393,6 +409,8 @@ class ManifestCore:
                 self._answer(address, frame, self._store_lifecycle.readmit(request, self._runs, now_ms))
             case stores.StoresRequest():
                 self._answer(address, frame, self._store_lifecycle.list_stores(request, now_ms))
+            case formats.RaiseFormatRequest():
+                self._answer(address, frame, self._format.request(request.data_format, now_ms))
             case moves.MoveWorkerRequest():
                 self._answer(address, frame, self.moves.request(request, now_ms))
             case scheduling.OperationsRequest() | scheduling.SchedulersRequest() | scheduling.PrepareLoadRequest():
@@ -614,6 +632,7 @@ class ManifestCore:
             self.machine.state.directory.note_leader(route.region.id, heartbeat.store.id, route.leader_term)
         heartbeat = self._heartbeat_delta.incoming(heartbeat, now_ms)
         self._status.record_store(heartbeat.store.id, now_ms)
+        self._format.observe(heartbeat.node.formats)
         self._round_trips.record(heartbeat, self._stopwatch_us())
         self._record_heartbeat(heartbeat, now_ms)
 
@@ -732,6 +751,5 @@ class ManifestCore:
     def _group_zero_status(self) -> GroupZeroStatus:
         replica = self._replica
         role = replica.node.basic_status().role.name.lower()
-        return GroupZeroStatus(
-            role, replica.not_leader().leader_store, replica.term, oracle_stats(self._oracle), self._safe_point.stats()
-        )
+        leader, oracle = replica.not_leader().leader_store, oracle_stats(self._oracle)
+        return GroupZeroStatus(role, leader, replica.term, oracle, self._safe_point.stats(), self._format.formats)

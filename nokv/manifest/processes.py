@@ -22,6 +22,7 @@ from nokv.manifest.identity import StoreIdentity
 from nokv.manifest.reconciliation import merged_replicas, missing_replicas, place_replicas, removed_replicas
 from nokv.manifest.status import NodeStatusBoard
 from nokv.proto import control
+from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.link import TO_ROUTER, worker_address
@@ -66,6 +67,7 @@ class Processes:
         self.stores = stores
         self.blocked: tuple[StoreId, ...] = ()
         self._degraded_disks: tuple[StoreId, ...] = ()
+        self._data_format = FIRST_FORMAT
         self._serving: set[WorkerId] = set()
         self.removed_store_keys: tuple[str, ...] = ()
         self.nonces: tuple[tuple[StoreId, bytes], ...] = ()
@@ -121,6 +123,12 @@ class Processes:
             self._degraded_disks = stores
             self._send_stores(effects)
 
+    def set_data_format(self, data_format: int, effects: Effects) -> None:
+        """Tell the workers the data format of the cluster."""
+        if data_format != self._data_format:
+            self._data_format = data_format
+            self._send_stores(effects)
+
     def push_stores(self, stores: tuple[control.StoreInfo, ...], effects: Effects) -> None:
         """Tell workers and router the stores of the cluster."""
         self.stores = stores
@@ -128,7 +136,7 @@ class Processes:
         self._send_stores(effects)
 
     def _send_stores(self, effects: Effects) -> None:
-        stores = control.Stores(self.stores, self.blocked, self._degraded_disks, serving=bool(self._serving))
+        stores = control.Stores(self.stores, self.blocked, self._degraded_disks, bool(self._serving), self._data_format)
         for worker in range(self._workers):
             self._send(worker, Kind.STORES, stores, effects)
 
@@ -193,6 +201,7 @@ class Processes:
             self._catalog.placed_elsewhere(register.worker_id, range(self._workers)),
             self.nonce,
             self.start,
+            self._data_format,
         )
         self._send(register.worker_id, Kind.ASSIGN, assign, effects)
         if self.blocked:

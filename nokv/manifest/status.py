@@ -21,6 +21,7 @@ from nokv.control.change_detector import ChangeDetector, reuse_if_equal
 from nokv.control.tso import Oracle
 from nokv.manifest.identity import StoreIdentity
 from nokv.proto.control import RegionRoute, RegionStatus, RouterReport, StatusReply, WorkerHeartbeat
+from nokv.proto.formats import NodeFormats
 from nokv.proto.ids import ClusterId, Incarnation, PeerId, RegionId, StoreId, Term, WorkerId
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region
@@ -51,13 +52,15 @@ LEADER: Final = "leader"
 
 
 class GroupZeroStatus(Struct, frozen=True):
-    """The replica of group 0 on this node: its role, the leader that it knows (0 for none), its term, and counters."""
+    """The replica of group 0 on this node: its role, the leader that it knows (0 for none), its term, counters, and the
+    data formats."""
 
     role: str
     leader_store: StoreId
     term: Term
     oracle: OracleStats = OracleStats()
     gc: GcStats = GcStats()
+    formats: NodeFormats = NodeFormats()
 
 
 class LeaderSeen(Struct, frozen=True):
@@ -196,6 +199,10 @@ class NodeStatusBoard:
         heartbeat = self._workers[worker_id].heartbeat
         return Incarnation(0) if heartbeat is None else heartbeat.incarnation
 
+    def format_of_workers(self) -> int:
+        """The highest data format that all workers know, 0 if a worker has not sent a heartbeat yet."""
+        return min(0 if worker.heartbeat is None else worker.heartbeat.known_format for worker in self._workers)
+
     def is_down(self, worker_id: WorkerId, now_ms: int) -> bool:
         """Whether a worker is silent for too long. If it has never sent a heartbeat, the time counts from the
         manifest's start."""
@@ -276,6 +283,7 @@ class NodeStatusBoard:
             gc=control.gc,
             problems=tuple(chain.from_iterable(self._problems.values()))[:PROBLEMS_MAX],
             router_pids=pids,
+            formats=control.formats,
         )
 
     def reply(

@@ -143,7 +143,7 @@ class _Node:
             ConfigError, DataDirRefusedError, ProcessRefused, StorageError: the node cannot start.
         """
         data_is_new = not Path(self._config.node.data_dir).exists()
-        data = DataDir.open(self._config.node.data_dir, wait_s=ENDING_S)
+        data = DataDir.open(self._config.node.data_dir, wait_s=ENDING_S, joins=bool(self._config.node.join))
         run_dir_lock: int | None = None
         ports = ExitStack()
         try:

@@ -14,6 +14,7 @@ log. This package imports msgspec, but no other package of the project.
 - `control`           the control plane: routes, timestamps, ids, safe point, heartbeats, and messages within a
   node
 - `stores`            addresses, states, joining and leaving of stores
+- `formats`           the data format of the cluster, which decides when new log entries may be written
 - `placement`         scheduler operations and the load of regions; moves of replicas between the workers of a node
 - `stats`             counters and gauges of processes
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from nokv.proto.formats import FIRST_FORMAT, RaiseFormat
 from nokv.proto.ids import ClusterId, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts, WorkerId
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region
@@ -317,6 +318,7 @@ ControlCommand = (
     | AdvanceCollection
     | RegisterStore
     | ChangeStore
+    | RaiseFormat
 )
 
 # ---- between stores, one-way ----------------------------------------------------------------------------------------
@@ -468,6 +470,8 @@ class Assign(Struct, array_like=True, frozen=True):
     """The store's nonce, for PeerHello."""
     start: StoreStart = StoreStart()
     """The number and token of the store's last start, for PeerHello."""
+    data_format: int = FIRST_FORMAT
+    """See Stores."""
 
 
 class Stores(Struct, array_like=True, frozen=True):
@@ -481,6 +485,8 @@ class Stores(Struct, array_like=True, frozen=True):
     stores."""
     serving: bool = False
     """Whether a worker of this node serves requests, so that copies of replicas must yield."""
+    data_format: int = FIRST_FORMAT
+    """The cluster has at least this data format."""
 
 
 class Routing(Struct, array_like=True, frozen=True):
@@ -530,6 +536,8 @@ class WorkerHeartbeat(Struct, array_like=True, frozen=True):
     """Whether all replicas and all loads are listed. If False, only changed replicas and loads are listed."""
     serving: bool = False
     """Whether the worker has lately served requests."""
+    known_format: int = FIRST_FORMAT
+    """The highest data format that the worker's program knows."""
 
 
 class RouterReport(Struct, array_like=True, frozen=True):

@@ -183,6 +183,18 @@ class ServerFault(Struct, array_like=True, frozen=True, tag=24):
     message: str
 
 
+class FormatTooLow(Struct, array_like=True, frozen=True, tag=25):
+    """The request needs a data format that the cluster does not have (nokv.proto.formats).
+
+    After the refusal of a worker, the client asks group 0 to raise the format. The refusal of group 0 is final, and
+    names the stores that prevent it: `outdated` ones do not know the format, and `silent` ones send no heartbeats.
+    """
+
+    needed: int
+    outdated: tuple[StoreId, ...] = ()
+    silent: tuple[StoreId, ...] = ()
+
+
 # ---- transactions ---------------------------------------------------------------------------------------------------
 
 
@@ -304,6 +316,7 @@ ErrorDetail = (
     | DuplicateRequest
     | ClusterMismatch
     | ServerFault
+    | FormatTooLow
     | KeyIsLocked
     | WriteConflict
     | AlreadyExists
@@ -338,6 +351,7 @@ REMEDY: Final[dict[type, Remedy]] = {
     DuplicateRequest: Remedy.FAIL,
     ClusterMismatch: Remedy.FAIL,
     ServerFault: Remedy.FAIL,
+    FormatTooLow: Remedy.FAIL,
     KeyIsLocked: Remedy.RESOLVE,
     WriteConflict: Remedy.RETRY_TXN,
     AlreadyExists: Remedy.FAIL,

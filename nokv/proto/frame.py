@@ -114,6 +114,8 @@ class Kind(IntEnum):
     SCHEDULERS = 69
     PREPARE_LOAD = 70
     """Sent to group 0's leader: creates and places the regions for a bulk load."""
+    RAISE_FORMAT = 71
+    """Sent to group 0's leader: raises the data format of the cluster."""
 
     MOVE_WORKER = 72
     """Sent to a store's manifest: moves the store's replica of a region to another worker of the node."""

@@ -595,6 +595,8 @@ READ_KINDS: Final = frozenset({Kind.KV_GET, Kind.KV_BATCH_GET, Kind.KV_SCAN, Kin
 WRITE_KINDS: Final = frozenset(REQUEST_OF) - READ_KINDS
 FORMAT_2_KINDS: Final = frozenset({Kind.KV_EXTENDED_ONE_PHASE, Kind.KV_PREWRITE_UPDATES, Kind.KV_REFRESH})
 """Requests that nodes of data format 1 do not know."""
+FORMAT_OF: Final[dict[int, int]] = dict.fromkeys(FORMAT_2_KINDS, 2)
+"""Kind -> the data format that the cluster must have (nokv.proto.formats). Other kinds need only the first format."""
 
 PLAIN_KINDS: Final[dict[int, int]] = {
     Kind.KV_ONE_PHASE_PREFETCHED: Kind.KV_ONE_PHASE,

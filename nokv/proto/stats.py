@@ -9,6 +9,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import astuple
 
+from nokv.proto.formats import NodeFormats
 from nokv.proto.ids import ClusterId, RegionId, StoreId, Ts, WorkerId
 
 SERVING: Final = frozenset({"up", "disk_full"})
@@ -231,6 +232,7 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     PROBLEMS_MAX problems."""
     router_pids: tuple[int, ...] = ()
     """Process id of each router, 0 if it is down. Empty if the node runs an older version, which has one router."""
+    formats: NodeFormats = NodeFormats()
 
 
 PROBLEMS_MAX: Final = 32

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.region import Region
 
@@ -110,6 +111,8 @@ class StoreRefusalReason(IntEnum):
     """The CURVE key of the store is not in the list of node keys."""
     COPIED = 9
     """Another node runs with a copy of the same data."""
+    OUTDATED = 10
+    """The program of the node does not know the data format of the cluster."""
 
 
 class StoreRecord(Struct, array_like=True, frozen=True):
@@ -136,10 +139,11 @@ class StoreRecord(Struct, array_like=True, frozen=True):
 
 class RegisterStore(Struct, array_like=True, frozen=True, tag=16):
     """Add a store to the cluster. With id 0, the store gets a new id. A command with a known nonce is a repetition by
-    the same store."""
+    the same store. `known_format`: see JoinRequest."""
 
     store: StoreInfo
     nonce: bytes
+    known_format: int = FIRST_FORMAT
 
 
 class ChangeStore(Struct, array_like=True, frozen=True, tag=17):
@@ -157,19 +161,23 @@ class JoinRequest(Struct, array_like=True, frozen=True):
     """A node without data asks group 0's leader to become a store. `cluster_id` 0: any cluster.
 
     `nonce`: 16 random bytes that the node saves before it sends the request, so that a repeated request is recognised.
+    `known_format`: the highest data format that its program knows.
     """
 
     store: StoreInfo
     nonce: bytes
     cluster_id: ClusterId = ClusterId(0)
+    known_format: int = FIRST_FORMAT
 
 
 class JoinReply(Struct, array_like=True, frozen=True):
-    """The node is now the store with this id. `stores`: all stores. `group_zero`: the replicas of the control plane."""
+    """The node is now the store with this id. `stores`: all stores. `group_zero`: the replicas of the control plane.
+    `data_format`: the format of the cluster."""
 
     store_id: StoreId
     stores: tuple[StoreInfo, ...]
     group_zero: Region
+    data_format: int = FIRST_FORMAT
 
 
 class StoresRequest(Struct, array_like=True, frozen=True):
@@ -182,11 +190,12 @@ class StoresRequest(Struct, array_like=True, frozen=True):
 
 class ReadmitRequest(Struct, array_like=True, frozen=True):
     """A store whose disk was reverted asks group 0's leader whether it may return. `nonce` proves that the store has
-    the data directory. `token`: the token of the store's last start."""
+    the data directory. `token`: the token of the store's last start. `known_format`: see JoinRequest."""
 
     store_id: StoreId
     nonce: bytes
     token: bytes = b""
+    known_format: int = FIRST_FORMAT
 
 
 class ReadmitReply(Struct, array_like=True, frozen=True):

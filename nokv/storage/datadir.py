@@ -16,12 +16,14 @@ Layout of a node's directory (each part is created when it is first needed):
 Stamp: ASCII text lines in this order. The last two are missing until the directory belongs to a store:
 
     nokv data directory
-    format 1
+    format 2              (of a node: see nokv.proto.formats; of a part: always 1)
     holds node            (or: manifest, worker)
     cluster 123
     store 1
 
 - A refused directory is not changed.
+- The format of a node's directory is raised only together with that of its cluster (`raise_format`). Until then the
+  node can go back to the previous version.
 - The stamp is durable before anything else is created in the directory. So a directory with files but without a stamp
   was not left by a crash of this program.
 - When a node's directory belongs to a store, a missing part (the subdirectory of a process) means lost data. The part
@@ -44,6 +46,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT
 from nokv.proto.ids import ClusterId, StoreId, WorkerId
 from nokv.proto.region import Region
 from nokv.proto.stores import StoreInfo, StoreStart
@@ -55,9 +58,9 @@ from nokv.storage.lmdb_engine.file_check import ACCESS_REMEDY, check_file
 from nokv.storage.lmdb_engine.head import head_to_restore
 from nokv.storage.wal.segments import segment_number
 
-FORMAT: Final = 1
-"""Format version of the directory. It is raised when the previous release could misread the data."""
-FORMAT_OLDEST: Final = 1
+FORMAT: Final = NEWEST_FORMAT
+"""Newest format that this program can read."""
+FORMAT_OLDEST: Final = FIRST_FORMAT
 """Oldest format that this program can read."""
 
 LOCK_FILE: Final = "LOCK"
@@ -170,10 +173,12 @@ class DataDir:
         *,
         wait_s: float = 0,
         make: bool = True,
+        joins: bool = False,
     ) -> "DataDir":
         """Lock the directory. Create it if it is missing, empty, or was left incomplete by a crash.
 
         `wait_s`: how long to wait for another process to release it. `make` False: raise instead of creating it.
+        `joins`: the node joins a cluster, so a new directory gets the format of that cluster later.
 
         Raises:
             DataDirRefusedError: one of its subclasses; nothing was changed.
@@ -194,7 +199,7 @@ class DataDir:
             # Check again: another process may have created or upgraded the directory before this one got the lock.
             stamp = inspect(where, holds)
             if stamp is None:
-                stamp = Stamp(FORMAT, holds)
+                stamp = Stamp(FORMAT if holds is DirectoryKind.NODE and not joins else FIRST_FORMAT, holds)
                 write_stamp(where, stamp)
             if holds is DirectoryKind.NODE:
                 for part in where.iterdir():
@@ -461,6 +466,30 @@ def claim_node(path: str | os.PathLike[str], cluster_id: ClusterId, store_id: St
     where = Path(path)
     stamp = inspect(where, DirectoryKind.NODE) if (where / STAMP_FILE).exists() else None
     _claim(where, stamp or Stamp(FORMAT, DirectoryKind.NODE), cluster_id, store_id)
+
+
+def raise_format(path: str | os.PathLike[str], data_format: int) -> int:
+    """Durably raise the format of a node's directory, which the supervisor has locked, to at least `data_format`.
+    Returns the format that it has. Programs that do not know this format refuse the directory.
+
+    Raises:
+        DataDirRefusedError: the stamp is missing or damaged.
+        StorageError: the file system failed.
+    """
+    assert data_format <= FORMAT
+    where = Path(path)
+    stamp = inspect(where, DirectoryKind.NODE)
+    if stamp is None:
+        raise MissingDataError(where, missing_text("the data of the node"))
+    if stamp.format >= data_format:
+        sync_directory(where)  # the process that has replaced the stamp may have died before this step
+        return stamp.format
+    raised = msgspec.structs.replace(stamp, format=data_format)
+    try:
+        write_stamp(where, raised)
+    except OutOfSpaceError:
+        _overwrite(where / STAMP_FILE, format_stamp(raised))  # a full disk must not stop the manifest process
+    return data_format
 
 
 def _claim(path: Path, stamp: Stamp, cluster_id: ClusterId, store_id: StoreId) -> Stamp:

@@ -3,9 +3,10 @@
 An entry that cannot be applied would stop every replica of its region, and a client should not wait in a queue to learn
 that its request cannot be served.
 
-- Checks go from cheap to expensive: duplicate id, full queue, deadline, decoding, limits; then region, epoch and key
-  range; for writes also a full disk, a drain and the write rate of the keys; finally timestamps, reserved keys and
-  leadership. The refusal names the first check that fails. A refused request has changed nothing.
+- Checks go from cheap to expensive: duplicate id, full queue, deadline, decoding, limits; then region, epoch, key
+  range and data format; for writes also a full disk, a drain and the write rate of the keys; finally timestamps,
+  reserved keys and leadership. The refusal names the first check that fails. A refused request has changed nothing.
+- A request that older nodes do not know is refused until the cluster has its data format (nokv.proto.formats).
 - While the disk is full, a leader accepts only writes that delete data or end a transaction (`frees_space`), and
   refuses the others with DiskFull. A follower replies NotLeader.
 - The epoch in the request is compared with the applied description of the region. The epoch is checked again
@@ -30,6 +31,7 @@ from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, RegionId, StoreId, Ts, physical_ms
 from nokv.proto.kv import (
+    FORMAT_OF,
     OVERTAKEN,
     READ_KINDS,
     REQUEST_DECODERS,
@@ -127,8 +129,15 @@ class Admission:
         (leader_eviction.py)."""
         self.draining = False
         self.wall_ms = 0
+        self._lacking_formats = FORMAT_OF
+        """The kinds whose data format the cluster is not known to have."""
 
         self.watchers: Final = Watchers()
+
+    def learn_format(self, data_format: int) -> None:
+        """Accept the requests of this data format from now on. A restarted manifest may name a lower one later."""
+        lacking = self._lacking_formats
+        self._lacking_formats = {kind: needed for kind, needed in lacking.items() if needed > data_format}
 
     def admit(self, address: bytes, frame: Frame, effects: Effects, now_ms: int, prefetched: bool) -> Replica | None:
         """Give a read or write to its region's replica. Returns the replica, or None if the request was refused.
@@ -164,6 +173,8 @@ class Admission:
             detail = errors.EpochNotMatch(region_id, (region, *self._split_off(replica)))
         elif not is_within(request, region.start, region.end):
             detail = errors.EpochNotMatch(region_id, (region,))
+        elif kind in self._lacking_formats:
+            detail = errors.FormatTooLow(FORMAT_OF[kind]) if replica.leads else replica.not_leader()
         elif kind in READ_KINDS:
             read: ReadRequest = request  # type: ignore[assignment]  # READ_KINDS decode to nothing else
             detail = self._offer_read(address, frame, read, replica, effects, now_ms)

@@ -29,6 +29,7 @@ from nokv.proto.control import (
     WorkerHeartbeat,
 )
 from nokv.proto.errors import MalformedFrame, ProtocolMismatch, encode_error
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, StoreId, WorkerId
 from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS
@@ -341,6 +342,7 @@ class Worker:
         elif frame.kind == Kind.STORES:
             self.stores, self.stores_changed = _stores_decoder.decode(frame.body), True
             self.host.pacer.node_serving = self.stores.serving
+            self.admission.learn_format(self.stores.data_format)
             self.admission.degraded_disks = self.stores.degraded_disks
             self.host.leader_eviction.set_degraded_stores(self.stores.degraded_disks, self.store_id)
         elif frame.kind == Kind.SAFE_POINTS:
@@ -375,6 +377,7 @@ class Worker:
         self._hellos.clear()
         self._claim(assign.cluster_id, assign.store_id)
         self.stores, self.stores_changed = Stores(assign.stores), True
+        self.admission.learn_format(assign.data_format)
         new = prepare_assigned(self.engine, self.wal, assign, self._config.storage.checkpoint_bytes)
         regions = [region for region in stored_regions(self.engine) if region.state.is_here]  # also split off since
         self._reports.removed(
@@ -428,6 +431,7 @@ class Worker:
             self._loads.changed_loads(now_ms, full=full),
             full=full,
             serving=self.host.pacer.serving,
+            known_format=NEWEST_FORMAT,
         )
         self.host.effects.local.append((TO_MANIFEST, encode(Kind.WORKER_HEARTBEAT, 0, 0, encode_body(heartbeat))))
 

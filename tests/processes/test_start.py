@@ -303,8 +303,8 @@ def test_data_of_a_newer_format_are_refused_unchanged(eight: Single) -> None:
     for part in (".", "manifest", "worker-03"):
         stamp = eight.data_dir / part / "VERSION"
         text = stamp.read_text()
-        assert "format 1\n" in text
-        stamp.write_text(text.replace("format 1\n", "format 99\n"))
+        assert "format 2\n" in text
+        stamp.write_text(text.replace("format 2\n", "format 99\n"))
         before = files_of(eight.data_dir)
         done = start_and_wait(*arguments, "--listen", eight.client, "--peer-listen", eight.peer)
         assert done.returncode == EXIT_DATA_DIR, done.stderr

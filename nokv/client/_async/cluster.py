@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from nokv.client._async.data_format import raise_format
 from nokv.client._async.region_changes import RegionChanges, Tell
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.call_context import CallContext
@@ -18,7 +19,8 @@ from nokv.client.errors import ProtocolError, TimeoutError, UsageError, error_of
 from nokv.client.limits import as_bytes
 from nokv.client.results import ClusterStatus, NodeView
 from nokv.proto.control import RegionRoute, StatusReply, StatusRequest, StoreInfo, TsoReply, TsoRequest
-from nokv.proto.errors import decode_error
+from nokv.proto.errors import FormatTooLow, decode_error
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, StoreId, Ts
 from nokv.proto.placement.scheduling import (
@@ -142,6 +144,22 @@ class AsyncCluster:
                 text = f"the control plane's leader is too old to advance timestamps to {above}: upgrade the node"
                 raise ctx.failed(UsageError(text))
             return first
+
+    async def raise_data_format(self) -> int:
+        """Let the cluster use the features of this client's version, and return its data format.
+
+        The first call that needs such a feature does the same. Afterwards no node can go back to an older version.
+        `status` shows the formats of each node.
+
+        Raises:
+            UpgradeRequiredError: a node runs an older version, or is down.
+            NokvError: as for a write.
+        """
+        with self._begin("raise_data_format") as ctx:
+            outcome = await raise_format(self._sender, ctx, NEWEST_FORMAT)
+            if isinstance(outcome, FormatTooLow):
+                raise error_of(outcome)
+            return outcome.data_format
 
     # ---- stores -----------------------------------------------------------------------------------------------------
 

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from nokv.client._sync.data_format import raise_format
 from nokv.client._sync.locks import LockResolver
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.reservations import Reservations
@@ -31,16 +32,16 @@ from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, Answer
 from nokv.client.connections.net import Request
-from nokv.client.errors import ConflictError, LockedError, NokvError, ProtocolError, error_of
+from nokv.client.errors import BusyError, ConflictError, LockedError, NokvError, ProtocolError, error_of
 from nokv.client.routing.backoff import BACKOFF_S_MIN, pause_for_lock
 from nokv.client.routing.retry import NextStep, classify, learn, txn_log
 from nokv.client.transactions.commit_machine import BATCH_KEYS_MAX, HEARTBEAT_MS, CommitMachine, Phase, RegionRequest
 from nokv.client.transactions.contention import MANY_KEYS, Reservation
 from nokv.proto.control import RegionRoute
-from nokv.proto.errors import ErrorDetail, ServerIsBusy, decode_error
+from nokv.proto.errors import ErrorDetail, FormatTooLow, ServerIsBusy, UnknownKind, decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import RegionId, StoreId, Ts
-from nokv.proto.kv import REPLY_DECODERS, CommitReply, Mutation, ResolveLockRequest, TxnOutcome
+from nokv.proto.kv import FORMAT_OF, REPLY_DECODERS, CommitReply, Mutation, ResolveLockRequest, TxnOutcome
 
 QUEUE_MAX: Final = 4096
 """Commits that wait for cleanup. Each one keeps its writes in memory."""
@@ -274,7 +275,10 @@ def _take_answer(
             machine.accepted(request, _DECODE[request.kind](body))
             is_final = True
         elif code == _ERROR:
-            is_final = machine.refused(request, decode_error(body))
+            detail = decode_error(body)
+            if isinstance(detail, FormatTooLow | UnknownKind) and request.kind in FORMAT_OF:
+                return _request_format(sender, ctx, machine, request)
+            is_final = machine.refused(request, detail)
         elif code in (NO_ANSWER, LOST_ANSWER):
             machine.unanswered(request)
         else:
@@ -286,6 +290,29 @@ def _take_answer(
         ctx.met_leader = True
         return 0.0
     return sender.handle_failure(ctx, request.kind, request.route, addressed.store_id, answer)
+
+
+def _request_format(
+    sender: RequestSender, ctx: CallContext, machine: CommitMachine, request: RegionRequest
+) -> float:
+    """Let the cluster raise its data format for a refused request, or give the commit up. Returns how long to wait
+    (seconds): the region's leader may learn the format a moment after the client.
+
+    Raises:
+        NokvError: the control plane has not answered before the deadline.
+    """
+    machine.not_sent(request)
+    ctx.met_leader = True
+    if machine.failure is not None:
+        return 0.0  # another answer of this round has ended the commit
+    needed = FORMAT_OF[request.kind]
+    outcome = raise_format(sender, ctx.child("raise_data_format", sender.net.now()), needed)
+    if isinstance(outcome, FormatTooLow):
+        machine.give_up(outcome)
+        return 0.0
+    delay_s = ctx.backoff()
+    ctx.retrying(BusyError(f"the region's leader has not learned yet that the data format is {needed}"), delay_s)
+    return delay_s
 
 
 class Cleanup:

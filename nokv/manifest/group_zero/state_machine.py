@@ -67,7 +67,7 @@ class ControlMachine:
     def _reply(self, reply: ControlReply) -> object:
         """Convert the result of a command into the reply to the client."""
         if isinstance(reply, StoreInfo):
-            return JoinReply(reply.id, self.state.stores(), self.region)
+            return JoinReply(reply.id, self.state.stores(), self.region, self.state.data_format)
         return DecommissionReply(reply.state) if isinstance(reply, StoreRecord) else reply
 
     def _apply_window(self, origin: Origin, window: ExtendTsoWindow) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from nokv.config import NodeConfig
+from nokv.control.data_format import outdated_fault
 from nokv.control.heartbeats import NEVER_MS, Heartbeats
 from nokv.control.schedulers.common import ROOM_BYTES
 from nokv.control.state import ControlState
@@ -107,7 +108,7 @@ class StoreLifecycle:
             return errors.StoreRefused(
                 request.store.id, StoreRefusalReason.KEY_NOT_LISTED, KEY_NOT_LISTED.format(key=key)
             )
-        return RegisterStore(request.store, request.nonce)
+        return RegisterStore(request.store, request.nonce, request.known_format)
 
     def _decommission(self, request: DecommissionRequest, now_ms: int) -> ChangeStore | errors.ErrorDetail:
         store_id, record = request.store_id, self._state.store_record(request.store_id)
@@ -145,6 +146,9 @@ class StoreLifecycle:
                 StoreRefusalReason.UNKNOWN,
                 f"store {store_id} is not in the cluster, or is registered with another data directory",
             )
+        outdated = outdated_fault(store_id, known=request.known_format, cluster=self._state.data_format)
+        if outdated is not None:
+            return outdated
         is_copy = runs.is_copy(store_id, request.token, now_ms)
         if is_copy is None:
             return ReadmitReply(record.start.count, "another node may run with the same data")

@@ -5,7 +5,8 @@ The cluster assigns the store's id. Steps:
 1. Write a random nonce to the data directory. The nonce identifies the store if a step is repeated, also after a crash.
 2. Ask one of the given nodes for the addresses of all stores.
 3. Send the request to the leader of group 0, which registers the store.
-4. Write its reply to the data directory. Later starts find this record and skip these steps.
+4. Raise the data directory to the format of the cluster, and write the reply there. Later starts find this record and
+   skip these steps.
 
 - No process starts before the record is complete.
 - A data directory that already belongs to a store does not join another cluster.
@@ -28,6 +29,7 @@ from nokv.node.admin import Address, AdminClient, AdminError, AdminRequest, stat
 from nokv.node.settings import DEFAULT_ORIGIN
 from nokv.proto import errors
 from nokv.proto.control import RoutesReply, StatusReply
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.stores import JoinReply, JoinRequest, StoreInfo, StoreRefusalReason, StoresReply, StoresRequest
@@ -40,6 +42,7 @@ from nokv.storage.datadir import (
     DirectoryKind,
     JoinRecord,
     inspect,
+    raise_format,
     read_join_record,
     write_join_record,
 )
@@ -157,11 +160,11 @@ def join(
         write_join_record(data.path, record)
     own_http = http_addr(config)
     store = StoreInfo(own_id, client_addr(config), peer_addr(config), own_http, server_key)
-    request = JoinRequest(store, record.nonce, ClusterId(target.cluster_id))
+    request = JoinRequest(store, record.nonce, ClusterId(target.cluster_id), NEWEST_FORMAT)
     deadline = time.monotonic() + JOIN_TIMEOUT_S
     while True:
         try:
-            record = _register(admin, target, request)
+            cluster_id, reply = _register(admin, target, request)
             break
         except JoinError as error:
             if time.monotonic() >= deadline:
@@ -169,6 +172,8 @@ def join(
                 raise ProcessRefused(text, EXIT_UNREACHABLE) from error
             log(f"joining through {config.node.join}: {error}")
             time.sleep(RETRY_S)
+    raise_format(data.path, reply.data_format)
+    record = JoinRecord(request.nonce, cluster_id, reply.store_id, reply.stores, reply.group_zero)
     write_join_record(data.path, record)
     return record
 
@@ -185,7 +190,7 @@ def target_of(join: str) -> ClientConfig:
         raise ConfigError("node.join", str(error)) from error
 
 
-def _register(admin: AdminClient, target: ClientConfig, request: JoinRequest) -> JoinRecord:
+def _register(admin: AdminClient, target: ClientConfig, request: JoinRequest) -> tuple[ClusterId, JoinReply]:
     """Ask one node for the directory, then the leader of group 0 to register the store.
 
     Raises:
@@ -194,8 +199,7 @@ def _register(admin: AdminClient, target: ClientConfig, request: JoinRequest) ->
     """
     directory = _directory(admin, target)
     addresses = {store.id: Address(store.client_addr, store.server_key) for store in directory.stores}
-    reply = ask_leader(admin, addresses, Kind.JOIN, encode_body(request), JoinReply)
-    return JoinRecord(request.nonce, directory.cluster_id, reply.store_id, reply.stores, reply.group_zero)
+    return directory.cluster_id, ask_leader(admin, addresses, Kind.JOIN, encode_body(request), JoinReply)
 
 
 def ask_leader(

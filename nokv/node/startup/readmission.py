@@ -20,6 +20,7 @@ from typing import Final
 from nokv.node.admin import Address, AdminClient
 from nokv.node.startup.joining import JoinError, ask_leader
 from nokv.node.supervision.signals import SignalInbox
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.stores import ReadmitReply, ReadmitRequest
 from nokv.runtime import clocks
@@ -52,7 +53,7 @@ def wait(
     """
     proof = read_join_record(run_dir)
     assert proof is not None, "the manifest writes it before it ends with this exit code"
-    body = encode_body(ReadmitRequest(proof.store_id, proof.nonce, token))
+    body = encode_body(ReadmitRequest(proof.store_id, proof.nonce, token, NEWEST_FORMAT))
     others = {info.id: Address(info.client_addr, info.server_key) for info in proof.stores if info.id != proof.store_id}
     logged, logged_s = "", 0.0
     with SignalInbox((signal.SIGTERM, signal.SIGINT)) as inbox:

@@ -38,6 +38,7 @@ from nokv.proto.errors import (
     ProtocolMismatch,
     UnknownKind,
 )
+from nokv.proto.formats import NEWEST_FORMAT, NodeFormats, RaiseFormatReply
 from nokv.proto.frame import VERSION, Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import TS_STEP, ClusterId, PeerId, RegionId, StoreId, Ts, physical_ms, ts_of
 from nokv.proto.region import FIRST_EPOCH, Peer, Region, RegionEpoch
@@ -185,6 +186,8 @@ class MemoryStore:
                     return self._look_for_change(frame)
                 case Kind.HOLD_SAFE_POINT:
                     return HoldSafePointReply(Ts(0))  # old versions are never collected here
+                case Kind.RAISE_FORMAT:
+                    return RaiseFormatReply(NEWEST_FORMAT)
                 case _:
                     return self._data(frame)
         except msgspec.DecodeError as error:
@@ -265,6 +268,7 @@ class MemoryStore:
             leaders=count,
             regions_without_leader=0,
             oracle=OracleStats(leading=True, ahead_ms=self._oracle.statistics().ahead_ms),
+            formats=NodeFormats(NEWEST_FORMAT, NEWEST_FORMAT, NEWEST_FORMAT),
         )
 
 

@@ -1,4 +1,4 @@
-"""`nokv-node ctl`: the rows of its list of operations, its arguments, and blocked nodes."""
+"""`nokv-node ctl`: the rows of its list of operations, its arguments, blocked nodes, and the data format."""
 
 import json
 from collections.abc import Iterator
@@ -10,13 +10,15 @@ from click.testing import CliRunner
 from nokv.cli.cluster.ctl import cells_of, ctl, row_of
 from nokv.cli.common.entry import run
 from nokv.cli.node import node
-from nokv.proto.control import ChaosReply, ChaosRequest, RegionRoute, StoreInfo
-from nokv.proto.errors import InvalidArgument
-from nokv.proto.frame import Frame, Kind
-from nokv.proto.ids import RegionId, StoreId
+from nokv.proto.control import ChaosReply, ChaosRequest, HelloReply, RegionRoute, StatusReply, StoreInfo
+from nokv.proto.errors import FormatTooLow, InvalidArgument
+from nokv.proto.formats import NodeFormats
+from nokv.proto.frame import VERSION, Frame, Kind
+from nokv.proto.ids import ClusterId, RegionId, StoreId
 from nokv.proto.placement.scheduling import OperationKind, OperationState, OperationStatus
 from tests.cli.fake_node import Answer, FakeNode
 from tests.server.control.builders import region
+from tests.server.status.node_maker import node_status
 
 PLAN = ("replica on store 4", "vote for store 4, none for store 2")
 
@@ -84,3 +86,19 @@ def test_a_node_without_fault_injection_says_how_to_allow_it(
     second.refusal_of = {Kind.CHAOS: InvalidArgument("chaos", "this node was not started with chaos.enabled")}
     assert run(node, "nokv-node", ["ctl", "block", "2", "1", "--url", f"nokv://{second.address}"]) == 3
     assert "start it with --chaos" in capsys.readouterr().err
+
+
+def test_the_data_format_is_shown_and_a_refused_raise_names_the_nodes(
+    second: FakeNode, capsys: pytest.CaptureFixture[str]
+) -> None:
+    hello = HelloReply(VERSION, ClusterId(1), StoreId(2), "test")
+    second.other = lambda request: hello if request.kind == Kind.HELLO else None
+    second.stores = second.stores[1:2]
+    second.status = StatusReply(msgspec.structs.replace(node_status(2), version="0.3.0", formats=NodeFormats(known=2)))
+    second.refusal_of = {Kind.RAISE_FORMAT: FormatTooLow(2, outdated=(StoreId(3),))}
+    command = ["ctl", "data-format", "--url", f"nokv://{second.address}"]
+    assert run(node, "nokv-node", command) == 0
+    first, _header, row = capsys.readouterr().out.splitlines()
+    assert (first, row.split()) == ("the cluster has data format 1", ["2", "0.3.0", "2", "1"])
+    assert run(node, "nokv-node", [*command, "--raise"]) == 3
+    assert "an older version runs on store 3" in capsys.readouterr().err

@@ -32,6 +32,7 @@ DETAILS: list[wire.ErrorDetail] = [
     wire.DuplicateRequest(7),
     wire.ClusterMismatch(2, 1),
     wire.ServerFault("bad", "worse"),
+    wire.FormatTooLow(2, (StoreId(1),), (StoreId(3),)),
     wire.KeyIsLocked(b"k", b"p", Ts(5), 1500, 0, Ts(0)),
     wire.WriteConflict(b"k", b"p", Ts(5), Ts(6), Ts(7)),
     wire.AlreadyExists(b"k"),

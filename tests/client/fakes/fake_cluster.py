@@ -42,6 +42,7 @@ from nokv.proto.errors import (
     UnknownKind,
     encode_error,
 )
+from nokv.proto.formats import NEWEST_FORMAT, NodeFormats, RaiseFormatReply
 from nokv.proto.frame import VERSION, Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import LATEST, TS_STEP, ClusterId, PeerId, RegionId, StoreId, Ts
 from nokv.proto.placement.moves import MoveWorkerReply
@@ -252,13 +253,15 @@ class FakeCluster:
             case Kind.ROUTES:
                 return self.routes(msgspec.msgpack.decode(received.body, type=RoutesRequest))
             case Kind.STATUS:
-                return StatusReply(self._status(received.store_id))
+                return StatusReply(self.status(received.store_id))
             case Kind.TSO:
                 if self.leaders[RegionId(0)] != received.store_id:
                     return self._not_leader(RegionId(0))
                 return self._tso(msgspec.msgpack.decode(received.body, type=TsoRequest))
             case Kind.KV_AWAIT_CHANGE:
                 return AwaitChangeReply(changed=True)
+            case Kind.RAISE_FORMAT:
+                return RaiseFormatReply(NEWEST_FORMAT)
             case Kind.HOLD_SAFE_POINT:
                 return self._hold(msgspec.msgpack.decode(received.body, type=HoldSafePointRequest))
             case Kind.TRANSFER_LEADER | Kind.SPLIT_REGION if self.leaders[received.region_id] != received.store_id:
@@ -338,11 +341,12 @@ class FakeCluster:
         self.holds.append(request)
         return HoldSafePointReply(self.safe_point)
 
-    def _status(self, store_id: StoreId) -> NodeStatus:
+    def status(self, store_id: StoreId) -> NodeStatus:
+        """The status of a store."""
         leads = sum(leader == store_id for leader in self.leaders.values())
         return NodeStatus(
             self.cluster_id, store_id, "test", 1000, 1, 2, (), RouterStats(), "leader", self.leaders[RegionId(0)], 1,
-            len(self.regions), leads, 0,
+            len(self.regions), leads, 0, formats=NodeFormats(NEWEST_FORMAT, NEWEST_FORMAT, NEWEST_FORMAT),
         )  # fmt: skip
 
 

@@ -23,6 +23,7 @@ from nokv.manifest.stores.membership import ALIAS_STEP
 from nokv.proto import stores as proto_stores
 from nokv.proto.control import PutRegion, RoutesReply, RoutesRequest
 from nokv.proto.errors import ErrorDetail, decode_error
+from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, ClusterId, Incarnation, StoreId
 from nokv.proto.region import Region
@@ -58,7 +59,14 @@ class Node:
     sync_at_ms: int = -1
     starts: int = 0
     """How often the store was started on this disk."""
+    data_format: int = FIRST_FORMAT
+    """The format of its data directory."""
     ended_with: IdentityError | None = None
+
+    def raise_directory(self, data_format: int) -> int:
+        """See RaiseDirectory."""
+        self.data_format = max(self.data_format, data_format)
+        return self.data_format
 
 
 class Cores:
@@ -149,6 +157,7 @@ class Cores:
             incarnation=incarnation,
             pid=1,
             clock_ms=lambda: self.now_ms,
+            raise_directory=node.raise_directory,
             may_join=self.may_join,
         )
         node.inbox.clear()
@@ -206,7 +215,8 @@ class Cores:
         """Let a new store join, and start it. Returns its id."""
         info = store(at or 9, port=port)
         info = msgspec.structs.replace(info, id=StoreId(at))
-        reply = self.ask(Kind.JOIN, proto_stores.JoinRequest(info, nonce), proto_stores.JoinReply)
+        request = proto_stores.JoinRequest(info, nonce, known_format=NEWEST_FORMAT)
+        reply = self.ask(Kind.JOIN, request, proto_stores.JoinReply)
         own = next(one for one in reply.stores if one.id == reply.store_id)
         record = JoinRecord(nonce, CLUSTER, reply.store_id, reply.stores, reply.group_zero)
         self.nodes[reply.store_id] = Node(Founding(CLUSTER, (own,), (), joined=record), at=own.peer_addr)

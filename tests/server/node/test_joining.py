@@ -18,7 +18,7 @@ from nokv.proto.ids import ClusterId, RegionId, StoreId
 from nokv.proto.stores import JoinReply, JoinRequest, StoreRefusalReason, StoresReply, StoreState, StoreView
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DATA_DIR, EXIT_UNREACHABLE
 from nokv.runtime.process import ProcessRefused
-from nokv.storage.datadir import DataDir, DirectoryKind, JoinRecord, read_join_record, write_join_record
+from nokv.storage.datadir import DataDir, DirectoryKind, JoinRecord, inspect, read_join_record, write_join_record
 from tests.server.control.builders import region, store
 from tests.server.status.node_maker import node_status
 
@@ -36,6 +36,7 @@ class Cluster:
         self.asked: list[str] = []
         self.requests: list[JoinRequest] = []
         self.reachable = True
+        self.data_format = 1
 
     def routes(self, address: Address, *, timeout_ms: int) -> RoutesReply:
         self.asked.append(f"routes {address.host_port}")
@@ -52,13 +53,13 @@ class Cluster:
         if self.answers:
             answer = self.answers.pop(0)
             raise AdminError("refused", answer) if not isinstance(answer, str) else AdminError(answer)
-        return JoinReply(StoreId(42), STORES, region(1))
+        return JoinReply(StoreId(42), STORES, region(1), self.data_format)
 
 
 @pytest.fixture
 def data(tmp_path: Path) -> Any:
     """An empty data directory."""
-    opened = DataDir.open(tmp_path / "data")
+    opened = DataDir.open(tmp_path / "data", joins=True)
     yield opened
     opened.close()
 
@@ -85,6 +86,17 @@ def test_the_leader_is_found_through_any_node_and_its_reply_is_stored(
     assert cluster.asked == ["routes 127.0.0.1:7010", STORES[0].client_addr, STORES[2].client_addr]
     assert (record.cluster_id, record.store_id, record.stores) == (77, 42, STORES)
     assert read_join_record(data.path) == record and record.complete
+
+
+@pytest.mark.parametrize("data_format", [1, 2])
+def test_the_directory_gets_the_format_of_the_cluster(
+    join: Callable[..., JoinRecord], data: DataDir, data_format: int
+) -> None:
+    cluster = Cluster()
+    cluster.data_format = data_format
+    join(cluster)
+    assert cluster.requests[0].known_format == 2
+    assert inspect(data.path, DirectoryKind.NODE).format == data_format
 
 
 def test_retries_use_the_same_nonce(join: Callable[..., JoinRecord], data: DataDir) -> None:

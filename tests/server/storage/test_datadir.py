@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from nokv.proto.ids import ClusterId, StoreId, WorkerId
+from nokv.storage import datadir
 from nokv.storage.datadir import (
     FORMAT,
     DamagedDataError,
@@ -27,7 +28,9 @@ from nokv.storage.datadir import (
     inspect,
     missing_files,
     parse_stamp,
+    raise_format,
 )
+from nokv.storage.engine import OutOfSpaceError
 from nokv.storage.lmdb_engine.engine import LmdbEngine
 
 
@@ -55,7 +58,7 @@ def assert_refused(
 
 def test_a_missing_directory_is_created(tmp_path: Path) -> None:
     directory = DataDir.open(tmp_path / "a" / "b")
-    assert (tmp_path / "a" / "b" / "VERSION").read_bytes() == b"nokv data directory\nformat 1\nholds node\n"
+    assert (tmp_path / "a" / "b" / "VERSION").read_bytes() == b"nokv data directory\nformat 2\nholds node\n"
     assert directory.stamp == Stamp(FORMAT, DirectoryKind.NODE)
     directory.close()
     directory.close()
@@ -112,8 +115,24 @@ def test_another_cluster_or_store_is_refused(tmp_path: Path, cluster: int, store
 
 
 def test_a_newer_format_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "VERSION").write_bytes(b"nokv data directory\nformat 2\nsomething else that only format 2 has\n")
-    assert_refused(tmp_path, FormatTooNewError, "format 2", "install a newer nokv")
+    (tmp_path / "VERSION").write_bytes(b"nokv data directory\nformat 3\nsomething else that only format 3 has\n")
+    assert_refused(tmp_path, FormatTooNewError, "format 3", "install a newer nokv")
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_directory_keeps_its_format_until_it_is_raised(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_full: bool
+) -> None:
+    def full(_path: Path, _data: bytes) -> None:
+        raise OutOfSpaceError("no space left")
+
+    DataDir.open(tmp_path, joins=True).close()
+    DataDir.open(tmp_path).close()
+    claim_node(tmp_path, ClusterId(77), StoreId(3))
+    if is_full:
+        monkeypatch.setattr(datadir, "replace_file", full)
+    assert [raise_format(tmp_path, wanted) for wanted in (1, 2, 1)] == [1, 2, 2]
+    assert inspect(tmp_path, DirectoryKind.NODE) == Stamp(2, DirectoryKind.NODE, ClusterId(77), StoreId(3))
 
 
 def test_an_older_format_is_refused(tmp_path: Path) -> None:
@@ -253,7 +272,7 @@ def test_every_part_names_the_owner_of_the_directory(tmp_path: Path) -> None:
     directory.make_parts(1)
     worker = DataDir.open(directory.worker(WorkerId(0)), DirectoryKind.WORKER)
     worker.claim(ClusterId(77), StoreId(3))
-    assert directory.owner() == Stamp(FORMAT, DirectoryKind.WORKER, ClusterId(77), StoreId(3))
+    assert directory.owner() == Stamp(1, DirectoryKind.WORKER, ClusterId(77), StoreId(3))
     worker.close()
     directory.close()
 

@@ -14,6 +14,7 @@ import msgspec
 from nokv.config import NodeConfig, NodeSection, RaftSection, StorageSection
 from nokv.mvcc.limits import Limits
 from nokv.proto import control, errors, kv, region_changes
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.group_heartbeats import EVERY_WORKER, GroupHeartbeats, decode_group_heartbeats, encode_group_heartbeats
 from nokv.proto.ids import GROUP_ZERO, LATEST, ClusterId, Incarnation, PeerId, RegionId, StoreId, Ts, WorkerId, ts_of
@@ -96,6 +97,8 @@ class Cluster:
         self.config = config
         self.oracle_ms = WALL_MS
         self.oracle_answers = True
+        self.data_format = NEWEST_FORMAT
+        """The format of the cluster, which workers get when they register."""
         self.next_id = 5000
         self.directory_answers = True
         self.blocked: set[tuple[int, int]] = set()
@@ -278,7 +281,7 @@ class Cluster:
                 if one.peer_on(store.store_id)
             )
             stores = tuple(control.StoreInfo(store_id, f"c{store_id}", f"p{store_id}") for store_id in self.stores)
-            assign = control.Assign(ClusterId(5), store.store_id, WORKER, seeds, stores)
+            assign = control.Assign(ClusterId(5), store.store_id, WORKER, seeds, stores, data_format=self.data_format)
             store.inbox.append((b"M", encode(Kind.ASSIGN, 0, 0, encode_body(assign))))
         elif frame.kind == Kind.WORKER_HEARTBEAT:
             store.fresh = False

@@ -1,9 +1,12 @@
-"""The limit for writes of the same key."""
+"""The limit for writes of the same key, and requests that need a newer data format."""
+
+import pytest
 
 from nokv.config import LimitsSection, NodeConfig
-from nokv.proto import errors, kv
-from nokv.proto.frame import Kind
+from nokv.proto import control, errors, kv
+from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.region import FIRST_EPOCH
+from nokv.proto.updates import Add, encode_steps
 from nokv.workers.admission import KeyThrottle
 from tests.server.workers.cluster import Answer, Cluster
 
@@ -43,3 +46,22 @@ def test_a_throttled_key_refuses_new_writes_but_not_the_end_of_transactions() ->
     assert 2 <= len(refused) <= 3, "one of four writes may pass the limit, because a new second may have begun"
     assert all(isinstance(detail, errors.ServerIsBusy) and detail.retry_after_ms > 0 for detail in refused)
     assert cluster.core(leader).metrics.stats().throttled == len(refused)
+
+
+@pytest.mark.parametrize("kind", sorted(kv.FORMAT_OF))
+def test_a_new_kind_of_request_is_refused_until_the_cluster_has_its_format(kind: Kind) -> None:
+    cluster = Cluster()
+    cluster.data_format = 1
+    leader, start_ts = cluster.leader(), cluster.timestamp()
+    updates = (kv.Mutation(kv.MutationOp.UPDATE, b"k", encode_steps([Add(1)])),)
+    request = {
+        Kind.KV_EXTENDED_ONE_PHASE: kv.ExtendedOnePhaseRequest(FIRST_EPOCH, updates, start_ts),
+        Kind.KV_PREWRITE_UPDATES: kv.PrewriteUpdatesRequest(FIRST_EPOCH, updates, b"k", start_ts, 3000),
+        Kind.KV_REFRESH: kv.RefreshRequest(FIRST_EPOCH, ((b"a", b"b"),), start_ts, cluster.timestamp()),
+    }[kind]
+    assert cluster.answer(cluster.send(leader, kind, request)).detail == errors.FormatTooLow(2)
+    assert isinstance(cluster.answer(cluster.send(leader % 3 + 1, kind, request)).detail, errors.NotLeader)
+    for data_format in (2, 1):  # a manifest that has restarted may not know the format yet
+        stores = control.Stores(cluster.core(leader).stores.stores, data_format=data_format)
+        cluster.stores[leader].inbox.append((b"M", encode(Kind.STORES, 0, 0, encode_body(stores))))
+    assert not cluster.answer(cluster.send(leader, kind, request)).refused

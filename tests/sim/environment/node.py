@@ -22,6 +22,7 @@ from nokv.manifest.identity import RetiredError
 from nokv.manifest.moves.placement import Progress, needs_rehoming
 from nokv.manifest.moves.rehoming import Rehoming
 from nokv.node.supervision.restarts import GiveUp, RestartPolicy
+from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.ids import ClusterId, Incarnation, StoreId, WorkerId
 from nokv.proto.link import by_router
 from nokv.proto.stores import StoreStart
@@ -117,6 +118,8 @@ class Node:
         """How often the node was started with its current disks."""
         self.layouts = 0
         """How often the logs of the node's workers were recreated."""
+        self.data_format = FIRST_FORMAT
+        """The format of the node's data directory. It begins like that of an upgraded node."""
         self.children: dict[str, Process] = {}
         self.links: dict[bytes, LoopProcess] = {}
         self._unsent: Final[list[list[tuple[LoopProcess, bytes, list[bytes]]]]] = [[] for _ in self.router_names]
@@ -427,7 +430,14 @@ class Node:
             incarnation=incarnation,
             pid=1,
             clock_ms=process.clock_ms,
+            raise_directory=self._raise_directory,
         )
+
+    def _raise_directory(self, data_format: int) -> int:
+        if data_format > self.data_format:
+            self._trace.event(f"n{self.store_id} has data format {data_format}")
+            self.data_format = data_format
+        return self.data_format
 
     def _to_routers(self, process: LoopProcess, identity: bytes, parts: list[bytes]) -> bool:
         """Send a message of a process to the routers. Returns False if a pipe is full."""

@@ -4,6 +4,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from nokv.manifest.core import ManifestCore
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, StoreId
 from nokv.proto.stores import DecommissionRequest, JoinRequest, StoreInfo
@@ -33,7 +34,7 @@ def join(cluster: "Cluster", _rng: Random) -> None:
         return
     store_id = StoreId(cluster.options.stores + len(cluster.joined) + 1)
     info = StoreInfo(store_id, f"c{store_id}:1", f"p{store_id}:1")
-    request = JoinRequest(info, Random(f"nonce {store_id}").randbytes(NONCE_BYTES))
+    request = JoinRequest(info, Random(f"nonce {store_id}").randbytes(NONCE_BYTES), known_format=NEWEST_FORMAT)
     cluster.joining = True
     cluster.addresses[info.client_addr] = int(store_id)  # clients learn the address of the store before it has started
     _ask(cluster, request, ASKS_MAX)

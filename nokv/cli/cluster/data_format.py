@@ -1,0 +1,59 @@
+"""`nokv-node ctl data-format`: show the data format of the cluster and of its nodes, and raise it after an upgrade.
+
+Exit code 3: a node prevents the raise. Exit code 4: no answer.
+"""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from nokv.cli.common.entry import CommandError
+from nokv.cli.common.options import json_option, reach_options, timeout_option
+from nokv.cli.common.output import emit_json, table
+from nokv.proto.formats import FIRST_FORMAT
+from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
+
+if TYPE_CHECKING:
+    from nokv.client.results import NodeView
+
+
+@click.command("data-format")
+@reach_options
+@click.option("--raise", "raises", is_flag=True, help="Raise it to that of this version. No node can go back then.")
+@timeout_option(10.0)
+@json_option
+def data_format(url: str, topology: str, raises: bool, timeout: float, as_json: bool) -> int:
+    """Show the data format of the cluster, and the formats that its nodes know."""
+    import nokv
+
+    try:
+        with nokv.Client(url, topology=topology or None, timeout=timeout) as db:
+            raised = db.cluster.raise_data_format() if raises else FIRST_FORMAT
+            nodes = db.cluster.status().nodes
+    except nokv.UpgradeRequiredError as error:
+        raise CommandError(str(error), EXIT_DEGRADED) from error
+    except nokv.NokvError as error:
+        verb = "raise" if raises else "read"
+        raise CommandError(f"cannot {verb} the data format: {error}", EXIT_UNREACHABLE) from error
+    reported = [node.status.formats.cluster for node in nodes if node.status is not None]
+    if not reported:
+        raise CommandError("cannot read the data format: no node has sent its status", EXIT_UNREACHABLE)
+    cluster, rows = max(raised, *reported), [row_of(node) for node in nodes]
+    if as_json:
+        emit_json("nokv.data_format.v1", {"data_format": cluster, "nodes": rows})
+        return EXIT_FINE
+    click.echo(f"the cluster has data format {cluster}")
+    cells = [[value or "?" for value in row.values()] for row in rows]
+    click.echo(table(("NODE", "VERSION", "KNOWS", "DIRECTORY"), cells))
+    return EXIT_FINE
+
+
+def row_of(node: "NodeView") -> dict[str, object]:
+    """A node as JSON. None: the node does not answer, or is starting."""
+    status = node.status
+    return {
+        "store_id": node.store.id,
+        "version": status.version if status else None,
+        "known": (status.formats.known or None) if status else None,
+        "directory": status.formats.directory if status else None,
+    }

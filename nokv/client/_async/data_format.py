@@ -1,0 +1,58 @@
+"""Asks the cluster to raise its data format (nokv.proto.formats). A commit does this only after a node has refused one
+of its requests, so the usual commit sends no additional request."""
+
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from nokv.client._async.request_sender import RequestSender
+from nokv.client.call_context import CallContext
+from nokv.client.connections.connection import Endpoint
+from nokv.client.connections.net import Request
+from nokv.client.errors import ProtocolError, UpgradeRequiredError
+from nokv.proto.control import StatusReply, StatusRequest
+from nokv.proto.errors import FormatTooLow
+from nokv.proto.formats import RaiseFormatReply, RaiseFormatRequest
+from nokv.proto.frame import Kind, encode_body
+from nokv.proto.ids import GROUP_ZERO, StoreId
+
+STATUS_S: Final = 0.5
+"""How long to wait for the formats of the nodes. They only complete the text of an error."""
+
+_decode_reply: Final = msgspec.msgpack.Decoder(RaiseFormatReply).decode
+_decode_status: Final = msgspec.msgpack.Decoder(StatusReply).decode
+
+
+async def raise_format(sender: RequestSender, ctx: CallContext, data_format: int) -> RaiseFormatReply | FormatTooLow:
+    """Wait until the cluster has at least this format. Returns the refusal if a node prevents that.
+
+    Raises:
+        NokvError: the control plane has not answered before the deadline.
+    """
+    body = encode_body(RaiseFormatRequest(data_format))
+    try:
+        return await sender.call_control(ctx, Kind.RAISE_FORMAT, body, _decode_reply)
+    except UpgradeRequiredError as error:
+        return FormatTooLow(data_format, tuple(map(StoreId, error.outdated)), tuple(map(StoreId, error.silent)))
+    except ProtocolError as error:
+        if error.code != "unknown_kind":
+            raise
+    return FormatTooLow(data_format, await _outdated_stores(sender, ctx, data_format))
+
+
+async def _outdated_stores(sender: RequestSender, ctx: CallContext, data_format: int) -> tuple[StoreId, ...]:
+    """The stores that say in their status that they do not know a format. A node of the first format cannot name them,
+    because it does not know the request."""
+    stores, body = sender.cache.stores(), encode_body(StatusRequest())
+    due = min(ctx.deadline, sender.net.now() + STATUS_S)
+    requests: list[Request] = [
+        (Endpoint(store.client_addr, store.server_key), Kind.STATUS, GROUP_ZERO, body, due, ctx.trace)
+        for store in stores
+    ]
+    outdated = []
+    for store, (code, reply) in zip(stores, await sender.net.request_many(requests), strict=True):
+        with suppress(msgspec.MsgspecError):
+            if code == Kind.OK and 0 < _decode_status(reply).node.formats.known < data_format:
+                outdated.append(store.id)
+    return tuple(sorted(outdated))

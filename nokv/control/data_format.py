@@ -1,0 +1,75 @@
+"""The rules for raising the data format of the cluster (nokv.proto.formats). A replica whose program does not know a
+log entry would silently differ from the others, so the format is raised only when such a program can never run again.
+
+1. Each store reports in its heartbeats which format it knows, and which format its data directory has.
+2. A client requests a format. If all stores know it and send heartbeats, the leader of group 0 asks them to raise their
+   directories. From then on an older program refuses to start there.
+3. When all directories have the format, the leader proposes RaiseFormat. The directories of a new cluster have the
+   newest format from the beginning, so it needs no request.
+4. Workers accept the requests of the format when their manifest has learned that it is recorded.
+
+- The formats of directories and of the cluster never decrease. So an old report is still true, and a new leader or a
+  repeated request can continue after any step.
+- Every store that has not left counts, also one without replicas: it may get some.
+- An older program cannot come back with another directory: group 0 refuses its join, and its readmission with an older
+  image of a disk.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec import Struct
+
+from nokv.control.heartbeats import Heartbeats
+from nokv.control.voters import SILENT_MS
+from nokv.proto.errors import StoreRefused
+from nokv.proto.formats import NodeFormats
+from nokv.proto.ids import StoreId
+from nokv.proto.stores import StoreRefusalReason
+
+_NOT_REPORTED: Final = NodeFormats(known=0)
+
+
+class MissingStores(Struct, frozen=True):
+    """The stores whose directories are not known to have a format, by reason."""
+
+    outdated: tuple[StoreId, ...]
+    """Their programs do not know the format."""
+    silent: tuple[StoreId, ...]
+    """They send no heartbeats."""
+    starting: tuple[StoreId, ...]
+    """They have not reported yet which format they know."""
+    ready: tuple[StoreId, ...]
+    """They can raise their directories."""
+
+    @property
+    def all(self) -> tuple[StoreId, ...]:
+        """The stores of all reasons."""
+        return *self.outdated, *self.silent, *self.starting, *self.ready
+
+
+def missing_stores(
+    data_format: int, stores: Iterable[StoreId], heartbeats: Heartbeats, *, since_ms: int, now_ms: int
+) -> MissingStores:
+    """The stores that keep the cluster below a format. `since_ms`: when this process began to receive heartbeats."""
+    outdated, silent, starting, ready = list[StoreId](), list[StoreId](), list[StoreId](), list[StoreId]()
+    for store_id in stores:
+        seen = heartbeats.store(store_id)
+        formats, seen_ms = (_NOT_REPORTED, since_ms) if seen is None else (seen.heartbeat.node.formats, seen.seen_ms)
+        if formats.directory >= data_format:
+            continue
+        if 0 < formats.known < data_format:
+            outdated.append(store_id)
+        elif now_ms - seen_ms >= SILENT_MS:
+            silent.append(store_id)
+        else:
+            (ready if formats.known else starting).append(store_id)
+    return MissingStores(tuple(outdated), tuple(silent), tuple(starting), tuple(ready))
+
+
+def outdated_fault(store_id: StoreId, *, known: int, cluster: int) -> StoreRefused | None:
+    """The reason why a node that knows the formats up to `known` may not enter the cluster, or None if it may."""
+    if known >= cluster:
+        return None
+    text = f"the cluster has data format {cluster}, but this node knows only format {known}; install a newer nokv"
+    return StoreRefused(store_id, int(StoreRefusalReason.OUTDATED), text)

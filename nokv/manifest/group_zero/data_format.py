@@ -1,0 +1,121 @@
+"""Raises the data format of this node's directory and, while this replica leads group 0, that of the cluster.
+
+- A request does not wait here. The client repeats it until the format is recorded, so a new leader needs no state.
+- A node also learns the format of the cluster from heartbeats, so it need not wait for its replica of group 0.
+
+The rules are in `nokv.control.data_format`.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from nokv.control.data_format import MissingStores, missing_stores
+from nokv.control.heartbeats import Heartbeats
+from nokv.control.state import ControlState
+from nokv.proto import errors
+from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT, NodeFormats, RaiseFormat, RaiseFormatReply
+from nokv.workers.replica.replica import Replica
+
+RETRY_MS: Final = 50
+"""Time after which a client should repeat its request. Raising the format takes about three ticks."""
+
+RaiseDirectory = Callable[[int], int]
+"""Durably raises the format of the node's data directory to at least the argument. Returns the format that it has."""
+
+
+class FormatDriver:
+    """The data formats on this node. Times are monotonic milliseconds."""
+
+    def __init__(
+        self,
+        state: ControlState,
+        replica: Replica,
+        heartbeats: Heartbeats,
+        raise_directory: RaiseDirectory,
+        format_of_workers: Callable[[], int],
+        now_ms: int,
+    ) -> None:
+        """`format_of_workers` returns the highest format that all workers know, 0 until each has reported. It can be
+        lower than that of this process, if the process has restarted after a new version was installed."""
+        self._state: Final = state
+        self._replica: Final = replica
+        self._heartbeats: Final = heartbeats
+        self._raise_directory: Final = raise_directory
+        self._format_of_workers: Final = format_of_workers
+        self._since_ms: Final = now_ms
+
+        self._directory = raise_directory(FIRST_FORMAT)
+        self._cluster = FIRST_FORMAT
+        self._wanted = 0
+        self._announced = self._directory, self._cluster, self._wanted
+
+    @property
+    def formats(self) -> NodeFormats:
+        """The formats for the status and the heartbeats of this node."""
+        return NodeFormats(self._known, self._directory, self._cluster, self._wanted)
+
+    @property
+    def _known(self) -> int:
+        return min(NEWEST_FORMAT, self._format_of_workers())
+
+    def request(self, data_format: int, now_ms: int) -> RaiseFormatReply | errors.ErrorDetail:
+        """Answer a RaiseFormatRequest, and begin to raise the format if all stores can."""
+        if data_format <= self._cluster:
+            return RaiseFormatReply(self._cluster)
+        if not self._replica.leads:
+            return self._replica.not_leader()
+        if not self._replica.serves_reads:
+            return errors.ServerIsBusy("the leader of the control plane has just been elected", RETRY_MS)
+        missing = self._missing(data_format, now_ms)
+        if missing.outdated or missing.silent:
+            return errors.FormatTooLow(data_format, missing.outdated, missing.silent)
+        if missing.starting:
+            return errors.ServerIsBusy(f"store {missing.starting[0]} has not reported its data format yet", RETRY_MS)
+        self._wanted = max(self._wanted, data_format)
+        return errors.ServerIsBusy(f"the data format is being raised to {data_format}", RETRY_MS)
+
+    def observe(self, other: NodeFormats) -> None:
+        """Handle the formats in the heartbeat of another store. Raises StorageError."""
+        self._learn(other.cluster)
+        self._follow(other.wanted)
+
+    def tick(self, now_ms: int) -> bool:
+        """Follow group 0. Returns whether other stores should get a heartbeat at once. Raises StorageError."""
+        self._learn(self._state.data_format)
+        if self._wanted and not self._can_raise(now_ms):
+            self._wanted = 0
+        self._follow(self._wanted)
+        before, self._announced = self._announced, (self._directory, self._cluster, self._wanted)
+        return self._announced != before
+
+    def command(self, now_ms: int) -> RaiseFormat | None:
+        """The command to propose at once, if this replica leads and all directories have a higher format.
+
+        An older program ends when it meets this command. So the command never follows an entry that is not applied
+        yet, because that entry may register such a node.
+        """
+        if self._directory <= self._cluster or not self._replica.serves_reads or len(self._replica.pipeline):
+            return None
+        if self._missing(self._directory, now_ms).all:
+            return None
+        return RaiseFormat(self._directory, tuple(store.id for store in self._state.stores()))
+
+    def _can_raise(self, now_ms: int) -> bool:
+        """Whether the wanted format is still missing, and all stores can get it. Otherwise no further node should lose
+        its way back to the old version."""
+        if self._wanted <= self._cluster or not self._replica.leads:
+            return False
+        missing = self._missing(self._wanted, now_ms)
+        return missing.all == missing.ready
+
+    def _missing(self, data_format: int, now_ms: int) -> MissingStores:
+        stores = (store.id for store in self._state.stores())
+        return missing_stores(data_format, stores, self._heartbeats, since_ms=self._since_ms, now_ms=now_ms)
+
+    def _learn(self, recorded: int) -> None:
+        self._cluster = max(self._cluster, recorded)
+        self._follow(self._cluster)  # the directory is lower if it was restored from an older image
+
+    def _follow(self, data_format: int) -> None:
+        if self._directory < data_format <= self._known:
+            self._directory = self._raise_directory(data_format)

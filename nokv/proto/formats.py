@@ -1,0 +1,55 @@
+"""The data format of a cluster: which log entries and records its nodes may write. A node that does not know a log
+entry skips it, so new entries are used only when no older node can ever apply them.
+
+1   version 0.1.0 and later
+2   version 0.3.0 and later: the requests of kv.FORMAT_2_KINDS, and the locks of updates
+
+nokv.control.data_format has the rules for raising the format.
+"""
+
+from typing import Final
+
+from msgspec import Struct
+
+from nokv.proto.ids import StoreId
+
+FIRST_FORMAT: Final = 1
+"""The default in all messages, because the versions that know only this format do not send it."""
+NEWEST_FORMAT: Final = 2
+"""The highest format that this version knows."""
+
+
+class NodeFormats(Struct, array_like=True, frozen=True):
+    """The data formats of a node, in its status and its heartbeats."""
+
+    known: int = FIRST_FORMAT
+    """The highest format that all its processes know. 0: a worker has not reported yet."""
+    directory: int = FIRST_FORMAT
+    """The format in the stamp of its data directory. A version that does not know it refuses to start there."""
+    cluster: int = FIRST_FORMAT
+    """The format that group 0 has recorded, as far as this node knows."""
+    wanted: int = 0
+    """This node leads group 0, and asks all nodes to raise their directories to this format. 0: it does not."""
+
+
+class RaiseFormatRequest(Struct, array_like=True, frozen=True):
+    """Raise the format of the cluster to at least `data_format`. If the cluster has it, any node replies.
+
+    Otherwise group 0's leader refuses with FormatTooLow, or with ServerIsBusy until the format is recorded.
+    """
+
+    data_format: int
+
+
+class RaiseFormatReply(Struct, array_like=True, frozen=True):
+    """The format of the cluster."""
+
+    data_format: int
+
+
+class RaiseFormat(Struct, array_like=True, frozen=True, tag=18):
+    """A command in group 0's log that records the format of the cluster. `stores`: the stores whose data directories
+    have this format."""
+
+    data_format: int
+    stores: tuple[StoreId, ...]

@@ -1,0 +1,212 @@
+"""The data format of a cluster is raised only when no older program can run in it any more."""
+
+import msgspec
+import pytest
+
+from nokv.control.voters import SILENT_MS
+from nokv.proto.control import Assign, Register, Stores, WorkerHeartbeat
+from nokv.proto.errors import ErrorDetail, FormatTooLow, InvalidArgument, ServerIsBusy, StoreRefused, decode_error
+from nokv.proto.formats import RaiseFormat, RaiseFormatReply, RaiseFormatRequest
+from nokv.proto.frame import Kind, encode, encode_body, split
+from nokv.proto.ids import Incarnation, StoreId, WorkerId
+from nokv.proto.stats import WorkerStats
+from nokv.proto.stores import JoinReply, JoinRequest, ReadmitRequest, StoreRefusalReason
+from nokv.workers.effects import Effects
+from tests.server.control.builders import store
+from tests.server.manifest.cores import GROUP, TICK_MS, Cores
+
+OLD_NODE = JoinRequest(store(0, port=9000), b"old")
+
+
+def report_workers(cores: Cores, *stores: int, known: int = 2) -> None:
+    """Let the workers of these stores report the highest format that they know."""
+    heartbeat = WorkerHeartbeat(WorkerId(0), Incarnation(1), 100, (), WorkerStats(state="up"), known_format=known)
+    for at in stores:
+        cores.nodes[at].inbox.append((b"W", encode(Kind.WORKER_HEARTBEAT, 0, 0, encode_body(heartbeat))))
+
+
+def upgraded(*, old: tuple[int, ...] = ()) -> Cores:
+    """Three stores with directories of format 1, which have heard from each other."""
+    cores = Cores(heartbeat_ms=300)
+    report_workers(cores, 1, 2, 3)
+    report_workers(cores, *old, known=1)
+    cores.leader()
+    cores.run(500)
+    return cores
+
+
+def founded(*running: int) -> Cores:
+    """Three stores with directories of format 2, some of which have started."""
+    cores = Cores(heartbeat_ms=300)
+    for at, node in cores.nodes.items():
+        cores.crash(at)
+        node.data_format = 2
+    for at in running:
+        cores.start(at)
+    return cores
+
+
+def request(cores: Cores) -> RaiseFormatReply | ErrorDetail:
+    """Request format 2 until the answer is final, as a client does."""
+    for _ in range(200):
+        code, body = cores.ask_store(cores.leader(), Kind.RAISE_FORMAT, RaiseFormatRequest(2))
+        if code == Kind.OK:
+            return msgspec.msgpack.decode(body, type=RaiseFormatReply)
+        if not isinstance(detail := decode_error(body), ServerIsBusy):
+            return detail
+        cores.run(detail.retry_after_ms)
+    raise AssertionError(f"no final answer: {detail}")
+
+
+def directories(cores: Cores) -> set[int]:
+    return {node.data_format for node in cores.nodes.values()}
+
+
+def recorded(cores: Cores) -> set[int]:
+    return {node.core.machine.state.data_format for node in cores.nodes.values() if node.core is not None}
+
+
+def test_an_upgraded_cluster_keeps_its_format_until_a_client_requests_a_higher_one() -> None:
+    cores = upgraded()
+    cores.run(1000)
+    assert directories(cores) == recorded(cores) == {1}
+    began_ms = cores.now_ms
+    assert request(cores) == RaiseFormatReply(2)
+    assert directories(cores) == {2}
+    assert cores.now_ms - began_ms < 6 * TICK_MS
+
+
+def test_a_new_cluster_gets_the_newest_format_when_all_founders_have_started() -> None:
+    cores = founded(1, 2)
+    assert request(cores) == FormatTooLow(2, silent=(StoreId(3),))
+    cores.start(3)
+    cores.until(lambda: recorded(cores) == {2}, within_ms=1500)
+
+
+def test_an_older_node_is_named_at_once_and_all_nodes_can_still_go_back() -> None:
+    cores = upgraded(old=(1, 3))
+    assert cores.refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(2)) == FormatTooLow(2, outdated=(1, 3))
+    cores.run(1000)
+    assert directories(cores) == recorded(cores) == {1}
+
+
+def test_a_format_of_a_later_version_is_refused() -> None:
+    assert upgraded().refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(3)) == FormatTooLow(3, outdated=(1, 2, 3))
+
+
+def test_a_node_that_is_down_prevents_the_raise() -> None:
+    """It may come back with the older version."""
+    cores = upgraded()
+    away = cores.leader() % 3 + 1
+    cores.crash(away)
+    cores.run(SILENT_MS)
+    assert request(cores) == FormatTooLow(2, silent=(StoreId(away),))
+    cores.run(500)
+    assert directories(cores) == recorded(cores) == {1}
+
+
+def test_no_directory_is_raised_while_the_workers_of_a_node_are_unknown() -> None:
+    """Its manifest may have restarted with a newer version than its workers."""
+    cores = Cores(heartbeat_ms=300)
+    report_workers(cores, 1, 2)
+    cores.leader()
+    cores.run(500)
+    assert "store 3" in cores.refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(2)).reason
+    cores.run(500)
+    assert directories(cores) == {1}
+
+
+def test_a_node_that_goes_back_during_the_raise_prevents_it() -> None:
+    cores = upgraded()
+    away = cores.leader() % 3 + 1
+    assert isinstance(cores.refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(2)), ServerIsBusy)
+    cores.crash(away)
+    cores.start(away)
+    report_workers(cores, away, known=1)
+    assert request(cores) == FormatTooLow(2, outdated=(StoreId(away),))
+    cores.run(1000)
+    assert recorded(cores) == {cores.nodes[away].data_format} == {1}
+
+
+@pytest.mark.parametrize("after_ms", [0, 100, 200, 300])
+@pytest.mark.parametrize("leads", [True, False])
+def test_the_raise_continues_after_a_crash_at_any_step(after_ms: int, leads: bool) -> None:
+    cores = upgraded()
+    victim = cores.leader() if leads else cores.leader() % 3 + 1
+    cores.send(cores.leader(), Kind.RAISE_FORMAT, RaiseFormatRequest(2))
+    cores.run(after_ms + 1)
+    assert recorded(cores) == {1} or directories(cores) == {2}
+    cores.crash(victim)
+    cores.start(victim)
+    report_workers(cores, victim)
+    assert request(cores) == RaiseFormatReply(2)
+    cores.until(lambda: directories(cores) == recorded(cores) == {2})
+
+
+def test_a_recorded_format_needs_no_leader_and_survives_a_restart() -> None:
+    cores = founded(1, 2, 3)
+    cores.until(lambda: recorded(cores) == {2})
+    for at in (1, 2, 3):
+        cores.stop(at)
+    cores.start(1)
+    cores.run(1)
+    assert cores.ask_store(1, Kind.RAISE_FORMAT, RaiseFormatRequest(2)) == (Kind.OK, encode_body(RaiseFormatReply(2)))
+
+
+def test_running_and_starting_workers_learn_the_format() -> None:
+    cores = founded(1, 2, 3)
+    cores.until(lambda: recorded(cores) == {2})
+    cores.run(TICK_MS)
+    effects, processes = Effects({}), cores.core(1).processes
+    processes.register(Register(WorkerId(0), Incarnation(1), 100), effects)
+    processes.tick(effects, cores.now_ms + 1000)
+    bodies = {frame.kind: frame.body for _to, message in effects.local for frame in split(message)}
+    assert msgspec.msgpack.decode(bodies[Kind.ASSIGN], type=Assign).data_format == 2
+    assert msgspec.msgpack.decode(bodies[Kind.STORES], type=Stores).data_format == 2
+
+
+def test_an_older_node_can_neither_join_nor_return_with_an_older_disk() -> None:
+    cores = founded(1, 2, 3)
+    cores.until(lambda: recorded(cores) == {2})
+    returning = ReadmitRequest(StoreId(3), cores.core(3).processes.nonce)
+    cores.until(lambda: len(cores.core(cores.leader()).machine.state.nonces()) == 3)
+    for refused in (cores.refusal(Kind.JOIN, OLD_NODE), cores.refusal(Kind.READMIT_STORE, returning)):
+        assert isinstance(refused, StoreRefused) and refused.code == StoreRefusalReason.OUTDATED
+        assert "install a newer nokv" in refused.reason
+
+
+def test_a_node_that_has_begun_to_join_cannot_continue_with_an_older_version() -> None:
+    cores = founded(1, 2, 3)
+    cores.until(lambda: recorded(cores) == {2})
+    assert cores.ask(Kind.JOIN, msgspec.structs.replace(OLD_NODE, known_format=2), JoinReply).data_format == 2
+    assert isinstance(cores.refusal(Kind.JOIN, OLD_NODE), StoreRefused)
+
+
+def test_a_store_that_joins_gets_the_format_with_its_snapshot() -> None:
+    cores = founded(1, 2, 3)
+    cores.until(lambda: recorded(cores) == {2})
+    cores.checkpoint(cores.leader())
+    new = cores.join()
+    report_workers(cores, new)
+    cores.until(lambda: directories(cores) == recorded(cores) == {2})
+
+
+def test_the_format_is_not_proposed_behind_an_undecided_join() -> None:
+    """An older node ends when it meets the command, even if the command has no effect."""
+    cores = founded(1, 2)
+    leader = cores.leader()
+    cores.run(1000)
+    cores.blocked = {(leader, at) for at in cores.nodes}
+    cores.send(leader, Kind.JOIN, OLD_NODE)
+    cores.start(3)
+    cores.run(3 * TICK_MS)
+    assert cores.core(leader).heartbeats.store(StoreId(3)) is not None
+    log = cores.core(leader).host.replicas[GROUP].log
+    command = encode_body(RaiseFormat(2, (StoreId(1), StoreId(2), StoreId(3))))
+    assert not any(command in entry.data for entry in log.entries(log.first_index(), log.last_index() + 1, 1 << 20))
+
+
+def test_the_format_is_not_recorded_if_a_store_was_not_checked() -> None:
+    state = Cores().core(1).machine.state
+    assert isinstance(state.apply(RaiseFormat(2, (StoreId(1), StoreId(2)))), InvalidArgument)
+    assert state.data_format == 1

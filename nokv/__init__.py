@@ -1,6 +1,6 @@
 """NoKV: a replicated, range-sharded, transactional key-value store in pure Python.
 
-Clients import everything from here: `nokv.Client`, `nokv.AsyncClient`, `nokv.transactional`, the codecs,
+Clients import everything from here: `nokv.Client`, `nokv.AsyncClient`, `nokv.transactional`, `nokv.Table`, the codecs,
 `nokv.deadline` and the errors. Names are loaded when they are first used, so `import nokv` costs a server process
 nothing.
 """
@@ -81,6 +81,18 @@ if TYPE_CHECKING:
     from nokv.client.transactions.transactional import transactional_async as transactional_async
     from nokv.client.watching.async_watch import AsyncWatch as AsyncWatch
     from nokv.client.watching.blocking_watch import Watch as Watch
+    from nokv.tables._async.selection import AsyncSelection as AsyncSelection
+    from nokv.tables._async.table import AsyncTable as AsyncTable
+    from nokv.tables._sync.selection import Selection as Selection
+    from nokv.tables._sync.table import Table as Table
+    from nokv.tables.errors import IndexNotReadyError as IndexNotReadyError
+    from nokv.tables.errors import TableError as TableError
+    from nokv.tables.errors import UniqueError as UniqueError
+    from nokv.tables.results import BuildProgress as BuildProgress
+    from nokv.tables.results import CheckReport as CheckReport
+    from nokv.tables.results import Difference as Difference
+    from nokv.tables.results import Page as Page
+    from nokv.tables.schema import Index as Index
 
 __version__ = "0.3.0.dev0"
 
@@ -168,6 +180,13 @@ _HOMES: Final = {
     ),
     "nokv.client.watching.async_watch": ("AsyncWatch",),
     "nokv.client.watching.blocking_watch": ("Watch",),
+    "nokv.tables._async.selection": ("AsyncSelection",),
+    "nokv.tables._async.table": ("AsyncTable",),
+    "nokv.tables._sync.selection": ("Selection",),
+    "nokv.tables._sync.table": ("Table",),
+    "nokv.tables.errors": ("IndexNotReadyError", "TableError", "UniqueError"),
+    "nokv.tables.results": ("BuildProgress", "CheckReport", "Difference", "Page"),
+    "nokv.tables.schema": ("Index",),
 }
 _HOME_OF: Final = {name: home for home, names in _HOMES.items() for name in names}
 

@@ -1,6 +1,6 @@
 """Generates the blocking client (`_sync`) from the asynchronous one (`_async`) by removing the awaits.
 
-`nokv.recipes` has two such directories, too.
+`nokv.recipes` and `nokv.tables` have two such directories, too.
 
 Usage: `python ops/unasync.py` writes the files. With `--check` it only compares them and exits with 1 if they
 differ.
@@ -21,6 +21,7 @@ PACKAGE: Final = Path(__file__).parents[1] / "nokv"
 SOURCE: Final = PACKAGE / "client" / "_async"
 TARGET: Final = PACKAGE / "client" / "_sync"
 RECIPES: Final = PACKAGE / "recipes"
+TABLES: Final = PACKAGE / "tables"
 
 HEADER: Final = "# Generated from _async/{name} by `python ops/unasync.py`. Do not edit.\n# fmt: off\n# ruff: noqa\n"
 
@@ -36,6 +37,7 @@ WORDS: Final = (
     (r"Awaitable[None]", "None"),
     (r"anext", "next"),
     (r"check_async", "check_blocking"),
+    (r"AbstractAsyncContextManager", "AbstractContextManager"),
     (r"AsyncAttempt", "Attempt"),
     (r"AsyncAttempts", "Attempts"),
     (r"AsyncClient", "Client"),
@@ -59,13 +61,16 @@ WORDS: Final = (
     (r"AsyncReadable", "Readable"),
     (r"AsyncRegistration", "Registration"),
     (r"AsyncScan", "Scan"),
+    (r"AsyncSelection", "Selection"),
     (r"AsyncSnapshot", "Snapshot"),
     (r"AsyncSpace", "Space"),
     (r"AsyncSpaceCalls", "SpaceCalls"),
     (r"AsyncSpaceScan", "SpaceScan"),
     (r"AsyncStore", "Store"),
+    (r"AsyncTable", "Table"),
     (r"AsyncTxn", "Txn"),
     (r"AsyncTxnScan", "TxnScan"),
+    (r"AsyncView", "View"),
     (r"AsyncWatch", "Watch"),
     (r"AsyncWatches", "BlockingWatches"),
     (r"AsyncWritable", "Writable"),
@@ -115,6 +120,7 @@ def generated() -> dict[Path, str]:
     for source, target, subject in (
         (SOURCE, TARGET, "The blocking client"),
         (RECIPES / "_async", RECIPES / "_sync", "The recipes for threads"),
+        (TABLES / "_async", TABLES / "_sync", "Tables for threads"),
     ):
         for path in sorted(source.glob("*.py")):
             if path.name != "__init__.py":

@@ -120,6 +120,8 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("network", "--seconds", "2"),
             ("watches", "--changes", "3000", "--kills", "1", *seed),
             ("cached-space", "--seconds", "15", "--keys", "2000", *seed),
+            ("orders", "--seconds", "20", *seed),
+            ("index-build", "--records", "50000", "--lookup-ratio", "0", *seed),
             ("recovery-paths",),
             ("lagging-store", "--megabytes", "16", "--before-s", "1", "--writers", "4", "--set", *SHORT_LOGS),
             ("split-pauses", "--splits", "5", *seed),

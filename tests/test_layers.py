@@ -91,11 +91,12 @@ ALLOWED: dict[str, frozenset[str]] = {
         }
     ),
     "recipes": frozenset({"client", "proto"}),
+    "tables": frozenset({"client", "proto"}),
     "node": OUTSIDE | {"storage.datadir", "storage.engine"},
     "testing": OUTSIDE,
     "gateway": frozenset({"client", "proto", "status"}),
     "cli.doctor": OUTSIDE | {"storage", "mvcc.records", "manifest.catalog", "manifest.identity"},
-    "cli": OUTSIDE,
+    "cli": OUTSIDE | {"tables"},
 }
 """What each package may import of the others: whole packages, or single modules. A part of a package can have a line of
 its own, which counts instead.
@@ -259,6 +260,11 @@ PURE = [
     "client.routing.retry",
     "client.transactions.txn_function",
     "client.transactions.write_buffer",
+    "tables.changes",
+    "tables.comparison",
+    "tables.definition",
+    "tables.schema",
+    "tables.values",
     "node.supervision.log_relay",
     "node.supervision.restarts",
     "cli.bench.histogram",
@@ -372,7 +378,7 @@ def test_packages_import_only_what_the_table_allows() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-@pytest.mark.parametrize("package", ["client", "gateway"])
+@pytest.mark.parametrize("package", ["client", "gateway", "tables"])
 def test_a_package_has_no_import_cycles(package: str) -> None:
     """The module `nokv` counts too, because it exports the classes of the client."""
     names = [name for name in MODULES if within(name, package) or not name]

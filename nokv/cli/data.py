@@ -298,6 +298,49 @@ def _told(schema: str, count: int, file: Path | None, *, as_json: bool) -> int:
     return EXIT_FINE
 
 
+@data.group()
+def table() -> None:
+    """List, show and check the tables that programs have created."""
+
+
+@table.command("list")
+@_reaching
+def list_tables(url: str | None, timeout: float | None, as_json: bool) -> int:
+    """Print all tables with their primary keys and indexes."""
+    from nokv.cli import table_reports
+
+    with _client(url, timeout) as db, db.snapshot() as snapshot:
+        table_reports.print_list(snapshot, as_json=as_json)
+    return EXIT_FINE
+
+
+@table.command("show")
+@click.argument("name")
+@_reaching
+def show_table(name: str, url: str | None, timeout: float | None, as_json: bool) -> int:
+    """Print the definition of the table NAME, its number of records, and how far its indexes are built."""
+    from nokv.cli import table_reports
+
+    with _client(url, timeout) as db, db.snapshot() as snapshot:
+        table_reports.print_table(snapshot, name, as_json=as_json)
+    return EXIT_FINE
+
+
+@table.command("check")
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+@_reaching
+def check_tables(names: tuple[str, ...], url: str | None, timeout: float | None, as_json: bool) -> int:
+    """Compare the indexes of these tables, or of all tables, with their records; exit code 3 if they differ.
+
+    The command has neither the functions nor the record types of the programs, and says which values it could not
+    compare without them. The method check() of a table compares all values.
+    """
+    from nokv.cli import table_reports
+
+    with _client(url, timeout) as db, db.snapshot() as snapshot:
+        return EXIT_FINE if table_reports.print_checks(snapshot, names, as_json=as_json) else EXIT_DEGRADED
+
+
 @contextmanager
 def _client(url: str | None, timeout: float | None) -> "Iterator[Client]":
     """A client whose errors end the command with a message and an exit code."""

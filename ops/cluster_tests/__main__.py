@@ -21,6 +21,8 @@ PROGRAMS: Final = {
     "upgrade": "a rolling upgrade from the last release under load, with old and new clients",
     "watches": "watchers get every change once and in order, while regions change and leaders are killed",
     "cached-space": "a CachedSpace equals the store after each of many faults",
+    "orders": "the rules of the example order service hold with many processes, while a node is killed",
+    "index-build": "an index is added to a large table under writes, and its builder is killed",
     "watch-cost": "only measures: how soon changes reach watchers, and what watchers cost",
 }
 """The programs and what each does. The module has the same name, unless it is in MODULES."""
@@ -28,6 +30,8 @@ MODULES: Final = {
     "watches": "watching.changes",
     "cached-space": "watching.cached_space",
     "watch-cost": "watching.cost",
+    "orders": "tables.orders",
+    "index-build": "tables.index_build",
     "upgrade": "upgrade.rolling",
     "growth": "growth.joins",
 }

@@ -34,7 +34,19 @@ def db(clock: ManualClock) -> Iterator[MemoryClient]:
 
 
 def test_every_example_is_tested() -> None:
-    assert NAMES == ["bank", "counter", "import_csv", "leader_lock", "leader_mover", "quickstart", "work_queue"]
+    tested = "bank counter import_csv leader_lock leader_mover order_service quickstart work_queue"
+    assert " ".join(NAMES) == tested
+
+
+def test_the_order_service_refuses_what_breaks_a_rule(db: MemoryClient, capsys: pytest.CaptureFixture[str]) -> None:
+    example("order_service").run(db)
+    assert capsys.readouterr().out.splitlines() == [
+        "refused: ADA@example.com is the address of another customer",
+        "refused: only 2 of pen are left",
+        "page: 4 pen, 3 pen",
+        "page: 1 pen",
+        "refused: studio is booked from 09:00 to 11:00",
+    ]
 
 
 def test_quickstart_prints_its_results(db: MemoryClient, capsys: pytest.CaptureFixture[str]) -> None:

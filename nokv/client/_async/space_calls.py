@@ -118,7 +118,25 @@ class AsyncKeyScan(_DecodedScan[K]):
     """Decoded keys of a space."""
 
 
-class AsyncSpaceCalls(Generic[K, V]):
+class AsyncView:
+    """The base of spaces and tables, which `on` and the decorators for transactions bind to a transaction."""
+
+    def __init__(self, target: AsyncReadable) -> None:
+        self._target = target
+
+    def on(self, target: AsyncReadable) -> Self:
+        """The same space or table on a transaction, a snapshot or another client."""
+        twin = copy(self)  # a subclass may have other arguments
+        twin._target = target
+        return twin
+
+    @property
+    def target(self) -> AsyncReadable:
+        """The client, transaction or snapshot that executes the calls."""
+        return self._target
+
+
+class AsyncSpaceCalls(AsyncView, Generic[K, V]):
     """The keys that begin with `prefix`, with typed keys and values."""
 
     def __init__(self, target: AsyncReadable, prefix: BytesLike, key: Codec[K], value: Codec[V]) -> None:
@@ -130,20 +148,9 @@ class AsyncSpaceCalls(Generic[K, V]):
         self.prefix = as_bytes("prefix", prefix)
         if not self.prefix:
             raise UsageError("the prefix of the space is empty: pass at least one byte")
-        self._target = target
+        super().__init__(target)
         self._key = key
         self._value = value
-
-    def on(self, target: AsyncReadable) -> Self:
-        """A space with the same keys and codecs on a transaction, a snapshot or another client."""
-        twin = copy(self)  # a subclass may have other arguments
-        twin._target = target
-        return twin
-
-    @property
-    def target(self) -> AsyncReadable:
-        """The client, transaction or snapshot that executes the calls."""
-        return self._target
 
     def __repr__(self) -> str:
         codecs = f"key={type(self._key).__name__}, value={type(self._value).__name__}"

@@ -428,6 +428,23 @@ class Txn:
         for key in keys:
             self.delete(key)
 
+    def write_many(self, changes: Mapping[bytes, BytesLike | None], *, ttl: float | None = None) -> None:
+        """Set keys, and remove those whose value is None. If this raises an error, the transaction is unchanged.
+
+        Raises:
+            LimitError: as for `put`.
+            UsageError: as for `put`.
+        """
+        self._check_usable()
+        limits, ttl_ms = self._session.limits, checked_ttl(ttl)
+        mutations = [
+            Mutation(MutationOp.DELETE, checked_key(key))
+            if value is None
+            else Mutation(MutationOp.PUT, checked_key(key, limits.key_bytes_max), checked_value(value, limits), ttl_ms)
+            for key, value in changes.items()
+        ]
+        self._buffer.write_all(mutations, limits)
+
     def lock(self, *keys: BytesLike) -> None:
         """Make the commit fail if another transaction commits one of the keys meanwhile. The keys do not change.
 

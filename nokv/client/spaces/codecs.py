@@ -207,7 +207,7 @@ class Tuple(Generic[T]):
             if width:
                 part, at = data[at : at + width], at + width
             else:
-                part, at = _unescaped(data, at)
+                part, at = unescaped(data, at)
             values.append(codec.decode(part))
         if at != len(data):
             raise CodecError(f"the stored tuple has {len(data)} bytes, but its elements have {at}")
@@ -217,11 +217,16 @@ class Tuple(Generic[T]):
         parts = []
         for codec, value in zip(self._elements, values, strict=False):
             part = codec.encode(value)
-            parts.append(part if getattr(codec, "width", 0) else part.replace(b"\x00", b"\x00\xff") + _END)
+            parts.append(part if getattr(codec, "width", 0) else escaped(part))
         return b"".join(parts)
 
 
-def _unescaped(data: bytes, start: int) -> tuple[bytes, int]:
+def escaped(part: bytes) -> bytes:
+    """An element without a fixed width, as a tuple contains it."""
+    return part.replace(b"\x00", b"\x00\xff") + _END
+
+
+def unescaped(data: bytes, start: int) -> tuple[bytes, int]:
     """The element that begins at `start`, and the start of the next one."""
     at = start
     while (at := data.find(b"\x00", at)) >= 0:
@@ -242,6 +247,7 @@ class Json(Generic[T]):
     programs can read it. JSON has no NaN and no infinity: they become null."""
 
     def __init__(self, kind: type[T]) -> None:
+        self.kind: Final = kind
         self._pydantic = PydanticJson(kind) if uses_pydantic(kind) else None
         self._decode = msgspec.json.Decoder(kind).decode if self._pydantic is None else self._pydantic.decode
         self._encode = msgspec.json.Encoder().encode
@@ -260,6 +266,7 @@ class Msgpack(Generic[T]):
     """MessagePack of values of a type, e.g. a msgspec Struct, a dataclass or a pydantic model. Small and fast."""
 
     def __init__(self, kind: type[T]) -> None:
+        self.kind: Final = kind
         self._pydantic = PydanticMsgpack(kind) if uses_pydantic(kind) else None
         self._decode = msgspec.msgpack.Decoder(kind).decode if self._pydantic is None else self._pydantic.decode
         self._encode = msgspec.msgpack.Encoder().encode

@@ -2,8 +2,8 @@
 
 Called with a client, a decorated function begins a transaction, commits it, and repeats it after a conflict. Called
 with an open transaction, it joins that one. So small transactions can be combined into larger ones. The caller may pass
-a space instead of the client or transaction. The function then gets that space bound to the transaction. In a method,
-the client, transaction or space follows `self`, or `self` is a space.
+a space or a table instead of the client or transaction. The function then gets it bound to the transaction. In a
+method, this argument follows `self`, or `self` is a space or a table.
 
 There are two decorators because each has exact types.
 """
@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from nokv.client._async.attempts import OnRetry
 from nokv.client._async.client import AsyncClient
+from nokv.client._async.space_calls import AsyncView
 from nokv.client._async.txn import AsyncTxn
 from nokv.client._sync.client import Client
+from nokv.client._sync.space_calls import View
 from nokv.client._sync.txn import Txn
 from nokv.client.errors import UsageError
-from nokv.client.spaces.async_space import AsyncSpace
-from nokv.client.spaces.blocking_space import Space
 from nokv.client.transactions.read_set import Isolation, checked_isolation
 from nokv.client.transactions.txn_function import check_async_def, check_blocking
 
@@ -27,8 +27,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 Owner = TypeVar("Owner")
 """The type of `self` in a method."""
-S = TypeVar("S", bound=Space[Any, Any])
-A = TypeVar("A", bound=AsyncSpace[Any, Any])
+S = TypeVar("S", bound=View)
+A = TypeVar("A", bound=AsyncView)
 
 
 class Transactional(Protocol):
@@ -107,8 +107,8 @@ else:
     ) -> Callable[..., Any]:
         """Run a function of (tx, ...) as a transaction. Call it with a client or an open transaction in place of tx.
 
-        A function of (space, ...) is called with a space of a client or of an open transaction. In a method, these
-        arguments follow `self`. The options are those of `client.attempts`. If the function joins an open
+        A function of a space or a table is called with one of a client or of an open transaction. In a method,
+        these follow `self`. The options are those of `client.attempts`. If the function joins an open
         transaction, `isolation="serializable"` makes that transaction serializable, and other options have no effect.
 
         Raises:
@@ -121,7 +121,7 @@ else:
 
             @wraps(body)
             def call(*args: Any, **kwargs: Any) -> Any:
-                place, db = _find_target(args, Txn, Space, "transactional", isolation)
+                place, db = _find_target(args, Txn, View, "transactional", isolation)
                 if db is None:
                     return body(*args, **kwargs)
                 attempts = db.attempts(
@@ -142,7 +142,7 @@ else:
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,
     ) -> Callable[..., Any]:
-        """The same for `async def` functions, AsyncClient, AsyncTxn and AsyncSpace.
+        """The same for `async def` functions, AsyncClient, AsyncTxn, AsyncSpace and AsyncTable.
 
         Raises:
             UsageError: when a generator or a function that is not async is decorated.
@@ -154,7 +154,7 @@ else:
 
             @wraps(body)
             async def call(*args: Any, **kwargs: Any) -> Any:
-                place, db = _find_target(args, AsyncTxn, AsyncSpace, "transactional_async", isolation)
+                place, db = _find_target(args, AsyncTxn, AsyncView, "transactional_async", isolation)
                 if db is None:
                     return await body(*args, **kwargs)
                 attempts = db.attempts(
@@ -194,7 +194,9 @@ def _find_target(
         if callable(getattr(target, "attempts", None)):
             return place, target
         if target is not given:
-            raise UsageError("this space belongs to a snapshot, which cannot be written: use the client's space")
+            raise UsageError(
+                "this space or table belongs to a snapshot, which cannot be written: use that of the client"
+            )
     kinds = "an AsyncClient, AsyncTxn or AsyncSpace" if decorator.endswith("async") else "a Client, Txn or Space"
     raise UsageError(f"a function with @{decorator} needs {kinds} as its first argument, or after self in a method")
 
@@ -207,5 +209,5 @@ def _bound(body: Callable[..., Any], args: Sequence[Any], place: int, kwargs: di
 def _with_txn(args: Sequence[Any], place: int, tx: Any) -> list[Any]:
     """Replace the client in the arguments with the transaction, or bind the space to the transaction."""
     given = args[place]
-    replaced = given.on(tx) if isinstance(given, Space | AsyncSpace) else tx
+    replaced = given.on(tx) if isinstance(given, View | AsyncView) else tx
     return [*args[:place], replaced, *args[place + 1 :]]

@@ -63,6 +63,26 @@ class WriteBuffer:
         if old is None and self._in_order is not None:
             self._in_order.add(key)
 
+    def write_all(self, mutations: Collection[Mutation], limits: Limits) -> None:
+        """Add puts and deletes of distinct keys, all or none.
+
+        Raises:
+            LimitError: as for `write`.
+        """
+        count, size_bytes = len(self._by_key), self.size_bytes
+        for mutation in mutations:
+            old = self._by_key.get(mutation.key)
+            count += old is None
+            size_bytes += len(mutation.value) + (len(mutation.key) if old is None else -len(old.value))
+        if count > limits.txn_keys_max:
+            raise LimitError("txn_keys_max", limits.txn_keys_max, count)
+        if size_bytes > limits.txn_bytes_max:
+            raise LimitError("txn_bytes_max", limits.txn_bytes_max, size_bytes)
+        self.size_bytes = size_bytes
+        if self._in_order is not None:
+            self._in_order.update([mutation.key for mutation in mutations if mutation.key not in self._by_key])
+        self._by_key.update({mutation.key: mutation for mutation in mutations})
+
     def update(self, key: bytes, step: Step, limits: Limits) -> None:
         """Add an atomic operation. After a put or delete of the key, the operation is evaluated at once.
 

@@ -114,6 +114,7 @@ def test_the_generator_replaces_only_whole_words() -> None:
         ("AsyncTxnScan", "TxnScan"),
         ("AsyncAttempts", "Attempts"),
         ("AsyncLoader", "Loader"),
+        ("AsyncTable", "Table"),
     ],
 )
 def test_both_clients_have_the_same_methods(one: str, other: str) -> None:
@@ -135,8 +136,8 @@ def test_both_watches_have_the_same_methods() -> None:
 
 
 def test_type_checkers_see_exact_types() -> None:
-    file = "tests/client/package/typed_surface.py"
-    command = [sys.executable, "-m", "mypy", "--strict", "--warn-unused-ignores", file]
+    files = "tests/client/package/typed_surface.py", "tests/tables/typed_surface.py", "ops/examples/order_service.py"
+    command = [sys.executable, "-m", "mypy", "--strict", "--warn-unused-ignores", *files]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout
 

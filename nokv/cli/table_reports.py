@@ -1,0 +1,109 @@
+"""The output of `nokv table`: the tables of a snapshot, their definitions, and the results of their checks."""
+
+from collections.abc import Sequence
+
+import click
+from msgspec import structs
+
+import nokv
+from nokv.cli.common.entry import CommandError
+from nokv.cli.common.output import emit_json, escaped, table
+from nokv.runtime.exit_codes import EXIT_DEGRADED
+from nokv.tables._sync.catalog import definitions
+from nokv.tables._sync.check import check
+from nokv.tables.comparison import DIFFERENCES_MAX
+from nokv.tables.definition import BuildPosition, Definition, Layout
+
+
+def print_list(snapshot: nokv.Snapshot, *, as_json: bool) -> None:
+    """Print one line for each table."""
+    rows = []
+    for name, definition in definitions(snapshot).items():
+        if as_json:
+            emit_json("nokv.table.v1", {"table": name, **structs.asdict(definition)})
+        indexes = ", ".join(_with_state(index, stored.state) for index, stored in definition.indexes.items())
+        rows.append([_with_state(name, definition.state), _harmless(", ".join(definition.key)), _harmless(indexes)])
+    if not as_json:
+        click.echo(table(["TABLE", "KEY", "INDEXES"], rows) if rows else "no tables", err=not rows)
+
+
+def print_table(snapshot: nokv.Snapshot, name: str, *, as_json: bool) -> None:
+    """Print the definition of a table and its number of records."""
+    layout = Layout(name)
+    definition = _definition(snapshot, layout)
+    records = sum(1 for _ in snapshot.scan(prefix=layout.records, keys_only=True, page=10_000))
+    built = {
+        index: BuildPosition.decode(snapshot.get(layout.build_position(index))).records
+        for index, stored in definition.indexes.items()
+        if stored.state == "building"
+    }
+    if as_json:
+        emit_json(
+            "nokv.table.show.v1", {"table": name, **structs.asdict(definition), "records": records, "built": built}
+        )
+        return
+    click.echo(f"table    {_with_state(name, definition.state)}")
+    click.echo(f"key      {_harmless(', '.join(definition.key))}")
+    click.echo(f"codec    {definition.codec}")
+    click.echo(f"records  {records:,}")
+    rows = []
+    for index, stored in definition.indexes.items():
+        state = f"building, {built[index]:,} records done" if index in built else stored.state
+        rows.append([_harmless(index), _harmless(stored.describe()), state])
+    if rows:
+        click.echo("\n" + table(["INDEX", "DEFINITION", "STATE"], rows))
+
+
+def print_checks(snapshot: nokv.Snapshot, names: Sequence[str], *, as_json: bool) -> bool:
+    """Check these tables, or all tables, and print the results. Returns whether no difference was found."""
+    layouts = [Layout(name) for name in names]
+    for layout in layouts:
+        _definition(snapshot, layout)
+    if not names:
+        layouts = [Layout(name) for name, stored in definitions(snapshot).items() if stored.state == "ready"]
+    if not layouts:
+        click.echo("no tables", err=True)
+    is_fine = True
+    for layout in layouts:
+        report = check(snapshot, layout)
+        is_fine &= report.ok
+        (_print_json if as_json else _print_text)(report)
+    return is_fine
+
+
+def _print_json(report: nokv.CheckReport) -> None:
+    differences = [{**structs.asdict(one), "key": repr(one.key)} for one in report.differences]
+    fields = {"table": report.table, "ok": report.ok, "snapshot_ts": report.ts, "records": report.records}
+    fields |= {"entries": report.entries, "differences": differences, "unchecked": report.unchecked}
+    emit_json("nokv.table.check.v1", fields)
+
+
+def _print_text(report: nokv.CheckReport) -> None:
+    count = len(report.differences)
+    found = _counted(count, "difference") if count else "no differences"
+    more = " or more" if count == DIFFERENCES_MAX else ""
+    click.echo(f"{report.table}: {_counted(report.records, 'record')}, {found}{more}")
+    for difference in report.differences:
+        click.echo(_harmless(f"  {difference}"))
+    for index, what in report.unchecked.items():
+        click.echo(_harmless(f'  index "{index}": not checked: {what}'))
+
+
+def _definition(snapshot: nokv.Snapshot, layout: Layout) -> Definition:
+    raw = snapshot.get(layout.definition)
+    if raw is None:
+        raise CommandError(f'table "{layout.name}" does not exist: nokv table list shows the tables', EXIT_DEGRADED)
+    return layout.decoded(raw)
+
+
+def _with_state(name: str, state: str) -> str:
+    return name if state == "ready" else f"{name} ({state})"
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def _harmless(text: str) -> str:
+    """Stored text that cannot control a terminal."""
+    return text if text.isprintable() else escaped(text.encode(errors="backslashreplace"))

@@ -1,0 +1,28 @@
+"""Tables: typed records with a primary key and indexes, built on spaces and transactions. docs/tables.md is the manual.
+
+Programs import the public names from `nokv`: `nokv.Table`, `nokv.AsyncTable`, `nokv.Index` and the errors.
+
+Invariants
+----------
+1. A record and its index entries are written in one transaction with one ttl, so they change and expire together.
+2. Every writer reads the stored definition with serializable isolation. So it maintains the indexes that the table has
+   at its commit, or it fails. Writers only read the definition, so it causes no conflicts between them.
+3. A ready index has exactly one entry for each record. An index that is being built has no entry without a record, and
+   has the entries of all records up to the position of the build.
+4. If the old version of a record has no entry yet, its writer also writes or locks the key of that entry. So a builder
+   that has read the old version conflicts with the writer. The builder skips records that have their entries, so
+   a record that changes all the time makes it conflict at most once.
+5. An entry of a unique index has no primary key in its key. So two transactions that take the same value conflict.
+
+Modules
+-------
+values       the encoding of primary keys and index values, which keeps their order
+definition   the keys of a table, and the definition that is stored in the cluster
+schema       what a program declares, and how it computes entries for a stored definition
+changes      the entries that a write adds and removes
+comparison   the comparison of indexes with records
+results      pages, progress and reports
+errors       the exceptions
+_async/      the calls: `table`, lookups in `selection`, `writes`, `catalog` (create, drop), `builder` and `check`
+_sync/       the same for threads, generated from _async by `ops/unasync.py`
+"""

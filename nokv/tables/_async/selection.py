@@ -1,0 +1,167 @@
+"""Lookups: the records in a range of the primary key or of an index.
+
+Each call reads the definition, the entries and the records at one timestamp. So it finds either a complete index or an
+error, and every record has the value under which it was found.
+"""
+
+import base64
+import hashlib
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
+
+from nokv.client._async.client import AsyncClient
+from nokv.client._async.space_calls import AsyncReadable
+from nokv.client.errors import UsageError
+from nokv.client.results import KV
+from nokv.client.routing.key_range import prefix_end, successor
+from nokv.proto.region import KEY_BYTES_MAX
+from nokv.tables import values
+from nokv.tables.errors import subject
+from nokv.tables.results import Page
+from nokv.tables.schema import Schema
+
+R = TypeVar("R")
+
+FIRST_CHUNK: Final = 32
+CHUNK_MAX: Final = 512
+"""Records that an iteration fetches at once. It begins with few, because many loops end early."""
+_DIGEST_BYTES: Final = 6
+
+
+class Bounds(NamedTuple):
+    """The arguments of a lookup."""
+
+    equal: tuple[object, ...]
+    prefix: str | bytes | None
+    start: object
+    end: object
+
+
+class AsyncSelection(Generic[R]):
+    """The result of `find` and `scan`. It reads when it is iterated with `async for`, or when a method is called.
+
+    Each of these raises:
+        IndexNotReadyError: the index is being built.
+        TableError: the table or the index does not exist, or this program declares it differently.
+        CodecError: a record cannot be decoded.
+        NokvError: a request has failed.
+    """
+
+    def __init__(
+        self, target: AsyncReadable, schema: Schema[Any, R], index: str | None, bounds: Bounds, *, reverse: bool
+    ) -> None:
+        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if a bound is invalid."""
+        self._target = target
+        self._schema = schema
+        self._index = index
+        self._reverse = reverse
+        equal, prefix, start, end = bounds
+        has_range = start is not None or end is not None
+        if prefix is not None and has_range:
+            raise UsageError("prefix was given together with start or end: pass either a prefix or bounds")
+        self._fields_used = len(equal) + (has_range or prefix is not None)
+        base = schema.layout.records if index is None else schema.layout.entries(index)
+        low = self._base = base + values.encode(values.columns_of(values.value_of(equal)))
+        if prefix is not None:
+            low += values.encode_prefix(prefix)
+        high = prefix_end(low) if end is None else low + values.encode(values.columns_of(end))
+        if has_range:
+            low += values.ABOVE_NONE if start is None else values.encode(values.columns_of(start))
+        # No key is longer, so these bounds select the same keys.
+        self._low, self._high = low[: KEY_BYTES_MAX + 1], high[: KEY_BYTES_MAX + 1]
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} in {subject(self._schema.layout.name, self._index)}>"
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError("a selection has not read anything yet, so it has no truth value: use first() or count()")
+
+    async def __aiter__(self) -> AsyncIterator[R]:
+        """The records, from one snapshot, however long the iteration takes."""
+        async with one_snapshot(self._target) as view:
+            after, size = None, FIRST_CHUNK
+            while True:
+                pairs = await self._pairs(view, after, size)
+                for record in await self._records(view, pairs):
+                    yield record
+                if len(pairs) < size:
+                    return
+                after, size = pairs[-1].key, min(2 * size, CHUNK_MAX)
+
+    async def all(self) -> list[R]:
+        """The records as a list."""
+        return [record async for record in self]
+
+    async def first(self) -> R | None:
+        """The first record, or None."""
+        async with one_snapshot(self._target) as view:
+            after = None
+            while True:
+                pairs = await self._pairs(view, after, 1)
+                if (records := await self._records(view, pairs)) or not pairs:
+                    return records[0] if records else None
+                after = pairs[0].key
+
+    async def count(self) -> int:
+        """The number of records. This reads all their keys, because a stored counter could not follow their expiry."""
+        found = 0
+        async with one_snapshot(self._target) as view:
+            await self._records(view, [])
+            async for _ in view.scan(self._low, self._high, keys_only=True, page=10_000):
+                found += 1
+        return found
+
+    async def page(self, size: int, *, after: str | None = None) -> Page[R]:
+        """The first `size` records, or those after the page whose `next_token` is `after`.
+
+        Raises:
+            UsageError: `size` is below 1, or the token belongs to another index, other values or the other direction.
+        """
+        if not isinstance(size, int) or size < 1:
+            raise UsageError(f"the size of a page must be an int above 0, not {size!r:.80}")
+        last = None if after is None else self._key_of(after)
+        async with one_snapshot(self._target) as view:
+            pairs = await self._pairs(view, last, size + 1)
+            records = await self._records(view, pairs[:size])
+        return Page(records, self._token(pairs[size - 1].key) if len(pairs) > size else None)
+
+    async def _pairs(self, view: AsyncReadable, after: bytes | None, limit: int) -> list[KV]:
+        """The next entries, or the next records if there is no index."""
+        low, high = self._low, self._high
+        if after is not None:
+            low, high = (low, min(high, after)) if self._reverse else (max(low, successor(after)), high)
+        return [pair async for pair in view.scan(low, high, limit=limit, reverse=self._reverse)]
+
+    async def _records(self, view: AsyncReadable, pairs: list[KV]) -> list[R]:
+        """The records of `pairs`. The same round trip reads the definition, which must allow the lookup."""
+        schema, layout = self._schema, self._schema.layout
+        wanted = [] if self._index is None else [layout.records + value[1:] for _, value in pairs]
+        found = await view.get_many([layout.definition, *wanted])
+        definition = schema.definition(found.pop(layout.definition, None))
+        fields = definition.key if self._index is None else schema.ready_index(definition, self._index).fields
+        if fields and self._fields_used > len(fields):
+            text = f"is ordered by ({', '.join(fields)}), but the lookup has conditions on {self._fields_used} fields"
+            raise UsageError(f"{subject(layout.name, self._index)} {text}")
+        # An entry may lack its record for a moment, because a restore does not keep expiry times to the millisecond.
+        stored = pairs if self._index is None else found.items()
+        return [schema.decoded(key[len(layout.records) :], raw) for key, raw in stored]
+
+    def _token(self, key: bytes) -> str:
+        digest = hashlib.sha256(b"%d %d %s" % (self._reverse, len(self._base), key)).digest()[:_DIGEST_BYTES]
+        return base64.urlsafe_b64encode(digest + key[len(self._base) :]).rstrip(b"=").decode()
+
+    def _key_of(self, token: str) -> bytes:
+        if not isinstance(token, str):
+            raise TypeError(f"after must be the next_token of a page, not {type(token).__name__}")
+        with suppress(ValueError):
+            key = self._base + base64.urlsafe_b64decode(token + "==")[_DIGEST_BYTES:]
+            if self._token(key) == token:
+                return key
+        text = "it belongs to another table, index, value or direction, or it is damaged"
+        raise UsageError(f"{token!r:.80} is not a token of this lookup: {text}")
+
+
+def one_snapshot(target: AsyncReadable) -> AbstractAsyncContextManager[AsyncReadable]:
+    """A new snapshot of a client, or the given transaction or snapshot."""
+    return target.snapshot() if isinstance(target, AsyncClient) else nullcontext(target)

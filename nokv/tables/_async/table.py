@@ -1,0 +1,286 @@
+"""The table: the methods that a program calls.
+
+On a client, each write is a transaction of its own, which is repeated after a conflict. On a transaction, a write is a
+part of this transaction.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime
+from typing import Generic, Literal, TypeVar, cast, overload
+
+from nokv.client._async.client import AsyncClient
+from nokv.client._async.snapshot import AsyncSnapshot
+from nokv.client._async.space_calls import AsyncReadable, AsyncSpaceCalls, AsyncView
+from nokv.client._async.txn import AsyncTxn
+from nokv.client.errors import UsageError
+from nokv.client.limits import checked_ttl
+from nokv.client.results import Change
+from nokv.client.spaces.codecs import Codec, OnCodecError
+from nokv.client.transactions.read_set import Isolation
+from nokv.client.watching.async_watch import AsyncWatch
+from nokv.tables import values
+from nokv.tables._async import catalog
+from nokv.tables._async.check import check
+from nokv.tables._async.selection import AsyncSelection, Bounds
+from nokv.tables._async.writes import write
+from nokv.tables.definition import IndexState, checked_name
+from nokv.tables.results import BuildProgress, CheckReport
+from nokv.tables.schema import Index, Schema
+
+K = TypeVar("K")
+R = TypeVar("R")
+
+
+class AsyncTable(AsyncView, Generic[K, R]):
+    """Records of the type R with primary keys of the type K, and their indexes::
+
+        users = nokv.AsyncTable[int, User](
+            db, "users", nokv.Json(User), key="id", indexes={"email": nokv.Index("email", unique=True)}
+        )
+        await users.create()
+        await users.insert(User(1, "ada@example.com"))
+        ada = await users.find("email", "ada@example.com").first()
+
+    The constructor sends nothing. Keep the object: it remembers that it agrees with the stored definition.
+
+    Args:
+        target: the client, transaction or snapshot that executes the calls. See also `on`.
+        name: 1 to 64 ASCII letters, digits, `_`, `.` and `-`.
+        codec: the codec of the records.
+        key: the field of the primary key. With several fields, the key is a tuple.
+        indexes: the indexes by their names. They take effect with `create`.
+
+    Raises:
+        UsageError: a name is invalid, or the record type lacks a field.
+    """
+
+    def __init__(
+        self,
+        target: AsyncReadable,
+        name: str,
+        codec: Codec[R],
+        *,
+        key: str | Sequence[str],
+        indexes: Mapping[str, Index[R]] | None = None,
+    ) -> None:
+        super().__init__(target)
+        self._schema = Schema[K, R](name, codec, key, indexes or {})
+        self.name = name
+
+    def __repr__(self) -> str:
+        return f'<{type(self).__name__} "{self.name}" of {self._target!r}>'
+
+    # ---- definition -------------------------------------------------------------------------------------------------
+
+    async def create(self, *, on_progress: Callable[[BuildProgress], object] | None = None) -> None:
+        """Create the table if it does not exist, and add and build the declared indexes that it lacks.
+
+        Other programs may use the table meanwhile, and may call this method too. After an error or a crash, call it
+        again to continue. It never removes an index.
+
+        Args:
+            on_progress: called after each batch of a build.
+
+        Raises:
+            TableError: the stored table or an index of the same name is different.
+            UniqueError, CodecError, LimitError: a record cannot get its entry. Correct it, or drop the index.
+            NokvError: a request has failed.
+        """
+        await catalog.create(self._client("create"), self._schema, on_progress)
+
+    async def index_states(self) -> dict[str, IndexState]:
+        """The stored indexes, each "building", "ready" or "dropping". Raises TableError if there is no table."""
+        layout = self._schema.layout
+        definition = layout.usable(await self._target.get(layout.definition))
+        return {name: index.state for name, index in definition.indexes.items()}
+
+    async def drop_index(self, name: str) -> bool:
+        """Remove an index and its entries. Returns whether it existed. After an error, call it again to continue."""
+        return await catalog.drop(self._client("drop_index"), self._schema.layout, checked_name("an index", name))
+
+    async def drop(self) -> bool:
+        """Remove the table with all records. Returns whether it existed. After an error, call it again to continue."""
+        return await catalog.drop(self._client("drop"), self._schema.layout, None)
+
+    async def check(self) -> CheckReport:
+        """Compare the indexes with the records, in one snapshot. This reads the whole table and changes nothing.
+
+        Raises:
+            UsageError: this is a table on a transaction.
+            TableError: the table does not exist.
+        """
+        if isinstance(self._target, AsyncSnapshot):
+            return await check(self._target, self._schema.layout, self._schema)
+        async with self._client("check").snapshot() as snapshot:
+            return await check(snapshot, self._schema.layout, self._schema)
+
+    # ---- reads ------------------------------------------------------------------------------------------------------
+
+    async def get(self, key: K, *, for_update: bool = False, isolation: Isolation | None = None) -> R | None:
+        """The record with a primary key, or None. The options are those of a transaction's `get`.
+
+        Raises:
+            TableError: the table does not exist, or has another key or codec. Only the first call checks that.
+            CodecError: the record cannot be decoded.
+            NokvError: a request has failed.
+        """
+        await self._compare_once()
+        return await self._records().get(key, for_update=for_update, isolation=isolation)
+
+    async def get_many(
+        self, keys: Iterable[K], *, for_update: bool = False, isolation: Isolation | None = None
+    ) -> dict[K, R]:
+        """Records by their primary keys, from one snapshot. Keys without a record are missing. See `get`."""
+        await self._compare_once()
+        return await self._records().get_many(keys, for_update=for_update, isolation=isolation)
+
+    def find(
+        self,
+        index: str,
+        /,
+        *equal: object,
+        prefix: str | bytes | None = None,
+        start: object = None,
+        end: object = None,
+        reverse: bool = False,
+    ) -> AsyncSelection[R]:
+        """The records whose first fields in an index have the values `equal`, in the order of the index.
+
+        Records with the same value are in the order of their primary keys.
+
+        Args:
+            prefix: the next field begins with this text or these bytes.
+            start, end: `start <= next field < end`, and the field is not None. A tuple stands for several fields.
+            reverse: in descending order.
+
+        Raises:
+            UsageError, TypeError, CodecError: an argument is invalid.
+        """
+        name, bounds = checked_name("an index", index), Bounds(equal, prefix, start, end)
+        return AsyncSelection(self._target, self._schema, name, bounds, reverse=reverse)
+
+    def scan(
+        self,
+        *equal: object,
+        prefix: str | bytes | None = None,
+        start: object = None,
+        end: object = None,
+        reverse: bool = False,
+    ) -> AsyncSelection[R]:
+        """The records in the order of their primary keys. The arguments are those of `find`, for the primary key."""
+        return AsyncSelection(self._target, self._schema, None, Bounds(equal, prefix, start, end), reverse=reverse)
+
+    async def count(self) -> int:
+        """The number of records. This reads all their keys."""
+        return await self.scan().count()
+
+    @overload
+    def watch(
+        self,
+        *equal: object,
+        since: int | datetime | None = None,
+        previous: bool = False,
+        progress: bool = False,
+        batches: Literal[False] = False,
+        errors: OnCodecError = "strict",
+    ) -> AsyncWatch[Change[K, R]]: ...
+    @overload
+    def watch(
+        self,
+        *equal: object,
+        since: int | datetime | None = None,
+        previous: bool = False,
+        progress: bool = False,
+        batches: Literal[True],
+        errors: OnCodecError = "strict",
+    ) -> AsyncWatch[tuple[Change[K, R], ...]]: ...
+    def watch(
+        self,
+        *equal: object,
+        since: int | datetime | None = None,
+        previous: bool = False,
+        progress: bool = False,
+        batches: bool = False,
+        errors: OnCodecError = "strict",
+    ) -> AsyncWatch[Change[K, R]] | AsyncWatch[tuple[Change[K, R], ...]]:
+        """The changes of all records, or of those whose primary key is or begins with `equal`. See a space's `watch`.
+
+        Raises:
+            UsageError: this is a table on a transaction or a snapshot, or an argument is invalid.
+        """
+        self._client("watch")
+        return self._records().watch(
+            prefix=values.encode(values.columns_of(values.value_of(equal))),
+            since=since,
+            previous=previous,
+            progress=progress,
+            batches=cast("Literal[False]", batches),
+            errors=errors,
+        )
+
+    # ---- writes -----------------------------------------------------------------------------------------------------
+
+    async def put(self, record: R, *, ttl: float | None = None) -> None:
+        """Insert a record, or replace the record with its primary key. It expires `ttl` seconds after the commit.
+
+        A write that raises an error leaves an open transaction without any of its changes.
+
+        Raises:
+            UniqueError: another record has the same value in a unique index.
+            TableError: the table does not exist, or this program cannot maintain one of its indexes.
+            TypeError, CodecError: the codec or an index does not support the record.
+            LimitError: the record, an index value or the transaction is too large.
+            NokvError: as for a transaction.
+        """
+        await self._write([record], (), ttl)
+
+    async def insert(self, record: R, *, ttl: float | None = None) -> None:
+        """Like `put`, but raises UniqueError if a record has the same primary key."""
+        await self._write([record], (), ttl, must_be_new=True)
+
+    async def put_many(self, records: Iterable[R], *, ttl: float | None = None) -> None:
+        """Put all records or none; see `put`. They may exchange their unique values.
+
+        Records and entries together must not exceed the limits of a transaction (10,000 keys).
+        """
+        await self._write(records, (), ttl)
+
+    async def delete(self, key: K) -> bool:
+        """Remove the record with a primary key. Returns whether it existed. Raises as `put` does."""
+        return await self._write((), [key], None) > 0
+
+    async def delete_many(self, keys: Iterable[K]) -> int:
+        """Remove all these records or none. Returns the number of those that existed. See `put_many`."""
+        return await self._write((), keys, None)
+
+    # ---- internals --------------------------------------------------------------------------------------------------
+
+    async def _write(
+        self, records: Iterable[R], keys: Iterable[K], ttl: float | None, *, must_be_new: bool = False
+    ) -> int:
+        checked_ttl(ttl)
+        schema, target = self._schema, self._target
+        puts = {}
+        for record in records:
+            raw = schema.codec.encode(record)
+            stored = schema.codec.decode(raw)  # later writers compute its entries from what the codec has kept
+            puts[schema.primary(stored)] = raw, stored
+        deletes = [schema.key.encode(key) for key in keys]
+        if isinstance(target, AsyncTxn):
+            return await write(target, schema, puts, deletes, ttl, must_be_new)
+        if not isinstance(target, AsyncClient):
+            raise UsageError("a snapshot is read-only: write through a client or a transaction")
+        return await target.attempts(isolation="snapshot").run(write, schema, puts, deletes, ttl, must_be_new)
+
+    async def _compare_once(self) -> None:
+        """Reads by primary key do not depend on the definition, so only the first one pays for reading it."""
+        if not self._schema.was_compared:
+            self._schema.definition(await self._target.get(self._schema.layout.definition))
+
+    def _records(self) -> AsyncSpaceCalls[K, R]:
+        return AsyncSpaceCalls(self._target, self._schema.layout.records, self._schema.key, self._schema.codec)
+
+    def _client(self, wanted: str) -> AsyncClient:
+        if not isinstance(self._target, AsyncClient):
+            raise UsageError(f"{wanted} needs the table of a client, not of a transaction or a snapshot")
+        return self._target

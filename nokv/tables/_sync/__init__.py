@@ -1,0 +1,1 @@
+"""Tables for threads, generated from `_async` by `ops/unasync.py`."""

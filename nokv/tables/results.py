@@ -1,0 +1,64 @@
+"""The results of the calls of tables, which are the same for threads and asyncio."""
+
+from typing import Generic, Literal, NamedTuple, TypeVar
+
+from msgspec import Struct
+
+R = TypeVar("R")
+
+
+class Page(NamedTuple, Generic[R]):
+    """Records of a lookup. `next_token` is URL-safe text for the `after` of the next page, or None on the last page."""
+
+    records: list[R]
+    next_token: str | None
+
+
+class BuildProgress(Struct, frozen=True):
+    """`done` records have their entries in `index`. `total` is an estimate, because records come and go."""
+
+    index: str
+    done: int
+    total: int
+
+
+DifferenceKind = Literal["missing", "stale", "expiry", "unreadable"]
+
+_TEXTS: dict[DifferenceKind, str] = {
+    "missing": "the record has no entry for its value",
+    "stale": "an entry has no record with its value",
+    "expiry": "only one of record and entry expires",
+    "unreadable": "the value of the record cannot be computed",
+}
+
+
+class Difference(Struct, frozen=True):
+    """A record that an index does not have correctly. `key` is its primary key. `detail` is the value or an error."""
+
+    index: str
+    key: object
+    kind: DifferenceKind
+    detail: str = ""
+
+    def __str__(self) -> str:
+        detail = f": {self.detail}" if self.detail else ""
+        return f'index "{self.index}", record {self.key!r}: {_TEXTS[self.kind]}{detail}'
+
+
+class CheckReport(Struct, frozen=True):
+    """The result of a check of a table at the timestamp `ts`."""
+
+    table: str
+    ts: int
+    records: int
+    entries: dict[str, int]
+    """The number of entries of each index that was checked."""
+    differences: tuple[Difference, ...]
+    """At most 100."""
+    unchecked: dict[str, str]
+    """Index -> what was not checked, and why."""
+
+    @property
+    def ok(self) -> bool:
+        """Whether no difference was found."""
+        return not self.differences

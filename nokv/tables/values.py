@@ -1,0 +1,184 @@
+"""Encodes primary keys and index values so that the bytes have the order of the values. docs/tables.md has the format.
+
+A key or an index value is a row of *columns*: the elements of a tuple, or one other value.
+
+- Each column begins with the tag of its type, so that decoding and comparing need no record type.
+- No encoded column is a prefix of another one. So the rows that begin with given columns form a range of keys.
+- Numbers of all types share one encoding, because `1 == 1.0 == True`. An Enum is encoded as its value.
+"""
+
+import math
+from collections.abc import Iterable
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Final
+from uuid import UUID
+
+from nokv.client.errors import CodecError
+from nokv.client.spaces.codecs import Int, Utf8, escaped, unescaped
+
+END: Final = b"\x00"
+"""Ends a row or a nested tuple. It is below all tags, so a shorter row comes first."""
+ABOVE_NONE: Final = b"\x02"
+"""Above None, and below all other values."""
+
+_NONE: Final = b"\x01"
+_MINUS_INFINITY: Final = b"\x10"
+_NEGATIVE: Final = b"\x11"
+_ZERO: Final = b"\x12"
+_POSITIVE: Final = b"\x13"
+_INFINITY: Final = b"\x14"
+_BYTES: Final = b"\x20"
+_TEXT: Final = b"\x21"
+_DATE: Final = b"\x30"
+_NAIVE_TIME: Final = b"\x31"
+_TIME: Final = b"\x32"
+_DURATION: Final = b"\x33"
+_UUID: Final = b"\x40"
+_TUPLE: Final = b"\x50"
+
+_CONSTANTS: Final = {_NONE: None, _MINUS_INFINITY: -math.inf, _ZERO: 0, _INFINITY: math.inf}
+_EXPONENT_BIAS: Final = 1 << 15
+_TO_NIBBLES: Final = str.maketrans("0123456789", "123456789a")
+_TO_DIGITS: Final = str.maketrans("123456789a", "0123456789")
+_INVERTED: Final = bytes(range(255, -1, -1))
+_MICROSECOND: Final = timedelta(microseconds=1)
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_NAIVE_EPOCH: Final = _EPOCH.replace(tzinfo=None)
+_INT: Final = Int()
+_UTF8: Final = Utf8()
+
+
+def columns_of(value: object) -> tuple[object, ...]:
+    """The columns of a key or an index value."""
+    return value if isinstance(value, tuple) else (value,)
+
+
+def value_of(columns: tuple[object, ...]) -> object:
+    """The key or index value with these columns."""
+    return columns[0] if len(columns) == 1 else columns
+
+
+def encode(columns: Iterable[object]) -> bytes:
+    """The bytes of a row.
+
+    Raises:
+        TypeError: a column has a type without an order, or a type that is not supported.
+        CodecError: a column is NaN, or out of range.
+    """
+    return b"".join(map(_column, columns))
+
+
+def encode_prefix(prefix: str | bytes) -> bytes:
+    """The bytes with which exactly the columns begin that begin with this text or these bytes."""
+    if not isinstance(prefix, str | bytes):
+        raise TypeError(f"a prefix must be str or bytes, not {type(prefix).__name__}")
+    return _column(prefix)[:-2]
+
+
+def decode(data: bytes) -> tuple[object, ...]:
+    """The columns up to END or the end of the bytes. A number is an int if it is whole, else a float if possible.
+
+    Raises:
+        CodecError: `encode` does not produce these bytes.
+    """
+    try:
+        return _row(data, 0)[0]
+    except (ValueError, ArithmeticError) as error:
+        raise CodecError(f"the bytes are not a key or an index value of a table: {error}") from error
+
+
+def _column(value: object) -> bytes:
+    match value:
+        case Enum():
+            return _column(value.value)
+        case str():
+            return _TEXT + escaped(_UTF8.encode(value))
+        case int() if 0 < value < 1 << 64:
+            digits = f"{value:d}"
+            return _POSITIVE + _magnitude(digits, len(digits) - 1)
+        case int() | Decimal():
+            return _number(Decimal(value))
+        case float():  # by its shortest digits, because the exact value of 0.1 has 55
+            return _number(Decimal(value if value.is_integer() else float.__repr__(value)))
+        case None:
+            return _NONE
+        case bytes() | bytearray():
+            return _BYTES + escaped(bytes(value))
+        case datetime() if value.utcoffset() is None:
+            return _NAIVE_TIME + _INT.encode((value - _NAIVE_EPOCH) // _MICROSECOND)
+        case datetime():
+            return _TIME + _INT.encode((value - _EPOCH) // _MICROSECOND)
+        case date():
+            return _DATE + _INT.encode(value.toordinal())
+        case timedelta():
+            return _DURATION + _INT.encode(value // _MICROSECOND)
+        case UUID():
+            return _UUID + value.bytes
+        case tuple():
+            return _TUPLE + encode(value) + END
+    raise TypeError(
+        f"{type(value).__name__} is not supported in keys and indexes: use str, bytes, a number, None, "
+        "datetime, date, timedelta, UUID, Enum, or a tuple of these"
+    )
+
+
+def _number(number: Decimal) -> bytes:
+    if number.is_nan():
+        raise CodecError("NaN has no order: use None")
+    if number.is_infinite():
+        return _INFINITY if number > 0 else _MINUS_INFINITY
+    if not number:
+        return _ZERO
+    if not -_EXPONENT_BIAS <= number.adjusted() < _EXPONENT_BIAS:
+        raise CodecError(f"the exponent {number.adjusted()} of the number does not fit into 16 bits")
+    magnitude = _magnitude("".join(map(str, number.as_tuple().digits)), number.adjusted())
+    return _POSITIVE + magnitude if number > 0 else _NEGATIVE + magnitude.translate(_INVERTED)
+
+
+def _magnitude(digits: str, exponent: int) -> bytes:
+    """The number d.ddd times 10 ** exponent: the exponent, 4 bits for each digit plus 1, and at least 4 zero bits."""
+    nibbles = digits.rstrip("0").translate(_TO_NIBBLES)
+    return (exponent + _EXPONENT_BIAS).to_bytes(2) + bytes.fromhex(nibbles + ("0" if len(nibbles) % 2 else "00"))
+
+
+def _row(data: bytes, at: int) -> tuple[tuple[object, ...], int]:
+    """The columns that begin at `at`, and the position after their END."""
+    columns = []
+    while (tag := data[at : at + 1]) not in (b"", END):
+        value, at = _decoded(tag, data, at + 1)
+        columns.append(value)
+    return tuple(columns), at + 1
+
+
+def _decoded(tag: bytes, data: bytes, at: int) -> tuple[object, int]:
+    """The column whose tag is before `at`, and the position of the next column."""
+    if tag in _CONSTANTS:
+        return _CONSTANTS[tag], at
+    if tag in (_TEXT, _BYTES):
+        content, at = unescaped(data, at)
+        return content.decode() if tag == _TEXT else content, at
+    if tag in (_POSITIVE, _NEGATIVE):
+        return _decoded_number(data, at, is_negative=tag == _NEGATIVE)
+    if tag == _TUPLE:
+        return _row(data, at)
+    if tag == _UUID:
+        return UUID(bytes=data[at : at + 16]), at + 16
+    if tag not in (_DATE, _NAIVE_TIME, _TIME, _DURATION):
+        raise CodecError(f"the tag 0x{tag.hex()} is not known")
+    count, at = _INT.decode(data[at : at + 8]), at + 8
+    if tag == _DATE:
+        return date.fromordinal(count), at
+    duration = count * _MICROSECOND
+    return duration if tag == _DURATION else (_EPOCH if tag == _TIME else _NAIVE_EPOCH) + duration, at
+
+
+def _decoded_number(data: bytes, at: int, *, is_negative: bool) -> tuple[object, int]:
+    rest = data[at:].translate(_INVERTED) if is_negative else data[at:]
+    digits = rest[2:].hex().partition("0")[0].translate(_TO_DIGITS)
+    scale = int.from_bytes(rest[:2]) - _EXPONENT_BIAS - len(digits) + 1
+    number, at = Decimal(f"{'-' if is_negative else ''}{digits}e{scale}"), at + 3 + len(digits) // 2
+    if scale >= 0:
+        return int(number), at
+    return float(number) if Decimal(repr(float(number))) == number else number, at

@@ -1,0 +1,1 @@
+"""Programs that use tables from several processes, kill a node or a builder, and check the result."""

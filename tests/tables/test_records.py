@@ -1,0 +1,258 @@
+"""Writes of records: constraints, transactions, expiry, record types."""
+
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from enum import Enum
+from typing import Any
+
+import pytest
+from msgspec import Struct
+
+import nokv
+from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
+from tests.tables.support import EMAIL, User, Users, assert_correct, expiries, ids, users_with
+
+
+def test_entries_follow_their_record(users: Users, db: MemoryClient) -> None:
+    users.insert(User(1, "a"))
+    users.put(User(1, "b", "Rome"))
+    assert users.get(1) == users.find("email", "b").first() == User(1, "b", "Rome")
+    assert users.find("email", "a").all() == users.find("place", "Oslo").all() == []
+    assert users.get_many([2, 1]) == {1: User(1, "b", "Rome")}
+    assert (users.delete(1), users.delete(1), users.get(1)) == (True, False, None)
+    assert expiries(db) == []
+
+
+def test_the_stored_format_is_the_documented_one(users: Users, db: MemoryClient) -> None:
+    users.put(User(1, "a", "Oslo", None))
+    one = b"\x13\x80\x00\x20"
+    assert dict(db.scan()) == {
+        b"_table/users/": b'{"key":["id"],"codec":"json","indexes":{'
+        b'"email":{"fields":["email"],"unique":true,"version":0,"state":"ready"},'
+        b'"place":{"fields":["city","age"],"unique":false,"version":0,"state":"ready"}},"state":"ready"}',
+        b"_table/users/i/email/\x21a\x00\x01\x00": b"\x00" + one,
+        b"_table/users/i/place/\x21Oslo\x00\x01\x01\x00" + one: b"\x00" + one,
+        b"_table/users/r/" + one: b'{"id":1,"email":"a","city":"Oslo","age":null}',
+    }
+
+
+def test_a_violation_names_index_value_and_records(users: Users) -> None:
+    users.put(User(1, "a"))
+    with pytest.raises(nokv.UniqueError, match=r"\"email\" of table \"users\".* 1 and 2 .* 'a'") as caught:
+        users.put(User(2, "a"))
+    error = caught.value.copy()
+    assert (error.table, error.index, error.value, error.keys) == ("users", "email", "a", (1, 2))
+    with pytest.raises(nokv.UniqueError, match="primary key 1"):
+        users.insert(User(1, "b"))
+    with pytest.raises(nokv.UniqueError):
+        users.put_many([User(3, "c"), User(4, "c")])
+    assert users.scan().all() == [User(1, "a")]
+
+
+def test_none_is_not_unique_and_can_be_found(users: Users) -> None:
+    users.put_many([User(1), User(2), User(3, "a")])
+    assert ids(users.find("email", None)) == [1, 2]
+
+
+def test_records_exchange_unique_values_in_one_write_or_by_way_of_none(users: Users, db: MemoryClient) -> None:
+    users.put_many([User(1, "a"), User(2, "b")])
+    users.put_many([User(1, "b"), User(2, "a")])
+    assert ids(users.find("email")) == [2, 1]
+    with db.begin() as tx:
+        for user in (User(1), User(2, "b"), User(1, "a")):
+            users.on(tx).put(user)
+    assert ids(users.find("email")) == [1, 2]
+    assert_correct(users)
+
+
+def test_of_two_concurrent_inserts_of_a_value_one_commits(users: Users, db: MemoryClient) -> None:
+    def insert_first(tx: nokv.Txn) -> None:
+        users.on(tx).insert(User(1, "a"))
+        if tx.attempt == 1:
+            users.insert(User(2, "a"))
+
+    with pytest.raises(nokv.UniqueError):
+        db.run(insert_first)
+    assert ids(users.scan()) == [2]
+
+
+def test_writers_of_different_records_and_counts_do_not_conflict(users: Users, db: MemoryClient) -> None:
+    with db.begin(isolation="serializable") as tx:
+        users.on(tx).insert(User(1, "a"))
+        users.insert(User(2, "b"))
+        assert users.count() == 1
+    assert users.count() == 2
+
+
+def test_a_write_that_keeps_the_index_values_writes_no_entry(users: Users, db: MemoryClient) -> None:
+    users.put(User(1, "a"))
+    with db.begin() as tx:
+        users.on(tx).put(User(1, "a"))
+        assert "1 keys written" in repr(tx)
+
+
+@pytest.mark.parametrize(
+    ("refused", "error"),
+    [
+        ([User(2, "x"), User(3, "a")], nokv.UniqueError),
+        ([User(2, "x"), User(3, "y", "z" * 400)], nokv.LimitError),
+        ([User(2, "x"), User(3, 5)], nokv.CodecError),  # type: ignore[arg-type]
+        ([User(number) for number in range(2, 3400)], nokv.LimitError),
+    ],
+)
+def test_a_failed_write_leaves_nothing_in_its_transaction(
+    users: Users, db: MemoryClient, refused: list[User], error: type[Exception]
+) -> None:
+    users.put_many([User(1, "a"), User(2, "b")])
+    with db.begin() as tx:
+        users.on(tx).delete(1), users.on(tx).put(User(0, "a"))
+        with pytest.raises(error):
+            users.on(tx).put_many(refused)
+    assert users.scan().all() == [User(0, "a"), User(2, "b")]
+    assert_correct(users)
+
+
+def test_a_serializable_transaction_depends_on_a_violation_that_it_has_caught(users: Users, db: MemoryClient) -> None:
+    users.put(User(1, "a"))
+    with pytest.raises(nokv.ConflictError), db.begin(isolation="serializable") as tx:
+        with pytest.raises(nokv.UniqueError):
+            users.on(tx).put(User(2, "a"))
+        tx.put(b"refusals", b"1")
+        users.delete(1)
+
+
+def test_a_long_value_is_refused_with_its_index_and_is_not_found(users: Users) -> None:
+    with pytest.raises(nokv.LimitError, match=r'"email" of table "users", record 1: the value is too long'):
+        users.put(User(1, "a" * 400))
+    assert users.find("email", "a" * 1000).all() == []
+
+
+@pytest.mark.parametrize(("first", "second"), [(None, 10), (5, 10), (20, 10), (5, None)])
+def test_a_put_that_changes_only_the_ttl_changes_it_for_all_entries(
+    users: Users, db: MemoryClient, first: float | None, second: float | None
+) -> None:
+    users.put(User(1, "a"), ttl=first)
+    users.put(User(1, "a"), ttl=second)
+    times = expiries(db)
+    assert len(times) == 3 and len(set(times)) == 1 and bool(times[0]) == bool(second)
+
+
+def test_an_expired_record_frees_its_unique_value(users: Users, clock: ManualClock) -> None:
+    users.put(User(1, "a"), ttl=5)
+    clock.advance(6)
+    assert users.count() == users.find("place").count() == 0
+    users.insert(User(2, "a"))
+    users.insert(User(1, "b"))
+    assert_correct(users)
+
+
+def test_a_table_works_with_the_decorator_and_with_snapshots(users: Users, db: MemoryClient) -> None:
+    @nokv.transactional
+    def register(table: Users, *new: User) -> None:
+        for user in new:
+            table.insert(user)
+
+    with db.snapshot() as before:
+        register(users, User(1, "a"))
+        with pytest.raises(nokv.UniqueError):
+            register(users, User(2, "b"), User(3, "a"))
+        assert (users.count(), users.on(before).find("email").count(), users.on(before).check().records) == (1, 0, 0)
+        with pytest.raises(nokv.UsageError, match="read-only"):
+            users.on(before).delete(1)
+
+
+def test_a_watch_returns_decoded_keys_and_records(users: Users, clock: ManualClock) -> None:
+    with users.watch(previous=True) as changes, users.watch(1) as of_one, nokv.deadline(10):
+        users.put(User(12, "b"))
+        users.put(User(1, "a"))
+        users.delete(1)
+        assert [(change.kind, change.key, change.value, change.previous) for change in map(next, [changes] * 3)] == [
+            ("put", 12, User(12, "b"), None),
+            ("put", 1, User(1, "a"), None),
+            ("delete", 1, None, User(1, "a")),
+        ]
+        assert next(of_one).value == User(1, "a")
+
+
+def test_dataclasses_pydantic_models_and_dicts_are_records(db: MemoryClient) -> None:
+    pydantic = pytest.importorskip("pydantic")
+
+    @dataclass
+    class Plain:
+        id: int
+        home: User | None
+
+    class Model(pydantic.BaseModel):
+        id: int
+        home: dict[str, str] | None
+
+    cases: list[tuple[Any, list[Any]]] = [
+        (nokv.Msgpack(Plain), [Plain(1, User(0)), Plain(2, None)]),
+        (nokv.Json(Model), [Model(id=1, home={"city": "Oslo"}), Model(id=2, home=None)]),
+        (nokv.Json(dict), [{"id": 1, "home": {"city": "Oslo"}}, {"id": 2}]),
+    ]
+    for number, (codec, records) in enumerate(cases):
+        table: nokv.Table[int, Any] = nokv.Table(
+            db, f"t{number}", codec, key="id", indexes={"c": nokv.Index("home.city")}
+        )
+        table.create()
+        table.put_many(records)
+        assert table.find("c").all() == records[::-1]
+        assert table.find("c", "Oslo").all() == records[:1]
+
+
+def test_a_primary_key_may_have_several_fields(db: MemoryClient) -> None:
+    class Visit(Struct):
+        page: str
+        at: datetime
+
+    visits = nokv.Table[tuple[str, datetime], Visit](db, "visits", nokv.Json(Visit), key=("page", "at"))
+    visits.create()
+    records = [Visit(page, datetime(2030, 1, day, tzinfo=UTC)) for page in ("a", "ab") for day in (1, 2)]
+    visits.put_many(records)
+    assert visits.get(("a", records[1].at)) == records[1]
+    assert visits.scan("a").all() == records[:2]
+    with pytest.raises(TypeError, match=r"tuple \(page, at\)"):
+        visits.get("a")  # type: ignore[arg-type]
+
+
+def test_invalid_declarations_and_values_are_refused_with_the_cause(db: MemoryClient) -> None:
+    with pytest.raises(nokv.UsageError, match="no field 'emial'"):
+        users_with(db, email=nokv.Index("emial"))
+    with pytest.raises(nokv.UsageError, match="no field"):
+        users_with(db, email=nokv.Index("email.__class__"))
+    with pytest.raises(nokv.UsageError, match="not a name of a table"):
+        nokv.Table(db, "a/b", nokv.Json(User), key="id")
+    with pytest.raises(TypeError, match="need a codec"):
+        nokv.Table(db, "a", User, key="id")  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match="must map names"):
+        nokv.Table(db, "a", nokv.Json(User), key="id", indexes=[EMAIL])  # type: ignore[arg-type]
+    table: nokv.Table[Any, Any] = nokv.Table(db, "a", nokv.Json(dict), key="id", indexes={"t": nokv.Index("tags")})
+    for call in (table.count, lambda: table.get(1), lambda: table.put({"id": 1})):
+        with pytest.raises(nokv.TableError, match=r"call create\(\)"):
+            call()
+    table.create()
+    with pytest.raises(nokv.CodecError, match=r'"t" of table "a", record 1: list is not supported'):
+        table.put({"id": 1, "tags": []})
+    for key in (None, Enum("Color", "RED RUST")["RED"]):
+        with pytest.raises(nokv.CodecError, match="cannot be a primary key"):
+            table.get(key)
+
+
+async def test_a_table_works_with_asyncio() -> None:
+    async with AsyncMemoryClient() as db:
+        old = nokv.AsyncTable[int, User](db, "users", nokv.Json(User), key="id")
+        users = nokv.AsyncTable[int, User](db, "users", nokv.Json(User), key="id", indexes={"email": EMAIL})
+
+        @nokv.transactional_async
+        async def register(table: nokv.AsyncTable[int, User], user: User) -> None:
+            await table.insert(user)
+
+        await old.create()
+        await register(old, User(1, "b"))
+        await users.create()
+        async with users.watch() as changes:
+            await register(old, User(2, "a"))
+            assert (await anext(changes)).value == User(2, "a")
+        assert [user.id async for user in users.find("email")] == [2, 1]
+        assert (await users.check()).ok and await users.drop()

@@ -4,6 +4,9 @@ The release comes from the git history. Three nodes start with the release, and 
 time. The first node is upgraded and goes back to the release, and then all nodes are upgraded. After each restart a
 region is split, and both clients must make progress. At the end both versions of the client read all writes.
 
+Transactions that need the new data format must be refused until the last node is upgraded. After they have committed,
+the release must refuse the data directory of a node, and the cluster must not let the release join.
+
 The run passes if no call failed, no acknowledged write is lost, all replicas are equal, and no log contains a
 traceback. The run is skipped if the history does not have the release, as in a shallow clone or a source archive.
 """
@@ -13,7 +16,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
@@ -22,10 +25,14 @@ import msgspec
 from msgspec import Struct
 
 import nokv
+from nokv.node.admin import Address
+from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DATA_DIR
 from nokv.testing.cluster import ClusterError, LocalCluster
 from nokv.testing.local_node import LocalNode
+from nokv.testing.ports import PortLease
 from ops.cluster_tests.load import POLL_S, SHOWN, WAIT_S, unequal_regions
 from ops.cluster_tests.program import Log, Program, Skipped
+from ops.cluster_tests.upgrade import new_features
 
 LAST_RELEASE: Final = "23f98acde70f967349f86cfa4264c5455f946386"
 """The commit of version 0.2.0. Each release replaces this commit with its own."""
@@ -149,7 +156,7 @@ def wait_for_progress(clients: Sequence[ClientProcess], operations: int) -> None
 
 def restart(cluster: LocalCluster, node: LocalNode, version: Version) -> None:
     """Stop a node in order, start it with a version, and wait until the cluster is ready. Raises ClusterError."""
-    if exit_code := node.stop():
+    if node.is_running() and (exit_code := node.stop()):
         raise ClusterError(f"node {node.store_id} stopped with exit code {exit_code}")
     node.environ["PYTHONPATH"] = str(version.directory)
     node.start()
@@ -159,20 +166,50 @@ def restart(cluster: LocalCluster, node: LocalNode, version: Version) -> None:
         raise ClusterError(f"node {node.store_id} reports version {reported} instead of {number}")
 
 
+def expect_no_way_back(cluster: LocalCluster, old: Version) -> None:
+    """Start the old version as a new node, and then as the first node, which stays stopped. Raises ClusterError."""
+    first = cluster.nodes[0]
+    with closing(PortLease(2)) as lease:
+        client, peer = (f"127.0.0.1:{port}" for port in lease.ports)
+        arguments = ["--join", first.client_addr, "--listen", client, "--peer-listen", peer, "--set", "listen.http=off"]
+        arguments += ["--data-dir", str(cluster.data_root / "old"), "--run-dir", str(cluster.run_root / "old")]
+        joining = LocalNode(0, Address(client), arguments, cluster.data_root / "old.log")
+        _expect_refused_start(joining, old, EXIT_CONFIG)
+    first.stop()
+    _expect_refused_start(first, old, EXIT_DATA_DIR)
+
+
+def _expect_refused_start(node: LocalNode, version: Version, exit_code: int) -> None:
+    node.environ["PYTHONPATH"] = str(version.directory)
+    node.start()
+    with suppress(subprocess.TimeoutExpired):
+        node.exit_code()
+    if node.stop() != exit_code or "install a newer nokv" not in node.log_tail(1):
+        raise ClusterError(f"the {version.name} version was not refused with exit code {exit_code}: {node.log_tail()}")
+
+
 def upgrade(
     cluster: LocalCluster, old: Version, new: Version, clients: Sequence[ClientProcess], operations: int, log: Log
 ) -> None:
-    """Upgrade one node and take it back, and then upgrade all nodes."""
+    """Upgrade one node and take it back, upgrade all nodes, and use the new data format."""
     first = cluster.nodes[0]
     steps = [(first, new), (first, old), *((node, new) for node in cluster.nodes)]
     wait_for_progress(clients, operations)
     with nokv.Client(cluster.url, timeout=WAIT_S) as db:
+        outdated = {node.store_id for node in cluster.nodes}
         for number, (node, version) in enumerate(steps, start=1):
+            new_features.expect_refusal(db, outdated)
             restart(cluster, node, version)
+            outdated = outdated | {node.store_id} if version is old else outdated - {node.store_id}
             db.cluster.split(bytes([number * 256 // (len(steps) + 1)]) + b"split")
             wait_for_progress(clients, operations)
             counts = ", ".join(f"{client.version.name} client {client.acknowledged()}" for client in clients)
             log(f"node {node.store_id} runs the {version.name} version; operations: {counts}")
+        new_features.expect_commits(db)
+    log("the transactions of the new data format have committed")
+    expect_no_way_back(cluster, old)
+    restart(cluster, first, new)
+    wait_for_progress(clients, operations)
 
 
 def check(cluster: LocalCluster, clients: Sequence[ClientProcess]) -> list[str]:

@@ -1,0 +1,59 @@
+"""Transactions that need data format 2, one for each of its kinds of requests. A cluster must refuse them while it has
+a node of the last release, and commit them afterwards."""
+
+import time
+from collections.abc import Set
+from typing import Final
+
+import nokv
+from nokv.testing.cluster import ClusterError
+
+KEYS: Final = (b"\x01format", b"\x80format", b"\xfeformat")
+"""Keys of three regions."""
+REFUSAL_S_MAX: Final = 5.0
+"""Far below the timeout of the client, and enough for a busy machine."""
+
+
+def add_in_one_region(tx: nokv.Txn) -> None:
+    """Commits with KV_EXTENDED_ONE_PHASE."""
+    tx.add(KEYS[0])
+
+
+def add_in_two_regions(tx: nokv.Txn) -> None:
+    """Locks a key as every version does, and then sends KV_PREWRITE_UPDATES."""
+    tx.put(KEYS[2], b"0")
+    tx.add(KEYS[0])
+    tx.add(KEYS[1])
+
+
+def copy_to_another_region(tx: nokv.Txn) -> None:
+    """Locks a key as every version does, and then sends KV_REFRESH."""
+    tx.put(KEYS[2], tx.get(KEYS[0]) or b"absent")
+
+
+TRANSACTIONS: Final = (add_in_one_region, add_in_two_regions, copy_to_another_region)
+
+
+def expect_refusal(db: nokv.Client, outdated: Set[int]) -> None:
+    """Each transaction must fail at once, name the outdated stores, and write nothing. Raises ClusterError."""
+    for transaction in TRANSACTIONS:
+        began_s = time.monotonic()
+        try:
+            db.run(transaction, isolation="serializable")
+        except nokv.UpgradeRequiredError as error:
+            took_s = time.monotonic() - began_s
+            if set(error.outdated) != outdated or error.outcome != "not_applied" or took_s > REFUSAL_S_MAX:
+                found = f"outcome {error.outcome} after {took_s:.1f} s: {error}"
+                raise ClusterError(f"stores {sorted(outdated)} are outdated, but the error has {found}") from error
+        else:
+            raise ClusterError(f"{transaction.__name__} has committed although stores {sorted(outdated)} are outdated")
+    if written := db.get_many(KEYS):
+        raise ClusterError(f"refused transactions have written {written}")
+
+
+def expect_commits(db: nokv.Client) -> None:
+    """Each transaction must take effect once. Raises ClusterError and NokvError."""
+    for transaction in TRANSACTIONS:
+        db.run(transaction, isolation="serializable")
+    if (found := db.get_many(KEYS)) != dict(zip(KEYS, (b"2", b"1", b"2"), strict=True)):
+        raise ClusterError(f"the transactions of the new data format have written {found}")

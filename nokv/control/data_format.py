@@ -23,15 +23,15 @@ from msgspec import Struct
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.voters import SILENT_MS
 from nokv.proto.errors import StoreRefused
-from nokv.proto.formats import NodeFormats
+from nokv.proto.formats import FIRST_FORMAT, NodeFormats
 from nokv.proto.ids import StoreId
 from nokv.proto.stores import StoreRefusalReason
 
 _NOT_REPORTED: Final = NodeFormats(known=0)
 
 
-class MissingStores(Struct, frozen=True):
-    """The stores whose directories are not known to have a format, by reason."""
+class Obstacles(Struct, frozen=True):
+    """The stores that cannot raise their directories to a format now, by reason."""
 
     outdated: tuple[StoreId, ...]
     """Their programs do not know the format."""
@@ -39,20 +39,16 @@ class MissingStores(Struct, frozen=True):
     """They send no heartbeats."""
     starting: tuple[StoreId, ...]
     """They have not reported yet which format they know."""
-    ready: tuple[StoreId, ...]
-    """They can raise their directories."""
 
-    @property
-    def all(self) -> tuple[StoreId, ...]:
-        """The stores of all reasons."""
-        return *self.outdated, *self.silent, *self.starting, *self.ready
+    def __bool__(self) -> bool:
+        return bool(self.outdated or self.silent or self.starting)
 
 
-def missing_stores(
+def obstacles_to(
     data_format: int, stores: Iterable[StoreId], heartbeats: Heartbeats, *, since_ms: int, now_ms: int
-) -> MissingStores:
+) -> Obstacles:
     """The stores that keep the cluster below a format. `since_ms`: when this process began to receive heartbeats."""
-    outdated, silent, starting, ready = list[StoreId](), list[StoreId](), list[StoreId](), list[StoreId]()
+    outdated, silent, starting = list[StoreId](), list[StoreId](), list[StoreId]()
     for store_id in stores:
         seen = heartbeats.store(store_id)
         formats, seen_ms = (_NOT_REPORTED, since_ms) if seen is None else (seen.heartbeat.node.formats, seen.seen_ms)
@@ -62,9 +58,15 @@ def missing_stores(
             outdated.append(store_id)
         elif now_ms - seen_ms >= SILENT_MS:
             silent.append(store_id)
-        else:
-            (ready if formats.known else starting).append(store_id)
-    return MissingStores(tuple(outdated), tuple(silent), tuple(starting), tuple(ready))
+        elif not formats.known:
+            starting.append(store_id)
+    return Obstacles(tuple(outdated), tuple(silent), tuple(starting))
+
+
+def common_format(stores: Iterable[StoreId], heartbeats: Heartbeats) -> int:
+    """The highest format that the directories of all these stores are known to have."""
+    last_seen = map(heartbeats.store, stores)
+    return min(FIRST_FORMAT if seen is None else seen.heartbeat.node.formats.directory for seen in last_seen)
 
 
 def outdated_fault(store_id: StoreId, *, known: int, cluster: int) -> StoreRefused | None:

@@ -302,7 +302,7 @@ class ManifestCore:
         if self._format.tick(now_ms):
             self._next_heartbeat_ms = now_ms
         self.processes.set_data_format(self._format.formats.cluster, self.host.effects)
-        command = self._format.command(now_ms)
+        command = self._format.command()
         if command is not None and self._replica.propose_control(encode_body(command), None):
             self.host.touch(self._replica)
 

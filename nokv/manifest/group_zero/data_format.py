@@ -9,11 +9,12 @@ The rules are in `nokv.control.data_format`.
 from collections.abc import Callable
 from typing import Final
 
-from nokv.control.data_format import MissingStores, missing_stores
+from nokv.control.data_format import Obstacles, common_format, obstacles_to
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.state import ControlState
 from nokv.proto import errors
 from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT, NodeFormats, RaiseFormat, RaiseFormatReply
+from nokv.proto.ids import StoreId
 from nokv.workers.replica.replica import Replica
 
 RETRY_MS: Final = 50
@@ -66,11 +67,11 @@ class FormatDriver:
             return self._replica.not_leader()
         if not self._replica.serves_reads:
             return errors.ServerIsBusy("the leader of the control plane has just been elected", RETRY_MS)
-        missing = self._missing(data_format, now_ms)
-        if missing.outdated or missing.silent:
-            return errors.FormatTooLow(data_format, missing.outdated, missing.silent)
-        if missing.starting:
-            return errors.ServerIsBusy(f"store {missing.starting[0]} has not reported its data format yet", RETRY_MS)
+        obstacles = self._obstacles(data_format, now_ms)
+        if obstacles.outdated or obstacles.silent:
+            return errors.FormatTooLow(data_format, obstacles.outdated, obstacles.silent)
+        if obstacles.starting:
+            return errors.ServerIsBusy(f"store {obstacles.starting[0]} has not reported its data format yet", RETRY_MS)
         self._wanted = max(self._wanted, data_format)
         return errors.ServerIsBusy(f"the data format is being raised to {data_format}", RETRY_MS)
 
@@ -88,7 +89,7 @@ class FormatDriver:
         before, self._announced = self._announced, (self._directory, self._cluster, self._wanted)
         return self._announced != before
 
-    def command(self, now_ms: int) -> RaiseFormat | None:
+    def command(self) -> RaiseFormat | None:
         """The command to propose at once, if this replica leads and all directories have a higher format.
 
         An older program ends when it meets this command. So the command never follows an entry that is not applied
@@ -96,21 +97,20 @@ class FormatDriver:
         """
         if self._directory <= self._cluster or not self._replica.serves_reads or len(self._replica.pipeline):
             return None
-        if self._missing(self._directory, now_ms).all:
-            return None
-        return RaiseFormat(self._directory, tuple(store.id for store in self._state.stores()))
+        stores = self._stores()
+        data_format = common_format(stores, self._heartbeats)
+        return RaiseFormat(data_format, stores) if data_format > self._cluster else None
 
     def _can_raise(self, now_ms: int) -> bool:
         """Whether the wanted format is still missing, and all stores can get it. Otherwise no further node should lose
         its way back to the old version."""
-        if self._wanted <= self._cluster or not self._replica.leads:
-            return False
-        missing = self._missing(self._wanted, now_ms)
-        return missing.all == missing.ready
+        return self._wanted > self._cluster and self._replica.leads and not self._obstacles(self._wanted, now_ms)
 
-    def _missing(self, data_format: int, now_ms: int) -> MissingStores:
-        stores = (store.id for store in self._state.stores())
-        return missing_stores(data_format, stores, self._heartbeats, since_ms=self._since_ms, now_ms=now_ms)
+    def _obstacles(self, data_format: int, now_ms: int) -> Obstacles:
+        return obstacles_to(data_format, self._stores(), self._heartbeats, since_ms=self._since_ms, now_ms=now_ms)
+
+    def _stores(self) -> tuple[StoreId, ...]:
+        return tuple(store.id for store in self._state.stores())
 
     def _learn(self, recorded: int) -> None:
         self._cluster = max(self._cluster, recorded)

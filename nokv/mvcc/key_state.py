@@ -30,6 +30,7 @@ from nokv.mvcc.records import (
 )
 from nokv.proto.errors import KeyIsLocked, WriteConflict
 from nokv.proto.ids import LATEST, Ts
+from nokv.proto.kv import MutationOp
 from nokv.storage.engine import ColumnFamily, CorruptionError, Reader
 from nokv.storage.keys import TS_BYTES, decode_ts, encode_key, encode_ts
 
@@ -140,7 +141,7 @@ def locked_error(key: bytes, lock: LockRecord) -> KeyIsLocked:
         primary=lock.primary,
         start_ts=lock.start_ts,
         ttl_ms=lock.ttl_ms,
-        kind=lock.kind,
+        kind=MutationOp.UPDATE if lock.is_update else lock.kind,
         min_commit_ts=lock.min_commit_ts,
         txn_size=lock.txn_size,
     )

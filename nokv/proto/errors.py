@@ -199,7 +199,7 @@ class FormatTooLow(Struct, array_like=True, frozen=True, tag=25):
 
 
 class KeyIsLocked(Struct, array_like=True, frozen=True, tag=32):
-    """Another transaction has locked the key."""
+    """Another transaction has locked the key. `kind`: the kv.MutationOp of the lock."""
 
     key: bytes
     primary: bytes

@@ -1,7 +1,7 @@
 """Reserves contended keys at the leaders of their regions, so that the oldest call proceeds and the others wait without
 polling. nokv.workers.replica.wait_queues has the rules of the leaders.
 
-- A transaction waits between two attempts, so it holds no locks while it waits.
+- A transaction waits between two attempts, so it holds no locks while it waits. Only updates wait during the commit.
 - A reservation only avoids conflicts. If a leader does not answer or belongs to an older version, the call continues
   with its next attempt.
 - A leader ends a reservation when it has answered the write of the call. Reservations that no write has used are
@@ -10,7 +10,7 @@ polling. nokv.workers.replica.wait_queues has the rules of the leaders.
 
 import math
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from enum import Enum
 from typing import Final
@@ -28,7 +28,7 @@ from nokv.client.transactions.contention import HOLD_MS_MIN, WAIT_MS_MIN, HotKey
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import REMEDY, KeyIsLocked, Remedy, UnknownKind, decode_error
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import StoreId
+from nokv.proto.ids import StoreId, Ts
 from nokv.proto.region import printable
 from nokv.proto.reservations import HOLD_MS_MAX, ReserveReply, ReserveRequest, decode_reserve_reply
 
@@ -40,6 +40,8 @@ OLD_NODE_S: Final = 60.0
 """How long the client does without reservations or prefetched writes after a node has answered UnknownKind."""
 SINGLE_WRITE_WAIT_S: Final = 1.0
 """Longest wait of a single write for reservations. A queue of slow transactions must not make the write time out."""
+UPDATE_WAIT_S: Final = 0.35
+"""How long updates wait in one turn. Between the turns, their commit looks for a deadlock."""
 
 
 class _Outcome(Enum):
@@ -97,6 +99,19 @@ class Reservations(Forkable):
             reservation.is_queued = False
             self._unused.append(reservation)
             self._release_task.wake()
+
+    async def wait_for_updates(self, ctx: CallContext, keys: Sequence[bytes], start_ts: Ts) -> bool:
+        """Wait until the commit of `ctx` is the next one that may lock these keys. Returns False if it is not, yet.
+
+        Raises:
+            NokvError: as `acquire`.
+        """
+        if ctx.reservation is not None and not set(keys).isdisjoint(ctx.reservation.keys):
+            return False  # it would wait for the reservation of its own call
+        reservation = Reservation(keys)
+        reservation.priority = start_ts
+        until = min(self._net.now() + UPDATE_WAIT_S, ctx.deadline)
+        return await self._wait(ctx, reservation, HOLD_MS_MIN, until) is _Outcome.GRANTED
 
     # ---- single writes ----------------------------------------------------------------------------------------------
 

@@ -172,10 +172,26 @@ class Commits:
             delay_s = self._run_round(ctx, machine)
             if machine.reservation_met is not None and machine.is_open:
                 machine.give_up(machine.reservation_met)
+            elif machine.blocked_updates and self._queue_for_updates(ctx, machine):
+                continue
             elif machine.locks_met:
                 delay_s = max(delay_s, self._resolve_locks(ctx, machine))
             if delay_s and machine.is_open:
                 self._sender.pause(ctx, delay_s)
+
+    def _queue_for_updates(self, ctx: CallContext, machine: CommitMachine) -> bool:
+        """Wait for the turn to lock the blocked updates. Returns False if the commit must handle the locks itself.
+
+        Without the queue, all transactions that wait for a hot key would try again after each commit, and each attempt
+        would be a command in the log.
+        """
+        keys, machine.blocked_updates = machine.blocked_updates, ()
+        if not machine.is_open or not all(map(machine.may_wait_for, machine.locks_met)):
+            return False
+        if not self._reservations.wait_for_updates(ctx, keys, machine.start_ts):
+            return False
+        machine.locks_met.clear()
+        return True
 
     def _resolve_locks(self, ctx: CallContext, machine: CommitMachine) -> float:
         """Resolve the locks that block the commit. Returns how long to wait for live ones (seconds)."""

@@ -49,8 +49,9 @@ Invariants:
 5. `may_be_committed` is true from the moment a deciding request is sent until an answer proves the outcome.
 6. Two transactions never wait for each other: a transaction waits only for locks of older ones (`may_wait_for`). A
    transaction that will be repeated does not wait at all: it `yields`, and its caller reserves the keys.
-7. Updates are the exception, because they must not conflict: they wait for every lock. They are locked last and in key
-   order, so they do not wait for each other in a cycle. Any other cycle ends after YOUNGER_LOCK_ROUNDS_MAX.
+7. Updates are the exception, because they must not conflict with each other. They are locked last and in key order, so
+   they wait for each other at any age without a cycle. A cycle with other locks ends after DEADLOCK_S. A commit that
+   yields avoids such cycles: while it holds locks, its updates yield to other writes.
 8. The reads are refreshed at the commit timestamp, and again whenever that timestamp changes.
 """
 
@@ -123,8 +124,8 @@ ONE_PHASE_BYTES_MAX: Final = 4 << 20
 BATCH_KEYS_MAX: Final = 1024
 BATCH_BYTES_MAX: Final = 1 << 20
 """Limits of one prewrite, commit or rollback request. Larger ones are split into several, which are sent together."""
-YOUNGER_LOCK_ROUNDS_MAX: Final = 10
-"""How often an update meets the same lock of a younger transaction before it assumes a deadlock: about a second."""
+DEADLOCK_S: Final = 2.0
+"""How long an update waits for the same lock of a younger transaction before it assumes a deadlock."""
 
 
 class Phase(IntEnum):
@@ -219,11 +220,14 @@ class CommitMachine:
         "_prewritten",
         "_reads",
         "_refresh",
+        "_round_s",
         "_size_bytes",
         "_timestamp_s",
         "_timestamp_too_low",
         "_updates",
+        "_was_refused",
         "_younger_locks",
+        "blocked_updates",
         "commit_ts",
         "failure",
         "locks_met",
@@ -286,6 +290,8 @@ class CommitMachine:
         """Locks of other transactions that block this one. The driver resolves them and empties the list."""
         self.reservation_met: ErrorDetail | None = None
         """The refusal for a reserved key to which this commit yields. The driver gives up after the round."""
+        self.blocked_updates: tuple[bytes, ...] = ()
+        """Updates that could not be locked. The driver queues for their keys and empties the tuple."""
         # The primary comes first, so that its region is the first group, too.
         self._pending: dict[bytes, None] = {self.primary: None} | dict.fromkeys(self._mutations)
         """Keys that this phase still has to process."""
@@ -307,8 +313,11 @@ class CommitMachine:
         self._refresh: RefreshProgress | None = None
         self._first_expiry: tuple[int, bytes] | None = None
         """See PrewriteUpdatesReply."""
-        self._younger_locks: dict[tuple[bytes, Ts], int] = {}
-        """How often each lock of a younger transaction has blocked an update."""
+        self._younger_locks: dict[tuple[bytes, Ts], float] = {}
+        """When each lock of a younger transaction has first blocked an update."""
+        self._round_s = 0.0
+        self._was_refused = False
+        """Whether the last answer was a refusal because of a reserved key."""
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
@@ -357,7 +366,9 @@ class CommitMachine:
         owner's commit would be a write conflict anyway. Waiting only for older owners excludes deadlocks.
         """
         if lock.key in self._updates:
-            return self._younger_locks.get((lock.key, lock.start_ts), 0) <= YOUNGER_LOCK_ROUNDS_MAX
+            if self.yields and lock.kind != _UPDATE and self._holds_locks():
+                return False
+            return self._round_s < self._younger_locks.get((lock.key, lock.start_ts), self._round_s) + DEADLOCK_S
         return not self.yields and lock.start_ts < self.start_ts
 
     def describe(self) -> str:
@@ -368,6 +379,7 @@ class CommitMachine:
 
     def requests(self, groups: Sequence[KeyGroup], now_s: float) -> list[RegionRequest]:
         """The requests to send now. `groups` are the `keys()` by region, in their order."""
+        self._round_s = now_s
         match self.phase:
             case Phase.ONE_PHASE:
                 return self._one_phase(groups, now_s)
@@ -557,6 +569,7 @@ class CommitMachine:
 
     def accepted(self, request: RegionRequest, reply: object) -> None:
         """Handle the success of a request."""
+        self._was_refused = False
         match reply:
             case OnePhaseReply(commit_ts=commit_ts):
                 self._decided(commit_ts)
@@ -572,6 +585,8 @@ class CommitMachine:
             case PrewriteReply(errors=errors):
                 for error in errors:
                     self._prewrite_refused(error)
+                if request.kind == _PREWRITE_UPDATES:
+                    self.blocked_updates = request.keys
             case RefreshReply():
                 self._refreshed(request, reply)
             case CommitReply(commit_ts=commit_ts):
@@ -596,7 +611,10 @@ class CommitMachine:
             return False
         self.not_sent(request)
         reserved = reserved_key(detail)
-        if reserved and self.yields and reserved not in self._updates and not self.may_be_committed:
+        # The repetition of a refused write is admitted, unless the holder's own attempt has failed.
+        repeats = reserved in self._updates and not (self._was_refused and self._holds_locks())
+        self._was_refused = bool(reserved)
+        if reserved and self.yields and not repeats and not self.may_be_committed:
             self._yield_to_reservation(request, detail)
             return True
         if REMEDY[type(detail)] in (Remedy.REROUTE, Remedy.BACK_OFF) or isinstance(detail, DeadlineExceeded):
@@ -739,10 +757,11 @@ class CommitMachine:
 
     def _met(self, lock: KeyIsLocked) -> None:
         self.locks_met.append(lock)
-        holds_locks = any(key not in self._pending for key in self._prewritten)
-        if lock.key in self._updates and lock.start_ts > self.start_ts and holds_locks:
-            met = lock.key, lock.start_ts
-            self._younger_locks[met] = self._younger_locks.get(met, 0) + 1
+        if lock.key in self._updates and lock.start_ts > self.start_ts and self._holds_locks():
+            self._younger_locks.setdefault((lock.key, lock.start_ts), self._round_s)
+
+    def _holds_locks(self) -> bool:
+        return any(key not in self._pending for key in self._prewritten)
 
     def _fail(self, detail: ErrorDetail) -> None:
         self.failure = detail

@@ -8,6 +8,7 @@ Grammar (integers big-endian; nokv.storage.keys has the keys)::
                            flags  := INLINE 0x04 | EXPIRES 0x10 kind PUT only: the value follows; it will expire
                                    | RAISED 0x08 | FIXED 0x20   kind PUT, format 2: it commits above newer commits;
                                                                 with EXPIRES, value_ttl_ms is the expiry itself
+                                   | UPDATE 0x40                kind PUT, format 2: the value is the result of an update
     WRITE   key@commit_ts  commit := head u8  start_ts u64  [expire_ms u64]  tail
                            head   := kind | INLINE 0x04 | RAISED 0x08 | EXPIRES 0x10
                            tail   := value                      kind PUT with INLINE
@@ -37,7 +38,8 @@ _INLINE: Final = 0x04
 _RAISED: Final = 0x08
 _EXPIRES: Final = 0x10
 _FIXED: Final = 0x20
-_LOCK_BITS: Final = _INLINE | _RAISED | _EXPIRES | _FIXED
+_UPDATE: Final = 0x40
+_LOCK_BITS: Final = _INLINE | _RAISED | _EXPIRES | _FIXED | _UPDATE
 _HEAD_BITS: Final = _KIND_MASK | _INLINE | _RAISED | _EXPIRES
 
 _LOCK: Final = struct.Struct(">BBQIQIH")
@@ -63,6 +65,7 @@ def encode_lock(lock: LockRecord) -> bytes:
     lifetime = lock.value_expire_ms or lock.value_ttl_ms
     flags = (0 if lock.value is None else _INLINE) | (_EXPIRES if lifetime else 0)
     flags |= (_RAISED if lock.raised else 0) | (_FIXED if lock.value_expire_ms else 0)
+    flags |= _UPDATE if lock.is_update else 0
     head = _LOCK.pack(
         lock.kind, flags, lock.start_ts, lock.ttl_ms, lock.min_commit_ts, lock.txn_size, len(lock.primary)
     )
@@ -90,9 +93,19 @@ def decode_lock(raw: bytes) -> LockRecord:
         raise CorruptionError(f"lock record {raw[:64].hex()} lacks the lifetime of its value")
     primary, value = raw[_LOCK.size : primary_end], raw[value_at:] if inline else None
     value_ttl_ms, expire_ms = (0, value_ttl_ms) if flags & _FIXED else (value_ttl_ms, 0)
-    raised = bool(flags & _RAISED)
+    raised, is_update = bool(flags & _RAISED), bool(flags & _UPDATE)
     return LockRecord(
-        _KINDS[kind], primary, start_ts, ttl_ms, min_commit_ts, txn_size, value, value_ttl_ms, expire_ms, raised
+        _KINDS[kind],
+        primary,
+        start_ts,
+        ttl_ms,
+        min_commit_ts,
+        txn_size,
+        value,
+        value_ttl_ms,
+        expire_ms,
+        raised,
+        is_update,
     )
 
 

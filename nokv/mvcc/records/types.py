@@ -45,8 +45,8 @@ class LockRecord(Struct, frozen=True, gc=False):
     transaction record. `value_ttl_ms` of a PUT is the time to live of the value after its commit. 0: the value does
     not expire.
 
-    Only the PUT of an update has the last two fields, which need data format 2. `value_expire_ms`: the expiry that the
-    value keeps, in place of a time to live. `raised`: the key has a commit above start_ts.
+    Only the PUT of an update has the last three fields, which need data format 2. `value_expire_ms`: the expiry that
+    the value keeps, in place of a time to live. `raised`: the key has a commit above start_ts.
     """
 
     kind: WriteKind
@@ -59,6 +59,7 @@ class LockRecord(Struct, frozen=True, gc=False):
     value_ttl_ms: int = 0
     value_expire_ms: int = 0
     raised: bool = False
+    is_update: bool = False
 
 
 class CommitRecord(Struct, frozen=True, gc=False):

@@ -51,6 +51,7 @@ def prewrite_updates(
             value=value,
             value_expire_ms=expire_ms,
             raised=raised,
+            is_update=True,
         )
     for state in states:
         if state.lock is None:

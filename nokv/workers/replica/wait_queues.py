@@ -293,7 +293,10 @@ class _RegionQueues:
                 continue
             if now_ms < reservation.earlier_until_ms and any(write in effects.pending for write in reservation.earlier):
                 continue
-            if any(one.priority < priority and one.first_read(reservation.keys) for one in self._readers.values()):
+            older = (
+                one for one in self._readers.values() if one.priority < priority and one.trace != reservation.trace
+            )
+            if any(one.first_read(reservation.keys) for one in older):
                 continue
             lock = self._lock_of(reservation)
             if lock is not None:

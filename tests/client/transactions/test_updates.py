@@ -6,6 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 import nokv
+from nokv.client.transactions.commit_machine import DEADLOCK_S
 from nokv.proto.frame import Kind
 from nokv.proto.updates import STEPS_MAX
 from nokv.testing import ManualClock, MemoryClient
@@ -196,6 +197,27 @@ def test_concurrent_transactions_with_operations_all_commit_in_their_only_attemp
             return await db.get_many(COUNTERS)
 
     assert sim.run(scenario()) == dict.fromkeys(COUNTERS, b"40")
+    assert sim.cluster.locks() == 0
+
+
+@pytest.mark.parametrize(("max_attempts", "within_s"), [(None, 1), (1, DEADLOCK_S + 1)])
+def test_transactions_that_each_add_to_the_key_that_the_other_puts_do_not_wait_for_ever(
+    max_attempts: int | None, within_s: float
+) -> None:
+    sim = Simulation(FakeCluster(cuts=(b"h", b"p")))
+
+    async def cross(tx: nokv.AsyncTxn, added: bytes, put: bytes) -> None:
+        await tx.add(added)
+        await tx.put(put, b"10")
+
+    async def scenario() -> int:
+        async with sim.client() as db:
+            calls = (db.attempts(max_attempts=max_attempts).run(cross, *keys) for keys in ((b"a", b"z"), (b"z", b"a")))
+            outcomes = await asyncio.gather(*calls, return_exceptions=True)
+            assert sim.now() < within_s
+            return outcomes.count(None)
+
+    assert sim.run(scenario()) == (1 if max_attempts else 2)
     assert sim.cluster.locks() == 0
 
 

@@ -109,7 +109,9 @@ def test_the_prewrite_of_updates_reports_the_first_expiry_also_when_it_is_repeat
 
 
 def test_the_lock_of_an_update_is_stored_completely() -> None:
-    record = LockRecord(WriteKind.PUT, b"p", ms(10), 3000, ms(11), 2, b"v", value_expire_ms=60, raised=True)
+    record = LockRecord(
+        WriteKind.PUT, b"p", ms(10), 3000, ms(11), 2, b"v", value_expire_ms=60, raised=True, is_update=True
+    )
     assert decode_lock(encode_lock(record)) == record
 
 

@@ -86,8 +86,9 @@ def test_the_list_of_regions_shows_a_split_of_this_client_although_the_node_lear
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     sim = Simulation()
+    listed_s = sim.now() + 1
     present, before = sim.cluster.routes, sim.cluster.routes(RoutesRequest(b"", 100))
-    monkeypatch.setattr(sim.cluster, "routes", lambda request: before if sim.now() < 1 else present(request))
+    monkeypatch.setattr(sim.cluster, "routes", lambda request: before if sim.now() < listed_s else present(request))
 
     async def scenario() -> list[bytes]:
         async with sim.client() as db:

@@ -213,8 +213,9 @@ def test_transactions_that_each_add_to_the_key_that_the_other_puts_do_not_wait_f
     async def scenario() -> int:
         async with sim.client() as db:
             calls = (db.attempts(max_attempts=max_attempts).run(cross, *keys) for keys in ((b"a", b"z"), (b"z", b"a")))
+            began_s = sim.now()
             outcomes = await asyncio.gather(*calls, return_exceptions=True)
-            assert sim.now() < within_s
+            assert sim.now() - began_s < within_s
             return outcomes.count(None)
 
     assert sim.run(scenario()) == (1 if max_attempts else 2)

@@ -300,11 +300,11 @@ def test_data_of_a_newer_format_are_refused_unchanged(eight: Single) -> None:
     wait_until(lambda: "ready    8/8" in eight.node.log_tail(), "ready")
     assert eight.node.stop() == EXIT_FINE
     arguments = ["--workers", "8", "--data-dir", str(eight.data_dir), "--log-format", "text"]
-    for part in (".", "manifest", "worker-03"):
+    for part, line in ((".", "format 2\n"), ("manifest", "format 1\n"), ("worker-03", "format 1\n")):
         stamp = eight.data_dir / part / "VERSION"
         text = stamp.read_text()
-        assert "format 2\n" in text
-        stamp.write_text(text.replace("format 2\n", "format 99\n"))
+        assert line in text
+        stamp.write_text(text.replace(line, "format 99\n"))
         before = files_of(eight.data_dir)
         done = start_and_wait(*arguments, "--listen", eight.client, "--peer-listen", eight.peer)
         assert done.returncode == EXIT_DATA_DIR, done.stderr

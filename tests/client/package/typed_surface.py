@@ -186,7 +186,7 @@ def mistakes_in_transactions(db: nokv.Client, other: nokv.AsyncClient) -> None:
     transfer(other, b"a")  # type: ignore[arg-type]
     transfer(db, "a")  # type: ignore[arg-type]
     db.run(transfer, b"a", b"no number")  # type: ignore[call-overload]
-    db.run(transfer, b"a", b"no number", isolation="serializable")  # type: ignore[arg-type]
+    db.run(transfer, b"a", b"no number", isolation="serializable")  # type: ignore[arg-type, call-arg]
 
 
 def mistakes(db: nokv.Client) -> None:

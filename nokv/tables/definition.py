@@ -52,6 +52,8 @@ class Definition(Struct, frozen=True, forbid_unknown_fields=True):
     codec: CodecName
     indexes: dict[str, IndexDefinition]
     state: Literal["ready", "dropping"]
+    created_ts: int
+    """When the table or its newest index was created. It shows writers that an index was dropped and created again."""
 
     def with_index(self, name: str, index: IndexDefinition | None) -> Self:
         """The definition with this index, or without an index of this name."""

@@ -138,11 +138,16 @@ class Schema(Generic[K, R]):
 
     def __init__(self, name: str, codec: Codec[R], key: str | Sequence[str], indexes: Mapping[str, Index[R]]) -> None:
         """Raises UsageError or TypeError if the declaration is invalid."""
+        if not hasattr(codec, "encode") or isinstance(codec, type):
+            raise TypeError(f"the records need a codec such as nokv.Json(...), not {codec!r:.80}")
+        if not isinstance(indexes, Mapping) or not all(isinstance(index, Index) for index in indexes.values()):
+            raise TypeError('indexes must map names to indexes, such as {"email": nokv.Index("email")}')
+
         # Constant
         self.layout: Final = Layout(name)
         self.codec: Final = codec
         self.key: Final = PrimaryKey[K](_checked_fields("the key", key if isinstance(key, list | tuple) else (key,)))
-        self.indexes: Final = indexes
+        self.indexes: Final = {checked_name("an index", one): index for one, index in indexes.items()}
         self._key_of = self._reader(self.key.fields, None)
 
         # Volatile
@@ -151,12 +156,6 @@ class Schema(Generic[K, R]):
         self.verified: Definition | None = None
         """The last definition for which a writer has compared its entries with stored ones."""
 
-        if not hasattr(codec, "encode") or isinstance(codec, type):
-            raise TypeError(f"the records need a codec such as nokv.Json(...), not {codec!r:.80}")
-        if not isinstance(indexes, Mapping) or not all(isinstance(index, Index) for index in indexes.values()):
-            raise TypeError('indexes must map names to indexes, such as {"email": nokv.Index("email")}')
-        for index in indexes:
-            checked_name("an index", index)
         for fields in (self.key.fields, *(index.definition.fields for index in indexes.values())):
             if (field := self._lacking(fields)) is not None:
                 raise UsageError(f"the record type of {subject(name)} has no field {field!r}")
@@ -166,10 +165,10 @@ class Schema(Generic[K, R]):
         """Whether a stored definition was found to agree with the declaration."""
         return self._last is not None
 
-    def new_definition(self) -> Definition:
+    def new_definition(self, ts: int) -> Definition:
         """The definition of a new table."""
         indexes = {name: index.definition for name, index in self.indexes.items()}
-        return Definition(self.key.fields, self._codec_name(), indexes, "ready")
+        return Definition(self.key.fields, self._codec_name(), indexes, "ready", ts)
 
     def definition(self, raw: bytes | None) -> Definition:
         """The definition in stored bytes.

@@ -134,6 +134,18 @@ def test_a_changed_function_is_found_by_its_results(old: Users, db: MemoryClient
     assert_correct(right)
 
 
+def test_a_running_program_notices_that_its_index_was_created_again_with_another_function(
+    old: Users, db: MemoryClient
+) -> None:
+    running = users_with(db, lower=LOWER)
+    running.create()
+    running.insert(User(20))
+    old.drop_index("lower")
+    users_with(db, lower=nokv.Index(lambda user: user.city.upper())).create()
+    with pytest.raises(nokv.TableError, match="under the value 'oslo'"):
+        running.insert(User(21))
+
+
 def test_another_key_codec_or_format_is_refused(old: Users, db: MemoryClient) -> None:
     for codec, key in ((nokv.Json(User), "email"), (nokv.Msgpack(User), "id")):
         with pytest.raises(nokv.TableError, match=r"has the key \(id\) and the codec json"):
@@ -232,10 +244,10 @@ def test_a_build_does_not_restore_a_record_that_expires_meanwhile(
 
 
 def test_a_dropped_index_leaves_nothing_and_can_be_defined_anew(old: Users, db: MemoryClient) -> None:
-    before = dict(db.scan())
+    before = dict(db.scan(after=b"_table/users/"))
     new = begin_build(users_with(db, lower=LOWER))
     assert (old.drop_index("lower"), old.drop_index("lower")) == (True, False)
-    assert dict(db.scan()) == before
+    assert (dict(db.scan(after=b"_table/users/")), old.index_states()) == (before, {})
     new.put(User(1))
     with pytest.raises(nokv.TableError, match=r"call create\(\)"):
         new.find("lower").first()

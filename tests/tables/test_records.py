@@ -1,5 +1,6 @@
 """Writes of records: constraints, transactions, expiry, record types."""
 
+import re
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import Enum
@@ -26,10 +27,11 @@ def test_entries_follow_their_record(users: Users, db: MemoryClient) -> None:
 def test_the_stored_format_is_the_documented_one(users: Users, db: MemoryClient) -> None:
     users.put(User(1, "a", "Oslo", None))
     one = b"\x13\x80\x00\x20"
-    assert dict(db.scan()) == {
+    assert {key: re.sub(rb'(?<="created_ts":)\d+', b"1", value) for key, value in db.scan()} == {
         b"_table/users/": b'{"key":["id"],"codec":"json","indexes":{'
         b'"email":{"fields":["email"],"unique":true,"version":0,"state":"ready"},'
-        b'"place":{"fields":["city","age"],"unique":false,"version":0,"state":"ready"}},"state":"ready"}',
+        b'"place":{"fields":["city","age"],"unique":false,"version":0,"state":"ready"}},'
+        b'"state":"ready","created_ts":1}',
         b"_table/users/i/email/\x21a\x00\x01\x00": b"\x00" + one,
         b"_table/users/i/place/\x21Oslo\x00\x01\x01\x00" + one: b"\x00" + one,
         b"_table/users/r/" + one: b'{"id":1,"email":"a","city":"Oslo","age":null}',

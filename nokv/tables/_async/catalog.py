@@ -62,8 +62,9 @@ async def _define(tx: AsyncTxn, schema: Schema[Any, R]) -> Definition:
     layout = schema.layout
     raw = await tx.get(layout.definition)
     if raw is None:
-        await tx.put(layout.definition, schema.new_definition().encode())
-        return schema.new_definition()
+        definition = schema.new_definition(tx.start_ts)
+        await tx.put(layout.definition, definition.encode())
+        return definition
     if _unfinished_drops(schema, stored := layout.decoded(raw)):
         return stored
     definition = schema.definition(raw)
@@ -74,7 +75,7 @@ async def _define(tx: AsyncTxn, schema: Schema[Any, R]) -> Definition:
             definition = definition.with_index(name, index.definition.in_state("building"))
     if definition != stored:
         schema.indexers(definition)  # a program that could not build an index must not add it
-        await tx.put(layout.definition, definition.encode())
+        await tx.put(layout.definition, structs.replace(definition, created_ts=tx.start_ts).encode())
     return definition
 
 

@@ -21,8 +21,9 @@ R = TypeVar("R")
 
 PAGE: Final = 4000
 """Pairs in one request of a scan."""
-RECORDS_AT_ONCE: Final = 1000
-"""Records that are fetched together to compare their values without a type."""
+CHUNK_RECORDS: Final = 1000
+CHUNK_BYTES: Final = 4 << 20
+"""Records that are fetched together to compare their values without a type. The last chunk predicts their bytes."""
 _DECODERS: Final[Mapping[str, Callable[[bytes], object]]] = {
     "json": msgspec.json.decode,
     "msgpack": msgspec.msgpack.decode,
@@ -113,9 +114,10 @@ class _Check(Generic[R]):
         """Compare the value of each entry with its record. Returns the number of values that need the record type."""
         prefix, records = self._layout.entries(name), self._layout.records
         fields, decode = self._definition.indexes[name].fields, _DECODERS[self._definition.codec]
-        undecided, last = 0, prefix
-        while pairs := [pair async for pair in self._snapshot.scan(prefix=prefix, after=last, limit=RECORDS_AT_ONCE)]:
+        undecided, last, size = 0, prefix, 4
+        while pairs := [pair async for pair in self._snapshot.scan(prefix=prefix, after=last, limit=size)]:
             found, last = await self._snapshot.get_many([records + value[1:] for _, value in pairs]), pairs[-1].key
+            size = max(1, min(2 * size, CHUNK_RECORDS, size * CHUNK_BYTES // (1 + sum(map(len, found.values())))))
             for entry, holder in pairs:
                 if (raw := found.get(records + holder[1:])) is None:
                     continue  # the sums show it

@@ -65,8 +65,9 @@ def _define(tx: Txn, schema: Schema[Any, R]) -> Definition:
     layout = schema.layout
     raw = tx.get(layout.definition)
     if raw is None:
-        tx.put(layout.definition, schema.new_definition().encode())
-        return schema.new_definition()
+        definition = schema.new_definition(tx.start_ts)
+        tx.put(layout.definition, definition.encode())
+        return definition
     if _unfinished_drops(schema, stored := layout.decoded(raw)):
         return stored
     definition = schema.definition(raw)
@@ -77,7 +78,7 @@ def _define(tx: Txn, schema: Schema[Any, R]) -> Definition:
             definition = definition.with_index(name, index.definition.in_state("building"))
     if definition != stored:
         schema.indexers(definition)  # a program that could not build an index must not add it
-        tx.put(layout.definition, definition.encode())
+        tx.put(layout.definition, structs.replace(definition, created_ts=tx.start_ts).encode())
     return definition
 
 

@@ -42,7 +42,7 @@ class UniqueError(AlreadyExistsError):
         if index is None:
             fault = f"already has a record with the primary key {value!r}"
         else:
-            fault = f"is unique, but the records {keys[0]!r} and {keys[1]!r} have the same value {value!r}"
+            fault = f"is unique, so the records {keys[0]!r} and {keys[1]!r} cannot both have the value {value!r}"
         super().__init__(f"{subject(table, index)} {fault}", key=key)
         self.table = table
         self.index = index

@@ -146,6 +146,17 @@ def test_a_running_program_notices_that_its_index_was_created_again_with_another
         running.insert(User(21))
 
 
+def test_a_record_that_a_program_cannot_decode_stops_only_the_writes_of_that_record(
+    old: Users, db: MemoryClient
+) -> None:
+    newer: nokv.Table[int, dict[str, object]] = nokv.Table(db, "users", nokv.Json(dict), key="id", indexes={"e": EMAIL})
+    newer.create()
+    newer.put({"id": 0, "email": "a", "age": "unknown"})
+    old.put(User(1))
+    with pytest.raises(nokv.CodecError, match='table "users", record 0'):
+        old.delete(0)
+
+
 def test_another_key_codec_or_format_is_refused(old: Users, db: MemoryClient) -> None:
     for codec, key in ((nokv.Json(User), "email"), (nokv.Msgpack(User), "id")):
         with pytest.raises(nokv.TableError, match=r"has the key \(id\) and the codec json"):

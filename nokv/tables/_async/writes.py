@@ -5,9 +5,11 @@ all checks, in one step. So a caller that catches an error can still commit.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from nokv.client._async.txn import AsyncTxn
+from nokv.client.errors import CodecError
 from nokv.tables.changes import EntryPlan
 from nokv.tables.definition import Definition
 from nokv.tables.errors import UniqueError
@@ -77,7 +79,8 @@ async def verified_indexers(tx: AsyncTxn, schema: Schema[Any, R], definition: De
             sample = {value[1:]: entry async for entry, value in scan}
             for key, raw in (await tx.get_many([records + key for key in sample], isolation="snapshot")).items():
                 primary = key[len(records) :]
-                if (entry := indexer.entry(schema.decoded(primary, raw), primary)) != sample[primary]:
-                    raise indexer.mismatch(entry, primary)
+                with suppress(CodecError):  # a record of a newer program must not stop the writes of other records
+                    if (entry := indexer.entry(schema.decoded(primary, raw), primary)) != sample[primary]:
+                        raise indexer.mismatch(entry, primary)
         schema.verified = definition
     return indexers

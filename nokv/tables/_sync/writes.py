@@ -8,9 +8,11 @@ all checks, in one step. So a caller that catches an error can still commit.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from nokv.client._sync.txn import Txn
+from nokv.client.errors import CodecError
 from nokv.tables.changes import EntryPlan
 from nokv.tables.definition import Definition
 from nokv.tables.errors import UniqueError
@@ -80,7 +82,8 @@ def verified_indexers(tx: Txn, schema: Schema[Any, R], definition: Definition) -
             sample = {value[1:]: entry for entry, value in scan}
             for key, raw in (tx.get_many([records + key for key in sample], isolation="snapshot")).items():
                 primary = key[len(records) :]
-                if (entry := indexer.entry(schema.decoded(primary, raw), primary)) != sample[primary]:
-                    raise indexer.mismatch(entry, primary)
+                with suppress(CodecError):  # a record of a newer program must not stop the writes of other records
+                    if (entry := indexer.entry(schema.decoded(primary, raw), primary)) != sample[primary]:
+                        raise indexer.mismatch(entry, primary)
         schema.verified = definition
     return indexers

@@ -24,7 +24,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="./run sim", description=__doc__)
     parser.add_argument("--seeds", default="0:100", metavar="A:B", help="seeds A to B - 1, or one seed")
     parser.add_argument("--minutes", type=float, default=0.0, help="begin no new seed after this time")
-    parser.add_argument("--workload", default="", help="instead of the one that each seed chooses")
+    parser.add_argument("--workload", default="", metavar="NAMES", help="workloads to choose from, with commas")
     parser.add_argument("--faults", default="all", help="groups and names to choose from: " + ", ".join(FAULTS))
     parser.add_argument(
         "--impair",

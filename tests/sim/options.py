@@ -35,17 +35,24 @@ from nokv.testing.workloads.lists import Lists
 from nokv.testing.workloads.registers import Registers
 from nokv.testing.workloads.ring import Ring
 from nokv.testing.workloads.scans import Scans
+from nokv.testing.workloads.serializable.lists import SerialLists
+from nokv.testing.workloads.serializable.ranges import SerialRanges
 from nokv.testing.workloads.site import Workload
 from nokv.testing.workloads.watch import Watching
 from tests.sim.contention import Contention
 from tests.sim.order import Order
+from tests.sim.races import Races
 
 MS: Final = 1000
 """Microseconds."""
 SECONDS: Final = 20
 """Virtual length of a run until the faults end."""
 USUAL: Final = ("registers", "hot", "lists", "lists", "bank", "counter", "ring", "scans")
-"""The workloads from which a seed chooses."""
+"""The workloads from which most seeds choose."""
+SERIALIZABLE: Final = (SerialLists.name, SerialRanges.name)
+"""The workloads from which the other seeds choose. They are drawn separately: a longer USUAL would change all options
+of a seed, and the seeds of planted bugs would no longer find them."""
+SERIALIZABLE_SHARE: Final = 0.25
 SCHEDULED_SHARE: Final = 0.25
 """Probability that the schedulers have other settings than the defaults."""
 PATIENT_SHARE: Final = 0.2
@@ -114,14 +121,14 @@ def draw(
     seed: int, *, kinds: tuple[str, ...], always: frozenset[str] = frozenset(), workload: str, seconds: int = SECONDS
 ) -> Options:
     """Draw the options of a seed. `kinds` are the faults to choose from, and `always` the faults that are never left
-    out."""
+    out. `workload` has the names to choose from, separated by commas, or is empty for all usual workloads."""
     rng = Random(f"options {seed}")
-    drawn = rng.choice(USUAL)
+    usual = rng.choice(USUAL)
     stores = rng.choice((3, 3, 3, 4, 5))
     rates = {kind: _rate(seed, kind, always=kind in always) for kind in kinds}
     options = Options(
         seed=seed,
-        workload=drawn if workload == "" else workload,
+        workload=_workload(seed, workload, usual),
         stores=stores,
         workers=tuple([rng.choice((1, 1, 2, 3, 4))] * stores),
         regions=rng.randint(1, 8),
@@ -142,6 +149,13 @@ def draw(
     return msgspec.structs.replace(
         options, patient=_slow_voter(options), config=_with_routers(seed, _with_replicas(options)), call_us=call_us
     )
+
+
+def _workload(seed: int, names: str, usual: str) -> str:
+    rng = Random(f"workload {seed}")
+    if names:
+        return rng.choice(names.split(","))
+    return rng.choice(SERIALIZABLE) if rng.random() < SERIALIZABLE_SHARE else usual
 
 
 def _with_hot_keys(options: Options) -> Options:
@@ -261,7 +275,12 @@ def make_workload(options: Options) -> Workload:
         "scans": lambda: Scans(keys_each=12),
         "contention": lambda: Contention(),
         "order": Order,
+        "races": Races,
         "watch": lambda: Watching(keys=10),
+        "serial-lists": lambda: SerialLists(groups=4),
+        "serial-ranges": lambda: SerialRanges(slots=6),
+        "snapshot-lists": lambda: SerialLists(groups=4, isolation="snapshot"),
+        "snapshot-ranges": lambda: SerialRanges(slots=6, isolation="snapshot"),
     }
     return (small.get(options.workload) or WORKLOADS[options.workload])()
 

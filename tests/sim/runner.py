@@ -109,10 +109,10 @@ def hunt(mutant: Mutant, *, jobs: int) -> Report | None:
     """
     job = Job(mutant.workload, mutant.faults, mutant.seconds, mutant.name, mutant.impaired)
     known = one(mutant.seed, job)
-    if known.failure:
+    if mutant.is_found_by(known.failure):
         return known
     others = [seed for seed in range(SEEDS_MAX) if seed != mutant.seed]
-    return next((report for report in many(others, job, jobs=jobs) if report.failure), None)
+    return next((report for report in many(others, job, jobs=jobs) if mutant.is_found_by(report.failure)), None)
 
 
 class _Worker:

@@ -3,6 +3,7 @@
 `./run sim --seeds A:B` runs more seeds. The message of a failure contains the command that repeats the run.
 """
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from itertools import combinations
@@ -11,17 +12,15 @@ import pytest
 
 from tests.sim.__main__ import replay, summary
 from tests.sim.faults import FAULTS, kinds_of
-from tests.sim.options import USUAL, draw
+from tests.sim.mutants.kinds import CYCLE
+from tests.sim.options import SERIALIZABLE, USUAL, draw
 from tests.sim.runner import Job, many, one
 from tests.sim.world import Report
 
 SEEDS = 60
 """Number of seeds in every test run. `./run soak` uses new seeds each time."""
 BATCH = 10
-FOUND = (
-    381, 668, 720, 964, 1039, 1135, 1186, 1197, 1271, 1289, 1326, 1425, 1587, 1661, 1702, 1931, 1932,
-    125807622, 442563416,
-)  # fmt: skip
+FOUND = (381, 668, 964, 1039, 1135, 1425, 1661, 1702, 1931, 1932, 125807622)
 """Further seeds that have found a bug."""
 FOUND_BY_JOBS = (
     (1, Job("bank", "net")),
@@ -29,6 +28,10 @@ FOUND_BY_JOBS = (
     (3, Job("registers", "process,disk,change")),
     (17, Job("bank")),
     (134, Job("lists", "merge,transfer-leader,split,client-loss,slow-link")),
+    *((seed, Job("lists")) for seed in (1197, 1271, 1326, 442563416)),
+    *((seed, Job("counter")) for seed in (720, 1587)),
+    (1186, Job("ring")),
+    (1289, Job("scans")),
 )
 """Seeds that have found a bug with a certain workload or certain faults."""
 KINDS = kinds_of("all")
@@ -82,6 +85,12 @@ def test_commits_keep_their_order_across_regions_under_random_faults(seed: int) 
     assert not report.failure, report.failure
 
 
+@pytest.mark.parametrize("workload", ["snapshot-lists", "snapshot-ranges"])
+def test_the_serializable_workloads_have_cycles_with_snapshot_isolation(workload: str) -> None:
+    failures = (one(seed, Job(workload, faults="", seconds=4)).failure for seed in range(BATCH))
+    assert re.match(CYCLE, next(filter(None, failures), ""))
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_reads_are_at_most_as_stale_as_allowed_under_random_faults() -> None:
@@ -107,7 +116,7 @@ def test_printing_a_trace_does_not_change_the_run(capsys: pytest.CaptureFixture[
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("workload", sorted(set(USUAL)))
+@pytest.mark.parametrize("workload", sorted({*USUAL, *SERIALIZABLE}))
 def test_without_faults_operations_fail_only_because_of_conflicts(workload: str) -> None:
     """No operation has an unknown outcome either."""
     report = one(1, Job(workload=workload, faults="", seconds=6))

@@ -7,9 +7,20 @@ equal cycles.
 
 from collections import deque
 from collections.abc import Sequence
+from typing import NamedTuple
+
+from nokv.testing.checkers.history import FOREVER, Call
 
 Edge = tuple[int, str]
 """Target and label of an edge."""
+
+
+class Timed(NamedTuple):
+    """An operation in a graph: edges of real time enter it at the node `entry`, and leave it from the nodes `exits`."""
+
+    call: Call
+    entry: int
+    exits: tuple[int, ...]
 
 
 class Graph:
@@ -21,6 +32,57 @@ class Graph:
     def add(self, source: int, target: int, label: str) -> None:
         """Add an edge. Parallel edges are allowed."""
         self.edges[source].append((target, label))
+
+    def add_real_time(self, operations: Sequence[Timed]) -> None:
+        """Add paths with the label "rt" from each operation to all operations that began after its end.
+
+        The paths use a chain of new nodes, one for each moment at which an operation ended. Each moment points to the
+        next one, and to all operations that began between the two. So n operations need 3n edges instead of n squared.
+        """
+        ended = sorted((one for one in operations if one.call.ended != FOREVER), key=lambda one: one.call.ended)
+        base = len(self.edges)
+        self.edges += [[] for _ in ended]
+        for at, one in enumerate(ended):
+            for node in one.exits:
+                self.add(node, base + at, "rt")
+            if at:
+                self.add(base + at - 1, base + at, "rt")
+        at = -1
+        for one in sorted(operations, key=lambda one: one.call.began):
+            while at + 1 < len(ended) and ended[at + 1].call.precedes(one.call):
+                at += 1
+            if at >= 0:
+                self.add(base + at, one.entry, "rt")
+
+    def depths(self) -> list[int] | None:
+        """The length of the longest path to each node. None if the graph has a cycle."""
+        entering = [0] * len(self.edges)
+        for edges in self.edges:
+            for target, _ in edges:
+                entering[target] += 1
+        depths = [0] * len(self.edges)
+        ready = [node for node, count in enumerate(entering) if not count]
+        while ready:
+            node = ready.pop()
+            for target, _ in self.edges[node]:
+                depths[target] = max(depths[target], depths[node] + 1)
+                entering[target] -= 1
+                if not entering[target]:
+                    ready.append(target)
+        return None if any(entering) else depths
+
+    def reaches(self, source: int, goal: int, depths: Sequence[int]) -> bool:
+        """Whether a path leads from `source` to another node, `goal`. The search visits only the nodes whose `depths`
+        lie between those of the two."""
+        visited, work = {source}, [source]
+        while work:
+            for target, _ in self.edges[work.pop()]:
+                if target == goal:
+                    return True
+                if depths[target] < depths[goal] and target not in visited:
+                    visited.add(target)
+                    work.append(target)
+        return False
 
     def components(self) -> list[list[int]]:
         """Strongly connected components that contain a cycle (Tarjan, 1972), without recursion."""

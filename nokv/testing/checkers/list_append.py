@@ -35,8 +35,8 @@ from itertools import pairwise
 from typing import Final
 
 from nokv.testing.checkers.finding import Anomaly
-from nokv.testing.checkers.graph import Graph
-from nokv.testing.checkers.history import FOREVER, Call
+from nokv.testing.checkers.graph import Graph, Timed
+from nokv.testing.checkers.history import Call
 from nokv.testing.checkers.list_log import ListLog
 
 CYCLES_SHOWN: Final = 5
@@ -104,8 +104,7 @@ def _cycles(log: ListLog) -> list[Anomaly]:
 def _graph(log: ListLog, edges: Sequence[Dependency], *, real_time: bool) -> Graph:
     """The dependency graph. Node 2n is transaction n without a preceding `rw` edge, and node 2n + 1 is transaction n
     after an `rw` edge. The nodes that follow represent moments in real time."""
-    ended = _by_end(log) if real_time else []
-    graph = Graph(2 * len(log.transactions) + len(ended))
+    graph = Graph(2 * len(log.transactions))
     for source, target, kind in edges:
         if kind == "rw":
             graph.add(2 * source, 2 * target + 1, kind)
@@ -113,36 +112,9 @@ def _graph(log: ListLog, edges: Sequence[Dependency], *, real_time: bool) -> Gra
             graph.add(2 * source, 2 * target, kind)
             graph.add(2 * source + 1, 2 * target, kind)
     if real_time:
-        _add_real_time(graph, log, ended)
+        committed = [log.transactions[number] for number in sorted(log.committed)]
+        graph.add_real_time([Timed(call, 2 * at, (2 * at, 2 * at + 1)) for at, call, _ in committed])
     return graph
-
-
-def _by_end(log: ListLog) -> list[int]:
-    """Committed transactions with a known end, sorted by their end."""
-    ended = [number for number in log.committed if log.transactions[number].call.ended != FOREVER]
-    return sorted(ended, key=lambda number: log.transactions[number].call.ended)
-
-
-def _add_real_time(graph: Graph, log: ListLog, ended: Sequence[int]) -> None:
-    """Add real-time order through a chain of moments, one for the end of each transaction.
-
-    Each ended transaction points to its moment. Each moment points to the next one, and to all transactions that began
-    between the two moments. So n transactions need 3n edges instead of n squared.
-    """
-    base = 2 * len(log.transactions)
-    for at, number in enumerate(ended):
-        graph.add(2 * number, base + at, "rt")
-        graph.add(2 * number + 1, base + at, "rt")
-        if at:
-            graph.add(base + at - 1, base + at, "rt")
-    begun = sorted(log.committed, key=lambda number: log.transactions[number].call.began)
-    at = -1
-    for number in begun:
-        began = log.transactions[number].call.began
-        while at + 1 < len(ended) and log.transactions[ended[at + 1]].call.ended < began:
-            at += 1
-        if at >= 0:
-            graph.add(base + at, 2 * number, "rt")
 
 
 def _in_words(log: ListLog, cycle: Sequence[tuple[int, str]]) -> Anomaly:

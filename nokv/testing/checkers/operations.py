@@ -57,17 +57,20 @@ RegisterOperation = Get | Put | Delete | Cas | Add
 
 
 class ReadList(Struct, frozen=True, tag="r", omit_defaults=True):
-    """Read a list. `elements` None: the answer is unknown."""
+    """Read a list. `elements` None: the answer is unknown. `total`: the list's counter, if it has one."""
 
     key: str
     elements: tuple[int, ...] | None = None
+    total: int | None = None
 
 
-class AppendTo(Struct, frozen=True, tag="append"):
-    """Append an element to a list. An element is appended only once to each list."""
+class AppendTo(Struct, frozen=True, tag="append", omit_defaults=True):
+    """Append an element to a list, and add `amount` to the list's counter. An element is appended only once to each
+    list."""
 
     key: str
     element: int
+    amount: int = 0
 
 
 Step = ReadList | AppendTo
@@ -79,6 +82,8 @@ class ListTransaction(Struct, frozen=True, tag="list-transaction", omit_defaults
     steps: tuple[Step, ...]
     start_ts: int = 0
     """The timestamp of the transaction's snapshot, for debugging. Checkers use real time and the values read."""
+    is_single_write: bool = False
+    """Whether the client sends the only step without a transaction. It then does not ask for an unknown outcome."""
 
 
 # ---- a bank: transfers between accounts, and looks at all of them ---------------------------------------------------
@@ -118,10 +123,11 @@ class Walk(Struct, frozen=True, tag="walk", omit_defaults=True):
 # ---- a set of keys, and scans over it -------------------------------------------------------------------------------
 
 
-class Include(Struct, frozen=True, tag="include"):
-    """Write a key."""
+class Include(Struct, frozen=True, tag="include", omit_defaults=True):
+    """Write a key. `ttl_ms`: the TTL of its value, 0 for none."""
 
     key: str
+    ttl_ms: int = 0
 
 
 class Exclude(Struct, frozen=True, tag="exclude"):
@@ -131,12 +137,31 @@ class Exclude(Struct, frozen=True, tag="exclude"):
 
 
 class ScanKeys(Struct, frozen=True, tag="scan", omit_defaults=True):
-    """The keys with `first <= key < end` in the order of the scan; `end` "": no end."""
+    """The keys with `first <= key < end` in the order of the scan; `end` "": no end. The scan stops after `limit`
+    keys, unless that is 0."""
 
     first: str
     end: str
     reverse: bool = False
     keys: tuple[str, ...] | None = None
+    limit: int = 0
+
+
+RangeStep = Include | Exclude | ScanKeys
+
+
+class RangeTransaction(Struct, frozen=True, tag="range-transaction", omit_defaults=True):
+    """The steps in the order of the program. All take effect, or none. `start_ts`: as for `ListTransaction`."""
+
+    steps: tuple[RangeStep, ...]
+    start_ts: int = 0
+
+
+class ExcludeRange(Struct, frozen=True, tag="exclude-range"):
+    """Delete the keys with `first <= key < end`, one after the other."""
+
+    first: str
+    end: str
 
 
 # ---- transactions, and watches that see their changes ---------------------------------------------------------------
@@ -202,6 +227,8 @@ Operation = (
     | Include
     | Exclude
     | ScanKeys
+    | RangeTransaction
+    | ExcludeRange
     | WriteTogether
     | Follow
     | GetAfterStart

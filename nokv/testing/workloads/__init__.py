@@ -11,6 +11,8 @@ are killed, and in unit tests on a store with planted bugs.
 | `ring` | rotations of three pointers, and walks around the ring | one cycle in every snapshot |
 | `scans` | keys are created and deleted, and scanned in small pages | keys that exist throughout are found |
 | `watch` | transactions; watches of all keys, which reconnect | each change is returned once and in order |
+| `serial-lists` | serializable reads, atomic appends, and additions with bounds | strict serializability; counters |
+| `serial-ranges` | serializable scans, inserts and deletes; expiry and `delete_range` | strict serializability |
 
 A run calls `prepare` once, `work` once for each client, `conclude` after all clients have ended and the cluster has
 recovered, and then `check` with the history. Workloads wait only with `await client...` and `asyncio.sleep`, get the

@@ -1,5 +1,6 @@
 """The registry of all planted bugs."""
 
+import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -9,10 +10,14 @@ from tests.sim.options import SECONDS
 
 Patches = Sequence[Any]
 
+CYCLE: Final = r"G(0|1c|-single|2|2-item)(-realtime)?:"
+"""Matches the anomalies that are cycles of dependencies."""
+
 
 class Mutant(Struct, frozen=True):
     """A planted bug. `faults`, `workload`, `impaired` and `seconds` determine the runs that find the bug (see
-    runner.Job). `seed` is a seed that has found the bug."""
+    runner.Job). `seed` is a seed that has found the bug. `anomaly` is a regular expression: only a failure that begins
+    with a match has found the bug."""
 
     name: str
     plant: Callable[[], Patches]
@@ -21,20 +26,31 @@ class Mutant(Struct, frozen=True):
     seed: int
     impaired: str = ""
     seconds: int = SECONDS
+    anomaly: str = ""
+
+    def is_found_by(self, failure: str) -> bool:
+        """Whether the failure of a run shows this bug. `failure` is empty if the run has passed."""
+        return bool(failure) and re.match(self.anomaly, failure) is not None
 
 
 MUTANTS: Final[dict[str, Mutant]] = {}
 
 
 def mutant(
-    *, faults: str = "all", workload: str = "", seed: int = 0, impaired: str = "", seconds: int = SECONDS
+    *,
+    faults: str = "all",
+    workload: str = "",
+    seed: int = 0,
+    impaired: str = "",
+    seconds: int = SECONDS,
+    anomaly: str = "",
 ) -> Callable[[Callable[[], Patches]], Callable[[], Patches]]:
     """Register a planted bug under the name of its function."""
 
     def register(plant: Callable[[], Patches]) -> Callable[[], Patches]:
         name = plant.__name__.replace("_", "-")
         assert name not in MUTANTS, f"there are two planted bugs named {name}"
-        MUTANTS[name] = Mutant(name, plant, faults, workload, seed, impaired, seconds)
+        MUTANTS[name] = Mutant(name, plant, faults, workload, seed, impaired, seconds, anomaly)
         return plant
 
     return register

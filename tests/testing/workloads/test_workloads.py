@@ -78,7 +78,8 @@ def play(workload: Workload, seed: int, bug: str = "") -> tuple[list[Anomaly], l
 
 
 def test_every_workload_is_tested_and_every_planted_bug_has_a_workload_that_finds_it() -> None:
-    assert set(SMALL) == set(MADE_FOR) == set(WORKLOADS)
+    """test_serializable.py has the two workloads that need the real client."""
+    assert set(SMALL) == set(MADE_FOR) == set(WORKLOADS) - {"serial-lists", "serial-ranges"}
     assert set().union(*MADE_FOR.values()) == set(BUGS)
     assert [make().name for make in WORKLOADS.values()] == list(WORKLOADS)
 

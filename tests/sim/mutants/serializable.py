@@ -1,0 +1,133 @@
+"""Planted bugs of serializable transactions and atomic operations. Only the checkers of the history may find them: a
+bug of the refresh must close a cycle."""
+
+from collections.abc import Sequence
+from typing import Any
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from nokv.client._async.commits import Commits
+from nokv.client._async.txn import AsyncTxn
+from nokv.client.call_context import CallContext
+from nokv.client.routing.key_range import KeyRange, successor
+from nokv.client.transactions.commit_machine import CommitMachine, KeyGroup, RegionRequest
+from nokv.client.transactions.read_set import ReadSet, ScannedRange
+from nokv.client.transactions.refresh_progress import RefreshProgress
+from nokv.mvcc import refresh
+from nokv.mvcc.two_phase import prewrite_updates
+from nokv.proto import updates
+from nokv.proto.errors import ReadConflict
+from nokv.proto.frame import Kind
+from nokv.proto.ids import LATEST, Ts
+from nokv.proto.kv import GetReply, RefreshReply, Span
+from nokv.workers.replica import proposals
+from nokv.workers.replica.proposals import Proposals
+from nokv.workers.replica.reads import PendingRead
+from nokv.workers.replica.replica import Replica
+from tests.sim.mutants.kinds import CYCLE, Patches, mutant
+
+
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=1, seconds=4)
+def phantom_at_a_region_border() -> Patches:
+    """The refresh of a range ends at the border of its first region."""
+    confirm = RefreshProgress.confirm
+
+    def patched(self: RefreshProgress, asked: Sequence[Span], reply: RefreshReply) -> None:
+        self._ends.update(asked)
+        confirm(self, asked, reply)
+
+    return [patch.object(RefreshProgress, "confirm", patched)]
+
+
+@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=146, seconds=4)
+def refresh_before_the_commit_timestamp() -> Patches:
+    """A commit in two phases refreshes its reads at a timestamp from before its prewrites."""
+    decide, refreshes = Commits._decide, CommitMachine._refreshes
+    early: dict[Ts, Ts] = {}
+
+    async def hasty(self: Commits, ctx: CallContext, machine: CommitMachine) -> None:
+        early[machine.start_ts] = await self._oracle.get_timestamp(ctx)
+        await decide(self, ctx, machine)
+
+    def patched(self: CommitMachine, groups: Sequence[KeyGroup]) -> list[RegionRequest]:
+        return [one._replace(request=replace(one.request, ts=early[self.start_ts])) for one in refreshes(self, groups)]
+
+    return [patch.object(Commits, "_decide", hasty), patch.object(CommitMachine, "_refreshes", patched)]
+
+
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=145, seconds=4)
+def expiry_is_no_change() -> Patches:
+    """A refresh accepts a value that has expired since the transaction has read it."""
+    change = refresh._Check._change
+
+    def patched(*given: Any) -> ReadConflict | None:
+        conflict = change(*given)
+        return conflict if conflict is not None and conflict.conflict_commit_ts else None
+
+    return [patch.object(refresh._Check, "_change", patched)]
+
+
+@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=1, seconds=4)
+def refresh_ignores_locks() -> Patches:
+    """A refresh passes the lock of a transaction that may commit below it."""
+    return [patch.object(refresh, "blocks", lambda *_given: False)]
+
+
+@mutant(faults="", workload="races", anomaly=CYCLE, seed=146, seconds=3)
+def refresh_is_not_a_read() -> Patches:
+    """A leader does not remember the timestamp of a refresh, so a later write may commit below it."""
+    offer = Replica.offer_read
+
+    def patched(self: Replica, read: PendingRead, ts: Ts = LATEST) -> Any:
+        if read.kind != Kind.KV_REFRESH:
+            return offer(self, read, ts)
+        with patch.object(Proposals, "note_read", lambda *_given: None):
+            return offer(self, read, ts)
+
+    return [patch.object(Replica, "offer_read", patched)]
+
+
+@mutant(faults="", workload="races", anomaly=CYCLE, seed=146, seconds=4)
+def write_below_a_refreshing_commit() -> Patches:
+    """An update raises a one-phase commit to a later step, and a key that it has read is then written below it."""
+    return [patch.object(proposals, "_refreshes", lambda _write: False)]
+
+
+@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=146, seconds=4)
+def absent_key_is_not_remembered() -> Patches:
+    """A `get` that finds no value does not add its key to the read set."""
+    read = AsyncTxn._read
+
+    async def patched(self: AsyncTxn, key: bytes, reads: ReadSet | None) -> GetReply:
+        found = await read(self, key, None)
+        if reads is not None and found.value is not None:
+            reads.add_key(key, found.expire_ms)
+        return found
+
+    return [patch.object(AsyncTxn, "_read", patched)]
+
+
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=199, seconds=4)
+def stopped_scan_forgets_its_last_key() -> Patches:
+    """The range of a scan that has stopped early ends before the last key that it has returned."""
+    read = ScannedRange.read
+
+    def patched(self: ScannedRange) -> KeyRange | None:
+        whole, last = read(self), self.reached
+        if whole is None or not last:
+            return whole
+        rest = KeyRange(successor(last), whole.end) if self._reverse else KeyRange(whole.start, last)
+        return None if rest.is_empty else rest
+
+    return [patch.object(ScannedRange, "read", patched)]
+
+
+@mutant(faults="", workload="serial-lists", anomaly="bound passed", seed=146, seconds=3)
+def locked_update_ignores_its_bounds() -> Patches:
+    """The prewrite of an addition does not check its bounds."""
+
+    def patched(value: bytes) -> list[updates.Step]:
+        return [updates.Add(one.n) if isinstance(one, updates.Add) else one for one in updates.decode_steps(value)]
+
+    return [patch.object(prewrite_updates, "decode_steps", patched)]

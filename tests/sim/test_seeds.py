@@ -93,6 +93,14 @@ def test_the_serializable_workloads_have_cycles_with_snapshot_isolation(workload
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize("seed", range(BATCH))
+def test_no_write_commits_below_a_refresh_under_random_faults(seed: int) -> None:
+    report = one(seed, Job("races"))
+    assert not report.failure, report.failure
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
 def test_reads_are_at_most_as_stale_as_allowed_under_random_faults() -> None:
     failed = [report.describe() for report in many(range(BATCH), Job("stale"), jobs=1) if report.failure]
     assert not failed, "\n".join(failed)

@@ -2,7 +2,7 @@
 bug of the refresh must close a cycle."""
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 from unittest.mock import patch
 
 from msgspec.structs import replace
@@ -14,7 +14,8 @@ from nokv.client.routing.key_range import KeyRange, successor
 from nokv.client.transactions.commit_machine import CommitMachine, KeyGroup, RegionRequest
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.client.transactions.refresh_progress import RefreshProgress
-from nokv.mvcc import refresh
+from nokv.mvcc import extended_one_phase, refresh
+from nokv.mvcc.key_state import KeyState, read_key_state
 from nokv.mvcc.two_phase import prewrite_updates
 from nokv.proto import updates
 from nokv.proto.errors import ReadConflict
@@ -26,6 +27,9 @@ from nokv.workers.replica.proposals import Proposals
 from nokv.workers.replica.reads import PendingRead
 from nokv.workers.replica.replica import Replica
 from tests.sim.mutants.kinds import CYCLE, Patches, mutant
+
+REPEATED: Final = "duplicate element|internal|G1a"
+"""Matches the anomalies of a transaction that has taken effect twice, or once although it has failed."""
 
 
 @mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=1, seconds=4)
@@ -56,7 +60,7 @@ def refresh_before_the_commit_timestamp() -> Patches:
     return [patch.object(Commits, "_decide", hasty), patch.object(CommitMachine, "_refreshes", patched)]
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=145, seconds=4)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=145, seconds=3)
 def expiry_is_no_change() -> Patches:
     """A refresh accepts a value that has expired since the transaction has read it."""
     change = refresh._Check._change
@@ -121,6 +125,18 @@ def stopped_scan_forgets_its_last_key() -> Patches:
         return None if rest.is_empty else rest
 
     return [patch.object(ScannedRange, "read", patched)]
+
+
+@mutant(faults="client-loss,transfer-cut", workload="serial-lists", anomaly=REPEATED, seed=41, seconds=6)
+def update_is_applied_twice() -> Patches:
+    """A repeated one-phase commit of updates does not find the outcome of its first attempt."""
+
+    def patched(*given: Any) -> KeyState:
+        state = read_key_state(*given)
+        state.outcome = None
+        return state
+
+    return [patch.object(extended_one_phase, "read_key_state", patched)]
 
 
 @mutant(faults="", workload="serial-lists", anomaly="bound passed", seed=146, seconds=3)

@@ -19,6 +19,7 @@ from nokv.testing.workloads.lists import decode_list
 from nokv.testing.workloads.naming import key_of, of_value
 from nokv.testing.workloads.serializable.running import (
     AUDITING,
+    READ_SHARES,
     Source,
     audit,
     pause_perhaps,
@@ -108,7 +109,7 @@ class SerialLists:
     def _plan(self, site: Site, actor: Actor) -> ListTransaction:
         random = site.random
         groups = self._current if random.random() < 0.5 else [random.choice(self._current)]
-        reading = random.choice((0.0, 0.0, 0.5, 0.5, 0.5, 0.5, 0.5, 1.0))
+        reading = random.choice(READ_SHARES)
         steps: list[Step] = []
         for _ in range(random.randint(2, STEPS_MAX) if reading else random.randint(1, 2)):
             name = random.choice(random.choice(groups))

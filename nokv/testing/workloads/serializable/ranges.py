@@ -94,7 +94,7 @@ class SerialRanges:
         if random.random() < 0.5:
             first = random.choice(slots[::SLOTS_PER_REGION])
             slots = slots[first : first + SLOTS_PER_REGION]
-        reading = random.choice((0.0, 0.0, 0.5, 0.5, 0.5, 0.5, 0.5, 1.0))
+        reading = random.choice(running.READ_SHARES)
         count = random.randint(2, STEPS_MAX) if reading == 0.5 else random.randint(1, 2)
         steps = [
             self._plan_read(site, slots) if random.random() < reading else self._plan_write(site, actor, slots)

@@ -21,6 +21,8 @@ Source: TypeAlias = "nokv.AsyncClient | nokv.AsyncTxn | nokv.AsyncSnapshot"
 
 AUDITING: Final = 0.25
 """Share of the operations that are audits."""
+READ_SHARES: Final = (0.0, 0.0, 0.5, 0.5, 0.5, 0.5, 0.5, 1.0)
+"""Each other operation chooses one of these probabilities that a step is a read."""
 PAUSING: Final = 0.15
 """Probability of a pause after the begin of a transaction, and of a pause before its commit. A commit without a pause
 keeps its old timestamp, and one after a pause takes a new one."""

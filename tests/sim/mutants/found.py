@@ -79,4 +79,4 @@ def scan_repeats_locked_key() -> Patches:
 
         return patched
 
-    return [patch.object(scan, name, repeating(getattr(scan, name))) for name in ("_versions_up", "_versions_down")]
+    return [patch.object(scan, name, repeating(getattr(scan, name))) for name in ("versions_up", "_versions_down")]

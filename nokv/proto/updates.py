@@ -67,6 +67,11 @@ def decode_steps(value: bytes) -> tuple[Step, ...]:
     return steps
 
 
+def has_bounds(step: Step) -> bool:
+    """Whether a step is an addition with a bound."""
+    return isinstance(step, Add) and (step.low is not None or step.high is not None)
+
+
 def apply_steps(
     key: bytes, value: bytes | None, steps: Sequence[Step], bytes_max: int = APPEND_BYTES_MAX
 ) -> bytes | StepRefusal:

@@ -48,7 +48,7 @@ from nokv.client.transactions.read_set import (
 from nokv.client.transactions.write_buffer import WriteBuffer, updated, value_of
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import GetReply, Mutation, MutationOp
-from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps
+from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bounds
 
 D = TypeVar("D")
 
@@ -374,6 +374,8 @@ class AsyncTxn:
         self._check_usable()
         limits = self._session.limits
         key, value = checked_key(key, limits.key_bytes_max), checked_value(value, limits)
+        if self._has_updates:
+            await self._check_replaced(key)
         self._buffer.write(Mutation(MutationOp.PUT, key, value, checked_ttl(ttl)), limits)
 
     async def put_until(self, key: BytesLike, value: BytesLike, expire_ms: int) -> None:
@@ -412,8 +414,10 @@ class AsyncTxn:
             UsageError: as for `put`.
         """
         self._check_usable()
-        limits = self._session.limits
-        self._buffer.write(Mutation(MutationOp.DELETE, checked_key(key)), limits)
+        key = checked_key(key)
+        if self._has_updates:
+            await self._check_replaced(key)
+        self._buffer.write(Mutation(MutationOp.DELETE, key), self._session.limits)
 
     async def delete_many(self, keys: Iterable[BytesLike]) -> None:
         """Remove the values of keys when the transaction commits.
@@ -440,6 +444,8 @@ class AsyncTxn:
             else Mutation(MutationOp.PUT, checked_key(key, limits.key_bytes_max), checked_value(value, limits), ttl_ms)
             for key, value in changes.items()
         ]
+        for mutation in mutations if self._has_updates else ():
+            await self._check_replaced(mutation.key)
         self._buffer.write_all(mutations, limits)
 
     async def lock(self, *keys: BytesLike) -> None:
@@ -539,11 +545,17 @@ class AsyncTxn:
             return value_of(own)
         found = await self._read(own.key, reads)
         value = updated(own.key, found.value, decode_steps(own.value))
-        if reads is not None and found.expire_ms:
-            await self.put_until(own.key, value, found.expire_ms)
-        elif reads is not None:
-            await self.put(own.key, value)
+        if reads is not None:
+            self._buffer.write(Mutation(MutationOp.PUT, own.key, value), self._session.limits)
+            if found.expire_ms:
+                await self.put_until(own.key, value, found.expire_ms)
         return value
+
+    async def _check_replaced(self, key: bytes) -> None:
+        """Check the bounds of an update that a write is about to replace. The write conflicts if the value changes."""
+        own = self._buffer.written(key)
+        if own is not None and own.op is MutationOp.UPDATE and any(map(has_bounds, decode_steps(own.value))):
+            await self._own_value(own, self._reads)
 
     def _update(self, key: BytesLike, step: Step) -> None:
         self._check_usable()

@@ -112,7 +112,8 @@ class Reservations(Forkable):
         if ctx.reservation is not None and not set(keys).isdisjoint(ctx.reservation.keys):
             return False  # it would wait for the reservation of its own call
         reservation = Reservation(keys)
-        reservation.priority = start_ts
+        # A repeated attempt keeps the age of its call. The priority also identifies a reservation, so it must differ.
+        reservation.priority = Ts((start_ts if ctx.reservation is None else ctx.reservation.priority or start_ts) + 1)
         until = min(self._net.now() + UPDATE_WAIT_S, ctx.deadline)
         return self._wait(ctx, reservation, HOLD_MS_MIN, until) is _Outcome.GRANTED
 

@@ -14,7 +14,7 @@ There are three ways to commit:
 
 A transaction may have *updates*, which are evaluated at the commit, and reads to *refresh*, if it is serializable. If
 all of these lie in the primary's region, the one-phase request includes them. Otherwise the commit has two phases: it
-locks the updates after the other keys, and refreshes the reads between TIMESTAMP and COMMIT.
+locks the updates before the other keys, and refreshes the reads between TIMESTAMP and COMMIT.
 
 States::
 
@@ -49,9 +49,10 @@ Invariants:
 5. `may_be_committed` is true from the moment a deciding request is sent until an answer proves the outcome.
 6. Two transactions never wait for each other: a transaction waits only for locks of older ones (`may_wait_for`). A
    transaction that will be repeated does not wait at all: it `yields`, and its caller reserves the keys.
-7. Updates are the exception, because they must not conflict with each other. They are locked last and in key order, so
-   they wait for each other at any age without a cycle. A cycle with other locks ends after DEADLOCK_S. A commit that
-   yields avoids such cycles: while it holds locks, its updates yield to other writes.
+7. Updates are the exception, because they must not conflict with each other. They are locked first and in key order,
+   so they wait for each other at any age without a cycle, and without locks that would stop the commit ahead of them.
+   A cycle with other locks ends after DEADLOCK_S. A commit that yields avoids such cycles: while it holds locks, its
+   updates yield to other writes.
 8. The reads are refreshed at the commit timestamp, and again whenever that timestamp changes.
 """
 
@@ -369,6 +370,8 @@ class CommitMachine:
             if self.yields and lock.kind != _UPDATE and self._holds_locks():
                 return False
             return self._round_s < self._younger_locks.get((lock.key, lock.start_ts), self._round_s) + DEADLOCK_S
+        if lock.primary in self._updates and self._has_locked(lock.primary):
+            return False  # the owner waits for this commit
         return not self.yields and lock.start_ts < self.start_ts
 
     def describe(self) -> str:
@@ -455,12 +458,10 @@ class CommitMachine:
 
     def _prewrites(self, groups: Sequence[KeyGroup], now_s: float) -> list[RegionRequest]:
         ttl_ms = lock_ttl_ms(now_s - self._begun_s, self._size_bytes)
-        if self._updates:
-            others = [(route, [key for key in keys if key not in self._updates]) for route, keys in groups]
-            if not any(keys for _, keys in others):
-                route, keys = min(groups, key=lambda group: group[1][0])
-                return [self._prewrite(route, next(iter(self._chunks(sorted(keys)))), ttl_ms)]
-            groups = [group for group in others if group[1]]
+        if first := next((key for key in self._updates if key in self._pending), b""):
+            route, keys = next(group for group in groups if first in group[1])
+            updates = sorted(key for key in keys if key in self._updates)
+            return [self._prewrite(route, next(iter(self._chunks(updates))), ttl_ms)]
         return [self._prewrite(route, chunk, ttl_ms) for route, keys in groups for chunk in self._chunks(keys)]
 
     def _prewrite(self, route: RegionRoute, keys: tuple[bytes, ...], ttl_ms: int) -> RegionRequest:
@@ -611,10 +612,8 @@ class CommitMachine:
             return False
         self.not_sent(request)
         reserved = reserved_key(detail)
-        # The repetition of a refused write is admitted, unless the holder's own attempt has failed.
-        repeats = reserved in self._updates and not (self._was_refused and self._holds_locks())
-        self._was_refused = bool(reserved)
-        if reserved and self.yields and not repeats and not self.may_be_committed:
+        is_strict, self._was_refused = self._was_refused, bool(reserved)  # other reservations admit a repetition
+        if reserved and not self.may_be_committed and self._yields_to(reserved, is_strict=is_strict):
             self._yield_to_reservation(request, detail)
             return True
         if REMEDY[type(detail)] in (Remedy.REROUTE, Remedy.BACK_OFF) or isinstance(detail, DeadlineExceeded):
@@ -700,6 +699,12 @@ class CommitMachine:
         if not self._all_keys_lock:
             self._drop([key for key in self._pending if not self._locks(key)])
 
+    def _yields_to(self, reserved: bytes, *, is_strict: bool) -> bool:
+        """Whether to give up for the reservation of a key. Its holder may be waiting for a lock of this commit."""
+        if self.yields and reserved not in self._updates:
+            return True
+        return is_strict and (self._holds_locks() if self.yields else any(map(self._has_locked, self._updates)))
+
     def _yield_to_reservation(self, request: RegionRequest, detail: ErrorDetail) -> None:
         if request.kind in _PREWRITES and not self._prewrite_unanswered:
             for key in request.keys:  # these keys need no rollback, whose log entries would delay the holder
@@ -761,7 +766,10 @@ class CommitMachine:
             self._younger_locks.setdefault((lock.key, lock.start_ts), self._round_s)
 
     def _holds_locks(self) -> bool:
-        return any(key not in self._pending for key in self._prewritten)
+        return any(map(self._has_locked, self._prewritten))
+
+    def _has_locked(self, key: bytes) -> bool:
+        return key in self._prewritten and (self.phase is Phase.REFRESH or key not in self._pending)
 
     def _fail(self, detail: ErrorDetail) -> None:
         self.failure = detail

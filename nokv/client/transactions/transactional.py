@@ -185,19 +185,23 @@ def _find_target(
         UsageError: neither of the first two arguments is a client, transaction or space, or a space belongs to a
             snapshot.
     """
+    is_async = decorator.endswith("async")
     for place, given in enumerate(args[:2]):
         target: Any = given.target if isinstance(given, space) else given
         if isinstance(target, txn):
             if isolation == "serializable":
                 target.make_serializable()
             return place, None
+        if isinstance(target, (Client, Txn) if is_async else (AsyncClient, AsyncTxn)):
+            other = "transactional" if is_async else "transactional_async"
+            raise UsageError(f"a function with @{decorator} was called with {type(target).__name__}: use @{other}")
         if callable(getattr(target, "attempts", None)):
             return place, target
         if target is not given:
             raise UsageError(
                 "this space or table belongs to a snapshot, which cannot be written: use that of the client"
             )
-    kinds = "an AsyncClient, AsyncTxn or AsyncSpace" if decorator.endswith("async") else "a Client, Txn or Space"
+    kinds = "an AsyncClient, AsyncTxn or AsyncSpace" if is_async else "a Client, Txn or Space"
     raise UsageError(f"a function with @{decorator} needs {kinds} as its first argument, or after self in a method")
 
 

@@ -312,3 +312,13 @@ def test_the_blocking_commit_error_resolves_without_await(nodes: FakeNodes, clus
             return await other.locks.outcome(caught.value.primary, caught.value.start_ts)
 
     assert asyncio.run(elsewhere()) == commit_ts
+
+
+def test_a_decorator_says_that_it_has_got_the_other_kind_of_client() -> None:
+    async def awaited(tx: nokv.AsyncTxn) -> None:
+        pass
+
+    with pytest.raises(nokv.UsageError, match=r"called with MemoryClient: use @transactional$"):
+        asyncio.run(nokv.transactional_async(awaited)(MemoryClient()))
+    with pytest.raises(nokv.UsageError, match="called with AsyncMemoryClient: use @transactional_async"):
+        nokv.transactional(lambda tx: None)(AsyncMemoryClient())

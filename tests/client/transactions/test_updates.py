@@ -75,6 +75,8 @@ REFUSED = {
     "below": (b"2", lambda tx: tx.add(b"n", -3, min=0), nokv.BoundsError, "2 -3 is below the minimum 0"),
     "above": (b"2", lambda tx: tx.add(b"n", 3, max=4), nokv.BoundsError, r"2 \+3 is above the maximum 4"),
     "between": (b"2", lambda tx: (tx.add(b"n", -3, min=0), tx.add(b"n", 9)), nokv.BoundsError, "minimum"),
+    "deleted": (b"0", lambda tx: (tx.add(b"n", -1, min=0), tx.delete(b"n")), nokv.BoundsError, "minimum"),
+    "replaced": (b"0", lambda tx: (tx.add(b"n", -1, min=0), tx.put(b"n", b"5")), nokv.BoundsError, "minimum"),
     "text": (b"two", lambda tx: tx.max(b"n", 3), nokv.WrongTypeError, "not an integer"),
     "overflow": (b"1", lambda tx: tx.add(b"n", 2**63 - 1), nokv.WrongTypeError, "overflow"),
     "too long": (b"x" * 2**20, lambda tx: tx.append(b"n", b"y"), nokv.LimitError, "append_bytes_max"),
@@ -220,6 +222,25 @@ def test_transactions_that_each_add_to_the_key_that_the_other_puts_do_not_wait_f
 
     assert sim.run(scenario()) == (1 if max_attempts else 2)
     assert sim.cluster.locks() == 0
+
+
+@pytest.mark.parametrize("max_attempts", [None, 1])
+def test_transactions_that_wait_for_a_counter_do_not_block_the_refresh_of_its_holder(max_attempts: int | None) -> None:
+    sim = Simulation(FakeCluster(cuts=(b"h", b"p")))
+
+    async def insert_and_count(tx: nokv.AsyncTxn, number: int) -> None:
+        await tx.put(b"m%d" % number, b"%d" % len([pair async for pair in tx.scan(prefix=b"m")]))
+        await tx.add(b"a")
+
+    async def scenario() -> float:
+        async with sim.client(isolation="serializable") as db:
+            began_s = sim.now()
+            calls = (db.attempts(max_attempts=max_attempts).run(insert_and_count, number) for number in range(8))
+            committed = (await asyncio.gather(*calls, return_exceptions=True)).count(None)
+            assert await db.get(b"a") == b"%d" % committed == (b"1" if max_attempts else b"8")
+            return sim.now() - began_s
+
+    assert sim.run(scenario()) < DEADLOCK_S
 
 
 @pytest.mark.parametrize("fault", Fault)

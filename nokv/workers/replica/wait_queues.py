@@ -234,8 +234,9 @@ class _RegionQueues:
             elif oldest.priority < start_ts and (oldest.strict or not is_exempt):
                 self._note_refusal(address, frame.trace, keys)
                 return key
+        began_ts = min(start_ts, self.priority_of(address, frame))  # a younger reader may have been granted too
         for reader in self._readers.values():
-            may_refuse = reader.priority < start_ts and reader.trace != frame.trace and (reader.strict or not is_exempt)
+            may_refuse = reader.priority < began_ts and reader.trace != frame.trace and (reader.strict or not is_exempt)
             if may_refuse and (key := reader.first_read(keys)):
                 self._note_refusal(address, frame.trace, keys)
                 return key

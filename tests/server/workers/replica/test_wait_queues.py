@@ -267,6 +267,16 @@ def test_a_reserved_range_keeps_younger_writers_waiting_but_not_other_readers() 
     assert reply(cluster, writer).granted
 
 
+def test_a_reserved_range_does_not_refuse_the_write_of_an_older_call() -> None:
+    cluster = Cluster()
+    older, younger = cluster.timestamp(), cluster.timestamp()
+    assert reply(cluster, reserve_range(cluster, younger, b"r2", trace=2)).granted
+    assert reply(cluster, reserve_range(cluster, older, b"r1", trace=1)).granted
+
+    assert reserved_key(put(cluster, b"r2", trace=2, client=b"Cx").detail) == b"r2"
+    assert not put(cluster, b"r1", trace=1, client=b"Cx").refused
+
+
 def test_a_range_stays_reserved_after_the_prewrite_of_its_holder() -> None:
     cluster = Cluster()
     reply(cluster, reserve_range(cluster, cluster.timestamp(), b"a", trace=1))

@@ -203,3 +203,52 @@ def test_a_write_inside_a_transaction_does_not_wait_for_its_reservation() -> Non
 def test_every_client_of_hot_keys_makes_progress_after_random_faults(seed: int) -> None:
     report = one(seed, Job("contention", seconds=6))
     assert not report.failure, report.failure
+
+
+@pytest.mark.parametrize("counts", [False, True], ids=["range", "range and counter"])
+def test_serializable_writers_of_one_range_in_several_regions_take_turns(counts: bool) -> None:
+    async def scenario(world: World, keys: list[bytes]) -> None:
+        random = Random(1)
+
+        async def keep_three(tx: nokv.AsyncTxn) -> None:
+            found = [key async for key, _ in tx.scan(keys[1])]
+            assert len(found) <= 3
+            await (
+                tx.delete(found[0]) if len(found) == 3 else tx.put(random.choice(keys[1:]) + random.randbytes(4), b"")
+            )
+            if counts:
+                await tx.add(keys[0])
+
+        def call(db: nokv.AsyncClient) -> Awaitable[None]:
+            return db.run(keep_three, isolation="serializable")
+
+        await repeat(world, 0, call, 0.01)  # raises the data format
+        each = await asyncio.gather(*(repeat(world, at, call, 0.7) for at in range(8)))
+
+        assert max(map(max, each)) < 0.4
+
+    run(scenario)
+
+
+def test_a_slow_serializable_scan_commits_beside_fast_writers_of_its_range() -> None:
+    async def scenario(world: World, keys: list[bytes]) -> None:
+        random = Random(1)
+
+        async def count(tx: nokv.AsyncTxn) -> None:
+            found = [pair async for pair in tx.scan(prefix=keys[1])]
+            await asyncio.sleep(0.1)
+            await tx.put(keys[0], b"%d" % len(found))
+
+        def slow_call(db: nokv.AsyncClient) -> Awaitable[None]:
+            return db.run(count, isolation="serializable")
+
+        await repeat(world, 0, slow_call, 0.01)  # raises the data format
+        slow, *fast = await asyncio.gather(
+            repeat(world, 0, slow_call, 0.5),
+            *(repeat(world, at, lambda db: db.put(keys[1] + random.randbytes(1), b""), 1.0) for at in (1, 2)),
+        )
+
+        assert max(slow) < 0.45
+        assert max(map(max, fast)) < 0.45
+
+    run(scenario)

@@ -458,10 +458,10 @@ class CommitMachine:
 
     def _prewrites(self, groups: Sequence[KeyGroup], now_s: float) -> list[RegionRequest]:
         ttl_ms = lock_ttl_ms(now_s - self._begun_s, self._size_bytes)
-        if first := next((key for key in self._updates if key in self._pending), b""):
-            route, keys = next(group for group in groups if first in group[1])
-            updates = sorted(key for key in keys if key in self._updates)
-            return [self._prewrite(route, next(iter(self._chunks(updates))), ttl_ms)]
+        updates = [(route, sorted(self._updates.keys() & keys)) for route, keys in groups if self._updates]
+        if updates := [group for group in updates if group[1]]:
+            route, first_keys = min(updates, key=lambda group: group[1][0])
+            return [self._prewrite(route, next(iter(self._chunks(first_keys))), ttl_ms)]
         return [self._prewrite(route, chunk, ttl_ms) for route, keys in groups for chunk in self._chunks(keys)]
 
     def _prewrite(self, route: RegionRoute, keys: tuple[bytes, ...], ttl_ms: int) -> RegionRequest:

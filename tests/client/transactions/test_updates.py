@@ -243,6 +243,21 @@ def test_transactions_that_wait_for_a_counter_do_not_block_the_refresh_of_its_ho
     assert sim.run(scenario()) < DEADLOCK_S
 
 
+def test_a_commit_that_changes_to_two_phases_after_a_slow_prewrite_locks_its_updates() -> None:
+    sim = Simulation(FakeCluster(cuts=(b"h", b"p")))
+    sim.cluster.fail_next(Kind.KV_PREWRITE, Fault.LOSE_REQUEST, Fault.LOSE_REQUEST, Fault.LOSE_REQUEST)
+
+    async def scenario() -> dict[bytes, bytes]:
+        async with sim.client(txn_timeout=30) as db:
+            async with db.begin() as tx:
+                await tx.add(b"a")
+                await tx.put(b"z", b"1")
+            return await db.get_many([b"a", b"z"])
+
+    assert sim.run(scenario()) == {b"a": b"1", b"z": b"1"}
+    assert sim.cluster.count(Kind.KV_PREWRITE_UPDATES) == 1
+
+
 @pytest.mark.parametrize("fault", Fault)
 @pytest.mark.parametrize("kind", [Kind.KV_EXTENDED_ONE_PHASE, Kind.KV_PREWRITE_UPDATES, Kind.KV_COMMIT])
 def test_an_operation_takes_effect_once_if_a_message_is_lost(kind: Kind, fault: Fault) -> None:

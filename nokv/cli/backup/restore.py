@@ -4,14 +4,18 @@ Damage that is found half way would leave a cluster that is neither empty nor co
 whole chain is checked. Then the cluster creates and places the regions for the data (layout.py). The backup is read at
 several keys in turn, so that several regions are written at once. Batches follow the regions as they were at the start;
 a batch that a split divides is written as a transaction. The order of batches does not matter, because each key is
-written once.
+in one batch.
+
+Keys with equal expiry times must stay equal, such as a record of a table and its index entries. A store counts a ttl
+from the commit, which is at the timestamp of the request unless the region has seen a later timestamp. So while a batch
+with expiry times is written, no other batch of its region begins, and it is written again if its commit was late.
 
 The oracle is moved above the backup before the first write, because a later jump would expire the restored values.
 """
 
 import asyncio
 from bisect import bisect_right
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from typing import Final
 
@@ -31,6 +35,8 @@ BATCH_BYTES: Final = 512 << 10
 """Size of a batch, which is one log entry: large enough to share a sync, small enough not to delay other writes."""
 JUMP_MS_MAX: Final = 3_000
 """Longest jump of the oracle that values of the cluster must tolerate. A crash of its leader causes the same jump."""
+EXACT_ATTEMPTS: Final = 20
+"""Commits of a batch with expiry times. Only other programs that use its region can delay all of them."""
 
 
 class Restored(Struct, frozen=True):
@@ -38,6 +44,7 @@ class Restored(Struct, frozen=True):
     of the backups, beginning with the full backup.
 
     `kept`, `deleted`: keys of the cluster that the backup lacks. `jump_ms`: how far the oracle was moved forward.
+    `delayed`: values that expire later than in the backup, by the duration of a commit.
     """
 
     keys: int
@@ -47,6 +54,7 @@ class Restored(Struct, frozen=True):
     kept: int
     deleted: int
     jump_ms: int
+    delayed: int
 
 
 def verify(path: Directory) -> list[tuple[Directory, BackupIndex]]:
@@ -115,12 +123,18 @@ async def restore(
 
     report = progress or (lambda _file, _changes, _bytes: None)
     shift_ms = 0 if jump_ms else target_ms - source_ms
-    keys = value_bytes = expired_meanwhile = 0
+    keys = value_bytes = expired_meanwhile = delayed = 0
+    turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    async def work(source: Iterator[list[Pair]]) -> None:
-        nonlocal keys, value_bytes, expired_meanwhile
+    async def work(source: Iterator[list[Pair]], borders: Sequence[bytes]) -> None:
+        nonlocal keys, value_bytes, expired_meanwhile, delayed
         for batch in source:
-            written = await _write(db, batch, shift_ms)
+            expires = any(expire_ms for _key, _value, expire_ms in batch)
+            async with turns[bisect_right(borders, batch[0][0])]:  # other batches only wait here
+                written, late = await _write_expiring(db, batch, shift_ms) if expires else (len(batch), 0)
+            if not expires:
+                await db.put_many({key: value for key, value, _expire_ms in batch})
+            delayed += late
             keys += written
             expired_meanwhile += len(batch) - written
             value_bytes += sum(len(key) + len(value) for key, value, _expire_ms in batch)
@@ -132,29 +146,34 @@ async def restore(
         source = in_turn(batches(live_pairs(start, end), borders) for start, end in lanes(borders, jobs))
         async with asyncio.TaskGroup() as group:
             for _ in range(jobs):
-                group.create_task(work(source))
+                group.create_task(work(source, borders))
     timestamps = tuple(index.ts for _directory, index in indexes)
-    return Restored(keys, value_bytes, expired + expired_meanwhile, timestamps, kept, deleted, jump_ms)
+    return Restored(keys, value_bytes, expired + expired_meanwhile, timestamps, kept, deleted, jump_ms, delayed)
 
 
-async def _write(db: "nokv.AsyncClient", batch: Sequence[Pair], shift_ms: int) -> int:
+async def _write_expiring(db: "nokv.AsyncClient", batch: Sequence[Pair], shift_ms: int) -> tuple[int, int]:
     """Write a batch in one commit, with its expiry times moved by `shift_ms`. Returns the number of values that had
-    not expired."""
-    if not any(expire_ms for _key, _value, expire_ms in batch):
-        await db.put_many({key: value for key, value, _expire_ms in batch})
-        return len(batch)
+    not expired, and the number of those that expire too late."""
 
-    async def put_all(tx: "nokv.AsyncTxn") -> int:  # unlike put_many, a transaction has a ttl for each key
-        now_ms, written = physical_ms(Ts(tx.start_ts)) - shift_ms, 0
+    async def put_all(tx: "nokv.AsyncTxn") -> tuple["nokv.AsyncTxn", int, int]:
+        now_ms, written, expiring = physical_ms(Ts(tx.start_ts)) - shift_ms, 0, 0
         for key, value, expire_ms in batch:
-            if 0 < expire_ms <= now_ms:
-                await tx.delete(key)  # as if the value had been written in time
+            if not expire_ms:
+                await tx.put(key, value)
+            elif expire_ms > now_ms:
+                await tx.put_until(key, value, expire_ms + shift_ms)
+                expiring += 1
             else:
-                await tx.put(key, value, ttl=(expire_ms - now_ms) / 1000 if expire_ms else None)
-                written += 1
-        return written
+                await tx.delete(key)  # as if the value had been written in time
+                continue
+            written += 1
+        return tx, written, expiring
 
-    return await db.run(put_all)
+    for _ in range(EXACT_ATTEMPTS):
+        committed, written, expiring = await db.run(put_all)
+        if not committed.expiry_delay_ms:
+            return written, 0
+    return written, expiring
 
 
 async def _advance_oracle(db: "nokv.AsyncClient", above: Ts) -> None:

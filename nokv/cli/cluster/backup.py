@@ -134,7 +134,8 @@ def restore(
         done = run_or_refuse(work(bars))
     if as_json:
         fields = {"folder": str(folder), "keys": done.keys, "expired": done.expired, "chain": done.chain}
-        emit_json("nokv.restore.v1", {**fields, "kept": done.kept, "deleted": done.deleted, "jump_ms": done.jump_ms})
+        counts = {"kept": done.kept, "deleted": done.deleted, "jump_ms": done.jump_ms, "delayed": done.delayed}
+        emit_json("nokv.restore.v1", {**fields, **counts})
     else:
         gone = f", {done.expired:,} skipped because they expired" if done.expired else ""
         took = time.monotonic() - began
@@ -143,6 +144,11 @@ def restore(
             click.echo(f"kept {_keys(done.kept)} that the backup lacks; --replace deletes such keys")
         if done.deleted:
             click.echo(f"deleted {_keys(done.deleted)} that the backup lacks")
+        if done.delayed:
+            click.echo(
+                f"the expiry of {_keys(done.delayed)} is slightly late, because other programs used the cluster; "
+                "if they belong to tables, stop these programs and repeat the restore with --overwrite"
+            )
         if done.jump_ms:
             click.echo(f"moved the cluster's time {duration(done.jump_ms)} forward, past the timestamps of the backup")
     return EXIT_FINE

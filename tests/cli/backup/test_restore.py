@@ -7,13 +7,13 @@ from random import Random
 import pytest
 from msgspec import structs
 
-from nokv import HistoryChangedError
+from nokv import HistoryChangedError, Hooks
 from nokv.cli.backup.blocks import BackupDamagedError
 from nokv.cli.backup.dump import BackupRefusedError, back_up
 from nokv.cli.backup.files import Directory
-from nokv.cli.backup.restore import BATCH_KEYS, restore
+from nokv.cli.backup.restore import BATCH_KEYS, EXACT_ATTEMPTS, restore
 from nokv.proto.ids import TS_STEP, ts_of
-from nokv.testing import AsyncMemoryClient
+from nokv.testing import AsyncMemoryClient, MemoryClient, MemoryStore
 
 NOW_S = 1_800_000_000.0
 YEAR_S = 365 * 86_400
@@ -130,6 +130,34 @@ async def test_replace_deletes_a_key_whose_value_in_the_backup_has_expired(tmp_p
         await db.put(b"short", b"newer")
         await restore(db, Directory(tmp_path), replace=True)
         assert not await db.exists(b"short")
+
+
+class LateCommits(Hooks):
+    """Lets another program read just before each of the first `count` commits, which moves the commit 7 ms later."""
+
+    def __init__(self, other: MemoryClient, clock: Clock, count: int) -> None:
+        self._other, self._clock, self._count = other, clock, count
+
+    def start(self, operation: str) -> None:
+        if operation == "commit" and self._count:
+            self._count -= 1
+            self._clock.now_s += 0.007
+            with self._other.snapshot() as snapshot:
+                snapshot.get(b"other")
+
+
+@pytest.mark.parametrize(("lead_s", "late", "delayed"), [(0, 3, 0), (YEAR_S, 3, 0), (0, EXACT_ATTEMPTS, BATCH_KEYS)])
+async def test_equal_expiry_times_stay_equal_or_are_reported(
+    tmp_path: Path, lead_s: int, late: int, delayed: int
+) -> None:
+    async with await cluster(lead_s=lead_s) as db:
+        await db.put_many({b"%04d" % number: b"x" for number in range(BATCH_KEYS + 1)}, ttl=100)
+        await back_up(db, tmp_path)
+    store = MemoryStore(regions=1, clock=(clock := Clock(NOW_S + 1)))
+    with MemoryClient(store) as other:
+        async with AsyncMemoryClient(store, hooks=[LateCommits(other, clock, late)]) as db:
+            done = await restore(db, Directory(tmp_path), reset_clock=True)
+        assert (done.delayed, len({pair.expire_ms for pair in other.scan()})) == (delayed, 2 if delayed else 1)
 
 
 async def test_values_with_different_ttls_are_written_in_batches(tmp_path: Path) -> None:

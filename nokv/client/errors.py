@@ -8,7 +8,7 @@ write may have been applied, because the caller cannot find that out alone.
 """
 
 import builtins
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol, Self, TypeVar, assert_never
 
@@ -21,6 +21,9 @@ from nokv.proto.stores import StoreRefusalReason
 
 Outcome = Literal["not_applied", "unknown"]
 """Whether the call may have changed anything."""
+
+KEY_DESCRIPTIONS: Final[dict[bytes, Callable[[bytes], str | None]]] = {}
+"""Prefix -> a function that names such a key in errors. Higher layers that encode their own keys add to it."""
 
 
 E = TypeVar("E", bound="NokvError")
@@ -624,4 +627,7 @@ def _stores_text(stores: tuple[int, ...]) -> str:
 
 
 def _key_text(key: bytes) -> str:
+    for prefix, describe in tuple(KEY_DESCRIPTIONS.items()):
+        if key.startswith(prefix) and (text := describe(key)) is not None:
+            return text
     return f"key {printable(key)}" if key else "a key"

@@ -11,7 +11,8 @@ Invariants
    has the entries of all records up to the position of the build.
 4. If the old version of a record has no entry yet, its writer also writes or locks the key of that entry. So a builder
    that has read the old version conflicts with the writer. The builder skips records that have their entries, so
-   a record that changes all the time makes it conflict at most once.
+   a record that changes all the time makes it conflict at most once. A writer that cannot decode the old version
+   locks the position of the build instead.
 5. An entry of a unique index has no primary key in its key. So two transactions that take the same value conflict.
 
 Modules
@@ -19,10 +20,12 @@ Modules
 values       the encoding of primary keys and index values, which keeps their order
 definition   the keys of a table, and the definition that is stored in the cluster
 schema       what a program declares, and how it computes entries for a stored definition
+field_types  the types that a record type allows for a field
 changes      the entries that a write adds and removes
 comparison   the comparison of indexes with records
 results      pages, progress and reports
 errors       the exceptions
-_async/      the calls: `table`, lookups in `selection`, `writes`, `catalog` (create, drop), `builder` and `check`
+_async/      the calls: `table`, lookups in `selection` and `conditions`, `writes` and `expiry`, `catalog` (create,
+             drop), `builder` and `check`
 _sync/       the same for threads, generated from _async by `ops/unasync.py`
 """

@@ -3,14 +3,17 @@
 Old entries are released before new entries are taken, so the records of one write may exchange their unique values.
 """
 
-from collections.abc import Mapping, Sequence
-from typing import Final, Generic, NamedTuple, TypeVar
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from nokv.client.errors import CodecError, LimitError
 from nokv.tables.definition import EXPIRING, PERMANENT
-from nokv.tables.schema import Indexer
+from nokv.tables.schema import Indexer, NewRecord, Schema
 
 R = TypeVar("R")
+
+Entries = dict[str, dict[bytes, bytes]]
+"""Name of an index -> encoded primary key -> the key of the record's entry."""
 
 
 class _Move(NamedTuple, Generic[R]):
@@ -33,17 +36,11 @@ class EntryChanges(NamedTuple):
 class EntryPlan(Generic[R]):
     """The entries of records before and after a write."""
 
-    def __init__(self, indexers: Sequence[Indexer[R]], old: Mapping[bytes, R], new: Mapping[bytes, R]) -> None:
-        """`old` and `new` are the records by their encoded primary keys. Raises as `Indexer.entry` does."""
+    def __init__(self, indexers: Sequence[Indexer[R]], old: Entries, new: Entries) -> None:
         self._moves: Final = [
-            _Move(
-                indexer,
-                primary,
-                _old_entry(indexer, old[primary], primary) if primary in old else None,
-                indexer.entry(new[primary], primary) if primary in new else None,
-            )
+            _Move(indexer, primary, old[indexer.name].get(primary), new[indexer.name].get(primary))
             for indexer in indexers
-            for primary in {**old, **new}
+            for primary in {**old[indexer.name], **new[indexer.name]}
         ]
 
     def keys(self) -> list[bytes]:
@@ -90,11 +87,34 @@ class EntryPlan(Generic[R]):
         return EntryChanges(writes, locks)
 
 
-def _old_entry(indexer: Indexer[R], record: R, primary: bytes) -> bytes | None:
-    """A record that stops a build because of its value has no entry, and a write must be able to correct it."""
-    try:
-        return indexer.entry(record, primary)
-    except (CodecError, LimitError):
-        if indexer.is_building:
-            return None
-        raise
+def new_entries(schema: Schema[Any, R], indexers: Sequence[Indexer[R]], records: Iterable[NewRecord[R]]) -> Entries:
+    """The entries of records to write. Raises as `Indexer.stable_entry` and `Indexer.check_kept` do."""
+    entries: Entries = {indexer.name: {} for indexer in indexers}
+    for primary, raw, given, stored in records:
+        again = schema.decoded(primary, raw)
+        for indexer in indexers:
+            entries[indexer.name][primary] = indexer.stable_entry(stored, again, primary)
+            indexer.check_kept(given, stored, primary)
+    return entries
+
+
+def old_entries(
+    schema: Schema[Any, R], indexers: Sequence[Indexer[R]], records: Mapping[bytes, bytes]
+) -> tuple[Entries, list[bytes]]:
+    """The entries of stored records, and the primary keys of the records that this program cannot decode."""
+    entries: Entries = {indexer.name: {} for indexer in indexers}
+    unreadable = []
+    for primary, raw in records.items():
+        try:
+            record = schema.decoded(primary, raw)
+        except CodecError:
+            unreadable.append(primary)
+            continue
+        for indexer in indexers:
+            try:
+                entries[indexer.name][primary] = indexer.entry(record, primary)
+            except (CodecError, LimitError):
+                # A record that stops a build has no entry, and a write must be able to correct it.
+                if not indexer.is_building:
+                    raise
+    return entries, unreadable

@@ -1,6 +1,6 @@
 """Compares an index with the records in bounded memory, from sequential scans of both.
 
-A record and its entry must agree in a *fact*: the primary key, the key of the entry, and whether it expires. The first
+A record and its entry must agree in a *fact*: the primary key, the key of the entry, and the expiry time. The first
 pass adds the hash of each record's fact to a bucket, and subtracts the hash of each entry's fact. All sums are 0 if the
 index is correct. Otherwise a second pass collects the facts of some buckets that differ, and names the records.
 """
@@ -28,7 +28,7 @@ class Fact(NamedTuple):
 
     primary: bytes
     entry: bytes
-    expires: bool
+    expire_ms: int
 
 
 class Sums:
@@ -58,24 +58,24 @@ class Details:
 
     def __init__(self, buckets: set[int]) -> None:
         self._buckets = buckets
-        self._expected: dict[tuple[bytes, bytes], bool] = {}
+        self._expected: dict[tuple[bytes, bytes], int] = {}
         self._faults: list[tuple[Fact, DifferenceKind]] = []
 
     def add_record(self, fact: Fact) -> None:
         """Add the fact of a record. All records come before the entries."""
         if hash(fact.primary) % BUCKETS in self._buckets:
-            self._expected[fact.primary, fact.entry] = fact.expires
+            self._expected[fact.primary, fact.entry] = fact.expire_ms
 
     def add_entry(self, fact: Fact) -> None:
         """Add the fact of an entry."""
         if hash(fact.primary) % BUCKETS in self._buckets:
-            expires = self._expected.pop((fact.primary, fact.entry), None)
-            if expires != fact.expires and len(self._faults) < DIFFERENCES_MAX:
-                self._faults.append((fact, "stale" if expires is None else "expiry"))
+            expire_ms = self._expected.pop((fact.primary, fact.entry), None)
+            if expire_ms != fact.expire_ms and len(self._faults) < DIFFERENCES_MAX:
+                self._faults.append((fact, "stale" if expire_ms is None else "expiry"))
 
     def differences(self, index: str, prefix: bytes) -> Iterator[Difference]:
         """The differences of the index whose entries have this prefix."""
-        missing: list[tuple[Fact, DifferenceKind]] = [(Fact(*keys, False), "missing") for keys in self._expected]
+        missing: list[tuple[Fact, DifferenceKind]] = [(Fact(*keys, 0), "missing") for keys in self._expected]
         for (primary, entry, _), kind in (*missing, *self._faults):
             yield Difference(index, readable(primary), kind, repr(readable(entry[len(prefix) :])) if entry else "")
 

@@ -5,6 +5,7 @@ refuses the table, because it could not maintain the indexes.
 """
 
 import re
+from collections.abc import Callable, Mapping
 from typing import Final, Literal, Self
 
 import msgspec
@@ -19,6 +20,12 @@ PERMANENT: Final = b"\x00"
 EXPIRING: Final = b"\x01"
 """The first byte of the value of an index entry. The primary key follows. With this byte, a writer knows whether it has
 to write an entry again although the record keeps its index value."""
+
+DECODERS: Final[Mapping[str, Callable[[bytes], object]]] = {
+    "json": msgspec.json.decode,
+    "msgpack": msgspec.msgpack.decode,
+}
+"""Decode a record without its type, by the codec of the definition."""
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 

@@ -27,7 +27,7 @@ DifferenceKind = Literal["missing", "stale", "expiry", "unreadable"]
 _TEXTS: dict[DifferenceKind, str] = {
     "missing": "the record has no entry for its value",
     "stale": "an entry has no record with its value",
-    "expiry": "only one of record and entry expires",
+    "expiry": "record and entry do not expire at the same time",
     "unreadable": "the value of the record cannot be computed",
 }
 

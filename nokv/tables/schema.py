@@ -4,17 +4,28 @@ The stored definition decides which indexes exist. A program maintains an index 
 cannot write if it lacks the function or a field of a stored index, or if it declares the index differently.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Generic, TypeVar, cast, overload
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, Generic, NamedTuple, TypeVar, cast, overload
 
-from msgspec import UNSET
+from msgspec import UNSET, DecodeError
 
-from nokv.client.errors import CodecError, LimitError, UsageError
+from nokv.client.errors import KEY_DESCRIPTIONS, CodecError, LimitError, UsageError
 from nokv.client.spaces.codecs import Codec, Json, Msgpack
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
-from nokv.tables.definition import CodecName, Definition, IndexDefinition, Layout, checked_name
+from nokv.tables.definition import (
+    DECODERS,
+    TABLES,
+    CodecName,
+    Definition,
+    IndexDefinition,
+    Layout,
+    checked_name,
+    is_name,
+)
 from nokv.tables.errors import IndexNotReadyError, TableError, UniqueError, subject
+from nokv.tables.field_types import UNKNOWN, FieldTypes, field_types
 
 K = TypeVar("K")
 R = TypeVar("R")
@@ -83,6 +94,15 @@ class PrimaryKey(Generic[K]):
         return cast("K", shown(data))
 
 
+class NewRecord(NamedTuple, Generic[R]):
+    """A record to write. `stored` is decoded from `raw`, because later writers compute its entries in this way."""
+
+    primary: bytes
+    raw: bytes
+    given: R
+    stored: R
+
+
 class Indexer(Generic[R]):
     """Computes the entries of one stored index."""
 
@@ -93,6 +113,7 @@ class Indexer(Generic[R]):
         self._layout = layout
         self.is_unique: Final = index.unique
         self._source = source
+        self._fields = index.fields
 
     def entry(self, record: R, primary: bytes) -> bytes:
         """The key of the entry of a record with this encoded primary key.
@@ -115,6 +136,28 @@ class Indexer(Generic[R]):
             raise limit
         return key
 
+    def stable_entry(self, record: R, again: R, primary: bytes) -> bytes:
+        """Like `entry`, but raises CodecError unless the same bytes, decoded `again`, have the same entry."""
+        if (entry := self.entry(record, primary)) != self.entry(again, primary):
+            raise CodecError(
+                f"{self._subject(primary)}: the value is different each time that the record is read: if a "
+                "default_factory fills a field, store the field by writing the record again, and do not exclude it "
+                "from the codec; a function must depend only on the record"
+            )
+        return entry
+
+    def check_kept(self, given: R, stored: R, primary: bytes) -> None:
+        """Raises CodecError if the codec changes the indexed fields, because a lookup would not find the record."""
+        if self._fields and not _is_kept(before := self._source(given), after := self._source(stored)):
+            raise _not_kept(self._subject(primary), before, after)
+
+    def guess(self, document: object, primary: bytes) -> bytes | None:
+        """The probable entry of a record that was decoded without its type."""
+        if self._fields and isinstance(document, dict):
+            with suppress(CodecError, LimitError, TableError):
+                return self.entry(cast("R", document), primary)
+        return None
+
     def duplicate(self, entry: bytes, holder: bytes, primary: bytes) -> UniqueError:
         """The error for a record whose entry belongs to the record `holder`."""
         value, keys = shown(entry[len(self.prefix) :]), (shown(holder), shown(primary))
@@ -124,8 +167,8 @@ class Indexer(Generic[R]):
         """The error for a stored record whose entry is not the one that this program computes."""
         text = (
             f"does not have the record {shown(primary)!r} under the value {shown(entry[len(self.prefix) :])!r} that "
-            "this program computes: if the function, or the type or default of a field has changed, drop the index "
-            "and create it again"
+            "this program computes: the function, or the type or default of a field has changed, or the index is "
+            "damaged, which check() shows; drop the index and create it again"
         )
         return TableError(text, table=self._layout.name, index=self.name)
 
@@ -155,6 +198,9 @@ class Schema(Generic[K, R]):
         """The last definition that was read, so that it is not decoded for every call."""
         self.verified: Definition | None = None
         """The last definition for which a writer has compared its entries with stored ones."""
+        self.types_found: Final[set[tuple[str | None, int, str]]] = set()
+        """The index (None: the primary key), position and name of each type that a lookup has found in stored keys."""
+        self._field_types: dict[str, FieldTypes] = {}
 
         for fields in (self.key.fields, *(index.definition.fields for index in indexes.values())):
             if (field := self._lacking(fields)) is not None:
@@ -234,9 +280,43 @@ class Schema(Generic[K, R]):
         names = (name for name, index in definition.indexes.items() if index.state != "dropping")
         return [self.indexer(definition, name) for name in names]
 
-    def primary(self, record: R) -> bytes:
-        """The encoded primary key of a record."""
-        return self.key.encode(cast("K", self._key_of(record)))
+    def encoded(self, record: R) -> NewRecord[R]:
+        """A record for a write. Raises TypeError, or CodecError if the codec does not keep its primary key."""
+        raw = self.codec.encode(record)
+        stored = self.codec.decode(raw)
+        # A codec may accept another type, such as a dict for a Struct, whose fields cannot be compared.
+        given = record if isinstance(record, type(stored)) else stored
+        if not _is_kept(before := self._key_of(given), key := self._key_of(stored)):
+            raise _not_kept(f"{subject(self.layout.name)}, primary key", before, key)
+        return NewRecord(self.key.encode(cast("K", key)), raw, given, stored)
+
+    def untyped(self, raw: bytes) -> object:
+        """A record without its type, or None if it cannot be decoded in this way."""
+        with suppress(KeyError, ValueError, DecodeError, RecursionError):
+            return DECODERS[self._codec_name()](raw)
+        return None
+
+    def checked_types(self, index: str | None, fields: Sequence[str], position: int, column: object) -> FieldTypes:
+        """The types of a field of an index or the primary key. Raises TypeError if `column` has another type."""
+        if position >= len(fields):
+            return UNKNOWN
+        field = fields[position]
+        if field not in self._field_types:
+            self._field_types[field] = field_types(getattr(self.codec, "kind", Any), self._codec_name(), field)
+        types, name = self._field_types[field], values.type_name(column)
+        if name is not None and name not in types.names:
+            raise self.wrong_type(index, fields, position, column, types.names)
+        return types
+
+    def wrong_type(
+        self, index: str | None, fields: Sequence[str], position: int, column: object, expected: Iterable[str]
+    ) -> TypeError:
+        """The error for a lookup whose `column` has none of the `expected` types."""
+        field = f"the field {fields[position]!r}" if position < len(fields) else "the value"
+        return TypeError(
+            f"{subject(self.layout.name, index)}: {field} has the type {' or '.join(sorted(expected))}, "
+            f"but {column!r:.80} has the type {values.type_name(column)}"
+        )
 
     def decoded(self, primary: bytes, raw: bytes) -> R:
         """The record in stored bytes. Raises CodecError."""
@@ -286,6 +366,39 @@ class Schema(Generic[K, R]):
 def shown(encoded: bytes) -> object:
     """An encoded primary key or index value, as programs and people see it."""
     return values.value_of(values.decode(encoded))
+
+
+def described(key: bytes) -> str | None:
+    """A stored key of a table in the text of an error. None: tables write no such key."""
+    table, _, rest = key[len(TABLES) :].decode("latin-1").partition("/")
+    if not is_name(table):
+        return None
+    with suppress(CodecError):
+        if key == Layout(table).definition:
+            return f"the definition of {subject(table)}"
+        if rest.startswith("r/"):
+            return f"the record {shown(rest[2:].encode('latin-1'))!r} of {subject(table)}"
+        index, _, value = rest[2:].partition("/")
+        if rest.startswith("i/") and is_name(index):
+            return f"the value {shown(value.encode('latin-1'))!r} in {subject(table, index)}"
+    return None
+
+
+KEY_DESCRIPTIONS[TABLES] = described
+
+
+def _is_kept(before: object, after: object) -> bool:
+    """Whether a value is the same key after the codec. An unsupported value is left to the error of its encoding."""
+    with suppress(TypeError, CodecError):
+        return before == after or values.encode([before]) == values.encode([after])
+    return True
+
+
+def _not_kept(owner: str, before: object, after: object) -> CodecError:
+    return CodecError(
+        f"{owner}: {before!r:.80} would be read back as {after!r:.80}, so a lookup would not find it: use a record "
+        "type that declares and stores the field, or convert the value first"
+    )
 
 
 def _checked_fields(owner: str, fields: Sequence[object]) -> tuple[str, ...]:

@@ -38,6 +38,19 @@ _DURATION: Final = b"\x33"
 _UUID: Final = b"\x40"
 _TUPLE: Final = b"\x50"
 
+TYPE_NAMES: Final = {
+    **dict.fromkeys(range(_MINUS_INFINITY[0], _INFINITY[0] + 1), "number"),
+    _BYTES[0]: "bytes",
+    _TEXT[0]: "str",
+    _DATE[0]: "date",
+    _NAIVE_TIME[0]: "naive datetime",
+    _TIME[0]: "aware datetime",
+    _DURATION[0]: "timedelta",
+    _UUID[0]: "UUID",
+    _TUPLE[0]: "tuple",
+}
+"""The type of a column by its first byte. Values of different types are never equal."""
+
 _CONSTANTS: Final = {_NONE: None, _MINUS_INFINITY: -math.inf, _ZERO: 0, _INFINITY: math.inf}
 _EXPONENT_BIAS: Final = 1 << 15
 _TO_NIBBLES: Final = str.maketrans("0123456789", "123456789a")
@@ -75,6 +88,18 @@ def encode_prefix(prefix: str | bytes) -> bytes:
     if not isinstance(prefix, str | bytes):
         raise TypeError(f"a prefix must be str or bytes, not {type(prefix).__name__}")
     return _column(prefix)[:-2]
+
+
+def type_name(column: object) -> str | None:
+    """The type of a column, or None for None. Raises as `encode` does."""
+    return TYPE_NAMES.get(_column(column)[0])
+
+
+def type_range(column: object) -> tuple[bytes, bytes]:
+    """The start and the end of the encoded columns that have the type of this column, which is not None."""
+    wanted = type_name(column)
+    tags = [tag for tag, name in TYPE_NAMES.items() if name == wanted]
+    return bytes([min(tags)]), bytes([max(tags) + 1])
 
 
 def decode(data: bytes) -> tuple[object, ...]:

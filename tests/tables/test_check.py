@@ -60,6 +60,12 @@ def test_a_check_names_the_damaged_record(
     assert (code, found) == (3, {("1", kind) for kind in in_command})
 
 
+def test_a_check_finds_an_entry_that_expires_at_another_time(users: Users, db: MemoryClient) -> None:
+    users.put(User(1, "a"), ttl=100)
+    db.touch(ENTRY, 99.9)
+    assert [(one.index, one.key, one.kind) for one in users.check().differences] == [("email", 1, "expiry")]
+
+
 def test_a_check_names_a_limited_number_of_differences(users: Users, db: MemoryClient, command: Command) -> None:
     users.put_many(User(number) for number in range(150))
     db.delete_range(prefix=b"_table/users/i/")

@@ -3,9 +3,10 @@
 from collections.abc import Callable
 from contextlib import suppress
 from random import Random
+from uuid import UUID, uuid4
 
 import pytest
-from msgspec import Struct
+from msgspec import Struct, field
 
 import nokv
 from nokv.tables._sync import builder, catalog
@@ -146,15 +147,46 @@ def test_a_running_program_notices_that_its_index_was_created_again_with_another
         running.insert(User(21))
 
 
-def test_a_record_that_a_program_cannot_decode_stops_only_the_writes_of_that_record(
+@pytest.mark.parametrize("raw", [b'{"id":0,"email":"u0","city":"Oslo","age":30.5}', b"junk"])
+@pytest.mark.parametrize("repaired", [None, User(0, "u0"), User(0, "other", "Rome")])
+def test_an_unreadable_record_stops_no_write_and_can_be_deleted_or_replaced(
+    old: Users, db: MemoryClient, raw: bytes, repaired: User | None
+) -> None:
+    users_with(db, email=EMAIL, place=PLACE, lower=LOWER).create()
+    db.put(b"_table/users/r/\x12", raw)
+    new = users_with(db, lower=LOWER)
+    new.put(User(1))
+    with pytest.raises(nokv.CodecError):
+        new.get(0)
+    new.delete(0) if repaired is None else new.put(repaired)
+    assert new.get(0) == repaired
+    assert_correct(new)
+
+
+def test_the_writer_of_an_unreadable_record_conflicts_with_a_builder_that_can_read_it(
     old: Users, db: MemoryClient
 ) -> None:
-    newer: nokv.Table[int, dict[str, object]] = nokv.Table(db, "users", nokv.Json(dict), key="id", indexes={"e": EMAIL})
-    newer.create()
-    newer.put({"id": 0, "email": "a", "age": "unknown"})
-    old.put(User(1))
-    with pytest.raises(nokv.CodecError, match='table "users", record 0'):
-        old.delete(0)
+    class Stricter(User, frozen=True, kw_only=True):
+        required: int
+
+    new = begin_build(users_with(db, email=EMAIL))
+    with pytest.raises(nokv.ConflictError), db.begin() as tx:
+        nokv.Table[int, Stricter](tx, "users", nokv.Json(Stricter), key="id").delete(5)
+        begin_build(new)
+
+
+def test_a_build_refuses_a_default_that_differs_each_time_until_the_records_store_it(
+    old: Users, db: MemoryClient
+) -> None:
+    class Newer(User, frozen=True):
+        token: UUID = field(default_factory=uuid4)
+
+    new = nokv.Table[int, Newer](db, "users", nokv.Json(Newer), key="id", indexes={"t": nokv.Index("token")})
+    with pytest.raises(nokv.CodecError, match="record 0: the value is different each time"):
+        new.create()
+    new.put_many(records := new.scan().all())
+    new.create()
+    assert new.find("t", records[3].token).all() == [records[3]] and new.check().ok
 
 
 def test_another_key_codec_or_format_is_refused(old: Users, db: MemoryClient) -> None:

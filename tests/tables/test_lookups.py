@@ -1,10 +1,16 @@
 """Lookups by equality, prefix and range, and their pages."""
 
-from typing import Any
+from collections.abc import Callable
+from datetime import UTC, date, datetime
+from enum import Enum
+from typing import Annotated, Any, Literal, NewType
+from uuid import UUID, uuid4
 
 import pytest
+from msgspec import Struct, defstruct
 
 import nokv
+from nokv.tables.field_types import UNKNOWN, field_types
 from nokv.testing import MemoryClient
 from tests.tables.support import User, Users, ids, users_with
 
@@ -73,6 +79,72 @@ def test_a_serializable_lookup_protects_what_it_has_not_found(users: Users, db: 
         users.on(tx).put(User(10, city="Bern"))
         assert ids(users.on(tx).find("place", "Bern")) == [10]
         users.put(User(11, city="Bern"))
+
+
+def test_a_value_that_the_record_type_excludes_is_refused(users: Users) -> None:
+    wrong: Any = "1"
+    calls: list[Callable[[], object]] = [
+        lambda: users.get(wrong),
+        lambda: users.get_many([1, wrong]),
+        lambda: users.ttl(wrong),
+        lambda: users.delete(wrong),
+        lambda: users.watch(wrong),
+        users.scan(prefix=wrong).all,
+        users.find("place", "Oslo", wrong).first,
+        users.find("place", start=("Oslo", wrong)).count,
+    ]
+    for call in calls:
+        with pytest.raises(TypeError, match=r"the field '(id|age)' has the type number, but '1' has the type str"):
+            call()
+
+
+def test_a_value_that_the_stored_keys_or_the_codec_exclude_is_refused(db: MemoryClient) -> None:
+    class Event(Struct):
+        id: int
+        at: datetime
+
+    now, indexes = datetime(2030, 1, 1, tzinfo=UTC), {"at": nokv.Index("at")}
+    by_year = {**indexes, "year": nokv.Index[Event](lambda event: event.at.year)}
+    events = nokv.Table[int, Event](db, "events", nokv.Json(Event), key="id", indexes=by_year)
+    dicts: nokv.Table[Any, Any] = nokv.Table(db, "dicts", nokv.Json(dict), key="id", indexes=indexes)
+    events.create()
+    dicts.create()
+    events.put(Event(1, now))
+    dicts.put({"id": 1, "at": 5})
+    calls: list[Callable[[], object]] = [
+        events.find("at", start=now.replace(tzinfo=None)).all,
+        events.find("at", now.replace(tzinfo=None)).all,
+        events.find("year", "2030").all,
+        lambda: dicts.get("1"),
+        dicts.find("at", end="6").all,
+        dicts.find("at", uuid4()).all,
+        dicts.find("at", now).all,
+    ]
+    for call in calls:
+        with pytest.raises(TypeError, match="has the type"):
+            call()
+    assert events.find("at", start=now).count() == events.find("year", 2030).count() == 1
+    assert dicts.find("at", "5").all() == []
+    dicts.put({"id": "a", "at": "5"})
+    assert (dicts.get("1"), dicts.find("at", start="").count()) == (None, 1)
+
+
+@pytest.mark.parametrize(
+    ("hint", "path", "names"),
+    [
+        (Annotated[float, "unit"] | None, "x", {"number"}),
+        (NewType("Id", UUID), "x", {"UUID"}),
+        (Literal["a", 1, None], "x", {"str", "number"}),
+        (Enum("Color", {"RED": "r"}), "x", {"str"}),
+        (User | None, "x.city", {"str"}),
+        (dict[str, date], "x.day", {"date"}),
+        (Any, "x.y", {"str", "number"}),
+        (tuple[int, int], "x", UNKNOWN.names),
+        ("Undefined", "x", UNKNOWN.names),
+    ],
+)
+def test_the_types_of_a_field_follow_from_its_annotation(hint: Any, path: str, names: set[str]) -> None:
+    assert field_types(defstruct("Record", [("x", hint)]), "json", path).names == names
 
 
 def test_mistakes_in_a_lookup_are_explained(users: Users) -> None:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import Enum
 from typing import Any
+from uuid import UUID, uuid4
 
 import pytest
 from msgspec import Struct
@@ -137,6 +138,80 @@ def test_a_put_that_changes_only_the_ttl_changes_it_for_all_entries(
     users.put(User(1, "a"), ttl=second)
     times = expiries(db)
     assert len(times) == 3 and len(set(times)) == 1 and bool(times[0]) == bool(second)
+
+
+def test_a_record_can_keep_its_expiry(users: Users, db: MemoryClient, clock: ManualClock) -> None:
+    users.put(User(1, "a"), ttl=10, keep_ttl=True)
+    before = expiries(db)
+    clock.advance(4)
+    with db.begin() as tx:
+        users.on(tx).put(User(1, "b"), keep_ttl=True)
+        users.on(tx).put(User(1, "c"), ttl=99, keep_ttl=True)
+        assert users.on(tx).ttl(1) == pytest.approx(6, abs=0.01)
+    assert expiries(db) == before
+    with db.snapshot() as snapshot:
+        assert [users.ttl(1), users.on(snapshot).ttl(1), users.ttl(2)] == pytest.approx([6, 6, 0], abs=0.01)
+    assert_correct(users)
+
+
+@pytest.mark.parametrize("ttl", [None, 50])
+def test_a_record_keeps_the_expiry_that_its_transaction_gave_it(
+    users: Users, db: MemoryClient, ttl: float | None
+) -> None:
+    with db.begin() as tx:
+        users.on(tx).put(User(1, "a"), ttl=5)
+        users.on(tx).put(User(1, "a"), ttl=ttl)
+        users.on(tx).put(User(1, "b"), ttl=7, keep_ttl=True)
+        assert users.on(tx).ttl(1) == ttl
+    assert users.ttl(1) == pytest.approx(ttl, abs=0.01)
+    assert_correct(users)
+
+
+def test_keeping_the_expiry_does_not_restore_a_record_that_expires_meanwhile(
+    users: Users, db: MemoryClient, clock: ManualClock
+) -> None:
+    users.put(User(1, "a"), ttl=1)
+    with pytest.raises(nokv.ConflictError), db.begin() as tx:
+        users.on(tx).put(User(1, "b"), keep_ttl=True)
+        clock.advance(2)
+
+
+def test_a_conflict_names_the_record_or_the_index_value(users: Users, db: MemoryClient) -> None:
+    for number, text in ((1, 'the record 1 of table "users"'), (3, "the value 'b' in index \"email\" of table")):
+        with pytest.raises(nokv.ConflictError, match=text), db.begin() as tx:
+            users.on(tx).put(User(number, "a" if number == 1 else "b"))
+            users.put(User(1, city="Rome") if number == 1 else User(2, "b"))
+
+
+def test_a_key_or_indexed_field_that_the_codec_does_not_keep_is_refused(db: MemoryClient) -> None:
+    pydantic = pytest.importorskip("pydantic")
+
+    class Model(pydantic.BaseModel):
+        id: int
+        fixed: str = pydantic.Field("", exclude=True)
+        fresh: UUID = pydantic.Field(default_factory=uuid4, exclude=True)
+
+    cases: list[tuple[Any, nokv.Index[Any], object, str]] = [
+        (Model, nokv.Index("fixed"), Model(id=1, fixed="x"), "'x' would be read back as ''"),
+        (Model, nokv.Index(lambda model: model.fresh), Model(id=1), "different each time"),
+        (dict, nokv.Index("at"), {"id": 1, "at": datetime(2030, 1, 1, tzinfo=UTC)}, "read back as '2030"),
+        (dict, nokv.Index("at"), {"id": uuid4()}, "primary key: UUID"),
+    ]
+    for number, (kind, index, record, text) in enumerate(cases):
+        table: nokv.Table[Any, Any] = nokv.Table(db, f"t{number}", nokv.Json(kind), key="id", indexes={"i": index})
+        table.create()
+        with pytest.raises(nokv.CodecError, match=text):
+            table.put(record)
+
+
+async def test_a_table_refuses_the_wrong_kind_of_client(users: Users, db: MemoryClient) -> None:
+    async with AsyncMemoryClient() as other:
+        with pytest.raises(TypeError, match="one of Client, Txn and Snapshot, not AsyncMemoryClient"):
+            users_with(other)  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match="AsyncTable needs"):
+        nokv.AsyncTable(db, "users", nokv.Json(User), key="id")  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match="not Table"):
+        users.on(users)  # type: ignore[arg-type]
 
 
 def test_an_expired_record_frees_its_unique_value(users: Users, clock: ManualClock) -> None:

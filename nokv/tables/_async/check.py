@@ -4,7 +4,7 @@ Without the function or the record type of an index, the check still confirms th
 then compares the values of fields as far as JSON or MessagePack show them without a type.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -12,7 +12,7 @@ import msgspec
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client.errors import CodecError, LimitError
 from nokv.tables.comparison import DIFFERENCES_MAX, Details, Fact, Sums, agrees, readable
-from nokv.tables.definition import Definition, Layout
+from nokv.tables.definition import DECODERS, Definition, Layout
 from nokv.tables.errors import TableError
 from nokv.tables.results import CheckReport, Difference
 from nokv.tables.schema import Indexer, Schema
@@ -24,10 +24,6 @@ PAGE: Final = 4000
 CHUNK_RECORDS: Final = 1000
 CHUNK_BYTES: Final = 4 << 20
 """Records that are fetched together to compare their values without a type. The last chunk predicts their bytes."""
-_DECODERS: Final[Mapping[str, Callable[[bytes], object]]] = {
-    "json": msgspec.json.decode,
-    "msgpack": msgspec.msgpack.decode,
-}
 
 
 async def check(snapshot: AsyncSnapshot, layout: Layout, schema: Schema[Any, R] | None = None) -> CheckReport:
@@ -81,7 +77,7 @@ class _Check(Generic[R]):
                 return
             except TableError as error:
                 reason = str(error)
-        if not fields or self._definition.codec not in _DECODERS:
+        if not fields or self._definition.codec not in DECODERS:
             self._unchecked[name] = f"the values, because {reason}"
         elif count := await self._compare_without_type(name):
             self._unchecked[name] = f"{count:,} of the values, because {reason}"
@@ -91,13 +87,13 @@ class _Check(Generic[R]):
         count, prefix = 0, self._layout.records
         async for pair in self._snapshot.scan(prefix=prefix, keys_only=not self._indexers, page=PAGE):
             count += 1
-            primary, expires = pair.key[len(prefix) :], pair.expire_ms > 0
+            primary = pair.key[len(prefix) :]
             for name, sink in passes.items():
-                sink.add_record(Fact(primary, self._entry(name, primary, pair.value), expires))
+                sink.add_record(Fact(primary, self._entry(name, primary, pair.value), pair.expire_ms))
         for name, sink in passes.items():
             has_values = name in self._indexers
             async for pair in self._snapshot.scan(prefix=self._layout.entries(name), page=PAGE):
-                sink.add_entry(Fact(pair.value[1:], pair.key if has_values else b"", pair.expire_ms > 0))
+                sink.add_entry(Fact(pair.value[1:], pair.key if has_values else b"", pair.expire_ms))
         return count
 
     def _entry(self, name: str, primary: bytes, raw: bytes) -> bytes:
@@ -113,7 +109,7 @@ class _Check(Generic[R]):
     async def _compare_without_type(self, name: str) -> int:
         """Compare the value of each entry with its record. Returns the number of values that need the record type."""
         prefix, records = self._layout.entries(name), self._layout.records
-        fields, decode = self._definition.indexes[name].fields, _DECODERS[self._definition.codec]
+        fields, decode = self._definition.indexes[name].fields, DECODERS[self._definition.codec]
         undecided, last, size = 0, prefix, 4
         while pairs := [pair async for pair in self._snapshot.scan(prefix=prefix, after=last, limit=size)]:
             found, last = await self._snapshot.get_many([records + value[1:] for _, value in pairs]), pairs[-1].key

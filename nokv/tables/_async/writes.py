@@ -6,32 +6,38 @@ all checks, in one step. So a caller that catches an error can still commit.
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 from nokv.client._async.txn import AsyncTxn
 from nokv.client.errors import CodecError
-from nokv.tables.changes import EntryPlan
+from nokv.tables._async.expiry import NEVER, Expiry, expiry_of, write_with
+from nokv.tables.changes import EntryPlan, new_entries, old_entries
 from nokv.tables.definition import Definition
 from nokv.tables.errors import UniqueError
-from nokv.tables.schema import Indexer, Schema, shown
+from nokv.tables.schema import Indexer, NewRecord, Schema, shown
 
 R = TypeVar("R")
 
 SAMPLE_ENTRIES: Final = 16
 """Entries of each index that a program computes again before its first write."""
+SEARCH_PAGE: Final = 4000
+"""Entries in one request of the search for the entry of an unreadable record."""
+
+Mode = Literal["put", "insert", "keep_ttl"]
+"""What happens to an existing record: it is replaced, the write fails, or the only record keeps its expiry."""
 
 
 async def write(
     tx: AsyncTxn,
     schema: Schema[Any, R],
-    puts: Mapping[bytes, tuple[bytes, R]],
+    puts: Mapping[bytes, NewRecord[R]],
     deletes: Sequence[bytes],
     ttl: float | None,
-    must_be_new: bool,
+    mode: Mode,
 ) -> int:
     """Put and delete records. Returns the number of those that existed.
 
-    `puts` has the stored bytes and the record for each encoded primary key.
+    `puts` has the records by their encoded primary keys.
 
     Raises:
         UniqueError, TableError, CodecError, LimitError: the transaction has not changed.
@@ -41,26 +47,57 @@ async def write(
     found = await tx.get_many([layout.definition, *keys], isolation="serializable")
     definition = schema.definition(found.pop(layout.definition, None))
     indexers = await verified_indexers(tx, schema, definition)
-    if must_be_new and found:
+    if mode == "insert" and found:
         taken = next(iter(found))
         key = shown(keys[taken])
         raise UniqueError(table=layout.name, value=key, keys=(key, key), key=taken)
     writes: dict[bytes, bytes | None] = dict.fromkeys(found)
-    writes.update((layout.records + primary, raw) for primary, (raw, _) in puts.items())
+    writes.update((layout.records + primary, record.raw) for primary, record in puts.items())
+    expiry = Expiry(ttl)
+    if mode == "keep_ttl" and found:
+        (kept,) = found
+        expiry = await expiry_of(tx, kept) or expiry
     if indexers:
-        old = {keys[key]: schema.decoded(keys[key], raw) for key, raw in found.items()}
-        plan = EntryPlan(indexers, old, {primary: record for primary, (_, record) in puts.items()})
+        new = new_entries(schema, indexers, puts.values())
+        old, unreadable = old_entries(schema, indexers, {keys[key]: raw for key, raw in found.items()})
+        locks = []
+        if unreadable:
+            documents = {primary: schema.untyped(found[layout.records + primary]) for primary in unreadable}
+            for indexer in indexers:
+                old[indexer.name] |= await _find_entries(tx, indexer, documents, new[indexer.name])
+            locks = [layout.build_position(indexer.name) for indexer in indexers if indexer.is_building]
+        plan = EntryPlan(indexers, old, new)
         # The commit needs no refresh of these reads: it writes an entry, or else the record that the entry belongs to.
         stored = await tx.get_many(plan.keys(), isolation="snapshot")
         try:
-            entries = plan.changes(stored, expires=ttl is not None)
+            entries = plan.changes(stored, expires=expiry != NEVER)
         except UniqueError as error:
             await tx.get(error.key)  # a caller that continues depends on this entry
             raise
-        await tx.lock(*entries.locks)
+        await tx.lock(*locks, *entries.locks)
         writes.update(entries.writes)
-    await tx.write_many(writes, ttl=ttl)
+    await write_with(tx, writes, keys, expiry)
     return len(found)
+
+
+async def _find_entries(
+    tx: AsyncTxn, indexer: Indexer[R], documents: Mapping[bytes, object], new: Mapping[bytes, bytes]
+) -> dict[bytes, bytes]:
+    """The entries of records that this program cannot decode, by their encoded primary keys.
+
+    An entry names its record. So this tries the entries of the records without their type (`documents`) and of their
+    `new` versions, and scans the index only for the remaining records.
+    """
+    guesses = [indexer.guess(document, primary) for primary, document in documents.items()]
+    stored = await tx.get_many(filter(None, [*guesses, *map(new.get, documents)]), isolation="snapshot")
+    entries = {held[1:]: entry for entry, held in stored.items() if held[1:] in documents}
+    if len(entries) < len(documents):
+        async for entry, held in tx.scan(prefix=indexer.prefix, page=SEARCH_PAGE, isolation="snapshot"):
+            if held[1:] in documents:
+                entries[held[1:]] = entry
+                if len(entries) == len(documents):
+                    break
+    return entries
 
 
 async def verified_indexers(tx: AsyncTxn, schema: Schema[Any, R], definition: Definition) -> list[Indexer[R]]:

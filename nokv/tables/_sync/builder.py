@@ -89,7 +89,10 @@ def _add_entries(
     tx: Txn, schema: Schema[Any, R], indexer: Indexer[R], indexers: list[Indexer[R]], batch: dict[bytes, KV]
 ) -> None:
     """Add the missing entries of records, which are given by their encoded primary keys."""
-    entries = {primary: indexer.entry(schema.decoded(primary, pair.value), primary) for primary, pair in batch.items()}
+    entries = {
+        primary: indexer.stable_entry(schema.decoded(primary, pair.value), schema.decoded(primary, pair.value), primary)
+        for primary, pair in batch.items()
+    }
     stored = tx.get_many(entries.values(), isolation="snapshot")
     permanent: dict[bytes, bytes | None] = {}
     expiring: dict[bytes, KV] = {}

@@ -20,6 +20,7 @@ from nokv.client.results import KV
 from nokv.client.routing.key_range import prefix_end, successor
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
+from nokv.tables._sync.conditions import Row, check_types
 from nokv.tables.errors import subject
 from nokv.tables.results import Page
 from nokv.tables.schema import Schema
@@ -47,6 +48,7 @@ class Selection(Generic[R]):
     Each of these raises:
         IndexNotReadyError: the index is being built.
         TableError: the table or the index does not exist, or this program declares it differently.
+        TypeError: a value or bound has a type that its field does not have.
         CodecError: a record cannot be decoded.
         NokvError: a request has failed.
     """
@@ -64,8 +66,11 @@ class Selection(Generic[R]):
         if prefix is not None and has_range:
             raise UsageError("prefix was given together with start or end: pass either a prefix or bounds")
         self._fields_used = len(equal) + (has_range or prefix is not None)
+        first = values.columns_of(values.value_of(equal))
+        limits = [values.columns_of(bound) for bound in (prefix, start, end) if bound is not None]
+        self._rows = [Row(first + limit, is_bound=True) for limit in limits] or [Row(first)]
         base = schema.layout.records if index is None else schema.layout.entries(index)
-        low = self._base = base + values.encode(values.columns_of(values.value_of(equal)))
+        low = self._base = base + values.encode(first)
         if prefix is not None:
             low += values.encode_prefix(prefix)
         high = prefix_end(low) if end is None else low + values.encode(values.columns_of(end))
@@ -146,7 +151,8 @@ class Selection(Generic[R]):
         if fields and self._fields_used > len(fields):
             text = f"is ordered by ({', '.join(fields)}), but the lookup has conditions on {self._fields_used} fields"
             raise UsageError(f"{subject(layout.name, self._index)} {text}")
-        # An entry may lack its record for a moment, because a restore does not keep expiry times to the millisecond.
+        check_types(view, schema, self._index, fields, self._rows)
+        # An entry lacks its record while a restore is running.
         stored = pairs if self._index is None else found.items()
         return [schema.decoded(key[len(layout.records) :], raw) for key, raw in stored]
 

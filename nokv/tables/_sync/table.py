@@ -9,7 +9,7 @@ part of this transaction.
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import Generic, Literal, TypeVar, cast, overload
+from typing import Generic, Literal, Self, TypeVar, cast, overload
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
@@ -21,11 +21,14 @@ from nokv.client.results import Change
 from nokv.client.spaces.codecs import Codec, OnCodecError
 from nokv.client.transactions.read_set import Isolation
 from nokv.client.watching.blocking_watch import Watch
+from nokv.proto.ids import Ts, physical_ms
 from nokv.tables import values
 from nokv.tables._sync import catalog
 from nokv.tables._sync.check import check
+from nokv.tables._sync.conditions import Row, check_types
+from nokv.tables._sync.expiry import expiry_of
 from nokv.tables._sync.selection import Selection, Bounds
-from nokv.tables._sync.writes import write
+from nokv.tables._sync.writes import Mode, write
 from nokv.tables.definition import IndexState, checked_name
 from nokv.tables.results import BuildProgress, CheckReport
 from nokv.tables.schema import Index, Schema
@@ -55,6 +58,7 @@ class Table(View, Generic[K, R]):
 
     Raises:
         UsageError: a name is invalid, or the record type lacks a field.
+        TypeError: an argument has the wrong type.
     """
 
     def __init__(
@@ -66,12 +70,16 @@ class Table(View, Generic[K, R]):
         key: str | Sequence[str],
         indexes: Mapping[str, Index[R]] | None = None,
     ) -> None:
-        super().__init__(target)
+        super().__init__(_checked_target(target))
         self._schema = Schema[K, R](name, codec, key, indexes or {})
         self.name = name
 
     def __repr__(self) -> str:
         return f'<{type(self).__name__} "{self.name}" of {self._target!r}>'
+
+    def on(self, target: Readable) -> Self:
+        """The same table on a transaction, a snapshot or another client. Raises TypeError for other objects."""
+        return super().on(_checked_target(target))
 
     # ---- definition -------------------------------------------------------------------------------------------------
 
@@ -124,18 +132,43 @@ class Table(View, Generic[K, R]):
 
         Raises:
             TableError: the table does not exist, or has another key or codec. Only the first call checks that.
+            TypeError: the key has the wrong type.
             CodecError: the record cannot be decoded.
             NokvError: a request has failed.
         """
         self._compare_once()
-        return self._records().get(key, for_update=for_update, isolation=isolation)
+        record = self._records().get(key, for_update=for_update, isolation=isolation)
+        if record is None:
+            self._check_keys([key])
+        return record
 
     def get_many(
         self, keys: Iterable[K], *, for_update: bool = False, isolation: Isolation | None = None
     ) -> dict[K, R]:
         """Records by their primary keys, from one snapshot. Keys without a record are missing. See `get`."""
         self._compare_once()
-        return self._records().get_many(keys, for_update=for_update, isolation=isolation)
+        wanted = _listed(keys)
+        records = self._records().get_many(wanted, for_update=for_update, isolation=isolation)
+        self._check_keys(key for key in wanted if key not in records)
+        return records
+
+    def ttl(self, key: K) -> float | None:
+        """Seconds until a record expires. None: never. 0.0: there is no such record. Raises as `get` does.
+
+        A transaction or a snapshot counts from its timestamp.
+        """
+        self._compare_once()
+        target, stored = self._target, self._records().raw_key(key)
+        if isinstance(target, Client):
+            left = target.ttl(stored)
+        elif (expiry := expiry_of(target, stored)) is None:
+            left = 0.0
+        else:
+            ts = target.start_ts if isinstance(target, Txn) else cast("Snapshot", target).ts
+            left = (expiry.at_ms - physical_ms(Ts(ts))) / 1000 if expiry.at_ms else expiry.ttl
+        if left == 0:
+            self._check_keys([key])
+        return left
 
     def find(
         self,
@@ -212,8 +245,11 @@ class Table(View, Generic[K, R]):
             UsageError: this is a table on a transaction or a snapshot, or an argument is invalid.
         """
         self._client("watch")
+        columns = values.columns_of(values.value_of(equal))
+        for position, column in enumerate(columns):
+            self._schema.checked_types(None, self._schema.key.fields, position, column)
         return self._records().watch(
-            prefix=values.encode(values.columns_of(values.value_of(equal))),
+            prefix=values.encode(columns),
             since=since,
             previous=previous,
             progress=progress,
@@ -223,10 +259,13 @@ class Table(View, Generic[K, R]):
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
-    def put(self, record: R, *, ttl: float | None = None) -> None:
+    def put(self, record: R, *, ttl: float | None = None, keep_ttl: bool = False) -> None:
         """Insert a record, or replace the record with its primary key. It expires `ttl` seconds after the commit.
 
         A write that raises an error leaves an open transaction without any of its changes.
+
+        Args:
+            keep_ttl: a record that exists keeps its expiry, or stays without one. `ttl` applies only to a new record.
 
         Raises:
             UniqueError: another record has the same value in a unique index.
@@ -235,11 +274,11 @@ class Table(View, Generic[K, R]):
             LimitError: the record, an index value or the transaction is too large.
             NokvError: as for a transaction.
         """
-        self._write([record], (), ttl)
+        self._write([record], (), ttl, "keep_ttl" if keep_ttl else "put")
 
     def insert(self, record: R, *, ttl: float | None = None) -> None:
         """Like `put`, but raises UniqueError if a record has the same primary key."""
-        self._write([record], (), ttl, must_be_new=True)
+        self._write([record], (), ttl, "insert")
 
     def put_many(self, records: Iterable[R], *, ttl: float | None = None) -> None:
         """Put all records or none; see `put`. They may exchange their unique values.
@@ -254,26 +293,25 @@ class Table(View, Generic[K, R]):
 
     def delete_many(self, keys: Iterable[K]) -> int:
         """Remove all these records or none. Returns the number of those that existed. See `put_many`."""
-        return self._write((), keys, None)
+        return self._write((), _listed(keys), None)
 
     # ---- internals --------------------------------------------------------------------------------------------------
 
-    def _write(
-        self, records: Iterable[R], keys: Iterable[K], ttl: float | None, *, must_be_new: bool = False
-    ) -> int:
+    def _write(self, records: Iterable[R], keys: Sequence[K], ttl: float | None, mode: Mode = "put") -> int:
         checked_ttl(ttl)
         schema, target = self._schema, self._target
-        puts = {}
-        for record in records:
-            raw = schema.codec.encode(record)
-            stored = schema.codec.decode(raw)  # later writers compute its entries from what the codec has kept
-            puts[schema.primary(stored)] = raw, stored
+        puts = {record.primary: record for record in map(schema.encoded, records)}
         deletes = [schema.key.encode(key) for key in keys]
+        self._check_keys(keys)
         if isinstance(target, Txn):
-            return write(target, schema, puts, deletes, ttl, must_be_new)
+            return write(target, schema, puts, deletes, ttl, mode)
         if not isinstance(target, Client):
             raise UsageError("a snapshot is read-only: write through a client or a transaction")
-        return target.attempts(isolation="snapshot").run(write, schema, puts, deletes, ttl, must_be_new)
+        return target.attempts(isolation="snapshot").run(write, schema, puts, deletes, ttl, mode)
+
+    def _check_keys(self, keys: Iterable[K]) -> None:
+        rows = (Row(values.columns_of(key)) for key in keys)
+        check_types(self._target, self._schema, None, self._schema.key.fields, rows)
 
     def _compare_once(self) -> None:
         """Reads by primary key do not depend on the definition, so only the first one pays for reading it."""
@@ -287,3 +325,15 @@ class Table(View, Generic[K, R]):
         if not isinstance(self._target, Client):
             raise UsageError(f"{wanted} needs the table of a client, not of a transaction or a snapshot")
         return self._target
+
+
+def _checked_target(target: Readable) -> Readable:
+    if not isinstance(target, Client | Txn | Snapshot):
+        raise TypeError(f"Table needs one of Client, Txn and Snapshot, not {type(target).__name__}")
+    return target
+
+
+def _listed(keys: Iterable[K]) -> list[K]:
+    if isinstance(keys, str | bytes):
+        raise TypeError(f"pass a list of keys, not {keys!r:.80}")
+    return list(keys)

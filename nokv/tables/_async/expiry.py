@@ -1,0 +1,42 @@
+"""Reads and keeps the expiry of a record, also of a record that the transaction itself has written."""
+
+from collections.abc import Collection, Mapping
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from nokv.client._async.space_calls import AsyncReadable
+from nokv.client._async.txn import AsyncTxn
+from nokv.client.routing.key_range import successor
+
+
+class Expiry(NamedTuple):
+    """When a record expires: `ttl` seconds after the commit, at the time `at_ms`, or never."""
+
+    ttl: float | None = None
+    at_ms: int = 0
+
+
+NEVER: Final = Expiry()
+
+_WRITTEN: Final[WeakKeyDictionary[AsyncReadable, dict[bytes, Expiry]]] = WeakKeyDictionary()
+"""The expiring records that each transaction has written, because its scans return its own writes without expiry."""
+
+
+async def expiry_of(view: AsyncReadable, key: bytes) -> Expiry | None:
+    """The expiry of the record with this stored key. None: there is no record."""
+    async for pair in view.scan(key, successor(key), limit=1, keys_only=True):
+        return Expiry(at_ms=pair.expire_ms) if pair.expire_ms else _WRITTEN.get(view, {}).get(key, NEVER)
+    return None
+
+
+async def write_with(
+    tx: AsyncTxn, writes: Mapping[bytes, bytes | None], records: Collection[bytes], expiry: Expiry
+) -> None:
+    """Write all keys or none, with one expiry. `records`: the keys among them that are records."""
+    await tx.write_many(writes, ttl=expiry.ttl)
+    if expiry.at_ms:
+        for key, value in writes.items():
+            if value is not None:
+                await tx.put_until(key, value, expiry.at_ms)
+    if expiry != NEVER or tx in _WRITTEN:
+        _WRITTEN.setdefault(tx, {}).update(dict.fromkeys(records, expiry))

@@ -54,9 +54,9 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         random: Random,
         *,
         deadline: float,
-        isolation: Isolation,
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
+        isolation: Isolation = "snapshot",
     ) -> None:
         # Constant
         self._parts = parts

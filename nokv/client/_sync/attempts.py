@@ -57,9 +57,9 @@ class Attempts(Iterator["Attempt"]):
         random: Random,
         *,
         deadline: float,
-        isolation: Isolation,
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
+        isolation: Isolation = "snapshot",
     ) -> None:
         # Constant
         self._parts = parts

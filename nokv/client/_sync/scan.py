@@ -22,8 +22,8 @@ from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import WrongThreadError
 from nokv.client.results import KV, pairs_of
 from nokv.client.routing.key_range import Cursor, KeyRange, successor
-from nokv.client.transactions.read_set import ScannedRange
-from nokv.client.transactions.write_buffer import WriteBuffer
+from nokv.client.transactions.read_set import ReadSet, ScannedRange
+from nokv.client.transactions.write_buffer import WriteBuffer, value_of
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation
 
@@ -99,6 +99,10 @@ class Scan(Iterator[KV]):
             self._protected.release(self)
 
 
+def _written_value(mutation: Mutation) -> bytes | None:
+    return value_of(mutation)
+
+
 class TxnScan(Iterator[KV]):
     """The result of a transaction's `scan`, for `for` in the thread of the transaction, while that is open.
 
@@ -112,8 +116,6 @@ class TxnScan(Iterator[KV]):
         oracle: BlockingOracle,
         buffer: WriteBuffer,
         use: Callable[[], None],
-        own_value: Callable[[Mutation], bytes | None],
-        scanned: ScannedRange,
         wanted: KeyRange,
         *,
         ts: Ts,
@@ -121,14 +123,18 @@ class TxnScan(Iterator[KV]):
         reverse: bool,
         keys_only: bool,
         page: int,
+        own_value: Callable[[Mutation], bytes | None] = _written_value,
+        reads_of_txn: ReadSet | None = None,
     ) -> None:
         """`use` raises an error if the transaction has ended or belongs to another task. `own_value` returns the value
-        after a write of the transaction. The scan records its progress in `scanned`."""
+        after a write of the transaction. The scan adds what it has passed to `reads_of_txn`."""
         # Constant
         self._buffer = buffer
         self._use = use
         self._own_value = own_value
-        self._scanned = scanned
+        self._scanned = ScannedRange(wanted, reverse=reverse)
+        if reads_of_txn is not None:
+            reads_of_txn.add_scan(self._scanned)
         self._reverse = reverse
         self._keys_only = keys_only
         # Each delete of the transaction may hide a stored pair, so request one extra pair per delete.

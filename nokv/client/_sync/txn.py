@@ -43,7 +43,6 @@ from nokv.client.transactions.read_set import (
     Isolation,
     ReadSet,
     ReadSpans,
-    ScannedRange,
     checked_isolation,
     range_with,
     read_spans,
@@ -345,24 +344,20 @@ class Txn:
         """
         self._check_usable()
         parts, reads = self._parts, self._read_set(isolation)
-        wanted = scan_range(start, end, prefix, after, reverse=reverse)
-        scanned = ScannedRange(wanted, reverse=reverse)
-        if reads is not None:
-            reads.add_scan(scanned)
         return TxnScan(
             self._begin_call,
             parts.reads,
             parts.oracle,
             self._buffer,
             self._check_usable,
-            lambda own: self._own_value(own, reads),
-            scanned,
-            wanted,
+            scan_range(start, end, prefix, after, reverse=reverse),
             ts=self._start_ts,
             limit=limit,
             reverse=reverse,
             keys_only=keys_only,
             page=checked_page(page, limit, self._session.limits),
+            own_value=lambda own: self._own_value(own, reads),
+            reads_of_txn=reads,
         )
 
     # ---- writes -----------------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ The functions are pure. A step changes one vote, so no joint configuration is ne
 store id. The leader does not demote itself, but transfers the leadership first.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from typing import Final
 
 from msgspec import Struct
@@ -95,13 +95,13 @@ def next_steps(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -> I
         yield _change(PeerChangeKind.DEMOTE, gone[0].store_id)
 
 
-def successor(members: GroupZeroMembers) -> StoreId | None:
+def successor(members: GroupZeroMembers, degraded: Container[StoreId] = ()) -> StoreId | None:
     """The store that takes the leadership of group 0 from this store, because this store is leaving; None if there is
     none.
 
     A leader that is LEAVING transfers only to a store that stays, or two leaving stores would transfer it back and
-    forth. A leader that is OFFLINE must lose its vote, which needs another leader, so it may also transfer to a LEAVING
-    store.
+    forth. The same holds for a `degraded` store, which gives leaderships away because of its disk or network. A leader
+    that is OFFLINE must lose its vote, which needs another leader, so it may transfer to these stores too.
     """
     own = members.states.get(members.own)
     if own in (StoreState.UP, None):
@@ -112,9 +112,11 @@ def successor(members: GroupZeroMembers) -> StoreId | None:
         if peer.role is PeerRole.VOTER and peer.store_id != members.own and members.is_alive(peer.store_id)
     ]
     staying = [peer for peer in others if members.states.get(peer.store_id) is StoreState.UP]
+    candidates = [peer for peer in staying if peer.store_id not in degraded]
     if own is not StoreState.LEAVING:
-        staying = staying or [peer for peer in others if members.states.get(peer.store_id) is StoreState.LEAVING]
-    best = max(staying, key=lambda peer: (members.matches.get(peer.id, 0), -peer.id), default=None)
+        leaving = [peer for peer in others if members.states.get(peer.store_id) is StoreState.LEAVING]
+        candidates = candidates or staying or leaving
+    best = max(candidates, key=lambda peer: (members.matches.get(peer.id, 0), -peer.id), default=None)
     return None if best is None else best.store_id
 
 

@@ -659,7 +659,9 @@ class ManifestCore:
         self.heartbeats.record(heartbeat, now_ms)
         degraded_disks = self.heartbeats.degraded_disks()
         self.processes.set_degraded_disks(degraded_disks, self.host.effects)
-        self.host.leader_eviction.set_degraded_stores(degraded_disks, self.store_id)
+        # A store that leaves would give the leadership back at once (nokv.control.voters.successor).
+        leaving = self._store_lifecycle.others_leaving()
+        self.host.leader_eviction.set_degraded_stores((*degraded_disks, *leaving), self.store_id)
         state, replica, store_id = self.machine.state, self._replica, heartbeat.store.id
         if store_id == self.store_id:  # only workers get the group heartbeats that show packet loss
             self.host.leader_eviction.lossy_network = any(one.stats.lossy_network for one in heartbeat.node.workers)

@@ -32,6 +32,7 @@ FOUND_BY_JOBS = (
     *((seed, Job("counter")) for seed in (720, 1587)),
     (1186, Job("ring")),
     (1289, Job("scans")),
+    (559, Job("serial-lists")),
 )
 """Seeds that have found a bug with a certain workload or certain faults."""
 KINDS = kinds_of("all")

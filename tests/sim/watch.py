@@ -219,6 +219,13 @@ class Watch:
             ]
         return lags
 
+    def has_merged_leftovers(self) -> bool:
+        """Whether a store still has the replica of a region that was merged away while that store was down."""
+        newest = [region for region_id, region in self._newest(self.replicas()).items() if region_id != GROUP_ZERO]
+        return any(
+            one.overlaps(other) and one.epoch.version < other.epoch.version for one in newest for other in newest
+        )
+
     def _newest(self, replicas: dict[int, list[tuple[int, LoopProcess, Replica]]]) -> dict[int, Region]:
         return {
             region_id: max((replica.region for _s, _p, replica in group), key=lambda region: region.epoch)

@@ -22,6 +22,7 @@ from msgspec import Struct, structs
 
 from nokv import NokvError
 from nokv.config import NodeConfig, ScheduleSection, StorageSection, election_timeout_ms
+from nokv.manifest.processes import MERGED_AFTER_MS
 from nokv.runtime import fault_sites
 from nokv.testing.checkers.history import History, Outcome, tally
 from tests.sim.clients import Clients
@@ -198,7 +199,8 @@ class World:
         watch, until_us = self.watch, self.loop.now_us + EQUAL_WITHIN_US
         goals = watch.committed()
         lags = watch.lagging_replicas(goals)
-        while lags and self.loop.now_us < until_us:
+        # A store keeps the replica of a merged region for some time, because it may still have to apply the merge.
+        while lags and self.loop.now_us < until_us + (MERGED_AFTER_MS * MS if watch.has_merged_leftovers() else 0):
             self.loop.run_for(100_000)
             lags = watch.lagging_replicas(goals)
         if lags:

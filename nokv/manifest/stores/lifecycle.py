@@ -279,7 +279,15 @@ class StoreLifecycle:
     def successor(self, now_ms: int) -> StoreId | None:
         """The store that should take the leadership of group 0 from this one, None if this store can keep it or no
         other store can take it."""
-        return successor(self._members(now_ms)) if self._replica.leads else None
+        return successor(self._members(now_ms), self._heartbeats.degraded_disks()) if self._replica.leads else None
+
+    def others_leaving(self) -> list[StoreId]:
+        """The other voters of group 0 that do not keep a leadership, because they are about to lose their votes."""
+        voters = (peer.store_id for peer in self._replica.region.peers if peer.role is PeerRole.VOTER)
+        records = ((id_, self._state.store_record(id_)) for id_ in voters if id_ != self._own)
+        return [
+            id_ for id_, one in records if one is not None and (one.state is not StoreState.UP or one.disk_reverted)
+        ]
 
     def _members(self, now_ms: int) -> GroupZeroMembers:
         stores = [info.id for info in self._state.stores()]

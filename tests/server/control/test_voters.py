@@ -171,3 +171,9 @@ def test_changes_come_to_an_end_and_each_one_changes_at_most_one_vote(
     assert all(id_ in roles for id_, one in states.items() if one is not OFFLINE and id_ not in dead)
     could_vote = [id_ for id_ in roles.keys() - votes(end) - dead if states.get(id_, UP) is UP]
     assert len(votes(end)) % 2 or not could_vote or len(votes(end)) >= voters_max
+
+
+def test_a_leaving_leader_does_not_transfer_to_a_store_that_would_transfer_back() -> None:
+    assert successor(members(zero(1, 2, 3), states={1: LEAVING}), degraded=(2,)) == 3
+    assert successor(members(zero(1, 2), states={1: LEAVING}), degraded=(2,)) is None
+    assert successor(members(zero(1, 2), states={1: OFFLINE}), degraded=(2,)) == 2

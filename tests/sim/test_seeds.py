@@ -33,6 +33,7 @@ FOUND_BY_JOBS = (
     (1186, Job("ring")),
     (1289, Job("scans")),
     (559, Job("serial-lists")),
+    (690, Job("serial-ranges")),
 )
 """Seeds that have found a bug with a certain workload or certain faults."""
 KINDS = kinds_of("all")

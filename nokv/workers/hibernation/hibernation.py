@@ -509,7 +509,7 @@ class Hibernation:
                     self._request_hibernation(replica, other, match)
             elif follower is None or (settled and match == replica.applied > follower.commit):
                 self._request_hibernation(replica, other, match)
-                replica.sender.batcher.commit_known(other.id)
+                replica.sender.batcher.commit_known(other.id, match)
 
     def _request_hibernation(self, replica: Replica, other: Peer, match: LogIndex) -> None:
         """Ask a follower to hibernate. `match`: how much of the log it is known to have.

@@ -169,9 +169,15 @@ class AppendBatcher:
         self._appends[to] = held
         return ()
 
-    def commit_known(self, peer: PeerId) -> None:
-        """Record that another message carries the commit index to `peer`, so that no separate message is sent."""
-        self._commits.pop(peer, None)
+    def commit_known(self, peer: PeerId, match: LogIndex) -> None:
+        """Record that another message carries the commit index to `peer`, so that no separate message is sent.
+
+        `match` is how much of the log the peer is known to have. An empty append beyond it is still sent, because only
+        its response tells the leader that an append or an acknowledgement was lost.
+        """
+        message = self._commits.get(peer)
+        if message is not None and message.index <= match:
+            del self._commits[peer]
 
     def stop_delaying(self) -> None:
         """Delay no messages until the next tick. A hibernating leader must not delay messages, because it gets no tick

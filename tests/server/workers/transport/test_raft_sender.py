@@ -31,6 +31,15 @@ def indexes(messages: object) -> list[int]:
     return [message.entries[-1].index for message in messages]
 
 
+def test_an_empty_append_is_dropped_only_if_the_follower_has_acknowledged_all_entries_before_it() -> None:
+    batcher = batcher_of_leader()
+    probe = Message(MessageType.APP, NEEDED, OWN, Term(1), index=LogIndex(10), commit=LogIndex(9))
+    for match, sent in ((9, [probe]), (10, [])):
+        assert batcher.add(probe, LogIndex(10)) == ()
+        batcher.commit_known(NEEDED, LogIndex(match))
+        assert batcher.flush(Term(1)) == sent
+
+
 def test_a_quorum_gets_entries_at_once_and_the_others_are_delayed() -> None:
     batcher = batcher_of_leader()
     assert indexes(batcher.add(append(NEEDED, 11), LogIndex(11))) == [11]

@@ -5,6 +5,7 @@ three or four operations within a few round trips, which independent clients rar
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from statistics import median
 from typing import Final, TypeAlias, TypeVar
 
@@ -37,8 +38,10 @@ async def use_once(site: Site) -> None:
     """Commit an atomic operation before the faults begin, in most runs. The others show what happens without it."""
 
     async def use() -> None:
-        async with site.db.begin(isolation="serializable") as tx:
-            await tx.max(key_of("first use"), 1)
+        # A node that is lost before the cluster has recorded its data format keeps the format low.
+        with suppress(nokv.UpgradeRequiredError):
+            async with site.db.begin(isolation="serializable") as tx:
+                await tx.max(key_of("first use"), 1)
 
     if site.random.random() < FIRST_USE:
         await until_done(site, use)

@@ -10,16 +10,21 @@ from nokv.mvcc.limits import APPLY_LIMITS, LIMITS, ApplyLimits, Limits
 from nokv.proto.errors import CommitTsTooLow, InvalidArgument, LimitExceeded
 from nokv.proto.ids import LATEST, U64_MAX, Ts
 from nokv.proto.kv import (
+    REQUEST_OF,
     AtomicOp,
     BatchGetRequest,
     ChangesRequest,
     CheckTxnStatusRequest,
     DeleteRangeRequest,
+    ExtendedOnePhaseRequest,
     GcRequest,
     GetRequest,
     KvRequest,
+    Mutation,
+    MutationOp,
     OnePhaseRequest,
     PrewriteRequest,
+    PrewriteUpdatesRequest,
     ReadRequest,
     RefreshRequest,
     ResolveLockRequest,
@@ -28,6 +33,7 @@ from nokv.proto.kv import (
     WriteRequest,
 )
 from nokv.proto.region import FIRST_EPOCH
+from nokv.proto.updates import Add, encode_steps
 from nokv.storage.memory_engine import MemoryEngine
 from tests.server.mvcc.backends.ask import (
     absent,
@@ -54,6 +60,7 @@ SMALL = Limits(
     key_bytes_max=4, value_bytes_max=300, txn_keys_max=2, batch_keys_max=3, ttl_ms_max=1000, batch_get_bytes_max=300
 )
 E = FIRST_EPOCH
+UPDATE = Mutation(MutationOp.UPDATE, b"k", encode_steps((Add(1),)))
 LONG_KEY = LimitExceeded("key_bytes_max", 4, 5)
 LONGEST = b"k" * 400
 TOO_LONG = LimitExceeded("key_bytes_max", 400, 401)
@@ -72,6 +79,8 @@ FINE: list[KvRequest] = [
     ChangesRequest(E, b"kkkkk", b"", Ts(0), ms(1), 1),
     RefreshRequest(E, ((b"k", None), (b"", b"")), ms(1), ms(1)),
     one_phase(10, put(b"k", b"v" * 300), absent(b"kkkk")),
+    ExtendedOnePhaseRequest(E, (UPDATE,), ms(10), reads=((b"r", None),)),
+    PrewriteUpdatesRequest(E, (UPDATE,), b"k", ms(10), 1000),
     prewrite(10, primary=b"p", ttl=1),
     prewrite(10, put(b"k", b""), ttl=0),
     prewrite(10, put(b"k"), primary=b"p", ttl=1000, min_commit=1),
@@ -285,8 +294,8 @@ def test_each_request_has_the_expected_keys_range_and_observed_timestamp(
 
 
 def test_every_kind_of_request_is_tried_here() -> None:
-    assert {type(request) for request in FINE} == set(get_args(KvRequest))
-    assert set(NEEDS_COMMIT_TS) <= set(get_args(WriteRequest))
+    assert {type(request) for request in FINE} == {*get_args(KvRequest), *REQUEST_OF.values()}
+    assert all(issubclass(kind, get_args(WriteRequest)) for kind in NEEDS_COMMIT_TS)
 
 
 # ---- limits ---------------------------------------------------------------------------------------------------------

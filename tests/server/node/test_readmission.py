@@ -9,6 +9,7 @@ import pytest
 from nokv.node.admin import AdminClient
 from nokv.node.startup import readmission
 from nokv.proto.errors import StoreRefused
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Frame, Kind
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.stores import ReadmitReply, ReadmitRequest, StoreInfo, StoreRefusalReason
@@ -48,7 +49,7 @@ def test_the_node_starts_again_when_its_old_replicas_are_removed(
 
     leader.other, said = answer, list[str]()
     assert wait(leader, tmp_path, said) == 5
-    assert asked == [ReadmitRequest(StoreId(3), NONCE, b"run")] * 3
+    assert asked == [ReadmitRequest(StoreId(3), NONCE, b"run", NEWEST_FORMAT)] * 3
     assert len(said) == 1 and "2 replicas" in said[0]
 
 

@@ -11,6 +11,7 @@ from nokv.proto.ids import LATEST, TS_STEP, Incarnation, PeerId, RegionId, Store
 from nokv.proto.placement import scheduling
 from nokv.proto.raft import Message, MessageType, encode_message
 from nokv.proto.region import FIRST_EPOCH
+from nokv.proto.updates import Add, encode_steps
 from nokv.storage.engine import CorruptionError
 from nokv.workers.replica.replica import Replica
 from tests.server.workers.cluster import Cluster, region
@@ -27,6 +28,8 @@ def peer_of(cluster: Cluster, store_id: int) -> Replica:
 def one_of_each_kind(cluster: Cluster) -> dict[int, kv.KvRequest]:
     """A request of each kind, in an order in which every request has an effect."""
     put = kv.Mutation(kv.MutationOp.PUT, b"locked", b"v")
+    add = kv.Mutation(kv.MutationOp.UPDATE, b"sum", encode_steps((Add(1),)))
+    reads = ((b"read", None),)
     first, second, third = (cluster.timestamp() for _ in range(3))
     return {
         Kind.KV_ONE_PHASE: kv.OnePhaseRequest(FIRST_EPOCH, (kv.Mutation(kv.MutationOp.PUT, b"k", b"1"),), first, True),
@@ -42,6 +45,9 @@ def one_of_each_kind(cluster: Cluster) -> dict[int, kv.KvRequest]:
         Kind.KV_BATCH_GET: kv.BatchGetRequest(FIRST_EPOCH, (b"k", b"locked"), cluster.timestamp()),
         Kind.KV_SCAN: kv.ScanRequest(FIRST_EPOCH, b"", b"", 10, cluster.timestamp()),
         Kind.KV_CHANGES: kv.ChangesRequest(FIRST_EPOCH, b"", b"", first, cluster.timestamp(), 10),
+        Kind.KV_REFRESH: kv.RefreshRequest(FIRST_EPOCH, reads, first, cluster.timestamp()),
+        Kind.KV_EXTENDED_ONE_PHASE: kv.ExtendedOnePhaseRequest(FIRST_EPOCH, (add,), cluster.timestamp(), reads=reads),
+        Kind.KV_PREWRITE_UPDATES: kv.PrewriteUpdatesRequest(FIRST_EPOCH, (add,), b"sum", cluster.timestamp(), 3000),
     }
 
 

@@ -284,10 +284,12 @@ class StoreLifecycle:
     def others_leaving(self) -> list[StoreId]:
         """The other voters of group 0 that do not keep a leadership, because they are about to lose their votes."""
         voters = (peer.store_id for peer in self._replica.region.peers if peer.role is PeerRole.VOTER)
-        records = ((id_, self._state.store_record(id_)) for id_ in voters if id_ != self._own)
-        return [
-            id_ for id_, one in records if one is not None and (one.state is not StoreState.UP or one.disk_reverted)
-        ]
+        return [id_ for id_ in voters if id_ != self._own and self._state_as_voter(id_) is not StoreState.UP]
+
+    def _state_as_voter(self, store_id: StoreId) -> StoreState:
+        """The state of a store for the votes of group 0. A store whose disk was reverted must lose its vote."""
+        record = self._state.store_record(store_id) or StoreRecord()
+        return StoreState.OFFLINE if record.disk_reverted else record.state
 
     def _members(self, now_ms: int) -> GroupZeroMembers:
         stores = [info.id for info in self._state.stores()]
@@ -295,8 +297,7 @@ class StoreLifecycle:
         never_ms = max(SILENT_MS, now_ms - self._since_ms)  # silent since this process began to listen, or longer
         silent_ms = {store_id: never_ms if age == NEVER_MS else age for store_id, age in ages.items()}
         replica = self._replica
-        records = {store_id: self._state.store_record(store_id) or StoreRecord() for store_id in stores}
-        states = {id_: StoreState.OFFLINE if record.disk_reverted else record.state for id_, record in records.items()}
+        states = {store_id: self._state_as_voter(store_id) for store_id in stores}
         return GroupZeroMembers(
             self._own,
             replica.region,

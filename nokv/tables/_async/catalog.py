@@ -12,7 +12,7 @@ from msgspec import structs
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.txn import AsyncTxn
-from nokv.client.routing.key_range import prefix_end
+from nokv.client.routing.key_range import prefix_end, successor
 from nokv.tables._async.builder import BATCH_TIMEOUT_S, build
 from nokv.tables.definition import TABLES, Definition, Layout, is_name
 from nokv.tables.results import BuildProgress
@@ -31,7 +31,7 @@ async def definitions(view: AsyncReadable) -> dict[str, Definition]:
         name, slash, rest = pairs[0].key[len(TABLES) :].partition(b"/")
         if slash and not rest and is_name(text := name.decode("latin-1")):
             found[text] = Layout(text).decoded(pairs[0].value)
-        start = prefix_end(TABLES + name + slash) if slash else pairs[0].key + b"\0"
+        start = prefix_end(TABLES + name + slash) if slash else successor(pairs[0].key)
     return dict(sorted(found.items()))
 
 

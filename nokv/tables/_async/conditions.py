@@ -4,11 +4,12 @@ The record type decides where it can (field_types.py). Otherwise the stored keys
 other types. A program asks them until it has found the type once.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.txn import AsyncTxn
+from nokv.client.results import KV
 from nokv.client.routing.key_range import prefix_end
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
@@ -55,9 +56,9 @@ async def _stored_type(view: AsyncReadable, base: bytes, column: object) -> str 
     for start, end in (values.type_range(column), (values.ABOVE_NONE, b"")):
         low, high = base + start, base + end if end else prefix_end(base)
         if isinstance(view, AsyncTxn):  # the commit must not depend on this read
-            async for key, _ in view.scan(low, high, limit=1, keys_only=True, isolation="snapshot"):
-                return values.TYPE_NAMES.get(key[len(base)])
+            pairs: AsyncIterator[KV] = view.scan(low, high, limit=1, keys_only=True, isolation="snapshot")
         else:
-            async for key, _ in view.scan(low, high, limit=1, keys_only=True):
-                return values.TYPE_NAMES.get(key[len(base)])
+            pairs = view.scan(low, high, limit=1, keys_only=True)
+        async for key, _ in pairs:
+            return values.TYPE_NAMES.get(key[len(base)])
     return None

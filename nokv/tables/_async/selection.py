@@ -112,7 +112,7 @@ class AsyncSelection(Generic[R]):
         """The number of records. This reads all their keys, because a stored counter could not follow their expiry."""
         found = 0
         async with one_snapshot(self._target) as view:
-            await self._records(view, [])
+            await self._records(view, [])  # checks the definition and the bounds
             async for _ in view.scan(self._low, self._high, keys_only=True, page=10_000):
                 found += 1
         return found

@@ -15,7 +15,7 @@ from msgspec import structs
 from nokv.client._sync.client import Client
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.txn import Txn
-from nokv.client.routing.key_range import prefix_end
+from nokv.client.routing.key_range import prefix_end, successor
 from nokv.tables._sync.builder import BATCH_TIMEOUT_S, build
 from nokv.tables.definition import TABLES, Definition, Layout, is_name
 from nokv.tables.results import BuildProgress
@@ -34,7 +34,7 @@ def definitions(view: Readable) -> dict[str, Definition]:
         name, slash, rest = pairs[0].key[len(TABLES) :].partition(b"/")
         if slash and not rest and is_name(text := name.decode("latin-1")):
             found[text] = Layout(text).decoded(pairs[0].value)
-        start = prefix_end(TABLES + name + slash) if slash else pairs[0].key + b"\0"
+        start = prefix_end(TABLES + name + slash) if slash else successor(pairs[0].key)
     return dict(sorted(found.items()))
 
 

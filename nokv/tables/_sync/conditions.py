@@ -7,11 +7,12 @@ The record type decides where it can (field_types.py). Otherwise the stored keys
 other types. A program asks them until it has found the type once.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterator, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.txn import Txn
+from nokv.client.results import KV
 from nokv.client.routing.key_range import prefix_end
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
@@ -58,9 +59,9 @@ def _stored_type(view: Readable, base: bytes, column: object) -> str | None:
     for start, end in (values.type_range(column), (values.ABOVE_NONE, b"")):
         low, high = base + start, base + end if end else prefix_end(base)
         if isinstance(view, Txn):  # the commit must not depend on this read
-            for key, _ in view.scan(low, high, limit=1, keys_only=True, isolation="snapshot"):
-                return values.TYPE_NAMES.get(key[len(base)])
+            pairs: Iterator[KV] = view.scan(low, high, limit=1, keys_only=True, isolation="snapshot")
         else:
-            for key, _ in view.scan(low, high, limit=1, keys_only=True):
-                return values.TYPE_NAMES.get(key[len(base)])
+            pairs = view.scan(low, high, limit=1, keys_only=True)
+        for key, _ in pairs:
+            return values.TYPE_NAMES.get(key[len(base)])
     return None

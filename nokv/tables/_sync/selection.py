@@ -115,7 +115,7 @@ class Selection(Generic[R]):
         """The number of records. This reads all their keys, because a stored counter could not follow their expiry."""
         found = 0
         with one_snapshot(self._target) as view:
-            self._records(view, [])
+            self._records(view, [])  # checks the definition and the bounds
             for _ in view.scan(self._low, self._high, keys_only=True, page=10_000):
                 found += 1
         return found

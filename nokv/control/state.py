@@ -1,4 +1,5 @@
-"""The replicated state machine of group 0: timestamps, ids, stores, regions, the safe point and the data format.
+"""The replicated state machine of group 0: timestamps, ids, stores, regions, the safe point, the data format and
+the cluster records.
 
 The state changes only by applied log entries, so it survives the loss of any minority of the voters. The state is
 stored in the engine and kept in memory.
@@ -23,6 +24,7 @@ from nokv.control.directory import Directory, region_fault
 from nokv.control.safe_point import HoldOutcome, SafePoint
 from nokv.control.store_lifecycle import TRANSITIONS, event_fault, join_fault, store_with_nonce
 from nokv.control.tso import TS_MAX
+from nokv.proto.cluster_records import RECORDS_BYTES_MAX, RECORDS_FORMAT, ChangeRecords, ClusterRecords, RecordsChanged
 from nokv.proto.control import (
     AdvanceCollection,
     AdvanceSafePoint,
@@ -35,7 +37,7 @@ from nokv.proto.control import (
     PutStore,
     StoreInfo,
 )
-from nokv.proto.errors import InvalidArgument, LimitExceeded, StoreRefused
+from nokv.proto.errors import FormatTooLow, InvalidArgument, LimitExceeded, ServerIsBusy, StoreRefused
 from nokv.proto.formats import FIRST_FORMAT, RaiseFormat
 from nokv.proto.frame import encode_body
 from nokv.proto.ids import StoreId, Ts
@@ -46,6 +48,7 @@ from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
 from nokv.storage.keys import (
     CONTROL_FORMAT_KEY,
     CONTROL_NEXT_ID_KEY,
+    CONTROL_RECORDS_KEY,
     CONTROL_REGION_PREFIX,
     CONTROL_SAFE_POINT_KEY,
     CONTROL_STORE_PREFIX,
@@ -60,12 +63,12 @@ from nokv.storage.keys import (
     prefix_bounds,
 )
 
-Refusal = InvalidArgument | LimitExceeded | StoreRefused
-ControlReply = AllocIdsReply | HoldOutcome | StoreInfo | StoreRecord | bool | Refusal | None
+Refusal = InvalidArgument | LimitExceeded | StoreRefused | FormatTooLow | ServerIsBusy
+ControlReply = AllocIdsReply | HoldOutcome | StoreInfo | StoreRecord | RecordsChanged | bool | Refusal | None
 """The result of a command. ExtendTsoWindow, AdvanceSafePoint and AdvanceCollection return None. AllocIds returns
 AllocIdsReply, and HoldSafePoint returns HoldOutcome. PutStore, PutRegion and RaiseFormat return whether anything has
-changed. RegisterStore returns the store with its id, and ChangeStore returns the new state of the store. A Refusal
-means that the command had no effect."""
+changed. RegisterStore returns the store with its id, and ChangeStore returns the new state of the store.
+ChangeRecords returns RecordsChanged. A Refusal means that the command had no effect."""
 
 T = TypeVar("T")
 
@@ -75,6 +78,7 @@ _store_decoder: Final = msgspec.msgpack.Decoder(StoreInfo)
 _record_decoder: Final = msgspec.msgpack.Decoder(StoreRecord)
 _region_decoder: Final = msgspec.msgpack.Decoder(Region)
 _safe_point_decoder: Final = msgspec.msgpack.Decoder(SafePoint)
+_cluster_records_decoder: Final = msgspec.msgpack.Decoder(ClusterRecords)
 _release_decoder: Final = msgspec.msgpack.Decoder(tuple[Ts, Ts])
 _int_decoder: Final = msgspec.msgpack.Decoder(int)
 
@@ -89,6 +93,7 @@ class ControlSnapshot(Struct, frozen=True):
     regions: tuple[Region, ...]
     safe_point: SafePoint = SafePoint()
     data_format: int = FIRST_FORMAT
+    cluster_records: ClusterRecords = msgspec.field(default_factory=ClusterRecords)
 
 
 class ControlSeedError(ValueError):
@@ -126,6 +131,7 @@ class ControlState:
         self._directory = Directory()
         self._safe_point = SafePoint()
         self._data_format = FIRST_FORMAT
+        self._cluster_records = ClusterRecords()
         self.reload()
 
     def reload(self) -> None:
@@ -146,6 +152,7 @@ class ControlState:
         self._directory = Directory(read_regions(engine))
         self._safe_point = read_safe_point(engine)
         self._data_format = _read_int(engine, CONTROL_FORMAT_KEY, FIRST_FORMAT)
+        self._cluster_records = read_cluster_records(engine)
 
     @classmethod
     def seed(
@@ -215,6 +222,11 @@ class ControlState:
         """The data format of the cluster. See nokv.control.data_format."""
         return self._data_format
 
+    @property
+    def records(self) -> ClusterRecords:
+        """The cluster records. A change replaces the object."""
+        return self._cluster_records
+
     def store(self, store_id: StoreId) -> StoreInfo | None:
         """The addresses of a store, or None if it is not registered or has left."""
         return self._stores.get(store_id)
@@ -278,6 +290,8 @@ class ControlState:
                 return None
             case RaiseFormat():
                 return self._apply_raise_format(command)
+            case ChangeRecords():
+                return self._apply_change_records(command)
             case _:
                 assert_never(command)
 
@@ -383,6 +397,20 @@ class ControlState:
         self._put_int(CONTROL_FORMAT_KEY, command.data_format)
         return True
 
+    def _apply_change_records(self, command: ChangeRecords) -> RecordsChanged | Refusal:
+        if self._data_format < RECORDS_FORMAT:
+            return FormatTooLow(RECORDS_FORMAT)
+        before = self._cluster_records
+        if command.revision != before.revision:
+            return ServerIsBusy("another change of the cluster records came first")
+        after = before.changed(command.changes)
+        if after.size_bytes > RECORDS_BYTES_MAX:
+            return LimitExceeded("cluster_records_bytes", RECORDS_BYTES_MAX, after.size_bytes)
+        if after.values != before.values:
+            self._cluster_records = after
+            self._engine.put(_META, CONTROL_RECORDS_KEY, encode_body(after))
+        return RecordsChanged(self._cluster_records.revision)
+
     def _apply_put_region(self, region: Region) -> bool | InvalidArgument:
         fault = region_fault(region)
         if fault is not None:
@@ -402,7 +430,14 @@ class ControlState:
         contains no leader hints."""
         records, regions = tuple(self.store_records().items()), tuple(self._directory)
         return ControlSnapshot(
-            self._tso_ahead, self.next_id, self.stores(), records, regions, self._safe_point, self._data_format
+            self._tso_ahead,
+            self.next_id,
+            self.stores(),
+            records,
+            regions,
+            self._safe_point,
+            self._data_format,
+            self._cluster_records,
         )
 
     # ---- records ----------------------------------------------------------------------------------------------------
@@ -479,6 +514,16 @@ def read_safe_point(reader: Reader) -> SafePoint:
     """
     value = reader.get(_META, CONTROL_SAFE_POINT_KEY)
     return SafePoint() if value is None else _decode(_safe_point_decoder, CONTROL_SAFE_POINT_KEY, value)
+
+
+def read_cluster_records(reader: Reader) -> ClusterRecords:
+    """The stored cluster records.
+
+    Raises:
+        CorruptionError: they cannot be decoded.
+    """
+    value = reader.get(_META, CONTROL_RECORDS_KEY)
+    return ClusterRecords() if value is None else _decode(_cluster_records_decoder, CONTROL_RECORDS_KEY, value)
 
 
 def _read_release(reader: Reader) -> tuple[Ts, Ts]:

@@ -37,6 +37,7 @@ from nokv.manifest.stores.lifecycle import StoreLifecycle
 from nokv.manifest.stores.membership import ALIAS_STEP, StoreMembership
 from nokv.manifest.stores.runs import Runs, RunStatus
 from nokv.proto import control, errors, formats, stores
+from nokv.proto.cluster_records import RECORDS_FORMAT, ChangeRecords
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, WorkerId, physical_ms
 from nokv.proto.link import (
@@ -149,7 +150,9 @@ class ManifestCore:
         # The state of this node
         identity, catalog, workers = started.identity, started.catalog, started.identity.workers
         self._status: Final = NodeStatusBoard.of_node(config, identity, pid, clock_ms())
-        self.processes: Final = Processes(config, identity, catalog, started.stores, self._status, started.start)
+        self.processes: Final = Processes(
+            config, identity, catalog, started.stores, self._status, started.start, state.records
+        )
         self.moves: Final = WorkerMoves(catalog, incarnation, workers, moved=self.processes.push_routing)
 
         # Other stores
@@ -358,6 +361,7 @@ class ManifestCore:
     def apply(self, now_ms: int) -> tuple[Effects, bool]:
         """See Core. Also tell followers about changes at once, and prepare a window of timestamps if a client waits."""
         logged = self.host.apply(now_ms)
+        self.processes.set_records(self.machine.state.records, self.host.effects)
         directory, replica = self.machine.state.directory, self._replica
         if not self._changes.unchanged("publish", directory, directory.description_changes) and replica.leads:
             # send appends at once, not only in the next tick
@@ -514,6 +518,23 @@ class ManifestCore:
             self._propose_for(address, frame, command, now_ms)
         else:
             self._answer(address, frame, command)
+
+    def _change_records(
+        self, address: bytes, frame: Frame, changes: "dict[str, bytes | None] | errors.ErrorDetail", now_ms: int
+    ) -> None:
+        """Answer a request that changes cluster records. `changes`: the result of checking the request against the
+        current records. The data format is raised first if necessary; the client repeats its request meanwhile."""
+        state, replica = self.machine.state, self._replica
+        if not replica.leads:
+            self._answer(address, frame, replica.not_leader())
+        elif not replica.serves_reads:
+            self._answer(address, frame, errors.ServerIsBusy("the leader of the control plane has just been elected"))
+        elif not isinstance(changes, dict):
+            self._answer(address, frame, changes)
+        elif not isinstance(refusal := self._format.request(RECORDS_FORMAT, now_ms), formats.RaiseFormatReply):
+            self._answer(address, frame, refusal)
+        else:
+            self._propose_for(address, frame, ChangeRecords(state.records.revision, changes), now_ms)
 
     def _propose_for(self, address: bytes, frame: Frame, command: control.ControlCommand, now_ms: int) -> None:
         """Propose a command whose result is the reply to a request. REQUIRES: this replica leads."""

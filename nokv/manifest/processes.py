@@ -22,6 +22,7 @@ from nokv.manifest.identity import StoreIdentity
 from nokv.manifest.reconciliation import merged_replicas, missing_replicas, place_replicas, removed_replicas
 from nokv.manifest.status import NodeStatusBoard
 from nokv.proto import control
+from nokv.proto.cluster_records import ClusterRecords
 from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId, WorkerId
@@ -54,6 +55,7 @@ class Processes:
         stores: tuple[control.StoreInfo, ...],
         status: NodeStatusBoard,
         start: StoreStart,
+        records: ClusterRecords,
     ) -> None:
         self._config: Final = config
         self._cluster_id: Final = identity.cluster_id
@@ -68,6 +70,7 @@ class Processes:
         self.blocked: tuple[StoreId, ...] = ()
         self._degraded_disks: tuple[StoreId, ...] = ()
         self._data_format = FIRST_FORMAT
+        self._records = records
         self._serving: set[WorkerId] = set()
         self.removed_store_keys: tuple[str, ...] = ()
         self.nonces: tuple[tuple[StoreId, bytes], ...] = ()
@@ -108,6 +111,7 @@ class Processes:
             nonces=self.nonces,
             runs=self.runs,
             copied_runs=self.copied_runs,
+            records=self._records,
         )
         effects.local.append((TO_ROUTER, encode(Kind.ROUTING, 0, 0, encode_body(routing))))
 
@@ -129,6 +133,12 @@ class Processes:
             self._data_format = data_format
             self._send_stores(effects)
 
+    def set_records(self, records: ClusterRecords, effects: Effects) -> None:
+        """Tell workers and routers the cluster records."""
+        if records.revision != self._records.revision:
+            self._records = records
+            self.push_stores(self.stores, effects)
+
     def push_stores(self, stores: tuple[control.StoreInfo, ...], effects: Effects) -> None:
         """Tell workers and router the stores of the cluster."""
         self.stores = stores
@@ -136,7 +146,9 @@ class Processes:
         self._send_stores(effects)
 
     def _send_stores(self, effects: Effects) -> None:
-        stores = control.Stores(self.stores, self.blocked, self._degraded_disks, bool(self._serving), self._data_format)
+        stores = control.Stores(
+            self.stores, self.blocked, self._degraded_disks, bool(self._serving), self._data_format, self._records
+        )
         for worker in range(self._workers):
             self._send(worker, Kind.STORES, stores, effects)
 
@@ -202,6 +214,7 @@ class Processes:
             self.nonce,
             self.start,
             self._data_format,
+            self._records,
         )
         self._send(register.worker_id, Kind.ASSIGN, assign, effects)
         if self.blocked:

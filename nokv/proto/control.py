@@ -7,8 +7,9 @@ nokv.control has the rules of group 0, and nokv.manifest is the process that hos
 
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
+from nokv.proto.cluster_records import ChangeRecords, ClusterRecords
 from nokv.proto.formats import FIRST_FORMAT, RaiseFormat
 from nokv.proto.ids import ClusterId, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts, WorkerId
 from nokv.proto.placement.scheduling import RegionLoad
@@ -319,6 +320,7 @@ ControlCommand = (
     | RegisterStore
     | ChangeStore
     | RaiseFormat
+    | ChangeRecords
 )
 
 # ---- between stores, one-way ----------------------------------------------------------------------------------------
@@ -472,6 +474,7 @@ class Assign(Struct, array_like=True, frozen=True):
     """The number and token of the store's last start, for PeerHello."""
     data_format: int = FIRST_FORMAT
     """See Stores."""
+    records: ClusterRecords = field(default_factory=ClusterRecords)
 
 
 class Stores(Struct, array_like=True, frozen=True):
@@ -487,6 +490,7 @@ class Stores(Struct, array_like=True, frozen=True):
     """Whether a worker of this node serves requests, so that copies of replicas must yield."""
     data_format: int = FIRST_FORMAT
     """The cluster has at least this data format."""
+    records: ClusterRecords = field(default_factory=ClusterRecords)
 
 
 class Routing(Struct, array_like=True, frozen=True):
@@ -509,6 +513,7 @@ class Routing(Struct, array_like=True, frozen=True):
     nonces: tuple[tuple[StoreId, bytes], ...] = ()
     runs: tuple[tuple[StoreId, StoreStart], ...] = ()
     copied_runs: tuple[bytes, ...] = ()
+    records: ClusterRecords = field(default_factory=ClusterRecords)
 
 
 class SafePoints(Struct, array_like=True, frozen=True):

@@ -3,6 +3,7 @@ entry skips it, so new entries are used only when no older node can ever apply t
 
 1   version 0.1.0 and later
 2   version 0.3.0 and later: the requests of kv.FORMAT_2_KINDS, and the locks of updates
+3   version 0.3.0 and later: cluster records (nokv.proto.cluster_records)
 
 nokv.control.data_format has the rules for raising the format.
 """
@@ -15,7 +16,7 @@ from nokv.proto.ids import StoreId
 
 FIRST_FORMAT: Final = 1
 """The default in all messages, because the versions that know only this format do not send it."""
-NEWEST_FORMAT: Final = 2
+NEWEST_FORMAT: Final = 3
 """The highest format that this version knows."""
 
 

@@ -15,6 +15,7 @@ Grammar (column family: key):
               "C" "s" u64(store_id)     group 0: a store's addresses
               "C" "l" u64(store_id)     group 0: a store's state, kept for ever after it has left
               "C" "r" u64(region_id)    group 0: a region in the directory
+              "C" "c"                   group 0: the cluster records
               "C" name, "P" name        other state of group 0, of the manifest process
               "P" "r" u64(region_id)    catalog: a local replica's description and worker
               "R" u64(region_id)        region state
@@ -285,6 +286,7 @@ CONTROL_TSO_ORIGIN_KEY: Final = control_key(b"o")
 CONTROL_NEXT_ID_KEY: Final = control_key(b"i")
 CONTROL_SAFE_POINT_KEY: Final = control_key(b"g")
 CONTROL_FORMAT_KEY: Final = control_key(b"f")
+CONTROL_RECORDS_KEY: Final = control_key(b"c")
 CONTROL_STORE_PREFIX: Final = control_key(b"s")
 CONTROL_STORE_STATE_PREFIX: Final = control_key(b"l")
 CONTROL_REGION_PREFIX: Final = control_key(b"r")

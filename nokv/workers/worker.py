@@ -376,7 +376,7 @@ class Worker:
         self.cluster_id, self._nonce, self._node_run = assign.cluster_id, assign.nonce, assign.start
         self._hellos.clear()
         self._claim(assign.cluster_id, assign.store_id)
-        self.stores, self.stores_changed = Stores(assign.stores), True
+        self.stores, self.stores_changed = Stores(assign.stores, records=assign.records), True
         self.admission.learn_format(assign.data_format)
         new = prepare_assigned(self.engine, self.wal, assign, self._config.storage.checkpoint_bytes)
         regions = [region for region in stored_regions(self.engine) if region.state.is_here]  # also split off since

@@ -300,7 +300,7 @@ def test_data_of_a_newer_format_are_refused_unchanged(eight: Single) -> None:
     wait_until(lambda: "ready    8/8" in eight.node.log_tail(), "ready")
     assert eight.node.stop() == EXIT_FINE
     arguments = ["--workers", "8", "--data-dir", str(eight.data_dir), "--log-format", "text"]
-    for part, line in ((".", "format 2\n"), ("manifest", "format 1\n"), ("worker-03", "format 1\n")):
+    for part, line in ((".", "format 3\n"), ("manifest", "format 1\n"), ("worker-03", "format 1\n")):
         stamp = eight.data_dir / part / "VERSION"
         text = stamp.read_text()
         assert line in text

@@ -8,11 +8,11 @@ from typing import Final
 
 import msgspec
 
-from nokv.control.state import ControlReply, ControlState, decode_command
+from nokv.control.state import ControlReply, ControlState, Refusal, decode_command
 from nokv.control.tso import Oracle
 from nokv.proto.command import CONTROL, ORIGIN_BYTES, EntryError, Origin
 from nokv.proto.control import ExtendTsoWindow, TsoRequest
-from nokv.proto.errors import InvalidArgument, LimitExceeded, SnapshotTooOld, StoreRefused, encode_error
+from nokv.proto.errors import SnapshotTooOld, encode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Incarnation, RegionId
 from nokv.proto.region import Region
@@ -60,7 +60,7 @@ class ControlMachine:
             site("oracle.moved")
         if not answer:
             return []
-        if isinstance(reply, InvalidArgument | LimitExceeded | SnapshotTooOld | StoreRefused):
+        if isinstance(reply, Refusal | SnapshotTooOld):
             return [(Kind.ERROR, encode_error(reply))]
         return [(Kind.OK, encode_body(self._reply(reply)))]
 

@@ -120,4 +120,4 @@ def test_the_outcome_is_known_although_an_earlier_attempt_got_no_answer() -> Non
 
 def test_a_store_in_memory_has_the_newest_format() -> None:
     with MemoryClient() as db:
-        assert db.cluster.raise_data_format() == db.cluster.status().nodes[0].status.formats.cluster == 2
+        assert db.cluster.raise_data_format() == db.cluster.status().nodes[0].status.formats.cluster == 3

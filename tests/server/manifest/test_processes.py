@@ -9,6 +9,7 @@ from nokv.manifest.catalog import Catalog
 from nokv.manifest.identity import IDENTITY_FORMAT, StoreIdentity
 from nokv.manifest.processes import MERGED_AFTER_MS, Processes
 from nokv.manifest.status import NodeStatusBoard
+from nokv.proto.cluster_records import ClusterRecords
 from nokv.proto.control import Assign, RegionStatus, Register, RouterReport, Routing, WorkerHeartbeat
 from nokv.proto.frame import Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, LogIndex, RegionId, StoreId, Term, WorkerId
@@ -41,7 +42,7 @@ def catalog_and_processes() -> tuple[Catalog, Processes]:
     catalog.place(LEFT, W0)
     catalog.place(RIGHT, W1)
     board = NodeStatusBoard(cluster_id=CLUSTER, store_id=S1, version="", manifest_pid=1, workers=2, started_ms=0)
-    return catalog, Processes(NodeConfig(), identity(2), catalog, (store(1),), board, StoreStart())
+    return catalog, Processes(NodeConfig(), identity(2), catalog, (store(1),), board, StoreStart(), ClusterRecords())
 
 
 def routed(effects: Effects) -> dict[int, int]:
@@ -124,7 +125,13 @@ def test_a_new_replica_replaces_a_tombstone_after_a_crash() -> None:
     catalog.update(region(1, conf_ver=2, state=RegionState.TOMBSTONE))
     board = NodeStatusBoard(cluster_id=CLUSTER, store_id=S1, version="", manifest_pid=1, workers=1, started_ms=0)
     node = Processes(
-        NodeConfig(node=NodeSection(store_id=S1, workers=1)), identity(1), catalog, (), board, StoreStart()
+        NodeConfig(node=NodeSection(store_id=S1, workers=1)),
+        identity(1),
+        catalog,
+        (),
+        board,
+        StoreStart(),
+        ClusterRecords(),
     )
     for conf_ver, state in ((1, RegionState.TOMBSTONE), (3, RegionState.NEW)):
         again = region(1, conf_ver=conf_ver, learners=(1,), state=RegionState.NEW)
@@ -142,7 +149,13 @@ def test_a_replica_is_created_again_after_its_removal_was_reported() -> None:
     catalog.confirm(RegionId(1))
     board = NodeStatusBoard(cluster_id=CLUSTER, store_id=S1, version="", manifest_pid=1, workers=1, started_ms=0)
     node = Processes(
-        NodeConfig(node=NodeSection(store_id=S1, workers=1)), identity(1), catalog, (), board, StoreStart()
+        NodeConfig(node=NodeSection(store_id=S1, workers=1)),
+        identity(1),
+        catalog,
+        (),
+        board,
+        StoreStart(),
+        ClusterRecords(),
     )
     directory = Directory([region(1, conf_ver=3)])
     ended = region(1, conf_ver=2, state=RegionState.TOMBSTONE)

@@ -91,7 +91,7 @@ def test_an_older_node_is_named_at_once_and_all_nodes_can_still_go_back() -> Non
 
 
 def test_a_format_of_a_later_version_is_refused() -> None:
-    assert upgraded().refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(3)) == FormatTooLow(3, outdated=(1, 2, 3))
+    assert upgraded().refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(99)) == FormatTooLow(99, outdated=(1, 2, 3))
 
 
 def test_a_node_that_is_down_prevents_the_raise() -> None:

@@ -122,11 +122,14 @@ class ListenSection(Struct, frozen=True, forbid_unknown_fields=True):
     data."""
     http: str = "auto"
     """Address of the status page, the HTTP API and the metrics, all read-only. auto: on loopback, 2 above the port of
-    `listen.client`; off: none. The page has no access control and shows region borders and busy keys, so an address
-    outside loopback needs `listen.insecure_bind`."""
+    `listen.client`; off: none. The page shows region borders and busy keys, so an address outside loopback needs
+    `listen.http_token_file` or `listen.insecure_bind`."""
     http_hosts: str = ""
     """Further host names, separated by commas, that requests to the status page may have in their Host header. "": only
     localhost, addresses and the name in `listen.http`."""
+    http_token_file: str = ""
+    """File with the tokens of the status page, one on each line. All requests except health probes then need a token.
+    The node reads a changed file within a second. "": requests need no token."""
 
 
 class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):

@@ -3,12 +3,14 @@
 An administrative request waits in the queues of the router and the manifest. The HTTP server runs on its own thread, so
 it answers when the node is overloaded, too.
 
+- If $NOKV_STATUS_TOKEN_FILE is set, requests contain the first token of that file.
 - No call waits longer than its timeout.
 - An answer is used only if it comes from the expected node and is newer than STATUS_FRESH_MS. Otherwise the caller
   sends an administrative request (admin.py).
 """
 
 import http.client
+import os
 import threading
 import time
 from collections.abc import Mapping
@@ -19,7 +21,10 @@ import msgspec
 
 from nokv.config import HTTP_AUTO_STEP, PORT_MAX, is_loopback
 from nokv.proto.control import STATUS_FRESH_MS, STATUS_PAGE_PATH, StatusPage, StatusReply, StoreInfo
+from nokv.runtime.text_files import bare
+from nokv.status.server.tokens import read_tokens
 
+TOKEN_FILE_VARIABLE: Final = "NOKV_STATUS_TOKEN_FILE"
 PAGE_BYTES_MAX: Final = 64 << 20
 """Largest answer that is read. The status of 16,384 regions has about a tenth of this."""
 
@@ -39,7 +44,19 @@ def page_address(store: StoreInfo) -> str:
     return f"{host}:{int(port) + HTTP_AUTO_STEP}"
 
 
-def read_pages(addresses: Mapping[str, str], *, timeout_ms: int) -> dict[str, StatusPage]:
+def token_headers() -> dict[str, str]:
+    """The headers that pass the user's token to an HTTP server; none if the user has no token file.
+
+    Raises:
+        TokenFileError: the file cannot be read or is invalid.
+    """
+    path = bare(os.environ.get(TOKEN_FILE_VARIABLE, ""))
+    return {"Authorization": f"Bearer {read_tokens(path)[0]}"} if path else {}
+
+
+def read_pages(
+    addresses: Mapping[str, str], *, timeout_ms: int, headers: Mapping[str, str] | None = None
+) -> dict[str, StatusPage]:
     """Read the status pages at `addresses` (client address to HTTP address). Returns the fresh ones by client address,
     after `timeout_ms` at the latest.
 
@@ -49,7 +66,8 @@ def read_pages(addresses: Mapping[str, str], *, timeout_ms: int) -> dict[str, St
     deadline = time.monotonic() + timeout_ms / 1000
     wanted = {client: page for client, page in addresses.items() if page}
     for client, page in wanted.items():
-        threading.Thread(target=_read_into, args=(found, client, page, timeout_ms / 1000), daemon=True).start()
+        arguments = (found, client, page, headers or {}, timeout_ms / 1000)
+        threading.Thread(target=_read_into, args=arguments, daemon=True).start()
     pages = {}
     for _ in wanted:
         try:
@@ -71,21 +89,25 @@ def status_of(page: StatusPage) -> StatusReply:
 
 
 def _read_into(
-    found: "SimpleQueue[tuple[str, StatusPage | None]]", client: str, address: str, timeout_s: float
+    found: "SimpleQueue[tuple[str, StatusPage | None]]",
+    client: str,
+    address: str,
+    headers: Mapping[str, str],
+    timeout_s: float,
 ) -> None:
-    found.put((client, _read(client, address, timeout_s)))
+    found.put((client, _read(client, address, headers, timeout_s)))
 
 
-def _read(client: str, address: str, timeout_s: float) -> StatusPage | None:
+def _read(client: str, address: str, headers: Mapping[str, str], timeout_s: float) -> StatusPage | None:
     host, _, port = address.rpartition(":")
     connection = http.client.HTTPConnection(host, int(port), timeout=timeout_s)
     try:
-        connection.request("GET", STATUS_PAGE_PATH)
+        connection.request("GET", STATUS_PAGE_PATH, headers=headers)
         answer = connection.getresponse()
         body = answer.read(PAGE_BYTES_MAX) if answer.status == http.HTTPStatus.OK else b""
         page = _decoder.decode(body)
     except (OSError, http.client.HTTPException, msgspec.DecodeError):
-        return None  # no server, or another program: the caller sends an administrative request
+        return None  # no server, another program or no valid token: the caller sends an administrative request
     finally:
         connection.close()
     own = next((store for store in page.stores if store.id == page.store_id), None)

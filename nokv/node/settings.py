@@ -41,7 +41,7 @@ from nokv.runtime.text_files import NotTextError, bare, decode_text
 from nokv.runtime.topology import REPLICAS_DEFAULT, Topology, TopologyError, parse
 
 ENV_PREFIX: Final = "NOKV_"
-ENV_RESERVED: Final = frozenset({"NOKV_URL", "NOKV_CONFIG"})
+ENV_RESERVED: Final = frozenset({"NOKV_URL", "NOKV_CONFIG", "NOKV_STATUS_TOKEN_FILE"})
 """Variables with our prefix that are not settings: the client's URL and the path of the configuration file."""
 FILE_DEFAULT: Final = "nokv.toml"
 DEFAULT_ORIGIN: Final = "default"

@@ -44,6 +44,7 @@ from nokv.runtime.exit_codes import CHILD_OUTDATED, EXIT_CONFIG, EXIT_DATA_DIR, 
 from nokv.runtime.process import ProcessRefused
 from nokv.runtime.text_files import is_utf8
 from nokv.status.process_status import router_name, worker_name
+from nokv.status.server.tokens import TokenFileError, read_tokens
 from nokv.storage.datadir import ENDING_S, DataDir, DataDirRefusedError, begin_start, read_join_record
 from nokv.storage.engine import CorruptionError, StorageError
 
@@ -57,6 +58,8 @@ def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_onl
         process.check_interpreter()
         settings = load()
         preflight.check_bind(settings.config)
+        if settings.config.listen.http_token_file:
+            read_tokens(settings.config.listen.http_token_file)
         cpus = pinning.read_cpus()
         config = resolve(settings.config, cpus, environ)
         config = joining.with_assigned_id(config, settings.origins, read_join_record(config.node.data_dir))
@@ -67,7 +70,7 @@ def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_onl
             print("configuration is sound", file=sys.stderr)
             return EXIT_FINE
         return _Node(settings, config, plan, load, environ).run()
-    except (ConfigError, KeyFileError) as error:
+    except (ConfigError, KeyFileError, TokenFileError) as error:
         return _refuse(str(error), EXIT_CONFIG)
     except ProcessRefused as refused:
         return _refuse(str(refused), refused.exit_code)
@@ -94,7 +97,9 @@ def resolve(config: NodeConfig, cpus: pinning.Cpus, environ: Mapping[str, str]) 
     node = msgspec.structs.replace(node, routers=router_count(msgspec.structs.replace(config, node=node)))
     curve_dir = str(Path(config.curve.dir).absolute()) if config.curve.dir else ""
     curve = msgspec.structs.replace(config.curve, dir=curve_dir)
-    resolved = msgspec.structs.replace(config, node=node, curve=curve, log=_resolve_log(config))
+    token_file = str(Path(config.listen.http_token_file).absolute()) if config.listen.http_token_file else ""
+    listen = msgspec.structs.replace(config.listen, http_token_file=token_file)
+    resolved = msgspec.structs.replace(config, node=node, listen=listen, curve=curve, log=_resolve_log(config))
     for name, value in (*flatten(resolved).items(), ("node.data_dir", os.path.realpath(data_dir))):
         if isinstance(value, str) and not is_utf8(value):  # settings and paths are sent in JSON and in messages
             raise ConfigError(name, f"{os.fsencode(value)!r} is not UTF-8: rename the path, or give another value")

@@ -16,7 +16,7 @@ from nokv.client.config import config_of
 from nokv.client.errors import UsageError
 from nokv.config import ConfigError
 from nokv.node.admin import Address, AdminClient, AdminError, status_request
-from nokv.node.http_queries import page_address, read_pages, status_of
+from nokv.node.http_queries import page_address, read_pages, status_of, token_headers
 from nokv.node.settings import read_topology
 from nokv.proto.control import RegionRoute, RoutesReply, StatusPage, StatusReply, StoreInfo
 from nokv.proto.ids import StoreId
@@ -24,6 +24,7 @@ from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.router.curve import KeyFileError, read_key_file
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.runtime.topology import with_listed_addresses
+from nokv.status.server.tokens import TokenFileError
 
 
 class Cluster(Struct, frozen=True):
@@ -40,15 +41,16 @@ class Reach:
         """Read the addresses. The URL may contain `topology`, too.
 
         Raises:
-            CommandError: the URL, the topology file or the key file is invalid.
+            CommandError: the URL, the topology file, the key file or the token file is invalid.
         """
         try:
             config = config_of(url, {"topology": topology or None})
             keys = read_key_file(Path(config.key_file)) if config.key_file else None
             stores = read_topology(Path(config.topology)).stores if config.topology else ()
+            self._headers: Final = token_headers()
         except UsageError as error:
             raise CommandError(str(error), EXIT_USAGE) from error
-        except (ConfigError, KeyFileError) as error:
+        except (ConfigError, KeyFileError, TokenFileError) as error:
             raise CommandError(str(error), EXIT_CONFIG) from error
         self.seeds = config.seeds
         self.admin = AdminClient(keys)
@@ -120,7 +122,7 @@ class Reach:
         """The status pages that answer, by client address. The addresses of other nodes' pages, which each page lists,
         are stored for the next call."""
         addresses = {store.client_addr: self._pages.get(store.client_addr) or page_address(store) for store in stores}
-        pages = read_pages(addresses, timeout_ms=timeout_ms)
+        pages = read_pages(addresses, timeout_ms=timeout_ms, headers=self._headers)
         for page in pages.values():
             clients = {store.id: store.client_addr for store in page.stores}
             self._pages |= {clients[store_id]: address for store_id, address in page.pages if store_id in clients}

@@ -19,12 +19,14 @@ from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json
 from nokv.cli.common.reach import Reach
 from nokv.cli.inspect.manifest import stopped
+from nokv.node.http_queries import TOKEN_FILE_VARIABLE, token_headers
 from nokv.node.local_nodes import LocalNodeProcess, find_local, run_dir_of
 from nokv.proto.control import StatusReply
 from nokv.proto.stats import Histogram
 from nokv.runtime import clocks
-from nokv.runtime.exit_codes import EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
+from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.status.buckets import mean_us, percentile_us
+from nokv.status.server.tokens import TokenFileError
 from nokv.status.status_file import StatusFileReader, names
 
 VARS_PATH = "/debug/vars"
@@ -88,17 +90,21 @@ def gateway_figures(place: str, timeout: float) -> dict[str, object]:
     """The counters of a Redis gateway from its /debug/vars. Scheme and path of the URL are optional.
 
     Raises:
-        CommandError: there is no valid answer (exit code 4).
+        CommandError: there is no valid answer (exit code 4), or no valid token (exit code 5).
     """
     host, _, port = place.removeprefix("http://").partition("/")[0].rpartition(":")
     if not host or not port.isdecimal():
         raise CommandError(f"--redis {place!r:.80} is not an address: give HOST:PORT", EXIT_USAGE)
     connection = http.client.HTTPConnection(host, int(port), timeout=timeout)
     try:
-        connection.request("GET", VARS_PATH)
+        connection.request("GET", VARS_PATH, headers=token_headers())
         answer = connection.getresponse()
+        if answer.status == http.HTTPStatus.UNAUTHORIZED:
+            raise CommandError(f"--redis {place:.80} needs a valid token: set ${TOKEN_FILE_VARIABLE}", EXIT_CONFIG)
         told = msgspec.json.decode(answer.read(ANSWER_BYTES_MAX), type=dict[str, dict[str, object]])
         return dict(_walk(told["redis"], ""))
+    except TokenFileError as error:
+        raise CommandError(str(error), EXIT_CONFIG) from error
     except (OSError, http.client.HTTPException, msgspec.DecodeError, KeyError, UnicodeError) as error:
         raise CommandError(f"--redis {place:.80} returned no counters: {error}", EXIT_UNREACHABLE) from error
     finally:

@@ -55,18 +55,18 @@ _PERMANENT: Final = frozenset({errno.EADDRINUSE, errno.EACCES})
 
 
 def check_bind(config: NodeConfig) -> None:
-    """Refuse addresses outside loopback if there are no keys.
+    """Refuse addresses outside loopback if they have no access control.
 
     Raises:
-        ProcessRefused: there is neither CURVE nor `listen.insecure_bind` (exit code 5).
+        ProcessRefused: such an address lacks CURVE or a token, and `listen.insecure_bind` (exit code 5).
     """
     if config.listen.insecure_bind:
         return
     http_host = http_addr(config).rpartition(":")[0]
-    if http_host and not is_loopback(http_host):
+    if http_host and not is_loopback(http_host) and not config.listen.http_token_file:
         raise ProcessRefused(
             f"listen.http {http_host} can be reached from outside and has no access control: "
-            "use loopback, or give --insecure-bind if the network is trusted",
+            "use loopback, set listen.http_token_file, or give --insecure-bind if the network is trusted",
             EXIT_CONFIG,
         )
     if config.curve.dir:

@@ -34,6 +34,7 @@ from nokv.status.view import (
 LOOP_HANGS_MS: Final = 10_000
 """If the manifest's loop has not updated its state for this long, it hangs, and the process should be restarted."""
 STREAM_PATH: Final = "/api/v1/stream"
+PROBE_PATHS: Final = frozenset({"/livez", "/readyz"})
 
 _JSON: Final = "application/json"
 _MSGPACK: Final = "application/msgpack"

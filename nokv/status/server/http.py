@@ -7,6 +7,7 @@ anything.
 - A web site can make its own host name resolve to this server (DNS rebinding), but it cannot do so with localhost or an
   IP address. So the Host header may contain localhost or an IP address with any port, because a tunnel can change the
   port. Other host names must be configured or be the host of the listen address.
+- With tokens, a request without a valid token gets only the status code of a health probe.
 - At most CONNECTIONS_MAX connections are open, STREAMS_MAX of them for event streams.
 - A request with its headers has at most HEAD_BYTES_MAX bytes.
 - Clients that are silent for IDLE_S or read too slowly are disconnected.
@@ -23,7 +24,8 @@ from typing import Final
 
 import h11
 
-from nokv.status.server.api import STREAM_PATH, Response
+from nokv.status.server.api import PROBE_PATHS, STREAM_PATH, Response
+from nokv.status.server.tokens import Tokens
 
 log = logging.getLogger("nokv.http")
 
@@ -52,6 +54,7 @@ _HEADERS: Final = [
     ("Cross-Origin-Opener-Policy", "same-origin"),
 ]
 _TEXT: Final = "text/plain; charset=utf-8"
+_NEEDS_TOKEN: Final = Response(401, _TEXT, b"send the token as a bearer token, or as the password of any user name\n")
 
 
 class HttpServer:
@@ -64,6 +67,7 @@ class HttpServer:
         get: Callable[[str, str], Response],
         *,
         hosts_setting: str = "listen.http_hosts",
+        tokens: Tokens | None = None,
     ) -> None:
         """Create it.
 
@@ -72,17 +76,19 @@ class HttpServer:
             more_hosts: further names that the Host header may have, separated by commas.
             get: returns the reply to a path and query.
             hosts_setting: the setting with these names, for error messages.
+            tokens: requests need one of these tokens. None: they need none.
         """
         self._host, _, port = address.rpartition(":")
         self._port: Final = int(port)
         self._get: Final = get
         self._hosts_setting: Final = hosts_setting
+        self._tokens: Final = tokens
         names = ["localhost", self._host, *more_hosts.split(",")]
         self._names: Final = frozenset(_without_port(name.strip()) for name in names if name.strip())
 
         self._server: asyncio.Server | None = None
         self._connections: dict[asyncio.StreamWriter, asyncio.Task[None]] = {}
-        self._streams: set[asyncio.StreamWriter] = set()
+        self._streams: dict[asyncio.StreamWriter, h11.Request] = {}
         self._hello: bytes = b""
 
     @property
@@ -109,11 +115,14 @@ class HttpServer:
             await self._server.wait_closed()
 
     def publish(self, message: bytes) -> None:
-        """Send an event to all streams. New streams get the last event first. Never waits."""
+        """Send an event to all streams. New streams get the last event first. Never waits.
+
+        A stream whose token is no longer valid is closed instead.
+        """
         event = b"data: " + message + b"\n\n"
         self._hello = event
-        for writer in list(self._streams):
-            if writer.transport.get_write_buffer_size() > STREAM_BUFFER_BYTES_MAX:
+        for writer, request in list(self._streams.items()):
+            if writer.transport.get_write_buffer_size() > STREAM_BUFFER_BYTES_MAX or not self._has_token(request):
                 writer.transport.abort()
             elif not writer.is_closing():
                 writer.write(event)
@@ -132,7 +141,7 @@ class HttpServer:
         except (ConnectionError, TimeoutError, asyncio.IncompleteReadError):
             pass  # the client has left or was too slow
         finally:
-            self._streams.discard(writer)
+            self._streams.pop(writer, None)
             if not self._streams:
                 self._hello = b""  # without streams nothing is published, so the last event would become outdated
             await close_connection(writer, WRITE_S)
@@ -152,8 +161,8 @@ class HttpServer:
                 return
             method, target = request.method.decode("ascii"), request.target.decode("ascii", "replace")
             path, _, query = target.partition("?")
-            if path == STREAM_PATH and method == "GET" and self._host_is_allowed(request):
-                await self._stream(connection, reader, writer)
+            if path == STREAM_PATH and method == "GET" and self._host_is_allowed(request) and self._has_token(request):
+                await self._stream(connection, request, reader, writer)
                 return
             response = self._respond(request, method, path, query)
             await self._send(connection, writer, response, head_only=method == "HEAD")
@@ -168,11 +177,23 @@ class HttpServer:
         host = _without_port(hosts[0].decode("latin-1"))
         return host in self._names or _is_address(host)
 
+    def _has_token(self, request: h11.Request) -> bool:
+        """Whether the request has a valid token, or needs none."""
+        if self._tokens is None:
+            return True
+        values = [value for name, value in request.headers if name == b"authorization"]
+        return len(values) == 1 and self._tokens.accepts(values[0])
+
     def _respond(self, request: h11.Request, method: str, path: str, query: str) -> Response:
         if not self._host_is_allowed(request):
             return Response(421, _TEXT, f"unknown Host header: add the host to {self._hosts_setting}\n".encode())
         if method not in ("GET", "HEAD"):
             return Response(405, _TEXT, b"GET only\n")
+        if not self._has_token(request):
+            if path not in PROBE_PATHS:
+                return _NEEDS_TOKEN
+            status = self._get(path, "").status
+            return Response(status, _TEXT, b"ok\n" if status == 200 else b"not ok\n")
         response = self._get(path, query)
         known = b",".join(value for name, value in request.headers if name == b"if-none-match").decode("latin-1")
         # A proxy that compresses replies marks their tags with W/.
@@ -194,6 +215,8 @@ class HttpServer:
             headers += [("Content-Type", response.content_type), ("Content-Length", str(len(response.body)))]
         if response.etag:
             headers.append(("ETag", response.etag))
+        if response.status == 401:
+            headers += [("WWW-Authenticate", f'{scheme} realm="NoKV"') for scheme in ("Basic", "Bearer")]
         if response.status == 405:
             headers.append(("Allow", "GET, HEAD"))
         if close:
@@ -209,7 +232,11 @@ class HttpServer:
         await asyncio.wait_for(writer.drain(), WRITE_S)
 
     async def _stream(
-        self, connection: h11.Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self,
+        connection: h11.Connection,
+        request: h11.Request,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
     ) -> None:
         """Send events until the client leaves. The connection is closed after that, so the body needs no length."""
         if len(self._streams) >= STREAMS_MAX:
@@ -223,8 +250,8 @@ class HttpServer:
         ]
         head = "HTTP/1.1 200 OK\r\n" + "".join(f"{name}: {value}\r\n" for name, value in headers) + "\r\n"
         writer.write(head.encode("ascii") + b"retry: 1000\n\n" + self._hello)
+        self._streams[writer] = request
         await asyncio.wait_for(writer.drain(), WRITE_S)
-        self._streams.add(writer)
         while await reader.read(READ_BYTES):
             continue  # the client sends nothing more; this waits for the end of the connection
 

@@ -28,6 +28,7 @@ from nokv.status.node_monitor import NodeMonitor
 from nokv.status.problems import ProblemDetector
 from nokv.status.server.api import Api, Sample
 from nokv.status.server.http import HttpServer
+from nokv.status.server.tokens import Tokens
 from nokv.status.status_file import StatusFileReader
 from nokv.status.view import ClusterView, view_of
 
@@ -60,7 +61,9 @@ class StatusService:
         self._api: Final = Api(msgspec.to_builtins(config), clocks.boot_ms)
         self._server: HttpServer | None = None
         if self._address:
-            self._server = HttpServer(self._address, config.listen.http_hosts, self._api.get)
+            token_file = config.listen.http_token_file
+            tokens = Tokens(token_file, clocks.boot_ms) if token_file else None
+            self._server = HttpServer(self._address, config.listen.http_hosts, self._api.get, tokens=tokens)
 
         self._count_unhealthy: Final = CachedUnhealthyCount()
         self._problems: Final = ProblemDetector()

@@ -120,12 +120,15 @@ function drawRegions(list) {
   heat.setRegions(list);
 }
 
+// Browsers refuse a relative URL if the address of the page contains a password.
+const urlOf = (path) => location.origin + path;
+
 async function fetchRegions(reason) {
   const now = Date.now();
   if (reason === regionsReason && now - regionsFetchedMs < REGIONS_EVERY_MS) return;
   regionsReason = reason;
   regionsFetchedMs = now;
-  const answer = await fetch("/api/v1/regions");
+  const answer = await fetch(urlOf("/api/v1/regions"));
   if (answer.ok) drawRegions((await answer.json()).regions);
 }
 
@@ -217,7 +220,7 @@ function checkSilence() {
 }
 
 async function load() {
-  const [history, past] = await Promise.all(["/api/v1/heat", "/api/v1/events"].map((path) => fetch(path).then((answer) => answer.json())));
+  const [history, past] = await Promise.all(["/api/v1/heat", "/api/v1/events"].map((path) => fetch(urlOf(path)).then((answer) => answer.json())));
   points = history.points;
   heat.load(history);
   addEvents(past.events);
@@ -238,7 +241,7 @@ async function connect() {
   } catch {
     return retry();
   }
-  stream = new EventSource("/api/v1/stream");
+  stream = new EventSource(urlOf("/api/v1/stream"));
   stream.addEventListener("open", () => {
     if (wasOpen) load().catch(retry); // load what has happened meanwhile
     wasOpen = true;

@@ -3,12 +3,14 @@
 import asyncio
 import shutil
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
 from nokv.status.server import http
 from nokv.status.server.api import Response
 from nokv.status.server.http import HttpServer
+from nokv.status.server.tokens import Tokens
 from nokv.testing.ports import PortLease
 from tests.server.status.node_maker import api_at
 
@@ -42,6 +44,23 @@ async def test_the_page_connects_again_after_its_requests_were_refused(monkeypat
         await page.goto(f"http://127.0.0.1:{lease.ports[0]}/")
         await until(lambda: len(refused) > 1)
         monkeypatch.setattr(http, "STREAMS_MAX", 1)
+        await until(lambda: server.streams == 1)
+        await browser.close()
+    await server.close()
+    lease.close()
+
+
+@pytest.mark.parametrize("is_in_url", [False, True])
+async def test_the_page_works_with_the_token_as_password(tmp_path: Path, is_in_url: bool) -> None:
+    token, lease = "0123456789abcdef", PortLease(1)
+    (tmp_path / "token").write_text(token)
+    address = f"127.0.0.1:{lease.ports[0]}"
+    server = HttpServer(address, "", api_at().get, tokens=Tokens(str(tmp_path / "token"), int))
+    await server.start()
+    async with async_api.async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+        page = await browser.new_page(http_credentials=None if is_in_url else {"username": "me", "password": token})
+        await page.goto(f"http://me:{token}@{address}/" if is_in_url else f"http://{address}/")
         await until(lambda: server.streams == 1)
         await browser.close()
     await server.close()

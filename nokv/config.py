@@ -8,6 +8,7 @@ node starts.
 - nokv.node.settings merges the sources of settings. nokv.runtime.topology describes the cluster.
 """
 
+import math
 import re
 from typing import Final
 
@@ -409,8 +410,8 @@ class GcSection(Struct, frozen=True, forbid_unknown_fields=True):
 
 class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Changes of regions that the cluster makes by itself. By default it keeps three replicas, splits and merges
-    regions, and spreads load and data. The node that leads the control plane decides by its own settings, so they must
-    be the same on all nodes."""
+    regions, and spreads load and data. The node that leads the control plane decides, so set them for the whole
+    cluster (`nokv-node config set --cluster`), or equally on all nodes."""
 
     interval_ms: int = 1000
     """Time between two checks of the cluster."""
@@ -722,6 +723,8 @@ def _check_positive(config: NodeConfig) -> None:
                 continue
             path = f"{section_name}.{name}"
             low = 0 if path in _ZERO_ALLOWED else 1e-9
+            if math.isnan(value):
+                raise ConfigError(path, f"{value} is not a number")
             if value < low:
                 raise ConfigError(path, f"{value} is too low: set {'more than' if low else 'at least'} 0")
             if value > 1 << 53:

@@ -136,6 +136,7 @@ def run(config: NodeConfig) -> bool:
         exchange=exchange,
         may_join=partial(lists_peer, config.curve.dir) if config.curve.dir else None,
         found=partial(read_found, config.node.run_dir),
+        origins=partial(process.load_origins, config.node.run_dir),
     )
     context = open_context()
     link = open_link(config, MANIFEST_IDENTITY)
@@ -144,7 +145,6 @@ def run(config: NodeConfig) -> bool:
     publish = publisher(config, "manifest", core.host.meter, core.report)
     loop = Loop(core, config, link, transport, opened.free_bytes, publish=publish)
     loop.install_signals()
-    process.on_reload(core.apply_settings)
     process.on_reload(loop.apply_settings)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     status = StatusService(config, started.identity.workers, exchange)

@@ -14,7 +14,7 @@ cluster. The core of the manifest does no I/O. Like the core of a worker, it get
 The rules of group 0 are in `nokv.control`.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -28,6 +28,7 @@ from nokv.manifest.group_zero.grants import ANSWERS, Grants, Relays
 from nokv.manifest.group_zero.oracle import OracleDriver
 from nokv.manifest.group_zero.safe_point import SafePointDriver
 from nokv.manifest.group_zero.scheduling import SchedulerDriver
+from nokv.manifest.group_zero.settings import SettingsDriver
 from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.manifest.processes import Processes
@@ -50,6 +51,7 @@ from nokv.proto.link import (
     FROM_WORKER,
 )
 from nokv.proto.placement import moves, scheduling
+from nokv.proto.settings import ChangeSettingsRequest, SettingsRequest
 from nokv.proto.stats import NodeStatus
 from nokv.proto.stores import StoreLocation
 from nokv.status.cluster_state import CLUSTER_STATE_MS, REGIONS_MAX, ClusterState, PeerNode, StatusExchange
@@ -81,6 +83,8 @@ _client_decoders: Final[dict[int, "msgspec.msgpack.Decoder[object]"]] = {
     Kind.DECOMMISSION: msgspec.msgpack.Decoder(stores.DecommissionRequest),
     Kind.READMIT_STORE: msgspec.msgpack.Decoder(stores.ReadmitRequest),
     Kind.RAISE_FORMAT: msgspec.msgpack.Decoder(formats.RaiseFormatRequest),
+    Kind.SETTINGS: msgspec.msgpack.Decoder(SettingsRequest),
+    Kind.CHANGE_SETTINGS: msgspec.msgpack.Decoder(ChangeSettingsRequest),
 }
 _register: Final = msgspec.msgpack.Decoder(control.Register)
 _worker_heartbeat: Final = msgspec.msgpack.Decoder(control.WorkerHeartbeat)
@@ -119,6 +123,7 @@ class ManifestCore:
         exchange: StatusExchange | None = None,
         may_join: Callable[[str], bool] | None = None,
         found: Callable[[], Sequence[control.StoreInfo]] = tuple,
+        origins: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         """Create the core of an opened store.
 
@@ -128,8 +133,10 @@ class ManifestCore:
             exchange: data that is shared with the status thread, if there is one.
             may_join: returns whether a node with this public key may become a store. None without CURVE.
             found: the stores that have replied at the addresses of `--join`.
+            origins: returns where the values of `config` come from.
         """
-        self._config: Final = config
+        self._settings: Final = SettingsDriver(config, machine.state, origins)
+        self._config = config = self._settings.current.config
         self._incarnation: Final = incarnation
         self._clock_ms: Final = clock_ms
         self._stopwatch_us: Final = stopwatch_us or (lambda: clock_ms() * 1000)
@@ -146,12 +153,13 @@ class ManifestCore:
         replica = host.replicas[GROUP_ZERO]
         self._replica: Final = replica
         self.host: Final = host
+        host.apply_settings(config)
 
         # The state of this node
         identity, catalog, workers = started.identity, started.catalog, started.identity.workers
         self._status: Final = NodeStatusBoard.of_node(config, identity, pid, clock_ms())
         self.processes: Final = Processes(
-            config, identity, catalog, started.stores, self._status, started.start, state.records
+            self._settings.current, identity, catalog, started.stores, self._status, started.start, state.records
         )
         self.moves: Final = WorkerMoves(catalog, incarnation, workers, moved=self.processes.push_routing)
 
@@ -227,10 +235,15 @@ class ManifestCore:
 
     def apply_settings(self, config: NodeConfig) -> None:
         """Use settings that were changed while the node runs (nokv.node.runtime_settings)."""
-        self.host.meter.set_slow_ms(config.log.slow_ms)
-        self._safe_point.schedule.set_intervals(lifetime_ms=config.gc.lifetime_ms, interval_ms=config.gc.interval_ms)
+        self._settings.set_own(config)
+        self._use_settings()
+
+    def _use_settings(self) -> None:
+        self._config = config = self._settings.current.config
+        self.host.apply_settings(config)
+        self._safe_point.apply_settings(config.gc)
         self._scheduler.settings = self._store_lifecycle.settings = config.schedule
-        self.host.snapshots.apply_settings(config.raft)
+        self.processes.set_settings(self._settings.current, self.host.effects)
 
     def stop(self, now_ms: int) -> None:
         """Drain the node, then end."""
@@ -284,6 +297,7 @@ class ManifestCore:
         self.processes.tick(self.host.effects, now_ms)
         self.moves.tick(self.host.effects, now_ms, writable=not self.host.checkpoint.blocks_engine)
         self._status.set_children(self._exchange.children)
+        self._status.set_problems("settings", self._settings.problems())
         self._status.set_problems("processes", self._exchange.problems)
         if self._has_status_thread and now_ms >= self._next_state_ms:
             self._next_state_ms = now_ms + CLUSTER_STATE_MS
@@ -361,6 +375,8 @@ class ManifestCore:
     def apply(self, now_ms: int) -> tuple[Effects, bool]:
         """See Core. Also tell followers about changes at once, and prepare a window of timestamps if a client waits."""
         logged = self.host.apply(now_ms)
+        if self._settings.follow_cluster():
+            self._use_settings()
         self.processes.set_records(self.machine.state.records, self.host.effects)
         directory, replica = self.machine.state.directory, self._replica
         if not self._changes.unchanged("publish", directory, directory.description_changes) and replica.leads:
@@ -415,6 +431,10 @@ class ManifestCore:
                 self._answer(address, frame, self._store_lifecycle.list_stores(request, now_ms))
             case formats.RaiseFormatRequest():
                 self._answer(address, frame, self._format.request(request.data_format, now_ms))
+            case SettingsRequest():
+                self._answer(address, frame, self._settings.reply())
+            case ChangeSettingsRequest():
+                self._change_records(address, frame, self._settings.changes(request), now_ms)
             case moves.MoveWorkerRequest():
                 self._answer(address, frame, self.moves.request(request, now_ms))
             case scheduling.OperationsRequest() | scheduling.SchedulersRequest() | scheduling.PrepareLoadRequest():

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from nokv.config import NodeConfig, advertised_limits
+from nokv.config import advertised_limits
 from nokv.control.change_detector import ChangeDetector
 from nokv.control.directory import Directory
 from nokv.manifest.catalog import Catalog, CatalogError
@@ -30,6 +30,7 @@ from nokv.proto.link import TO_ROUTER, worker_address
 from nokv.proto.region_changes import PeerRemoved
 from nokv.proto.stores import StoreStart
 from nokv.region.membership import without_peers
+from nokv.settings.cluster import Effective
 from nokv.workers.effects import Effects
 
 DRAIN_SHARE: Final = 0.6
@@ -49,7 +50,7 @@ class Processes:
 
     def __init__(
         self,
-        config: NodeConfig,
+        settings: Effective,
         identity: StoreIdentity,
         catalog: Catalog,
         stores: tuple[control.StoreInfo, ...],
@@ -57,11 +58,11 @@ class Processes:
         start: StoreStart,
         records: ClusterRecords,
     ) -> None:
-        self._config: Final = config
+        self._config, self._overrides = settings.config, settings.overrides
         self._cluster_id: Final = identity.cluster_id
         self.nonce: Final = identity.nonce
         self.start: Final = start
-        self._store_id: Final = StoreId(config.node.store_id)
+        self._store_id: Final = StoreId(settings.config.node.store_id)
         self._catalog: Final = catalog
         self._status: Final = status
         self._workers: Final = identity.workers
@@ -112,6 +113,7 @@ class Processes:
             runs=self.runs,
             copied_runs=self.copied_runs,
             records=self._records,
+            settings=self._overrides,
         )
         effects.local.append((TO_ROUTER, encode(Kind.ROUTING, 0, 0, encode_body(routing))))
 
@@ -139,6 +141,11 @@ class Processes:
             self._records = records
             self.push_stores(self.stores, effects)
 
+    def set_settings(self, settings: Effective, effects: Effects) -> None:
+        """Tell workers and routers the settings of the cluster."""
+        self._config, self._overrides = settings.config, settings.overrides
+        self.push_stores(self.stores, effects)
+
     def push_stores(self, stores: tuple[control.StoreInfo, ...], effects: Effects) -> None:
         """Tell workers and router the stores of the cluster."""
         self.stores = stores
@@ -147,7 +154,13 @@ class Processes:
 
     def _send_stores(self, effects: Effects) -> None:
         stores = control.Stores(
-            self.stores, self.blocked, self._degraded_disks, bool(self._serving), self._data_format, self._records
+            self.stores,
+            self.blocked,
+            self._degraded_disks,
+            bool(self._serving),
+            self._data_format,
+            self._records,
+            self._overrides,
         )
         for worker in range(self._workers):
             self._send(worker, Kind.STORES, stores, effects)
@@ -215,6 +228,7 @@ class Processes:
             self.start,
             self._data_format,
             self._records,
+            self._overrides,
         )
         self._send(register.worker_id, Kind.ASSIGN, assign, effects)
         if self.blocked:

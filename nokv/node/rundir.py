@@ -16,6 +16,7 @@ from typing import Final
 
 from nokv.config import IPC_PATH_BYTES_MAX, LINK_NAME, ROUTERS_MAX, ConfigError, link_name
 from nokv.node import runtime_settings
+from nokv.runtime.process import ORIGINS_NAME
 from nokv.runtime.text_files import is_utf8
 from nokv.status import status_file
 from nokv.storage.datadir import FOUND_FILE, JOIN_FILE
@@ -79,7 +80,7 @@ def make(path: Path) -> int:
 def clear(path: Path) -> None:
     """Remove the node's files from the run directory, and the directory if it is then empty."""
     links = map(link_name, range(ROUTERS_MAX))
-    for name in (EFFECTIVE_NAME, PID_NAME, *links, runtime_settings.FILE_NAME, FOUND_FILE, JOIN_FILE):
+    for name in (EFFECTIVE_NAME, ORIGINS_NAME, PID_NAME, *links, runtime_settings.FILE_NAME, FOUND_FILE, JOIN_FILE):
         (path / name).unlink(missing_ok=True)
     status_file.clear(path)
     try:

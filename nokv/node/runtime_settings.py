@@ -7,13 +7,14 @@ so the next start uses the configured values again.
 - The file is always replaced as a whole.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from nokv.config import ConfigError, ScheduleSection
+from nokv.settings.cluster import is_cluster_wide
 
 FILE_NAME: Final = "run-time.json"
 CHANGEABLE: Final = frozenset(
@@ -53,17 +54,20 @@ def read(run_dir: Path) -> dict[str, str]:
     return found
 
 
-def write(run_dir: Path, values: Mapping[str, str]) -> None:
-    """Change these settings and keep those that were changed before. Raises ConfigError and OSError."""
+def write(run_dir: Path, values: Mapping[str, str | None]) -> None:
+    """Change these settings and keep those that were changed before. None takes a change back. Raises ConfigError and
+    OSError."""
     refuse_fixed(values)
+    changed = {path: value for path, value in {**read(run_dir), **values}.items() if value is not None}
     fresh = (run_dir / FILE_NAME).with_suffix(".new")
-    fresh.write_bytes(msgspec.json.encode({**read(run_dir), **values}))
+    fresh.write_bytes(msgspec.json.encode(changed))
     fresh.replace(run_dir / FILE_NAME)
 
 
-def refuse_fixed(values: Mapping[str, str]) -> None:
+def refuse_fixed(paths: Iterable[str]) -> None:
     """Raise a ConfigError if one of the settings can only be changed by a restart."""
-    for path in sorted(values):
+    for path in sorted(paths):
         if path not in CHANGEABLE:
             changeable = ", ".join([*(one for one in sorted(CHANGEABLE) if "schedule." not in one), "schedule.*"])
-            raise ConfigError(path, f"a change needs a restart of the node; only {changeable} change at run time")
+            otherwise = "--cluster or a restart" if is_cluster_wide(path) else "a restart"
+            raise ConfigError(path, f"a change needs {otherwise} of the node; only {changeable} change at run time")

@@ -3,10 +3,9 @@
 The sources, from lowest to highest priority: defaults, topology file (the addresses of this store), configuration file,
 environment, flags. A source never hides the others; it only overrides the settings that it contains.
 
-- Some defaults follow other settings (nokv.node.dependent_defaults). A file may list such a default unchanged, as the
-  output of `config default` does.
+- Some defaults follow other settings (nokv.settings.dependent_defaults). A file may list such a default unchanged, as
+  the output of `config default` does.
 - An unknown setting is an error in every source. The error names the most similar known setting.
-- If the name of a setting ends in a unit, its value may have one: "200ms" for `tick_ms`, "64MiB" for `segment_bytes`.
 - Spaces and carriage returns around a text are dropped. Quotes around the value of an environment variable are dropped,
   too, because `docker run --env-file` keeps them.
 - Variables that Kubernetes sets for a service called nokv or nokv-... are not settings.
@@ -15,10 +14,9 @@ environment, flags. A source never hides the others; it only overrides the setti
 import difflib
 import re
 import tomllib
-import types
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, Union, get_args, get_origin, get_type_hints
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
@@ -34,21 +32,26 @@ from nokv.config import (
     check,
     http_addr,
 )
-from nokv.node.dependent_defaults import RULES, VALUE_BYTES_MAX, defaults_of_switches
 from nokv.node.runtime_settings import CHANGEABLE
 from nokv.proto.region import PeerRole
 from nokv.runtime.text_files import NotTextError, bare, decode_text
 from nokv.runtime.topology import REPLICAS_DEFAULT, Topology, TopologyError, parse
+from nokv.settings.dependent_defaults import RULES, defaults_of_switches, following, refuse_large_values
+from nokv.settings.values import (
+    DEFAULT_ORIGIN,
+    DEPENDENT_ORIGIN,
+    accepts_text,
+    config_from,
+    convert,
+    flatten,
+    hint,
+    schema,
+)
 
 ENV_PREFIX: Final = "NOKV_"
 ENV_RESERVED: Final = frozenset({"NOKV_URL", "NOKV_CONFIG", "NOKV_STATUS_TOKEN_FILE"})
 """Variables with our prefix that are not settings: the client's URL and the path of the configuration file."""
 FILE_DEFAULT: Final = "nokv.toml"
-DEFAULT_ORIGIN: Final = "default"
-DEPENDENT_ORIGIN: Final = "follows other settings"
-
-_MS: Final = {"ms": 1.0, "s": 1000.0, "m": 60_000.0, "h": 3_600_000.0}
-_BYTES: Final = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "kB": 10**3, "MB": 10**6, "GB": 10**9}
 
 
 class Layer(Struct, frozen=True):
@@ -179,7 +182,7 @@ def file_layer(text: str, name: str) -> Layer:
     values: dict[str, object] = {}
     for section, content in document.items():
         if not isinstance(content, dict):
-            raise ConfigError(section, f"{name} has this setting outside of any section{_hint(section)}")
+            raise ConfigError(section, f"{name} has this setting outside of any section{hint(section)}")
         for key, value in content.items():
             values[f"{section}.{key}"] = value.strip() if isinstance(value, str) else value
     literal_data_dir = _literal(values, document.get("node", {}).get("data_dir"))
@@ -212,7 +215,7 @@ def env_layer(environ: Mapping[str, str]) -> Layer:
                 misnamed += [text] if text else []
                 continue
         value = bare(environ[name])
-        if not value and path in paths and not _accepts_text(paths[path]):
+        if not value and path in paths and not accepts_text(paths[path]):
             continue  # an empty variable is the usual way to leave out a number
         values[path] = value
         origins[path] = f"env {name}"
@@ -313,23 +316,6 @@ def topology_layer(topology: Topology, store_id: int) -> Layer:
 # ---- merging --------------------------------------------------------------------------------------------------------
 
 
-def schema() -> dict[str, Any]:
-    """The type of every setting by dotted path."""
-    paths: dict[str, Any] = {}
-    for section, kind in get_type_hints(NodeConfig).items():
-        for name, field_type in get_type_hints(kind).items():
-            paths[f"{section}.{name}"] = field_type
-    return paths
-
-
-def flatten(config: NodeConfig) -> dict[str, object]:
-    """The value of every setting by dotted path."""
-    sections = msgspec.structs.asdict(config).items()
-    return {
-        f"{name}.{key}": value for name, section in sections for key, value in msgspec.structs.asdict(section).items()
-    }
-
-
 def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
     """Merge the layers in order over the defaults. Returns the configuration and the origin of every value. The caller
     must then `check` that the values fit together.
@@ -345,91 +331,26 @@ def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
         for path, raw in layer.values.items():
             origin = layer.origins[path]
             if path not in paths:
-                raise ConfigError(path, f"unknown setting ({origin}){_hint(path)}")
+                raise ConfigError(path, f"unknown setting ({origin}){hint(path)}")
             values[path], origins[path] = convert(path, raw, paths[path], origin), origin
             is_chosen[path] = not layer.is_file or values[path] != defaults[path]
-    if (value_bytes := values["limits.value_bytes_max"]) > VALUE_BYTES_MAX and not is_chosen["limits.txn_bytes_max"]:
-        reason = f"{value_bytes} is above {VALUE_BYTES_MAX} (31 MiB): divide larger values among several keys"
-        raise ConfigError("limits.value_bytes_max", reason)
+    if not is_chosen["limits.txn_bytes_max"]:
+        refuse_large_values(values["limits.value_bytes_max"])
     for path, value in defaults_of_switches(values, {path for layer in layers for path in layer.values}).items():
         values[path], defaults[path], origins[path] = value, value, DEPENDENT_ORIGIN
     for path, rule in RULES.items():
         if not is_chosen[path] and (value := rule(values, defaults[path])) != defaults[path]:
             values[path], origins[path] = value, DEPENDENT_ORIGIN
-    sections: dict[str, dict[str, object]] = {name: {} for name in NodeConfig.__struct_fields__}
-    for path, value in values.items():
-        section, _, name = path.partition(".")
-        sections[section][name] = value
-    return msgspec.convert(sections, NodeConfig), origins
+    return config_from(values), origins
 
 
 def with_changes(config: NodeConfig, changes: Mapping[str, object]) -> NodeConfig:
     """The configuration of a running node after a change. Dependent defaults that can change follow. Raises as
     `merge`."""
-    values, defaults = flatten(config), flatten(NodeConfig())
-    following = {path for path in RULES.keys() & CHANGEABLE if values[path] == RULES[path](values, defaults[path])}
-    kept = {path: value for path, value in values.items() if path not in following}
+    values = flatten(config)
+    follows = following(values) & CHANGEABLE
+    kept = {path: value for path, value in values.items() if path not in follows}
     return merge([flag_layer({**kept, **changes}, ())])[0]
-
-
-def convert(path: str, raw: object, wanted: Any, origin: str) -> object:
-    """Convert a value to the type of its setting. A text may have a unit.
-
-    Raises:
-        ConfigError: the value does not have this type.
-    """
-    value = 0 if raw == "auto" and path in ("node.workers", "node.routers", "router.io_threads") else raw
-    if isinstance(value, str) and not _accepts_text(wanted):
-        value = _with_unit(path, value.strip())
-    try:
-        converted: object = msgspec.convert(value, wanted, strict=not isinstance(value, str))
-    except (msgspec.ValidationError, UnicodeEncodeError) as error:
-        raise ConfigError(path, f"{raw!r} ({origin}): {error}") from error
-    return converted
-
-
-def _accepts_text(wanted: Any) -> bool:
-    if get_origin(wanted) in (Union, types.UnionType):
-        return str in get_args(wanted)
-    return wanted is str
-
-
-def _with_unit(path: str, text: str) -> object:
-    """The number in "200ms" or "64MiB", converted to the unit in the setting's name. Other texts are returned
-    unchanged."""
-    digits = text.rstrip("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ")
-    unit = text[len(digits) :]
-    if not unit or not digits.strip():
-        return text
-    name = path.rpartition(".")[2].removesuffix("_max").removesuffix("_min")
-    try:
-        number = float(digits)
-    except ValueError:
-        return text
-    if name.endswith("_ms") and unit in _MS:
-        return _whole(number * _MS[unit])
-    if name.endswith("_s") and unit in _MS:
-        return _whole(number * _MS[unit] / 1000)
-    if "_bytes" in name and unit in _BYTES:
-        return _whole(number * _BYTES[unit])
-    return text
-
-
-def _whole(number: float) -> int | float:
-    return int(number) if number.is_integer() else number
-
-
-def _hint(path: str) -> str:
-    """The most similar setting as "; did you mean raft.election_ticks?"; "" if there is none."""
-    known = list(schema())
-    near = difflib.get_close_matches(path, known, n=1, cutoff=0.6)
-    if not near:
-        last = path.rpartition(".")[2]
-        near = [name for name in known if name.rpartition(".")[2] == last]
-    if not near:
-        names = {name.rpartition(".")[2]: name for name in known}
-        near = [names[found] for found in difflib.get_close_matches(path.rpartition(".")[2], list(names), n=1)]
-    return f"; did you mean {near[0]}?" if near else ""
 
 
 def _read(path: Path) -> str:

@@ -26,7 +26,8 @@ from nokv.manifest.moves.placement import Progress
 from nokv.node import pinning, rundir, runtime_settings
 from nokv.node.admin import Address, AdminClient, AdminError
 from nokv.node.local_nodes import title_of
-from nokv.node.settings import DEFAULT_ORIGIN, Settings, flatten, with_changes
+from nokv.node.runtime_settings import CHANGEABLE
+from nokv.node.settings import Settings, with_changes
 from nokv.node.startup import joining, preflight, readmission, rehoming, summary
 from nokv.node.startup.seeds import SeedDiscovery
 from nokv.node.supervision.children import ChildSpec, node_children
@@ -43,6 +44,7 @@ from nokv.runtime import process
 from nokv.runtime.exit_codes import CHILD_OUTDATED, EXIT_CONFIG, EXIT_DATA_DIR, EXIT_FINE, EXIT_UNEXPECTED
 from nokv.runtime.process import ProcessRefused
 from nokv.runtime.text_files import is_utf8
+from nokv.settings.values import DEFAULT_ORIGIN, DEPENDENT_ORIGIN, RUN_TIME_ORIGIN, flatten
 from nokv.status.process_status import router_name, worker_name
 from nokv.status.server.tokens import TokenFileError, read_tokens
 from nokv.storage.datadir import ENDING_S, DataDir, DataDirRefusedError, begin_start, read_join_record
@@ -158,7 +160,7 @@ class _Node:
             self._join(data)
             run_dir_lock = rundir.make(self._run_dir)
             self._settle_pinning()
-            self._write_effective(self._config)
+            self._write_effective(self._config, self._settings.origins)
             (self._run_dir / rundir.PID_NAME).write_text(f"{os.getpid()}\n")
             setproctitle(title_of(self._config.node.store_id))
             self._log_opening(data_is_new)
@@ -339,15 +341,19 @@ class _Node:
 
     def _on_reload(self) -> None:
         try:
-            loaded = flatten(self._load().config)
-            changes = {path: loaded[path] for path in runtime_settings.CHANGEABLE}
-            config = with_changes(with_changes(self._config, changes), runtime_settings.read(self._run_dir))
+            loaded, chosen = self._load(), runtime_settings.read(self._run_dir)
+            changes = {path: value for path, value in flatten(loaded.config).items() if path in CHANGEABLE}
+            config = with_changes(with_changes(self._config, changes), chosen)
             check(config)
         except ConfigError as error:
             self._log("error", f"settings not reloaded: {error}")
             return
+        origins = self._settings.origins | {path: loaded.origins[path] for path in CHANGEABLE}
+        origins |= {
+            path: DEPENDENT_ORIGIN for path, value in flatten(config).items() if value != changes.get(path, value)
+        }
         try:
-            self._write_effective(config)
+            self._write_effective(config, origins | dict.fromkeys(chosen, RUN_TIME_ORIGIN))
         except OSError as error:
             self._log("error", f"settings not changed: {self._effective}: {error.strerror}")
             return
@@ -356,11 +362,15 @@ class _Node:
             if value != before[path]:
                 self._log("info", f"{path} is {value}, was {before[path]}")
 
-    def _write_effective(self, config: NodeConfig) -> None:
-        """Atomically replace the file that the child processes read, so that no child reads a partial file."""
-        fresh = self._effective.with_suffix(".new")
-        fresh.write_bytes(to_json(config))
-        fresh.replace(self._effective)
+    def _write_effective(self, config: NodeConfig, origins: Mapping[str, str]) -> None:
+        """Atomically replace the files that the child processes read, so that no child reads a partial file."""
+        described = json.dumps(
+            {path: origin.encode(errors="replace").decode() for path, origin in origins.items()}
+        ).encode()
+        for path, content in ((self._run_dir / process.ORIGINS_NAME, described), (self._effective, to_json(config))):
+            fresh = path.with_suffix(".new")
+            fresh.write_bytes(content)
+            fresh.replace(path)
 
     # ---- log lines ----
 

@@ -5,7 +5,7 @@ clients learn routes, workers learn their regions, and routers learn where to fo
 nokv.control has the rules of group 0, and nokv.manifest is the process that hosts the group.
 """
 
-from typing import Final
+from typing import Any, Final
 
 from msgspec import Struct, field
 
@@ -475,6 +475,8 @@ class Assign(Struct, array_like=True, frozen=True):
     data_format: int = FIRST_FORMAT
     """See Stores."""
     records: ClusterRecords = field(default_factory=ClusterRecords)
+    settings: dict[str, Any] = {}
+    """Values that replace those of the node's configuration (nokv.settings.cluster)."""
 
 
 class Stores(Struct, array_like=True, frozen=True):
@@ -491,6 +493,8 @@ class Stores(Struct, array_like=True, frozen=True):
     data_format: int = FIRST_FORMAT
     """The cluster has at least this data format."""
     records: ClusterRecords = field(default_factory=ClusterRecords)
+    settings: dict[str, Any] = {}
+    """Values that replace those of the node's configuration (nokv.settings.cluster)."""
 
 
 class Routing(Struct, array_like=True, frozen=True):
@@ -514,6 +518,8 @@ class Routing(Struct, array_like=True, frozen=True):
     runs: tuple[tuple[StoreId, StoreStart], ...] = ()
     copied_runs: tuple[bytes, ...] = ()
     records: ClusterRecords = field(default_factory=ClusterRecords)
+    settings: dict[str, Any] = {}
+    """Values that replace those of the node's configuration (nokv.settings.cluster)."""
 
 
 class SafePoints(Struct, array_like=True, frozen=True):

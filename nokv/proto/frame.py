@@ -120,6 +120,11 @@ class Kind(IntEnum):
     MOVE_WORKER = 72
     """Sent to a store's manifest: moves the store's replica of a region to another worker of the node."""
 
+    SETTINGS = 73
+    """Sent to a store's manifest: requests the settings that the node uses."""
+    CHANGE_SETTINGS = 74
+    """Sent to group 0's leader: changes settings of the cluster."""
+
     # -- peer plane: 96..111, one-way, never answered on the connection they came by
     RAFT = 96
     PEER_TSO = 97

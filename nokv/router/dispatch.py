@@ -91,6 +91,7 @@ from nokv.router.frames import (
 )
 from nokv.router.queues import Batch, LinkQueue, SlowClients
 from nokv.router.timestamps import TimestampCombiner
+from nokv.settings.values import with_overrides
 from nokv.status.process_status import LinkMetrics, RouterMetrics
 
 IDENTITY_BYTES_MAX: Final = 255
@@ -150,6 +151,7 @@ class Dispatcher:
         self._routers: Final = router_count(config)
         self._client_prefix: Final = client_prefix(index)
         self._combiner_address: Final = combiner_address(index)
+        self._config: Final = config
         self._limits: Final = config.router
         self._advertised: Final = advertised_limits(config)
         self._version: Final = version
@@ -564,6 +566,8 @@ class Dispatcher:
         self._routes = routes
         self._peer_routes = {**routes, EVERY_WORKER: self._every_worker}
         self._peer_checks.set_routing(routing)
+        if self.routing is None or routing.settings != self.routing.settings:
+            self._slow.set_sizes(with_overrides(self._config, routing.settings).router)
         self.routing = routing
 
     def _add_local(self, queue: LinkQueue, address: bytes, frames: bytes) -> None:

@@ -159,6 +159,7 @@ class SlowClients:
         "_due",
         "_each_bytes_max",
         "_flush_bytes",
+        "_routers",
         "_wait_ms",
         "_wait_ms_max",
         "bytes",
@@ -167,8 +168,8 @@ class SlowClients:
 
     def __init__(self, limits: RouterSection, routers: int = 1) -> None:
         """Create the queues of one of `routers` routers. At the beginning no client is slow."""
-        self._each_bytes_max: Final = limits.client_queue_bytes_max
-        self._bytes_max: Final = max(limits.clients_queue_bytes_max // routers, limits.client_queue_bytes_max)
+        self._routers: Final = routers
+        self.set_sizes(limits)
         self._flush_bytes: Final = limits.flush_bytes
         self._wait_ms: Final = limits.slow_retry_ms
         self._wait_ms_max: Final = limits.slow_retry_ms_max
@@ -178,6 +179,11 @@ class SlowClients:
         self.bytes = 0
         self.identities: Final[Collection[bytes]] = self._clients
         """The clients whose replies must wait because earlier replies are waiting."""
+
+    def set_sizes(self, limits: RouterSection) -> None:
+        """Set the sizes of the queues. They follow the limit of a value, which can change while the node runs."""
+        self._each_bytes_max = limits.client_queue_bytes_max
+        self._bytes_max = max(limits.clients_queue_bytes_max // self._routers, limits.client_queue_bytes_max)
 
     def add(self, identity: bytes, message: bytes) -> list[bytes]:
         """Queue a reply for a slow client. Returns the replies, to any client, that were dropped for lack of space."""

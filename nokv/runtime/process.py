@@ -20,6 +20,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
+import msgspec
 import setproctitle
 import zmq
 
@@ -36,6 +37,9 @@ LIBZMQ_MIN: Final = (4, 3, 5)
 FAULT_SITE: Final = "NOKV_FAULT_SITE"
 """Environment variable for tests: where this process crashes or stalls (nokv.runtime.fault_sites.parse). The
 supervisor passes it only to the first process of each kind, so that a restarted process does not crash again."""
+
+ORIGINS_NAME: Final = "origins.json"
+"""A file in the run directory; see `load_origins`."""
 
 _LEVELS: Final = {
     "debug": logging.DEBUG,
@@ -98,6 +102,14 @@ def on_reload(apply: Callable[[NodeConfig], None]) -> None:
     _reloaders.append(apply)
     for now in _reloaded:
         apply(now)
+
+
+def load_origins(run_dir: str) -> dict[str, str]:
+    """Where each value of the effective configuration comes from. Empty if the supervisor has not recorded that."""
+    try:
+        return msgspec.json.decode((Path(run_dir) / ORIGINS_NAME).read_bytes(), type=dict[str, str])
+    except (OSError, msgspec.DecodeError):
+        return {}
 
 
 def arm_fault_site(text: str) -> None:

@@ -18,8 +18,9 @@ from nokv.status.process_status import worker_name
 from nokv.storage.damage import record_damage
 from nokv.storage.datadir import DataDirRefusedError, DirectoryKind, worker_directory
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
+from nokv.workers.admission import mvcc_limits
 from nokv.workers.loop import Loop
-from nokv.workers.process_setup import mvcc_limits, open_part, publisher
+from nokv.workers.process_setup import open_part, publisher
 from nokv.workers.transport.connection_monitor import ConnectionMonitor
 from nokv.workers.transport.connections import Transport
 from nokv.workers.transport.sockets import open_context, open_link, open_peer_sender, worker_identity
@@ -82,7 +83,6 @@ def run(config: NodeConfig, worker_id: WorkerId) -> None:
     )
     loop = Loop(core, config, link, transport, opened.free_bytes, publish=publish)
     loop.install_signals()
-    process.on_reload(core.apply_settings)
     process.on_reload(loop.apply_settings)
     loop.run()
     opened.directory.close()

@@ -23,7 +23,7 @@ import msgspec
 
 from nokv.config import NodeConfig
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
-from nokv.mvcc.limits import Limits
+from nokv.mvcc.limits import LIMITS, Limits
 from nokv.mvcc.validate import is_within, keys_of, observed_ts, requested_commit_ts, validate
 from nokv.proto import errors
 from nokv.proto.control import TransferLeaderReply, TransferLeaderRequest
@@ -55,7 +55,7 @@ from nokv.proto.kv import (
     ResolveLockRequest,
     TxnHeartbeatRequest,
 )
-from nokv.proto.region import Region
+from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.workers.effects import Effects
 from nokv.workers.metrics.meter import Meter
 from nokv.workers.metrics.watchers import Watchers
@@ -95,6 +95,22 @@ BEGINNINGS: Final = frozenset(
 _transfer_decoder: Final = msgspec.msgpack.Decoder(TransferLeaderRequest)
 
 
+def mvcc_limits(config: NodeConfig) -> Limits:
+    """The limits of requests, in the form that nokv.mvcc uses."""
+    limits = config.limits
+    return Limits(
+        key_bytes_max=limits.key_bytes_max,
+        value_bytes_max=limits.value_bytes_max,
+        txn_keys_max=limits.txn_keys_max,
+        batch_keys_max=limits.batch_keys_max,
+        txn_bytes_max=limits.txn_bytes_max,
+        ttl_ms_max=min(limits.lock_ttl_ms_max, LIMITS.ttl_ms_max),
+        batch_get_bytes_max=max(LIMITS.batch_get_bytes_max, limits.value_bytes_max + KEY_BYTES_MAX),
+        scan_pairs_max=limits.scan_page_keys_max,
+        scan_bytes_max=limits.scan_page_bytes,
+    )
+
+
 class Admission:
     """Checks client requests and gives them to the replicas that answer them."""
 
@@ -110,8 +126,8 @@ class Admission:
         not_here: Callable[[RegionId], errors.ErrorDetail],
     ) -> None:
         """`not_here` returns the refusal for a region without a replica in this worker."""
-        self._config: Final = config
-        self._limits: Final = limits
+        self._config = config
+        self.limits = limits
         self._store_id: Final = store_id
         self._replicas: Final = replicas
         self.meter: Final = meter
@@ -119,10 +135,8 @@ class Admission:
         self._timestamps: Final = timestamps
         self._not_here: Final = not_here
 
-        writes_per_s_max = config.limits.key_writes_per_s_max
-        self._throttle: Final = KeyThrottle(writes_per_s_max) if writes_per_s_max else None
+        self._throttle = _throttle_of(config)
         self.free_bytes = -1  # the disk was not checked yet
-        self.free_bytes_resume = config.storage.free_bytes_resume
         self.disk_full = False
         self.degraded_disks: tuple[StoreId, ...] = ()
         """Stores with a slow or nearly full disk. Such a store would pass on any leadership that it receives
@@ -133,6 +147,10 @@ class Admission:
         """The kinds whose data format the cluster is not known to have."""
 
         self.watchers: Final = Watchers()
+
+    def apply_settings(self, config: NodeConfig) -> None:
+        """Use other settings from now on."""
+        self._config, self._throttle = config, _throttle_of(config)
 
     def learn_format(self, data_format: int) -> None:
         """Accept the requests of this data format from now on. A restarted manifest may name a lower one later."""
@@ -159,7 +177,7 @@ class Admission:
         except DECODE_ERRORS as error:
             meter.bad_input += 1
             return self._refuse(address, frame, errors.MalformedFrame(str(error)), effects)
-        invalid = validate(request, self._limits)
+        invalid = validate(request, self.limits)
         if invalid is not None:
             meter.bad_input += 1
             return self._refuse(address, frame, invalid, effects)
@@ -228,7 +246,7 @@ class Admission:
         if self.disk_full and not frees_space(request):
             if not replica.leads:
                 return replica.not_leader()
-            return errors.DiskFull(self._store_id, self.free_bytes, self.free_bytes_resume)
+            return errors.DiskFull(self._store_id, self.free_bytes, self._config.storage.free_bytes_resume)
         if self.draining and replica.leads and len(replica.region.peers) > 1:
             return errors.ShuttingDown(self._store_id)
         throttle = self._throttle
@@ -396,6 +414,11 @@ SECOND_MS: Final = 1000
 KEYS_MAX: Final = 65_536
 """Maximum number of keys that are counted in a second. Further keys would not be throttled, but a worker cannot write
 that many in a second."""
+
+
+def _throttle_of(config: NodeConfig) -> "KeyThrottle | None":
+    writes_per_s_max = config.limits.key_writes_per_s_max
+    return KeyThrottle(writes_per_s_max) if writes_per_s_max else None
 
 
 class KeyThrottle:

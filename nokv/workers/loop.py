@@ -118,6 +118,9 @@ class Core(Protocol):
     def hello_to(self, store_id: StoreId) -> bytes: ...
     def receive(self, address: bytes, message: bytes, now_ms: int) -> None: ...
     def set_disk(self, *, free_bytes: int, full: bool) -> None: ...
+    def apply_settings(self, config: NodeConfig, /) -> None:
+        """Use the node's own settings after a reload."""
+
     def stop(self, now_ms: int) -> None: ...
     def tick(self, now_ms: int, wall_ms: int, ticks: int) -> None: ...
     def end_checkpoint(self, *, committed: bool) -> None: ...
@@ -183,7 +186,7 @@ class Loop:
             publish: called once a second, to write the status file.
         """
         self._core: Final = core
-        self._config = config
+        self._config = self._reloaded = config
         self._link: Final = link
         self._transport: Final = transport
         self._free_bytes: Final = free_bytes
@@ -219,8 +222,8 @@ class Loop:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
 
     def apply_settings(self, now: NodeConfig) -> None:
-        """Apply changed settings of the running node: disk limits and intervals."""
-        self._config = now
+        """Use changed settings of the running node from the next pass on. A signal handler may call this."""
+        self._reloaded = now
 
     def run(self) -> None:
         """Run passes until the core stops, then make everything durable.
@@ -266,6 +269,9 @@ class Loop:
         meter = core.host.meter
         meter.now_us = began_ns // 1000
         now_ms = self._boot_ms()
+        if self._reloaded is not self._config:
+            self._config = self._reloaded
+            core.apply_settings(self._config)
         if self._syncer.fd in ready:
             finished = self._syncer.finished()
             if finished is not None:
@@ -300,7 +306,7 @@ class Loop:
     def _receive(self, now_ms: int) -> None:
         """Pass messages of the router to the core, up to the limit of one pass."""
         receive = self._core.receive
-        for parts in self._link.receive(self._config.limits.inbox_messages_max):
+        for parts in self._link.receive(self._core.host.config.limits.inbox_messages_max):
             for at in range(0, len(parts) - 1, 2):
                 receive(parts[at], parts[at + 1], now_ms)
 

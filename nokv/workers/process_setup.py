@@ -12,8 +12,6 @@ from typing import Final
 from msgspec import Struct
 
 from nokv.config import NodeConfig
-from nokv.mvcc.limits import LIMITS, Limits
-from nokv.proto.region import KEY_BYTES_MAX
 from nokv.runtime.clocks import boot_ms, wall_ms
 from nokv.status.process_status import ProcessMetrics, ProcessStatus
 from nokv.status.status_file import StatusFileError, StatusFileWriter
@@ -85,22 +83,6 @@ def open_part(config: NodeConfig, name: str, holds: DirectoryKind, *, make: bool
             wal.cut_bytes,
         )
     return Opened(directory, disk, wal, engine)
-
-
-def mvcc_limits(config: NodeConfig) -> Limits:
-    """The limits of requests, in the form that nokv.mvcc uses."""
-    limits = config.limits
-    return Limits(
-        key_bytes_max=limits.key_bytes_max,
-        value_bytes_max=limits.value_bytes_max,
-        txn_keys_max=limits.txn_keys_max,
-        batch_keys_max=limits.batch_keys_max,
-        txn_bytes_max=limits.txn_bytes_max,
-        ttl_ms_max=limits.lock_ttl_ms_max,
-        batch_get_bytes_max=max(LIMITS.batch_get_bytes_max, limits.value_bytes_max + KEY_BYTES_MAX),
-        scan_pairs_max=limits.scan_page_keys_max,
-        scan_bytes_max=limits.scan_page_bytes,
-    )
 
 
 def publisher(

@@ -50,7 +50,7 @@ class RegionHost(ReplicaHost):
         rng: Random,
     ) -> None:
         super().__init__(config, engine, incarnation, clock_ms, neighbours=self)
-        self._limits: Final = limits
+        self._limits = limits
         self._wal: Final = wal
         self._rng: Final = rng
         self.changes: Final = RegionChanges(config, limits, worker_id, engine, wal, self, self.start_region)
@@ -62,6 +62,13 @@ class RegionHost(ReplicaHost):
             StoreId(config.node.store_id), incarnation, self.replicas, self.touch
         )
         self._readers: dict[RegionId, Replica] = {}  # hibernating leaders with new reads
+
+    def set_limits(self, limits: Limits) -> None:
+        """Answer reads within other limits from now on."""
+        self._limits = limits
+        for replica in self.replicas.values():
+            assert isinstance(replica.machine, RegionStateMachine)
+            replica.machine.limits = limits
 
     # ---- replicas ----------------------------------------------------------------------------------------------------
 

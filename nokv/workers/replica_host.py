@@ -66,7 +66,7 @@ class ReplicaHost:
         clock_ms: Callable[[], int],
         neighbours: Neighbours,
     ) -> None:
-        self._config: Final = config
+        self.config = config
         self._engine: Final = engine
         self._clock_ms: Final = clock_ms
 
@@ -98,6 +98,14 @@ class ReplicaHost:
         self.events: Final[list[Event]] = []
         """What the last call of `apply` has done to regions."""
 
+    def apply_settings(self, config: NodeConfig) -> None:
+        """Use the settings that can change while the node runs."""
+        self.config = config
+        self.meter.set_slow_ms(config.log.slow_ms)
+        self.snapshots.apply_settings(config.raft)
+        for replica in self.replicas.values():
+            replica.apply_settings(config)
+
     # ---- replicas ----------------------------------------------------------------------------------------------------
 
     def start(
@@ -116,7 +124,7 @@ class ReplicaHost:
         assert machine.region.id not in self.replicas
         replica = self.replicas[machine.region.id] = open_replica(
             host=self,
-            config=self._config,
+            config=self.config,
             engine=self._engine,
             log=log,
             machine=machine,

@@ -11,7 +11,7 @@ data directory and prepares its replicas (`_assign`).
 
 from collections.abc import Callable
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -36,10 +36,11 @@ from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS
 from nokv.proto.link import FROM_CLIENT, FROM_MANIFEST, FROM_STORE, FROM_WORKER, TO_MANIFEST
 from nokv.proto.stores import StoreStart
 from nokv.runtime.fault_sites import site
+from nokv.settings.values import with_overrides
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
-from nokv.workers.admission import Admission
+from nokv.workers.admission import Admission, mvcc_limits
 from nokv.workers.effects import Effects
 from nokv.workers.gc.collector import GarbageCollector
 from nokv.workers.metrics.load_watch import LoadWatch
@@ -86,7 +87,9 @@ class Worker:
     ) -> None:
         """`claim` binds the data directory to its cluster and store. `claim` raises an error if the directory belongs
         to another cluster or store (DataDir.claim)."""
-        self._config: Final = config
+        self._config = config
+        self._overrides: dict[str, Any] = {}
+        """The values that the settings of the cluster put in the place of those in `_config`."""
         self._worker_id: Final = worker_id
         self._incarnation: Final = incarnation
         self._pid: Final = pid
@@ -129,10 +132,23 @@ class Worker:
 
     def apply_settings(self, now: NodeConfig) -> None:
         """Use changed settings of the running node (nokv.node.runtime_settings)."""
-        self.host.meter.set_slow_ms(now.log.slow_ms)
-        self.gc.apply_settings(now.gc)
-        self.host.snapshots.apply_settings(now.raft)
-        self.admission.free_bytes_resume = now.storage.free_bytes_resume
+        self._config = now
+        self._use_settings()
+
+    def _set_overrides(self, overrides: dict[str, Any]) -> None:
+        if overrides != self._overrides:
+            self._overrides = overrides
+            self._use_settings()
+
+    def _use_settings(self) -> None:
+        config = with_overrides(self._config, self._overrides)
+        if config.limits != self.host.config.limits:
+            limits = mvcc_limits(config)
+            self.host.set_limits(limits)
+            self.admission.limits = limits
+        self.host.apply_settings(config)
+        self.gc.apply_settings(config.gc)
+        self.admission.apply_settings(config)
 
     # ---- for the loop ------------------------------------------------------------------------------------------------
 
@@ -341,6 +357,7 @@ class Worker:
             self._assign(_assign_decoder.decode(frame.body), now_ms)
         elif frame.kind == Kind.STORES:
             self.stores, self.stores_changed = _stores_decoder.decode(frame.body), True
+            self._set_overrides(self.stores.settings)
             self.host.pacer.node_serving = self.stores.serving
             self.admission.learn_format(self.stores.data_format)
             self.admission.degraded_disks = self.stores.degraded_disks
@@ -378,6 +395,7 @@ class Worker:
         self._claim(assign.cluster_id, assign.store_id)
         self.stores, self.stores_changed = Stores(assign.stores, records=assign.records), True
         self.admission.learn_format(assign.data_format)
+        self._set_overrides(assign.settings)
         new = prepare_assigned(self.engine, self.wal, assign, self._config.storage.checkpoint_bytes)
         regions = [region for region in stored_regions(self.engine) if region.state.is_here]  # also split off since
         self._reports.removed(

@@ -22,8 +22,8 @@ from nokv.cli.data import data
 from nokv.cli.node import node
 from nokv.config import NodeConfig
 from nokv.node.runtime_settings import CHANGEABLE
-from nokv.node.settings import flatten
 from nokv.runtime import exit_codes
+from nokv.settings.values import flatten
 from nokv.status.metrics import NodeCollector
 from nokv.status.node_monitor import NodeMonitor
 
@@ -88,6 +88,7 @@ exit code 5.
 | `nokv-node config check nokv.toml` | check a file |
 | `nokv-node config show --origin` | print the settings in force here, and where each comes from |
 | `nokv-node config set log.level debug` | change a running node until it stops |
+| `nokv-node config set --cluster gc.lifetime_ms 1h` | change [all nodes, for good](../operate/settings.md) |
 
 Some settings must fit together. If a default does not fit a setting that you changed, the default follows: for
 example, raising `limits.value_bytes_max` raises `limits.scan_page_bytes`. `config show --origin` marks such settings.

@@ -17,12 +17,12 @@ from nokv.cli.data import data
 from nokv.cli.local.start import FLAGS, start
 from nokv.cli.node import COMMANDS, node
 from nokv.config import NodeConfig
-from nokv.node.settings import schema
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.runtime import exit_codes
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.runtime.topology import encode, presplit
+from nokv.settings.values import schema
 
 HEAVY = ("zmq", "lmdb", "textual", "uvloop", "psutil", "asyncio")
 
@@ -121,6 +121,7 @@ NO_REPORTS = {
     "config default",
     "config schema",
     "config set",
+    "config unset",
     "debug bundle",
     "debug stacks",
     "keygen allow",

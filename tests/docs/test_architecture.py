@@ -6,8 +6,8 @@ from functools import cache
 import pytest
 
 from nokv.config import NodeConfig
-from nokv.node.settings import flatten
 from nokv.proto.frame import Kind
+from nokv.settings.values import flatten
 from tests.docs.pages import NAMES, REFERENCE, ROOT, prose, read
 from tests.test_layers import ALLOWED
 

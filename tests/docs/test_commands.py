@@ -14,8 +14,9 @@ import pytest
 from nokv.cli.data import data
 from nokv.cli.node import node
 from nokv.config import NodeConfig
-from nokv.node.settings import file_layer, flatten, merge
+from nokv.node.settings import file_layer, merge
 from nokv.runtime.topology import parse as parse_topology
+from nokv.settings.values import flatten
 from ops.cluster_tests.__main__ import PROGRAMS as CLUSTER_PROGRAMS
 from tests.docs.pages import NAMES, ROOT, blocks, prose
 

@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import time
+from collections.abc import Callable, Mapping
 from enum import Enum
 from pathlib import Path
 
@@ -17,11 +18,14 @@ from nokv.config import ConfigError, NodeConfig, check, from_json
 from nokv.node import runtime_settings
 from nokv.node.local_nodes import LocalNodeProcess, run_dir_of
 from nokv.node.rundir import EFFECTIVE_NAME
-from nokv.node.settings import Settings, file_layer, flatten, load, merge, read_topology, with_changes
+from nokv.node.settings import Settings, file_layer, load, merge, read_topology, with_changes
 from nokv.proto.key_text import hex_text, key_text
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_FINE, EXIT_UNREACHABLE
+from nokv.runtime.process import load_origins
 from nokv.runtime.text_files import NotTextError, decode_text
 from nokv.runtime.topology import Topology
+from nokv.settings.cluster import effective
+from nokv.settings.values import CLUSTER_ORIGIN, DEFAULT_ORIGIN, RUN_TIME_ORIGIN, flatten
 
 SET_POLL_S = 0.05
 
@@ -40,22 +44,43 @@ def config() -> None:
 )
 @click.option("--set", "sets", multiple=True, metavar="SECTION.KEY=VALUE", help="Change a setting; may be repeated.")
 @click.option("--origin", is_flag=True, help="Show where each value comes from.")
+@click.option("--cluster", is_flag=True, help="Print the settings of all running nodes instead, with their origins.")
+@reach_options
 @json_option
-def show(config_path: str | None, sets: tuple[str, ...], origin: bool, as_json: bool) -> None:
-    """Print the settings that a node started here with these options would have."""
-    settings = _load(config_path, sets)
+def show(
+    config_path: str | None, sets: tuple[str, ...], origin: bool, cluster: bool, url: str, topology: str, as_json: bool
+) -> int:
+    """Print the settings that a node started here with these options would have.
+
+    They include the settings of the cluster at --url, if it answers.
+    """
+    from nokv.cli.cluster import settings as of_cluster
+
+    if cluster:
+        if config_path or sets:
+            raise click.UsageError(
+                "--cluster shows running nodes, so --config and --set have no effect: leave them out"
+            )
+        return of_cluster.show_nodes(url, topology, as_json=as_json)
+    own = _load(config_path, sets)
+    try:
+        stored = of_cluster.stored_settings(url, topology) or {}
+    except CommandError as error:  # a wrong $NOKV_URL must not hide the settings of this machine
+        click.echo(f"warning: the settings of the cluster are left out: {error.message}", err=True)
+        stored = {}
+    settings = effective(own.config, own.origins, stored)
     values = flatten(settings.config)
     if as_json:
-        fields: dict[str, object] = {"values": values, "sources": settings.sources}
+        fields: dict[str, object] = {"values": values, "sources": (*own.sources, *[CLUSTER_ORIGIN] * bool(stored))}
         if origin:
             fields["origins"] = settings.origins
         emit_json("nokv.config.v1", fields)
-        return
-    if origin:
+    elif origin:
         rows = [(path, _toml(value), settings.origins[path]) for path, value in values.items()]
         click.echo(table(("SETTING", "VALUE", "ORIGIN"), rows))
-        return
-    click.echo(as_toml(settings.config), nl=False)
+    else:
+        click.echo(as_toml(settings.config, settings.origins), nl=False)
+    return EXIT_FINE
 
 
 @config.command("check")
@@ -138,22 +163,43 @@ def struct_fields(value: msgspec.Struct) -> dict[str, object]:
 @config.command("set")
 @click.argument("path")
 @click.argument("value")
+@click.option("--cluster", is_flag=True, help="Store it in the control plane, for all nodes and all later starts.")
 @reach_options
 @timeout_option(5.0)
-def set_value(path: str, value: str, url: str, topology: str, timeout: float) -> int:
-    """Change a setting of the running nodes on this machine until they stop.
+def set_value(path: str, value: str, cluster: bool, url: str, topology: str, timeout: float) -> int:
+    """Change a setting of the running nodes on this machine until they stop, or with --cluster that of the cluster.
 
-    Log levels, intervals and thresholds can be changed, and all settings of schedule.*; for others the command prints
-    the list and exits with code 5. The node that leads the control plane applies gc.* and schedule.*, so change them on
-    all nodes.
+    On this machine, log levels, intervals and thresholds can be changed, and all settings of schedule.*; for others the
+    command prints the list and exits with code 5. The node that leads the control plane applies gc.* and schedule.*, so
+    change them on all nodes. --cluster does that, for all settings of gc.*, limits.* and schedule.*.
     """
+    return _change_all(path, value, url, topology, timeout, cluster=cluster)
+
+
+@config.command("unset")
+@click.argument("path")
+@click.option("--cluster", is_flag=True, help="Remove the setting of the cluster, so that each node uses its own.")
+@reach_options
+@timeout_option(5.0)
+def unset_value(path: str, cluster: bool, url: str, topology: str, timeout: float) -> int:
+    """Take `config set` back, for the running nodes on this machine or with --cluster for the cluster."""
+    return _change_all(path, None, url, topology, timeout, cluster=cluster)
+
+
+def _change_all(path: str, value: str | None, url: str, topology: str, timeout_s: float, *, cluster: bool) -> int:
+    from nokv.cli.cluster import settings as of_cluster
     from nokv.cli.inspect.debug import locals_of
 
+    if cluster:
+        return of_cluster.change(path, value, url, topology, timeout_s)
     try:
-        runtime_settings.refuse_fixed({path: value})
+        runtime_settings.refuse_fixed([path])
         for node in locals_of(url, topology, timeout_ms=1000):
-            wanted = change(node, path, value, timeout_s=timeout)
-            click.echo(f"node {node.store_id}: {path} is {wanted}")
+            if value is None:
+                take_back(node, path, timeout_s=timeout_s)
+                click.echo(f"node {node.store_id}: {path} is no longer changed by `config set`")
+            else:
+                click.echo(f"node {node.store_id}: {path} is {change(node, path, value, timeout_s=timeout_s)}")
     except ConfigError as error:
         raise CommandError(str(error), EXIT_CONFIG) from error
     return EXIT_FINE
@@ -166,21 +212,42 @@ def change(node: LocalNodeProcess, path: str, value: str, *, timeout_s: float) -
         ConfigError: the value contradicts other settings, or the node's run directory was not found.
         CommandError: the node did not apply it in time (exit code 4).
     """
-    run_dir = run_dir_of(node.router) if node.router is not None else None
-    if run_dir is None:
-        raise ConfigError("", f"the run directory of node {node.store_id} cannot be found")
+    run_dir = _run_dir(node)
     changes = {**runtime_settings.read(run_dir), path: value}  # the node keeps earlier changes as chosen values
     merged = with_changes(from_json((run_dir / EFFECTIVE_NAME).read_bytes()), changes)
     check(merged)
     wanted = flatten(merged)[path]
     runtime_settings.write(run_dir, {path: value})
+    _reload(node, path, lambda: flatten(from_json((run_dir / EFFECTIVE_NAME).read_bytes()))[path] == wanted, timeout_s)
+    return wanted
+
+
+def take_back(node: LocalNodeProcess, path: str, *, timeout_s: float) -> None:
+    """Remove a setting from the settings file of a running node. Raises as `change`."""
+    run_dir = _run_dir(node)
+    before = runtime_settings.read(run_dir).get(path)
+    runtime_settings.write(run_dir, {path: None})
+    try:
+        _reload(node, path, lambda: load_origins(str(run_dir)).get(path) != RUN_TIME_ORIGIN, timeout_s)
+    except CommandError:
+        runtime_settings.write(run_dir, {path: before})  # or the node would refuse all later reloads too
+        raise
+
+
+def _run_dir(node: LocalNodeProcess) -> Path:
+    run_dir = run_dir_of(node.router) if node.router is not None else None
+    if run_dir is None:
+        raise ConfigError("", f"the run directory of node {node.store_id} cannot be found")
+    return run_dir
+
+
+def _reload(node: LocalNodeProcess, path: str, is_applied: Callable[[], bool], timeout_s: float) -> None:
     node.supervisor.send_signal(signal.SIGHUP)
     deadline = time.monotonic() + timeout_s
-    while flatten(from_json((run_dir / EFFECTIVE_NAME).read_bytes()))[path] != wanted:
+    while not is_applied():
         if time.monotonic() >= deadline:
             raise CommandError(f"node {node.store_id} has not applied {path}: see its log", EXIT_UNREACHABLE)
         time.sleep(SET_POLL_S)
-    return wanted
 
 
 @config.command("schema")
@@ -195,13 +262,17 @@ def default() -> None:
     click.echo(as_toml(NodeConfig()), nl=False)
 
 
-def as_toml(values: NodeConfig) -> str:
-    """A configuration file with all settings."""
+def as_toml(values: NodeConfig, origins: Mapping[str, str] | None = None) -> str:
+    """A configuration file with all settings. A comment above a value names its origin, unless it is the default."""
     lines = []
     for section in values.__struct_fields__:
         lines.append(f"[{section}]")
         content = getattr(values, section)
-        lines.extend(f"{name} = {_toml(getattr(content, name))}" for name in content.__struct_fields__)
+        for name in content.__struct_fields__:
+            origin = (origins or {}).get(f"{section}.{name}", DEFAULT_ORIGIN)
+            if origin != DEFAULT_ORIGIN:
+                lines.append(f"# origin: {origin if origin.isprintable() else ascii(origin)}")
+            lines.append(f"{name} = {_toml(getattr(content, name))}")
         lines.append("")
     return "\n".join(lines[:-1]) + "\n"
 

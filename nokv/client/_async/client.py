@@ -30,7 +30,7 @@ from nokv.client.call_context import CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
 from nokv.client.connections.connection import Dial
 from nokv.client.deadline import block_deadline
-from nokv.client.errors import AsyncCommitUnknownError, NokvError, ProtocolError, UsageError
+from nokv.client.errors import AsyncCommitUnknownError, LimitError, NokvError, ProtocolError, UsageError
 from nokv.client.expiry_clock import ExpiryClock, elapsed_s
 from nokv.client.hooks import Hooks, with_call_log
 from nokv.client.limits import (
@@ -155,7 +155,8 @@ class AsyncClient:
     # ---- connection -------------------------------------------------------------------------------------------------
 
     async def connect(self) -> None:
-        """Connect to a node and load the routes now, instead of with the first call.
+        """Connect to a node and load the routes now, instead of with the first call. A client that is connected
+        also learns limits that were changed since.
 
         Raises:
             ConnectError: no node answered within connect_timeout.
@@ -165,6 +166,7 @@ class AsyncClient:
         with self._begin("connect") as ctx:
             if self._sender.cache.knows_stores:
                 await self._sender.routes.load(ctx)
+                await self._sender.refresh_limits(ctx)
             else:
                 await self._sender.routes.connect(ctx)
 
@@ -387,10 +389,12 @@ class AsyncClient:
         Raises:
             NokvError: `outcome` says whether the write may have been applied.
         """
-        if not self._session.knows_limits:
+        try:
+            value = checked_value(value, self._session.limits)
+        except LimitError:
             await self._learn_limits((value,))
+            value = checked_value(value, self._session.limits)
         key = checked_key(key, self._session.limits.key_bytes_max)
-        value = checked_value(value, self._session.limits)
         ttl_ms = checked_ttl(ttl)
         with self._begin("put") as ctx:
             await self._writes.write(ctx, Mutation(MutationOp.PUT, key, value, ttl_ms))
@@ -421,10 +425,8 @@ class AsyncClient:
             CommitUnknownError: the keys may have been set.
             NokvError: as for `put`.
         """
-        given = pairs.items() if isinstance(pairs, Mapping) else pairs
-        if not self._session.knows_limits:
-            given = list(given)
-            await self._learn_limits([value for _key, value in given])
+        given = list(pairs.items() if isinstance(pairs, Mapping) else pairs)
+        await self._learn_limits([value for _key, value in given])
         limits = self._session.limits
         checked = {checked_key(key, limits.key_bytes_max): checked_value(value, limits) for key, value in given}
         ttl_ms = checked_ttl(ttl)
@@ -648,8 +650,7 @@ class AsyncClient:
         Raises:
             NokvError: as for `put`.
         """
-        if not self._session.knows_limits:
-            await self._learn_limits([value for value in (expect, new) if value is not None])
+        await self._learn_limits([value for value in (expect, new) if value is not None])
         limits = self._session.limits
         key = checked_key(key) if new is None else checked_key(key, limits.key_bytes_max)
         expected = None if expect is None else checked_value(expect, limits)
@@ -714,9 +715,14 @@ class AsyncClient:
     # ---- calls ------------------------------------------------------------------------------------------------------
 
     async def _learn_limits(self, values: Iterable[BytesLike]) -> None:
-        """Connect if the values may exceed the default limits, because the limits of the cluster may be higher."""
-        if sum(len(as_bytes("value", value)) for value in values) > self._session.limits.value_bytes_max:
-            await self.connect()
+        """Ask for the limits if the values exceed the known ones, because the limits of the cluster may be higher."""
+        session, sizes = self._session, [len(as_bytes("value", value)) for value in values]
+        if not session.knows_limits:
+            if sum(sizes) > session.limits.value_bytes_max:
+                await self.connect()
+        elif max(sizes, default=0) > session.limits.value_bytes_max or sum(sizes) > session.limits.txn_bytes_max:
+            now = self._sender.net.now()
+            await self._sender.refresh_limits(CallContext("limits", now, now + self._timeout_s, self._sender.random))
 
     def _begin(self, name: str, timeout: float | None = None, until: float | None = None) -> CallContext:
         """Begin a call that must end at `until`, or else may take `timeout` seconds (None: the client's timeout).

@@ -4,12 +4,12 @@ Requests for the status go to the manifest processes, not to the workers, so eve
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
 
 import msgspec
 
-from nokv.client._async.data_format import raise_format
+from nokv.client._async.data_format import call_with_format, raise_format
 from nokv.client._async.region_changes import RegionChanges, Tell
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.call_context import CallContext
@@ -18,6 +18,7 @@ from nokv.client.connections.net import Request
 from nokv.client.errors import ProtocolError, TimeoutError, UsageError, error_of
 from nokv.client.limits import as_bytes
 from nokv.client.results import ClusterStatus, NodeView
+from nokv.proto.cluster_records import RECORDS_FORMAT, RecordsChanged
 from nokv.proto.control import RegionRoute, StatusReply, StatusRequest, StoreInfo, TsoReply, TsoRequest
 from nokv.proto.errors import FormatTooLow, decode_error
 from nokv.proto.formats import NEWEST_FORMAT
@@ -33,6 +34,7 @@ from nokv.proto.placement.scheduling import (
     SchedulerStatus,
 )
 from nokv.proto.region import Region
+from nokv.proto.settings import ChangeSettingsRequest, SettingsReply, SettingsRequest
 from nokv.proto.stats import has_control_leader
 from nokv.proto.stores import (
     DecommissionReply,
@@ -54,6 +56,8 @@ _decode_prepare: Final = msgspec.msgpack.Decoder(PrepareLoadReply).decode
 _decode_operations: Final = msgspec.msgpack.Decoder(OperationsReply).decode
 _decode_schedulers: Final = msgspec.msgpack.Decoder(SchedulersReply).decode
 _decode_timestamps: Final = msgspec.msgpack.Decoder(TsoReply).decode
+_decode_settings: Final = msgspec.msgpack.Decoder(SettingsReply).decode
+_decode_changed: Final = msgspec.msgpack.Decoder(RecordsChanged).decode
 _decode_stores: Final = msgspec.msgpack.Decoder(StoresReply).decode
 _decode_decommission: Final = msgspec.msgpack.Decoder(DecommissionReply).decode
 _decode_status: Final = msgspec.msgpack.Decoder(StatusReply).decode
@@ -161,6 +165,38 @@ class AsyncCluster:
                 raise error_of(outcome)
             return outcome.data_format
 
+    # ---- settings ---------------------------------------------------------------------------------------------------
+
+    async def settings(self) -> dict[str, Any]:
+        """The settings that are stored in the control plane, by dotted path, as the node that answers knows them.
+
+        Raises:
+            NokvError: as for a read.
+        """
+        with self._begin("settings") as ctx:
+            body = encode_body(SettingsRequest())
+            return (await self._sender.call_control(ctx, Kind.SETTINGS, body, _decode_settings)).cluster
+
+    async def change_settings(self, changes: Mapping[str, bool | int | float | str | None]) -> int:
+        """Store settings of `gc.*`, `limits.*` and `schedule.*` for all nodes, all or none. Returns their revision.
+
+        A value may be a text with a unit, such as "1h". None removes a setting, so that each node uses its own value.
+
+        Raises:
+            UsageError: a setting is unknown, belongs to each node, or has an invalid value.
+            UpgradeRequiredError: this is the first setting of an upgraded cluster, and a node is old or down.
+            NokvError: as for a write.
+        """
+        with self._begin("change_settings") as ctx:
+            try:
+                body = encode_body(ChangeSettingsRequest(dict(changes)))
+                msgspec.msgpack.decode(body, type=ChangeSettingsRequest)
+            except (msgspec.ValidationError, TypeError, ValueError, OverflowError) as error:
+                raise ctx.failed(UsageError(f"a setting needs a text, a number, a bool or None: {error}")) from None
+            return (
+                await call_with_format(self._sender, ctx, RECORDS_FORMAT, Kind.CHANGE_SETTINGS, body, _decode_changed)
+            ).revision
+
     # ---- stores -----------------------------------------------------------------------------------------------------
 
     async def stores(self, *, gone: bool = False) -> tuple[StoreView, ...]:
@@ -226,7 +262,8 @@ class AsyncCluster:
     async def switch_scheduler(self, name: str, *, on: bool) -> tuple[SchedulerStatus, ...]:
         """Switch a scheduler on or off. Returns all schedulers.
 
-        The setting lasts until group 0 elects another leader, which starts with the configured schedulers.
+        The switch lasts until group 0 elects another leader, which starts with the configured schedulers.
+        `change_settings` switches a scheduler for good.
 
         Raises:
             UsageError: there is no scheduler with this name.

@@ -9,8 +9,11 @@ owns the connections and the routes, and knows none of the parts that use it.
 """
 
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from random import Random
 from typing import Final, TypeVar
+
+import msgspec
 
 from nokv.client._async.route_loader import RouteLoader
 from nokv.client.call_context import CallContext, Decode
@@ -19,13 +22,14 @@ from nokv.client.connections.async_net import AsyncNet, RenewTimestamp
 from nokv.client.connections.connection import Dial, Endpoint
 from nokv.client.connections.link import Answer, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings
-from nokv.client.errors import BusyError, UnavailableError, error_of
+from nokv.client.errors import BusyError, LimitError, UnavailableError, error_of
+from nokv.client.limits import Limits
 from nokv.client.routing.region_cache import RegionCache, learn_topology
 from nokv.client.routing.retry import NextStep, OnRefusal, classify
-from nokv.proto.control import RegionRoute
+from nokv.proto.control import HelloReply, RegionRoute
 from nokv.proto.errors import KeyIsLocked, decode_error
 from nokv.proto.frame import Kind
-from nokv.proto.ids import RegionId, StoreId
+from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId
 
 T = TypeVar("T")
 
@@ -36,6 +40,10 @@ ResolveLock = Callable[[CallContext, KeyIsLocked], Awaitable[float]]
 WaitForReserved = Callable[[CallContext, bytes, float], Awaitable[float]]
 """Waits for the reservations of a key. Returns 0, or the given delay (seconds) if the key has not become free."""
 
+LIMITS_S: Final = 1.0
+"""Shortest time between two requests for the limits, and the longest wait for the reply."""
+
+_decode_hello: Final = msgspec.msgpack.Decoder(HelloReply).decode
 _OK: Final = int(Kind.OK)
 _ERROR: Final = int(Kind.ERROR)
 _TSO: Final = int(Kind.TSO)
@@ -128,6 +136,22 @@ class RequestSender:
         """
         return await self.call(ctx, kind, self.cache.control, b"", lambda _region: body, decode)
 
+    async def refresh_limits(self, ctx: CallContext) -> None:
+        """Ask the nodes for the limits, which an operator may have changed since the client has connected. The limits
+        stay as they are if no node answers at once."""
+        now, session = self.net.now(), self.session
+        if now < session.limits_due:
+            return
+        session.limits_due = now + LIMITS_S
+        due, body = min(ctx.deadline, now + LIMITS_S), session.hello()
+        for store in self.cache.stores():
+            endpoint = Endpoint(store.client_addr, store.server_key)
+            ((code, reply),) = await self.net.request_many([(endpoint, Kind.HELLO, GROUP_ZERO, body, due, ctx.trace)])
+            if code == _OK:
+                with suppress(msgspec.MsgspecError):
+                    session.limits = Limits.from_hello(_decode_hello(reply).limits)
+                return
+
     # ---- leaders ----------------------------------------------------------------------------------------------------
 
     async def find_leader(self, ctx: CallContext, locate: Locate, at: bytes) -> tuple[RegionRoute, StoreId, Endpoint]:
@@ -217,7 +241,11 @@ class RequestSender:
         """
         if answer[0] == BUSY:
             raise ctx.failed(BusyError(answer[1].decode(), code="max_inflight"))
-        decision = classify(ctx, self.cache, kind=kind, route=route, store_id=store_id, answer=answer)
+        try:
+            decision = classify(ctx, self.cache, kind=kind, route=route, store_id=store_id, answer=answer)
+        except LimitError:
+            await self.refresh_limits(ctx)  # so that the next call divides its keys by the lowered limit
+            raise
         if decision.next_step is NextStep.REFRESH:
             await self.routes.refresh(ctx)
             latest = self.cache.current(route)

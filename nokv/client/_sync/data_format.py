@@ -5,20 +5,22 @@
 of its requests, so the usual commit sends no additional request."""
 
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
 from nokv.client._sync.request_sender import RequestSender
-from nokv.client.call_context import CallContext
+from nokv.client.call_context import CallContext, Decode
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.net import Request
-from nokv.client.errors import ProtocolError, UpgradeRequiredError
+from nokv.client.errors import ProtocolError, UpgradeRequiredError, error_of
 from nokv.proto.control import StatusReply, StatusRequest
 from nokv.proto.errors import FormatTooLow
 from nokv.proto.formats import RaiseFormatReply, RaiseFormatRequest
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, StoreId
+
+T = TypeVar("T")
 
 STATUS_S: Final = 0.5
 """How long to wait for the formats of the nodes. They only complete the text of an error."""
@@ -42,6 +44,23 @@ def raise_format(sender: RequestSender, ctx: CallContext, data_format: int) -> R
         if error.code != "unknown_kind":
             raise
     return FormatTooLow(data_format, _outdated_stores(sender, ctx, data_format))
+
+
+def call_with_format(
+    sender: RequestSender, ctx: CallContext, data_format: int, kind: Kind, body: bytes, decode: Decode[T]
+) -> T:
+    """Send a request for which group 0's leader raises the data format by itself.
+
+    Raises:
+        UpgradeRequiredError: a node prevents the format, or the leader's version does not know the request.
+        NokvError: as `RequestSender.call`.
+    """
+    try:
+        return sender.call_control(ctx, kind, body, decode)
+    except ProtocolError as error:
+        if error.code != "unknown_kind":
+            raise
+    raise error_of(FormatTooLow(data_format, _outdated_stores(sender, ctx, data_format)))
 
 
 def _outdated_stores(sender: RequestSender, ctx: CallContext, data_format: int) -> tuple[StoreId, ...]:

@@ -78,6 +78,8 @@ class Session:
         self.limits = Limits()
         self.knows_limits = False
         """Whether a node has sent `limits`. Until then they are the defaults."""
+        self.limits_due = 0.0
+        """The time from which the client may ask a node for the limits again."""
         self.handshakes = 0
         """Connections that nodes have accepted. Each new one may lead to a cluster that was founded again."""
         self._foreign_addresses: set[str] = set()

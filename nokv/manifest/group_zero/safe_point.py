@@ -41,7 +41,7 @@ class SafePointDriver:
         workers: int,
     ) -> None:
         """`incarnation` identifies this process. When it changes, each worker reports all of its replicas again."""
-        self._config: Final = config
+        self._config = config
         self._store_id: Final = store_id
         self._state: Final = state
         self._oracle: Final = oracle
@@ -51,6 +51,11 @@ class SafePointDriver:
         self.schedule: Final = SafePointSchedule(lifetime_ms=config.lifetime_ms, interval_ms=config.interval_ms)
         self._pushed: SafePoint | None = None
         self._next_push_ms = 0
+
+    def apply_settings(self, config: GcSection) -> None:
+        """Use other settings from now on."""
+        self._config = config
+        self.schedule.set_intervals(lifetime_ms=config.lifetime_ms, interval_ms=config.interval_ms)
 
     def tick(self, effects: Effects, now_ms: int) -> list[control.ControlCommand]:
         """Tell the workers the safe point. Returns the commands to propose, which only the leader of group 0 has."""

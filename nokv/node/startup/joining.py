@@ -26,7 +26,6 @@ from nokv.client.config import ClientConfig, config_of
 from nokv.client.errors import UsageError
 from nokv.config import ConfigError, NodeConfig, client_addr, http_addr, peer_addr
 from nokv.node.admin import Address, AdminClient, AdminError, AdminRequest, status_request
-from nokv.node.settings import DEFAULT_ORIGIN
 from nokv.proto import errors
 from nokv.proto.control import RoutesReply, StatusReply
 from nokv.proto.formats import NEWEST_FORMAT
@@ -35,6 +34,7 @@ from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.stores import JoinReply, JoinRequest, StoreInfo, StoreRefusalReason, StoresReply, StoresRequest
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DATA_DIR, EXIT_RETIRED, EXIT_UNREACHABLE
 from nokv.runtime.process import ProcessRefused
+from nokv.settings.values import DEFAULT_ORIGIN
 from nokv.storage.datadir import (
     MANIFEST_PART,
     NONCE_BYTES,

@@ -56,7 +56,6 @@ class Splits:
         self, config: NodeConfig, replicas: Mapping[RegionId, Replica], touch: Callable[[Replica], None]
     ) -> None:
         """`touch` includes a replica in the coming pass."""
-        self._limits: Final = config.limits
         self._store_id: Final = StoreId(config.node.store_id)
         self._replicas: Final = replicas
         self._touch: Final = touch
@@ -90,7 +89,7 @@ class Splits:
             effects.refuse(address, reply)
             return
         effects.pending[address, frame.request_id] = (frame.kind, now_us, frame.trace, 1)
-        deadline_ms = now_ms + min(frame.deadline_ms, self._limits.command_timeout_ms)
+        deadline_ms = now_ms + min(frame.deadline_ms, replica.config.limits.command_timeout_ms)
         waiter = Waiter(address, frame.request_id, deadline_ms)
         pending = _PendingSplit(waiter, request, replica)
         if pending.keys:

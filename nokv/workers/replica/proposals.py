@@ -121,9 +121,9 @@ class Proposals:
     def __init__(
         self, config: NodeConfig, region_id: RegionId, node: RawNode, incarnation: Incarnation, meter: Meter
     ) -> None:
-        self._limits: Final = config.limits
+        self._limits = config.limits
         self._eager_bytes: Final = config.raft.proposal_eager_bytes
-        self._gathered_bytes_max: Final = config.raft.uncommitted_bytes
+        self._gathered_bytes_max = config.raft.uncommitted_bytes
         self._region_id: Final = region_id
         self._node: Final = node
         self.incarnation: Final = incarnation
@@ -147,6 +147,10 @@ class Proposals:
         return len(self._gathered) + len(self._unasked) + len(self._asked)
 
     # ---- writes that arrive ------------------------------------------------------------------------------------------
+
+    def apply_settings(self, config: NodeConfig) -> None:
+        """Use other limits from now on."""
+        self._limits, self._gathered_bytes_max = config.limits, config.raft.uncommitted_bytes
 
     def add(self, write: PendingWrite) -> errors.ErrorDetail | None:
         """Gather a write for the next entry, or return why it is refused."""

@@ -146,7 +146,7 @@ class Replica:
         self.region_id: Final = machine.region.id
         self._host: Final = host
         self._meter: Final = host.meter
-        self._config: Final = config
+        self.config = config
         self._vote_grace_until_ms: Final = vote_grace_until_ms
 
         self.node: Final = node
@@ -193,6 +193,11 @@ class Replica:
         self.traffic: Final = Traffic()
         self._update_status()
         self.note_status_change()
+
+    def apply_settings(self, config: NodeConfig) -> None:
+        """Use other limits from now on."""
+        self.config = config
+        self.proposals.apply_settings(config)
 
     def _newest_snapshot(self) -> Snapshot:
         """The description of the newest snapshot for Raft. The newest snapshot is the last checkpoint, whose data is
@@ -531,7 +536,7 @@ class Replica:
             return
         if not self.leads:
             self._answer_all(proposals.take_all(), self.not_leader(), effects)
-        elif self.commit - self.applied < self._config.limits.apply_backlog_entries_max:
+        elif self.commit - self.applied < self.config.limits.apply_backlog_entries_max:
             refused = proposals.propose(self.region.epoch)
             if refused:
                 self._answer_all(refused, errors.ServerIsBusy("Raft accepts no proposals now"), effects)
@@ -584,7 +589,7 @@ class Replica:
         if not self._to_apply or self.state is State.RESTORING:
             return False
         messages, self._to_apply = self._to_apply, []
-        before, bytes_left = self.applied, self._config.limits.apply_turn_bytes
+        before, bytes_left = self.applied, self.config.limits.apply_turn_bytes
         self.has_backlog = False
         if self.state is State.AWAITING_MERGE:
             self._enter(State.RUNNING)  # the entry is tried again

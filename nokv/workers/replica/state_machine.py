@@ -118,7 +118,7 @@ class RegionStateMachine:
 
     def __init__(self, engine: Engine, region: Region, limits: Limits, txns: TxnStatistics) -> None:
         self._engine: Final = engine
-        self._limits: Final = limits
+        self.limits = limits
         self._index: Final = index_of(engine)
         self._writer = engine
         self.recent: RecentChanges | None = None
@@ -284,7 +284,7 @@ class RegionStateMachine:
             safe_point=self.gc_state.safe_point,
             region_start=self.region.start,
             region_end=self.region.end,
-            limits=self._limits,
+            limits=self.limits,
             index=self._index,
             recent=self.recent,
         )

@@ -137,7 +137,6 @@ class SnapshotReceiver:
         meter: Meter,
         pacer: Pacer,
     ) -> None:
-        self._chunk_bytes_max: Final = config.raft.peer_message_bytes_max
         self._engine: Final = engine
         self._replicas: Final = replicas
         self._neighbours: Final = neighbours
@@ -217,7 +216,7 @@ class SnapshotReceiver:
 
     def receive(self, replica: Replica, chunk: SnapshotChunk, now_ms: int) -> bool:
         """Handle a chunk. Returns False if the chunk is refused."""
-        if chunk.to_peer != replica.peer_id or len(chunk.data) > self._chunk_bytes_max:
+        if chunk.to_peer != replica.peer_id:
             return False
         snapshot = self._incoming.get(replica.region_id)
         if snapshot is None or (snapshot.staged.id, snapshot.staged.sender) != (chunk.id, chunk.sender):

@@ -188,7 +188,7 @@ def test_invalid_values_and_numbers_are_refused(db: AnyClient, cluster: FakeClus
     for wrong in ({"limit": 0}, {"limit": -1}, {"page": 0}, {"end": b""}, {"after": b""}):
         with pytest.raises(nokv.UsageError):
             db.client.scan(**wrong)
-    assert [request.region_id for request in cluster.received] == [0, 0], "only the limits and routes were requested"
+    assert [request.region_id for request in cluster.received] == [0, 0, 0], "only limits and routes were requested"
 
 
 def test_the_client_uses_the_limits_of_the_nodes(kind: str) -> None:

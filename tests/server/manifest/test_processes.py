@@ -18,6 +18,7 @@ from nokv.proto.region import Region, RegionEpoch, RegionState
 from nokv.proto.region_changes import PeerRemoved, decode_peer_removed
 from nokv.proto.stats import RouterStats, WorkerStats
 from nokv.proto.stores import StoreStart
+from nokv.settings.cluster import effective
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.workers.effects import Effects
 from tests.server.control.builders import region, store
@@ -42,7 +43,9 @@ def catalog_and_processes() -> tuple[Catalog, Processes]:
     catalog.place(LEFT, W0)
     catalog.place(RIGHT, W1)
     board = NodeStatusBoard(cluster_id=CLUSTER, store_id=S1, version="", manifest_pid=1, workers=2, started_ms=0)
-    return catalog, Processes(NodeConfig(), identity(2), catalog, (store(1),), board, StoreStart(), ClusterRecords())
+    return catalog, Processes(
+        effective(NodeConfig(), {}, {}), identity(2), catalog, (store(1),), board, StoreStart(), ClusterRecords()
+    )
 
 
 def routed(effects: Effects) -> dict[int, int]:
@@ -125,7 +128,7 @@ def test_a_new_replica_replaces_a_tombstone_after_a_crash() -> None:
     catalog.update(region(1, conf_ver=2, state=RegionState.TOMBSTONE))
     board = NodeStatusBoard(cluster_id=CLUSTER, store_id=S1, version="", manifest_pid=1, workers=1, started_ms=0)
     node = Processes(
-        NodeConfig(node=NodeSection(store_id=S1, workers=1)),
+        effective(NodeConfig(node=NodeSection(store_id=S1, workers=1)), {}, {}),
         identity(1),
         catalog,
         (),
@@ -149,7 +152,7 @@ def test_a_replica_is_created_again_after_its_removal_was_reported() -> None:
     catalog.confirm(RegionId(1))
     board = NodeStatusBoard(cluster_id=CLUSTER, store_id=S1, version="", manifest_pid=1, workers=1, started_ms=0)
     node = Processes(
-        NodeConfig(node=NodeSection(store_id=S1, workers=1)),
+        effective(NodeConfig(node=NodeSection(store_id=S1, workers=1)), {}, {}),
         identity(1),
         catalog,
         (),

@@ -9,7 +9,6 @@ import pytest
 
 from nokv.config import ConfigError, NodeConfig, NodeSection
 from nokv.node.admin import Address, AdminError, AdminRequest
-from nokv.node.settings import DEFAULT_ORIGIN
 from nokv.node.startup import joining
 from nokv.proto.control import RoutesReply, StatusReply
 from nokv.proto.errors import ClusterMismatch, ErrorDetail, NotLeader, ServerIsBusy, StoreRefused
@@ -18,6 +17,7 @@ from nokv.proto.ids import ClusterId, RegionId, StoreId
 from nokv.proto.stores import JoinReply, JoinRequest, StoreRefusalReason, StoresReply, StoreState, StoreView
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DATA_DIR, EXIT_UNREACHABLE
 from nokv.runtime.process import ProcessRefused
+from nokv.settings.values import DEFAULT_ORIGIN
 from nokv.storage.datadir import DataDir, DirectoryKind, JoinRecord, inspect, read_join_record, write_join_record
 from tests.server.control.builders import region, store
 from tests.server.status.node_maker import node_status
@@ -88,14 +88,14 @@ def test_the_leader_is_found_through_any_node_and_its_reply_is_stored(
     assert read_join_record(data.path) == record and record.complete
 
 
-@pytest.mark.parametrize("data_format", [1, 2])
+@pytest.mark.parametrize("data_format", [1, 2, 3])
 def test_the_directory_gets_the_format_of_the_cluster(
     join: Callable[..., JoinRecord], data: DataDir, data_format: int
 ) -> None:
     cluster = Cluster()
     cluster.data_format = data_format
     join(cluster)
-    assert cluster.requests[0].known_format == 2
+    assert cluster.requests[0].known_format == 3
     assert inspect(data.path, DirectoryKind.NODE).format == data_format
 
 

@@ -12,7 +12,8 @@ from nokv.proto.kv import BatchGetRequest, Mutation, MutationOp, OnePhaseRequest
 from nokv.proto.region import FIRST_EPOCH
 from nokv.storage.datadir import DirectoryKind
 from nokv.storage.wal.segments import segment_name
-from nokv.workers.process_setup import mvcc_limits, open_part
+from nokv.workers.admission import mvcc_limits
+from nokv.workers.process_setup import open_part
 
 
 def test_mvcc_limits_are_taken_from_the_settings_of_the_same_name() -> None:

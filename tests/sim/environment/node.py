@@ -30,9 +30,9 @@ from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_RETIRED, EXIT_UNEXPECTED
 from nokv.status.process_status import router_name
 from nokv.storage.engine import CorruptionError, Engine, StorageError
 from nokv.storage.wal.log import Wal
+from nokv.workers.admission import mvcc_limits
 from nokv.workers.loop import Core, Loop
 from nokv.workers.metrics.meter import Meter
-from nokv.workers.process_setup import mvcc_limits
 from nokv.workers.transport.connections import Transport
 from nokv.workers.worker import Worker
 from tests.sim.environment.clock import NodeClock

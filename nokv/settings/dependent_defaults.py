@@ -10,9 +10,10 @@ keeps these rules, unless it also has the setting that chooses between the rules
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
-from nokv.config import ENTRY_BYTES_PER_KEY, ENVELOPE_BYTES, MIB
+from nokv.config import ENTRY_BYTES_PER_KEY, ENVELOPE_BYTES, MIB, ConfigError, NodeConfig
 from nokv.proto.frame import FRAME_BYTES_MAX, HEADER_BYTES
 from nokv.proto.region import KEY_BYTES_MAX
+from nokv.settings.values import flatten
 
 Values = Mapping[str, Any]
 """The value of every setting by dotted path."""
@@ -44,6 +45,28 @@ def defaults_of_switches(values: Values, given: Collection[str]) -> dict[str, An
         for path, value in defaults.items()
         if path not in given
     }
+
+
+def following(values: Values) -> set[str]:
+    """The dependent settings that have the value of their rule, so that they can follow a change."""
+    defaults = flatten(NodeConfig())
+    return {path for path, rule in RULES.items() if values[path] == rule(values, defaults[path])}
+
+
+def with_rules(values: Values, follows: Collection[str]) -> dict[str, Any]:
+    """The values after the settings in `follows` have followed the others."""
+    defaults, result = flatten(NodeConfig()), dict(values)
+    for path, rule in RULES.items():
+        if path in follows:
+            result[path] = rule(result, defaults[path])
+    return result
+
+
+def refuse_large_values(value_bytes_max: int) -> None:
+    """Raise a ConfigError if the other defaults cannot follow this `limits.value_bytes_max`."""
+    if value_bytes_max > VALUE_BYTES_MAX:
+        reason = f"{value_bytes_max} is above {VALUE_BYTES_MAX} (31 MiB): divide larger values among several keys"
+        raise ConfigError("limits.value_bytes_max", reason)
 
 
 def _pair_bytes(values: Values) -> int:

@@ -1,0 +1,117 @@
+"""The settings of a NodeConfig by dotted path, such as "raft.tick_ms", and their conversion from text.
+
+If the name of a setting ends in a unit, its value may have one: "200ms" for `tick_ms`, "64MiB" for `segment_bytes`.
+"""
+
+import difflib
+import types
+from collections.abc import Mapping
+from functools import cache
+from typing import Any, Final, Union, get_args, get_origin, get_type_hints
+
+import msgspec
+
+from nokv.config import ConfigError, NodeConfig
+
+DEFAULT_ORIGIN: Final = "default"
+DEPENDENT_ORIGIN: Final = "follows other settings"
+CLUSTER_ORIGIN: Final = "cluster"
+RUN_TIME_ORIGIN: Final = "config set"
+
+_MS: Final = {"ms": 1.0, "s": 1000.0, "m": 60_000.0, "h": 3_600_000.0}
+_BYTES: Final = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "kB": 10**3, "MB": 10**6, "GB": 10**9}
+
+
+@cache
+def schema() -> Mapping[str, Any]:
+    """The type of every setting by dotted path."""
+    paths: dict[str, Any] = {}
+    for section, kind in get_type_hints(NodeConfig).items():
+        for name, field_type in get_type_hints(kind).items():
+            paths[f"{section}.{name}"] = field_type
+    return paths
+
+
+def flatten(config: NodeConfig) -> dict[str, Any]:
+    """The value of every setting by dotted path."""
+    sections = msgspec.structs.asdict(config).items()
+    return {
+        f"{name}.{key}": value for name, section in sections for key, value in msgspec.structs.asdict(section).items()
+    }
+
+
+def config_from(values: Mapping[str, Any]) -> NodeConfig:
+    """The opposite of `flatten`. REQUIRES: the values have the types of their settings."""
+    sections: dict[str, dict[str, object]] = {name: {} for name in NodeConfig.__struct_fields__}
+    for path, value in values.items():
+        section, _, name = path.partition(".")
+        sections[section][name] = value
+    return msgspec.convert(sections, NodeConfig)
+
+
+def with_overrides(config: NodeConfig, overrides: Mapping[str, Any]) -> NodeConfig:
+    """`config` with the values that the manifest has sent. A manifest of a later version may send unknown settings."""
+    if not overrides:
+        return config
+    return config_from({path: overrides.get(path, value) for path, value in flatten(config).items()})
+
+
+def convert(path: str, raw: object, wanted: Any, origin: str) -> object:
+    """Convert a value to the type of its setting. A text may have a unit.
+
+    Raises:
+        ConfigError: the value does not have this type.
+    """
+    value = 0 if raw == "auto" and path in ("node.workers", "node.routers", "router.io_threads") else raw
+    if isinstance(value, str) and not accepts_text(wanted):
+        value = _with_unit(path, value.strip())
+    try:
+        converted: object = msgspec.convert(value, wanted, strict=not isinstance(value, str))
+    except (msgspec.ValidationError, UnicodeEncodeError) as error:
+        raise ConfigError(path, f"{raw!r} ({origin}): {error}") from error
+    return converted
+
+
+def accepts_text(wanted: Any) -> bool:
+    """Whether a setting of this type can be a text."""
+    if get_origin(wanted) in (Union, types.UnionType):
+        return str in get_args(wanted)
+    return wanted is str
+
+
+def _with_unit(path: str, text: str) -> object:
+    """The number in "200ms" or "64MiB", converted to the unit in the setting's name. Other texts are returned
+    unchanged."""
+    digits = text.rstrip("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ")
+    unit = text[len(digits) :]
+    if not unit or not digits.strip():
+        return text
+    name = path.rpartition(".")[2].removesuffix("_max").removesuffix("_min")
+    try:
+        number = float(digits)
+    except ValueError:
+        return text
+    if name.endswith("_ms") and unit in _MS:
+        return _whole(number * _MS[unit])
+    if name.endswith("_s") and unit in _MS:
+        return _whole(number * _MS[unit] / 1000)
+    if "_bytes" in name and unit in _BYTES:
+        return _whole(number * _BYTES[unit])
+    return text
+
+
+def _whole(number: float) -> int | float:
+    return int(number) if number.is_integer() else number
+
+
+def hint(path: str) -> str:
+    """The most similar setting as "; did you mean raft.election_ticks?"; "" if there is none."""
+    known = list(schema())
+    near = difflib.get_close_matches(path, known, n=1, cutoff=0.6)
+    if not near:
+        last = path.rpartition(".")[2]
+        near = [name for name in known if name.rpartition(".")[2] == last]
+    if not near:
+        names = {name.rpartition(".")[2]: name for name in known}
+        near = [names[found] for found in difflib.get_close_matches(path.rpartition(".")[2], list(names), n=1)]
+    return f"; did you mean {near[0]}?" if near else ""

@@ -1,0 +1,96 @@
+"""Group 0 stores the settings of the cluster, and every manifest uses them."""
+
+import msgspec
+
+from nokv.proto.cluster_records import RECORDS_FORMAT
+from nokv.proto.control import Assign, Register, Routing
+from nokv.proto.errors import FormatTooLow, InvalidArgument, ServerIsBusy, decode_error
+from nokv.proto.frame import Kind, split
+from nokv.proto.ids import Incarnation, WorkerId
+from nokv.proto.placement.scheduling import SchedulersReply, SchedulersRequest
+from nokv.proto.settings import ChangeSettingsRequest, SettingsReply, SettingsRequest
+from nokv.workers.effects import Effects
+from tests.server.manifest.cores import Cores
+
+
+def cluster_of_format(data_format: int) -> Cores:
+    cores = Cores(heartbeat_ms=300)
+    for at, node in cores.nodes.items():
+        cores.crash(at)
+        node.data_format = data_format
+        cores.start(at)
+    cores.leader()
+    cores.run(1000)
+    return cores
+
+
+def change(cores: Cores, changes: dict[str, object]) -> object:
+    for _ in range(200):
+        code, body = cores.ask_store(cores.leader(), Kind.CHANGE_SETTINGS, ChangeSettingsRequest(changes))
+        if code == Kind.OK or not isinstance(decode_error(body), ServerIsBusy):
+            return None if code == Kind.OK else decode_error(body)
+        cores.run(50)
+    raise AssertionError("no final answer")
+
+
+def used(cores: Cores, at: int, path: str) -> tuple[object, str]:
+    reply = msgspec.msgpack.decode(cores.ask_store(at, Kind.SETTINGS, SettingsRequest())[1], type=SettingsReply)
+    return reply.values[path], reply.origins[path]
+
+
+def test_a_scheduler_stays_off_with_another_leader_and_after_a_restart_of_all_nodes() -> None:
+    cores = cluster_of_format(RECORDS_FORMAT)
+    assert change(cores, {"schedule.repair": "false"}) is None
+    for stopped in ([cores.leader()], [1, 2, 3]):
+        for at in stopped:
+            if cores.nodes[at].core is not None:
+                cores.crash(at)
+        for at in stopped if len(stopped) > 1 else ():
+            cores.start(at)
+        cores.leader()
+        cores.run(300)
+        schedulers = cores.ask(Kind.SCHEDULERS, SchedulersRequest(), SchedulersReply).schedulers
+        assert not next(one.on for one in schedulers if one.name == "repair")
+
+
+def test_a_node_that_was_down_and_a_node_that_joins_get_the_settings() -> None:
+    cores = cluster_of_format(RECORDS_FORMAT)
+    away = cores.leader() % 3 + 1
+    cores.crash(away)
+    assert change(cores, {"gc.lifetime_ms": "1h"}) is None
+    cores.start(away)
+    new = cores.join()
+    cores.until(
+        lambda: used(cores, away, "gc.lifetime_ms") == used(cores, new, "gc.lifetime_ms") == (3_600_000, "cluster")
+    )
+    assert change(cores, {"gc.lifetime_ms": None}) is None
+    cores.until(lambda: used(cores, new, "gc.lifetime_ms") == (600_000, "default"))
+
+
+def test_a_restarted_node_has_the_limits_in_its_first_messages_to_workers_and_routers() -> None:
+    cores = cluster_of_format(RECORDS_FORMAT)
+    assert change(cores, {"limits.txn_keys_max": 5}) is None
+    at = cores.leader()
+    cores.checkpoint(at)
+    cores.crash(at)
+    cores.start(at)
+    effects, processes = Effects({}), cores.core(at).processes
+    processes.register(Register(WorkerId(0), Incarnation(1), 100), effects)
+    processes.push_routing(effects)
+    bodies = {frame.kind: frame.body for _to, message in effects.local for frame in split(message)}
+    assert msgspec.msgpack.decode(bodies[Kind.ASSIGN], type=Assign).settings == {"limits.txn_keys_max": 5}
+    assert msgspec.msgpack.decode(bodies[Kind.ROUTING], type=Routing).limits["txn_keys_max"] == 5
+
+
+def test_an_invalid_change_neither_writes_its_valid_part_nor_raises_the_data_format() -> None:
+    cores = cluster_of_format(1)
+    assert isinstance(change(cores, {"gc.turn_ms": 5, "gc.lifetime_ms": -1}), InvalidArgument)
+    cores.run(1000)
+    assert used(cores, 1, "gc.turn_ms") == (100, "default")
+    assert {node.data_format for node in cores.nodes.values()} == {1}
+
+
+def test_no_setting_is_stored_while_a_node_may_not_know_cluster_records() -> None:
+    cores = cluster_of_format(1)
+    cores.crash(cores.leader() % 3 + 1)
+    assert isinstance(change(cores, {"gc.turn_ms": 5}), FormatTooLow)

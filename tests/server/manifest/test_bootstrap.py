@@ -77,8 +77,8 @@ def test_a_store_that_had_data_is_never_founded_again() -> None:
 
 
 def test_all_stores_found_the_same_group_zero() -> None:
-    snapshots = {open_store(MemoryEngine(), store_id=StoreId(s)).control.snapshot() for s in (1, 2, 3)}
-    assert len(snapshots) == 1
+    first, second, third = (open_store(MemoryEngine(), store_id=StoreId(s)).control.snapshot() for s in (1, 2, 3))
+    assert first == second == third
 
 
 def test_the_first_leaders_of_the_topology_start_elections() -> None:

@@ -98,7 +98,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "tables": frozenset({"client", "proto"}),
     "node": OUTSIDE | {"storage.datadir", "storage.engine"},
     "testing": OUTSIDE,
-    "gateway": frozenset({"client", "proto", "status"}),
+    "gateway": frozenset({"client", "proto", "router.refusals", "status"}),
     "cli.doctor": OUTSIDE | {"storage", "mvcc.records", "manifest.catalog", "manifest.identity"},
     "cli": OUTSIDE | {"tables"},
 }

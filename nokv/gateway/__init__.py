@@ -3,9 +3,11 @@
     redis-cli, redis-py ... --RESP--> server.py -- resp.py: requests --> session.py --> commands/ --client--> nodes
                                           | <-------------- replies in order ------------- |
 
-    server                one connection: bytes, limits, keepalive
+    listener              accepts connections: their number, keepalive, TLS handshakes
+    server                one connection: bytes and their limits
     session               the requests of a connection: pipelining, MULTI and WATCH
     commands/             the table of commands, their execution, and the function of each command
+    security/             certificates, passwords, and the rights of the user who has logged in
     call                  the arguments of these functions, with the state of the connection
     outcomes              finds out whether a write without an answer was applied
     transaction           the keys that the commands of one transaction see

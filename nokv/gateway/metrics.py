@@ -13,6 +13,7 @@ from nokv.status.server.api import Response
 
 OTHER: Final = "other"
 """Metric name for all unknown commands, so that clients cannot create metric names."""
+_TEXT: Final = "text/plain; charset=utf-8"
 
 
 class GatewayMetrics(Collector):
@@ -25,6 +26,7 @@ class GatewayMetrics(Collector):
         self.active = 0
         self.refused = 0
         """Number of connections that were refused because of the limit."""
+        self.handshake_failures = 0
 
     def document(self) -> dict[str, object]:
         """The counters as JSON for /debug/vars."""
@@ -34,6 +36,7 @@ class GatewayMetrics(Collector):
             "connections_active": self.active,
             "connections_accepted": self.accepted,
             "connections_refused": self.refused,
+            "tls_handshake_failures": self.handshake_failures,
             "commands": dict(sorted(self.commands.items())),
         }
 
@@ -46,14 +49,17 @@ class GatewayMetrics(Collector):
         yield CounterMetricFamily("nokv_redis_errors", "Commands answered with an error.", self.errors)
         yield CounterMetricFamily("nokv_redis_connections_accepted", "Connections taken.", self.accepted)
         yield CounterMetricFamily("nokv_redis_connections_refused", "Connections above the limit.", self.refused)
+        yield CounterMetricFamily("nokv_redis_tls_handshake_failures", "Failed handshakes.", self.handshake_failures)
         yield GaugeMetricFamily("nokv_redis_connections", "Open connections.", self.active)
 
     def page(self, path: str, _query: str) -> Response:
         """The response to an HTTP request."""
+        if path == "/livez":
+            return Response(200, _TEXT, b"ok\n")
         if path == "/debug/vars":
             return Response(200, "application/json", msgspec.json.encode({"redis": self.document()}))
         if path == "/metrics":
             registry = CollectorRegistry(auto_describe=False)
             registry.register(self)
             return Response(200, CONTENT_TYPE_LATEST, generate_latest(registry))
-        return Response(404, "text/plain; charset=utf-8", b"there are /metrics and /debug/vars\n")
+        return Response(404, _TEXT, b"there are /metrics, /debug/vars and /livez\n")

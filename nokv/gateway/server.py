@@ -4,24 +4,24 @@
   time.
 - While the requests of a connection are executed and its replies wait, the server continues to read up to
   READ_AHEAD_BYTES. Most clients send a whole pipeline before they read a reply.
-- A client that reads no replies for WRITE_S is disconnected. A silent client stays connected, as in Redis, and
-  TCP keepalive detects clients that no longer exist.
+- A client that reads no replies for WRITE_S is disconnected. A silent client stays connected, as in Redis.
 - An error ends only its own connection.
 """
 
 import asyncio
 import resource
-import socket
 from collections.abc import Sequence
 from itertools import count
 from typing import Final, cast
 
 from nokv.gateway.call import Request
 from nokv.gateway.commands.table import Commands
+from nokv.gateway.listener import Listener
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.outcomes import OUTCOME_S
 from nokv.gateway.request_timer import REQUEST_S, RequestTimer
 from nokv.gateway.resp import REQUEST_BYTES_MAX, ErrorReply, ProtocolError, Reply, Requests, encode, encode_parts
+from nokv.gateway.security.tls import Tls
 from nokv.gateway.session import Session
 from nokv.gateway.time_slice import TimeSlice
 
@@ -42,8 +42,6 @@ send commands as lines of a form."""
 WRITE_S: Final = 30.0
 """A client is disconnected if replies are waiting and it reads none for this long."""
 CLOSE_S: Final = REQUEST_S + OUTCOME_S + 0.5
-KEEPALIVE_S: Final = 300
-"""Silence after which TCP checks whether the client is still there. The value is the default of Redis."""
 
 
 class Server:
@@ -51,6 +49,7 @@ class Server:
 
     Args:
         idle_s: close connections that are silent for this long. None: never.
+        tls: None: connections are not encrypted.
     """
 
     def __init__(
@@ -61,17 +60,16 @@ class Server:
         metrics: GatewayMetrics,
         *,
         idle_s: float | None = None,
+        tls: Tls | None = None,
     ) -> None:
         self._host: Final = host
         self._port: Final = port
-        self._idle_s: Final = idle_s
         self._commands: Final = commands
         self._ids: Final = count(1)
         self.metrics: Final = metrics
         self.connections: Final[dict[int, Connection]] = {}
         self.sessions: Final[dict[int, Session]] = {}
-        self.connections_max = CONNECTIONS_MAX
-        self._server: asyncio.Server | None = None
+        self._listener: Final = Listener(lambda: Connection(self, idle_s), tls, metrics, _connections_max())
 
     async def start(self) -> int:
         """Bind the address and start serving. Returns the port.
@@ -79,25 +77,17 @@ class Server:
         Raises:
             OSError: the address cannot be bound.
         """
-        files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if files_max != resource.RLIM_INFINITY:
-            self.connections_max = max(1, min(CONNECTIONS_MAX, files_max - OTHER_FILES))
-        loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(lambda: Connection(self, self._idle_s), self._host, self._port)
-        port: int = self._server.sockets[0].getsockname()[1]
-        return port
+        return await self._listener.start(self._host, self._port)
 
     async def close(self) -> None:
         """Stop serving and close every connection. Running requests get CLOSE_S to finish."""
-        assert self._server is not None
-        self._server.close()
+        await self._listener.close()
         tasks = [connection.abort() for connection in self.connections.values()]
         if tasks:
             _ended, late = await asyncio.wait(tasks, timeout=CLOSE_S)
             for task in late:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        await self._server.wait_closed()
 
     def session(self, timer: RequestTimer, addresses: tuple[str, str]) -> Session:
         """The session of a new connection."""
@@ -122,7 +112,7 @@ class Connection(asyncio.Protocol):
         # These attributes are set when the connection is made
         self._transport: asyncio.Transport
         self._session: Session
-        self._task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None]
 
         # These attributes change
         self._changed: Final = asyncio.Event()
@@ -135,17 +125,11 @@ class Connection(asyncio.Protocol):
     # ---- events -----------------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Start the task, unless there are too many connections."""
+        """Start the task."""
         self._transport = cast(asyncio.Transport, transport)
         metrics = self._server.metrics
-        if metrics.active >= self._server.connections_max:
-            metrics.refused += 1
-            self._transport.write(encode(ErrorReply("ERR max number of clients reached"), 2))
-            self._transport.close()
-            return
         metrics.accepted += 1
         metrics.active += 1
-        _keep_alive(transport.get_extra_info("socket"))
         addresses = _address(transport.get_extra_info("peername")), _address(transport.get_extra_info("sockname"))
         self._session = self._server.session(self._timer, addresses)
         self._server.connections[self._session.id] = self
@@ -161,11 +145,11 @@ class Connection(asyncio.Protocol):
             self._transport.pause_reading()
 
     def eof_received(self) -> bool:
-        """Handle a client that sends no more data, but may still read replies."""
+        """Handle a client that sends no more data, but may still read replies. TLS connections always end."""
         self._is_closed = True
         self._timer.closed()
         self._changed.set()
-        return self._task is not None
+        return self._transport.get_extra_info("ssl_object") is None
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Let the task end after its current request."""
@@ -184,7 +168,6 @@ class Connection(asyncio.Protocol):
 
     def abort(self) -> "asyncio.Task[None]":
         """Close the connection at once. Returns the task, which ends after its current request."""
-        assert self._task is not None
         self._transport.abort()
         return self._task
 
@@ -289,13 +272,13 @@ class Connection(asyncio.Protocol):
         del server.connections[session_id], server.sessions[session_id]
 
 
-def _keep_alive(connection: socket.socket) -> None:
-    """Let TCP detect a client that no longer exists."""
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in (("TCP_KEEPIDLE", KEEPALIVE_S), ("TCP_KEEPINTVL", KEEPALIVE_S // 3), ("TCP_KEEPCNT", 3)):
-        if hasattr(socket, name):  # not every system has this option
-            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+def _connections_max() -> int:
+    files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if files_max == resource.RLIM_INFINITY:
+        return CONNECTIONS_MAX
+    return max(1, min(CONNECTIONS_MAX, files_max - OTHER_FILES))
 
 
-def _address(address: tuple[str, int]) -> str:
-    return f"{address[0]}:{address[1]}"
+def _address(address: tuple[str, int] | None) -> str:
+    """None: the client has already reset the connection."""
+    return "" if address is None else f"{address[0]}:{address[1]}"

@@ -9,6 +9,7 @@ from nokv.gateway.commands.table import Commands
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.resp import Reply, Requests
+from nokv.gateway.security.tls import Tls
 from nokv.gateway.server import Server
 from nokv.gateway.session import Session
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryStore
@@ -49,11 +50,11 @@ def words_of(line: str) -> list[bytes]:
 
 
 @asynccontextmanager
-async def serving(*, idle_s: float | None = None) -> AsyncIterator[tuple[int, GatewayMetrics]]:
+async def serving(*, idle_s: float | None = None, tls: Tls | None = None) -> AsyncIterator[tuple[int, GatewayMetrics]]:
     """A server for a store in memory: its port and its counters."""
     metrics = GatewayMetrics()
     async with AsyncMemoryClient(MemoryStore(regions=3)) as db:
-        server = Server("127.0.0.1", 0, Commands(db, metrics, lambda: 1_000_000), metrics, idle_s=idle_s)
+        server = Server("127.0.0.1", 0, Commands(db, metrics, lambda: 1_000_000), metrics, idle_s=idle_s, tls=tls)
         yield await server.start(), metrics
         await server.close()
         assert metrics.active == 0

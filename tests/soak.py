@@ -120,6 +120,7 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("network", "--seconds", "2"),
             ("watches", "--changes", "3000", "--kills", "1", *seed),
             ("cached-space", "--seconds", "15", "--keys", "2000", *seed),
+            ("point-in-time", "--moments", "6", "--seconds", "12", "--kills", "1", "--keys", "2000", *seed),
             ("orders", "--seconds", "20", *seed),
             ("index-build", "--records", "50000", "--lookup-ratio", "0", *seed),
             ("recovery-paths",),

@@ -280,6 +280,7 @@ PURE = [
     "cli.top.rows",
     "cli.top.views",
     "cli.backup.blocks",
+    "cli.backup.continuous.moments",
     "cli.backup.index",
     "cli.doctor.cluster_checks",
     "cli.doctor.data_checks",

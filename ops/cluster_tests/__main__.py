@@ -23,6 +23,7 @@ PROGRAMS: Final = {
     "cached-space": "a CachedSpace equals the store after each of many faults",
     "orders": "the rules of the example order service hold with many processes, while a node is killed",
     "index-build": "an index is added to a large table under writes, and its builder is killed",
+    "point-in-time": "restores to random moments equal snapshots, while the follower and nodes are killed",
     "watch-cost": "only measures: how soon changes reach watchers, and what watchers cost",
 }
 """The programs and what each does. The module has the same name, unless it is in MODULES."""

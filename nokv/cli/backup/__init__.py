@@ -12,9 +12,11 @@ Backup
 - An interrupted backup continues at the same timestamp. If the cluster has collected the versions of this timestamp
   meanwhile, the backup says so and has to start again.
 - An incremental backup reads everything and stores the differences to its parent: changed values and deleted keys.
+- `continuous/` adds a log of all later commits, and `stopped.py` reads stopped nodes instead of a cluster.
 
 Restore
 - All blocks are checked before anything is written. An incremental backup is restored together with its parents.
+- source.py finds the backups that have the wanted moment and keys.
 - The cluster creates and places the regions for the data before the first write (layout.py).
 - Each batch contains keys of one region, and several batches are written at once. An interrupted restore continues when
   it is repeated.

@@ -15,10 +15,10 @@ which counts twice in `end` and is read once.
 """
 
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from mmap import mmap
 from struct import Struct as Layout
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 from google_crc32c import extend
@@ -30,6 +30,11 @@ COMPRESSION_LEVEL: Final = 1
 BODY_BYTES_MAX: Final = 256 << 20
 """Maximum size of a block, far above that of any real one. It limits the memory that is allocated if a length field is
 damaged."""
+BLOCK_CHANGES: Final = 1_000
+BLOCK_BYTES: Final = 512 << 10
+"""The limits of `in_blocks`. They are low, so that a merge can hold a block of each of many files."""
+
+T = TypeVar("T")
 
 Change = tuple[bytes, bytes | None, int]
 """Key, value (None: deleted) and expiry time (0: never)."""
@@ -47,6 +52,20 @@ _decoder: Final = msgspec.msgpack.Decoder(list[tuple[bytes, bytes | None, int]])
 
 class BackupDamagedError(Exception):
     """The backup is damaged. The text names file and position."""
+
+
+def in_blocks(changes: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+    """Divide changes into blocks."""
+    block: list[T] = []
+    block_bytes = 0
+    for change in changes:
+        block.append(change)
+        block_bytes += size_of(change)
+        if len(block) >= BLOCK_CHANGES or block_bytes >= BLOCK_BYTES:
+            yield block
+            block, block_bytes = [], 0
+    if block:
+        yield block
 
 
 def encode_block(changes: Sequence[Change]) -> bytes:

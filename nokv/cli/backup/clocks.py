@@ -28,6 +28,11 @@ class ClusterTime(NamedTuple):
     wall_ms: int
 
     @property
+    def lead_ms(self) -> int:
+        """How far the oracle is ahead of the nodes' clocks."""
+        return physical_ms(self.ts) - self.wall_ms
+
+    @property
     def made(self) -> str:
         """The time of the nodes' clocks as `BackupIndex.made`."""
         return datetime.fromtimestamp(self.wall_ms // 1000, UTC).strftime(MADE_FORMAT)

@@ -15,9 +15,18 @@ import msgspec
 
 import nokv
 from nokv.cli.backup.blocks import Change
-from nokv.cli.backup.clocks import cluster_time
-from nokv.cli.backup.files import Directory, PartWriter, chain, state_in
-from nokv.cli.backup.index import CHAIN_MAX, FORMAT, BackupIndex, Parent, Part, parts_of
+from nokv.cli.backup.clocks import ClusterTime, cluster_time
+from nokv.cli.backup.files import Chain, Directory, PartWriter, chain, state_in
+from nokv.cli.backup.index import (
+    CHAIN_MAX,
+    CONTINUOUS_FORMAT,
+    FORMAT,
+    STOPPED_FORMAT,
+    BackupIndex,
+    Parent,
+    Part,
+    parts_of,
+)
 from nokv.client.routing.key_range import successor
 
 PAGE: Final = 1_000
@@ -34,12 +43,19 @@ class BackupRefusedError(Exception):
 
 
 async def back_up(
-    db: "nokv.AsyncClient", path: Path, *, since: Path | None = None, jobs: int = 4, progress: Progress | None = None
+    db: "nokv.AsyncClient",
+    path: Path,
+    *,
+    since: Path | None = None,
+    at: ClusterTime | None = None,
+    jobs: int = 4,
+    progress: Progress | None = None,
 ) -> BackupIndex:
     """Back up the cluster into a directory, or continue an interrupted backup. Returns the complete index.
 
     Args:
         since: an earlier backup of this cluster; only the differences to it are stored.
+        at: the moment of a new backup, by default now.
         jobs: number of ranges read at once.
 
     Raises:
@@ -50,11 +66,13 @@ async def back_up(
     """
     assert jobs > 0
     directory = Directory(path)
+    if since is not None and (earlier := Directory(since).read_index()) and earlier.format == CONTINUOUS_FORMAT:
+        raise BackupRefusedError(f"{since} is a continuous backup, which pruning changes: give an ordinary backup")
     # resolve links: `latest` will soon point to another backup
     parents = chain(Directory(since.resolve())) if since is not None else []
     if len(parents) >= CHAIN_MAX:
         raise BackupRefusedError(f"--since ends a chain of {CHAIN_MAX} backups, the limit: make a full backup")
-    index = await _index(db, directory, parents)
+    index = await _index(db, directory, parents, at)
     indexes = asyncio.Lock()
     queue = [part for part in index.parts if not part.done]
     queue.reverse()
@@ -79,11 +97,9 @@ async def back_up(
     return index
 
 
-async def _index(
-    db: "nokv.AsyncClient", directory: Directory, parents: list[tuple[Directory, BackupIndex]]
-) -> BackupIndex:
-    """The index in the directory, or a new one with a new timestamp."""
-    cluster_id = await _cluster_id(db)
+async def _index(db: "nokv.AsyncClient", directory: Directory, parents: Chain, at: ClusterTime | None) -> BackupIndex:
+    """The index in the directory, or a new one."""
+    cluster_id = await cluster_id_of(db)
     parent = None
     if parents:
         base_dir, base = parents[-1]
@@ -96,25 +112,28 @@ async def _index(
         if any(entry != directory.new_index_path for entry in directory.path.iterdir()):
             raise BackupRefusedError(f"{directory.path} is not empty and holds no backup: choose an empty directory")
         regions = [route.region for route in await db.cluster.regions()]
-        now = await cluster_time(db)
+        now = at or await cluster_time(db)
         index = BackupIndex(FORMAT, cluster_id, now.ts, now.made, nokv.__version__, parts_of(regions), parent)
         directory.write_index(index)
+    if index.format == CONTINUOUS_FORMAT:
+        raise BackupRefusedError(f"{directory.path} has a continuous backup: give --follow, or another directory")
     if index.cluster_id != cluster_id:
         raise BackupRefusedError(f"{directory.path} is a backup of cluster {index.cluster_id}, not of {cluster_id}")
     if (index.parent and index.parent.ts) != (parent and parent.ts):
         raise BackupRefusedError(
             f"{directory.path} was begun with another parent: give the same --since, or another directory"
         )
-    if index.complete:
+    if index.complete or index.format == STOPPED_FORMAT:
         raise BackupRefusedError(f"{directory.path} already has a backup of {index.made}: choose another directory")
     return msgspec.structs.replace(index, parent=parent)  # the parent's directory may have moved, or be a link
 
 
-async def _cluster_id(db: "nokv.AsyncClient") -> int:
+async def cluster_id_of(db: "nokv.AsyncClient") -> int:
+    """The id of a cluster. Raises nokv.NokvError."""
     status = await db.cluster.status()
     known = next((view.status for view in status.nodes if view.status is not None), None)
     if known is None:
-        raise BackupRefusedError("no node returned the id of the cluster: see nokv-node status")
+        raise nokv.UnavailableError("no node returned the id of the cluster: see nokv-node status")
     return int(known.cluster_id)
 
 
@@ -123,12 +142,12 @@ async def _dump_part(
     directory: Directory,
     part: Part,
     *,
-    parents: list[tuple[Directory, BackupIndex]],
+    parents: Chain,
     report: Progress,
 ) -> Part:
     """Write the rest of a part. Returns its new entry for the index."""
     start, end = part.bounds()
-    writer = PartWriter(directory, part)
+    writer = await asyncio.to_thread(PartWriter, directory, part)  # a follower reads changes in the same loop
     try:
         if writer.last_key is not None:
             start = successor(writer.last_key)
@@ -147,7 +166,7 @@ async def _dump_part(
                     block, block_bytes = [], 0
                     report(part.file, writer.changes, seen_bytes)
         writer.add(block)
-        finished = writer.finish()
+        finished = await asyncio.to_thread(writer.finish)
         report(part.file, finished.changes, seen_bytes)
         return finished
     finally:

@@ -4,8 +4,10 @@ A part is synced before the index lists it as done. The index is replaced by a r
 """
 
 import os
+import re
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
 from functools import reduce
 from hashlib import sha256
 from mmap import ACCESS_READ, mmap
@@ -14,8 +16,18 @@ from typing import Final
 
 import msgspec
 
-from nokv.cli.backup.blocks import FILE_HEAD, BackupDamagedError, Change, Position, Scan, encode_block, encode_end
+from nokv.cli.backup.blocks import (
+    FILE_HEAD,
+    BackupDamagedError,
+    Change,
+    Position,
+    Scan,
+    encode_block,
+    encode_end,
+    in_blocks,
+)
 from nokv.cli.backup.index import BOOK_NAME, CHAIN_MAX, BackupIndex, Part, decode, encode
+from nokv.client.routing.key_range import EVERYTHING, KeyRange
 
 HASH_BYTES: Final = 1 << 20
 POSITION_BYTES: Final = 1 << 20
@@ -62,6 +74,8 @@ class Directory:
         index = self.read_index()
         if index is None:
             raise BackupDamagedError(f"{self.path} is not a backup: the file {BOOK_NAME} is missing")
+        if not index.parts:
+            raise BackupDamagedError(f"{self.path} has no parts of its own: it is a continuous backup, or was pruned")
         if not index.complete:
             done = sum(part.done for part in index.parts)
             raise BackupDamagedError(f"{self.path} is not complete ({done} of {len(index.parts)} parts): back up again")
@@ -69,17 +83,7 @@ class Directory:
 
     def write_index(self, index: BackupIndex) -> None:
         """Replace the index durably. Raises OSError."""
-        fresh = self.new_index_path
-        with open(fresh, "wb") as file:
-            file.write(encode(index))
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(fresh, self.index_path)
-        handle = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(handle)
-        finally:
-            os.close(handle)
+        replace_file(self.index_path, encode(index))
 
     def blocks(self, part: Part, start: bytes = b"") -> Iterator[list[Change]]:
         """The changes of a complete part, block by block. Blocks before the key `start` may be left out.
@@ -116,6 +120,36 @@ class Directory:
             return content_of(self.path / part.file)
         except FileNotFoundError:
             raise BackupDamagedError(f"{self.path / part.file} is missing") from None
+
+
+Chain = list[tuple[Directory, BackupIndex]]
+"""Backups that build on each other, the full backup first."""
+
+
+def replace_file(path: Path, content: bytes) -> None:
+    """Replace a file atomically and durably, by way of a file with the suffix .new. Raises OSError."""
+    fresh = path.with_suffix(".new")
+    with open(fresh, "wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(fresh, path)
+    sync_directory(path.parent)
+
+
+def sync_directory(path: Path) -> None:
+    """Make the names in a directory durable. Raises OSError."""
+    handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(handle)
+    finally:
+        os.close(handle)
+
+
+def numbered(path: Path, prefix: str, suffix: str = "") -> list[int]:
+    """The numbers in the names of a directory that have this form, in ascending order. Raises OSError."""
+    form = re.compile(f"{re.escape(prefix)}([0-9]+){re.escape(suffix)}")
+    return sorted(int(found[1]) for found in map(form.fullmatch, os.listdir(path)) if found)
 
 
 def content_of(path: Path) -> bytes | mmap:
@@ -176,13 +210,21 @@ class PartWriter:
         self._file.close()
 
 
-def chain(directory: Directory) -> list[tuple[Directory, BackupIndex]]:
+def write_part(directory: Directory, part: Part, changes: Iterable[Change]) -> Part:
+    """Write a new part from changes in key order. Returns its entry for the index. Raises OSError."""
+    with closing(PartWriter(directory, part)) as writer:
+        for block in in_blocks(changes, lambda change: len(change[0]) + len(change[1] or b"")):
+            writer.add(block)
+        return writer.finish()
+
+
+def chain(directory: Directory) -> Chain:
     """A backup and its parents, the full backup first.
 
     Raises:
         BackupDamagedError: one is missing or incomplete, or is not the parent that the next backup names.
     """
-    found: list[tuple[Directory, BackupIndex]] = []
+    found: Chain = []
     at: Directory | None = directory
     while at is not None:
         if len(found) == CHAIN_MAX:
@@ -196,6 +238,19 @@ def chain(directory: Directory) -> list[tuple[Directory, BackupIndex]]:
         found.insert(0, (at, index))
         at = Directory(at.path / index.parent.path) if index.parent is not None else None
     return found
+
+
+def verify_chain(backups: Chain, keys: KeyRange = EVERYTHING) -> None:
+    """Check the parts that have some of `keys` against their hashes and checksums.
+
+    Raises:
+        BackupDamagedError: a file is damaged.
+        OSError: the disk failed.
+    """
+    for directory, index in backups:
+        for part in index.parts:
+            if not keys.within(*part.bounds()).is_empty:
+                directory.verify(part)
 
 
 def changes_in(directory: Directory, index: BackupIndex, start: bytes, end: bytes) -> Iterator[Change]:

@@ -1,7 +1,8 @@
 """The index of a backup, backup.json: the parts of the directory and which of them are complete.
 
-The parts cover the key space. `ts` is fixed when the backup begins. A backup is complete when every part is done. An
-incremental backup names its parent by path and timestamp; both are checked when it is used.
+The parts cover the key space, unless the format says otherwise. `ts` is fixed when the backup begins. A backup is
+complete when every part is done. An incremental backup names its parent by path and timestamp; both are checked when it
+is used. All formats have the same fields, so that an older version refuses a newer format by its number.
 """
 
 import json
@@ -13,9 +14,14 @@ import msgspec
 from msgspec import Struct
 
 from nokv.cli.backup.blocks import BackupDamagedError
+from nokv.client.routing.key_range import KeyRange
 from nokv.proto.region import Region
 
 FORMAT: Final = 1
+STOPPED_FORMAT: Final = 2
+"""The backup was read from stopped nodes (stopped.py). It has no parts for ranges that none of them had."""
+CONTINUOUS_FORMAT: Final = 3
+"""The directory has a continuous backup (continuous/). It has parts only if it continues an ordinary backup."""
 BOOK_NAME: Final = "backup.json"
 CHAIN_MAX: Final = 64
 """Maximum number of increments on a full backup: more would make a restore slow. The limit also detects a cycle of
@@ -65,6 +71,16 @@ class BackupIndex(Struct, frozen=True, forbid_unknown_fields=True):
         """Whether every part is done."""
         return all(part.done for part in self.parts)
 
+    @property
+    def missing(self) -> list[KeyRange]:
+        """The ranges without a part."""
+        found, start = [], b""
+        for low, high in map(Part.bounds, self.parts):
+            if start < low:
+                found.append(KeyRange(start, low))
+            start = high
+        return [*found, KeyRange(start, b"")] if start or not self.parts else found
+
     def with_part(self, part: Part) -> "BackupIndex":
         """A copy with one part replaced."""
         parts = tuple(part if known.file == part.file else known for known in self.parts)
@@ -97,9 +113,11 @@ def decode(path: str, data: bytes) -> BackupIndex:
         bounds = [part.bounds() for part in index.parts]
     except (msgspec.DecodeError, ValueError) as error:
         raise BackupDamagedError(f"{path}: {error}") from error
-    if index.format != FORMAT:
-        raise BackupDamagedError(f"{path} has format {index.format}, but this version reads format {FORMAT}")
-    tiled = bool(bounds) and not bounds[0][0] and not bounds[-1][1]
-    if not tiled or any(left[1] != right[0] or not left[1] for left, right in pairwise(bounds)):
+    if not FORMAT <= index.format <= CONTINUOUS_FORMAT:
+        known = f"formats {FORMAT} to {CONTINUOUS_FORMAT}"
+        raise BackupDamagedError(f"{path} has format {index.format}, but this version reads {known}")
+    may_lack_parts = index.format == STOPPED_FORMAT or (index.format == CONTINUOUS_FORMAT and not bounds)
+    overlap = any(left[1] > right[0] or not left[1] for left, right in pairwise(bounds))
+    if overlap or (index.missing and not may_lack_parts):
         raise BackupDamagedError(f"{path}: the listed parts do not cover the key space")
     return index

@@ -17,6 +17,7 @@ import asyncio
 from bisect import bisect_right
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from typing import Final
 
 from msgspec import Struct
@@ -24,10 +25,12 @@ from msgspec import Struct
 import nokv
 from nokv.cli.backup.clocks import cluster_time, source_time_ms
 from nokv.cli.backup.dump import PAGE, BackupRefusedError, Pair, Progress
-from nokv.cli.backup.files import Directory, chain, state_in
-from nokv.cli.backup.index import BackupIndex
+from nokv.cli.backup.files import Chain, Directory, chain, state_in, verify_chain
 from nokv.cli.backup.layout import prepared_regions
+from nokv.cli.backup.source import Source, open_source
 from nokv.cli.common.output import duration
+from nokv.client.routing.key_range import KeyRange, prefix_end
+from nokv.client.watching.tail import history_of
 from nokv.proto.ids import Ts, physical_ms, ts_of
 
 BATCH_KEYS: Final = 500
@@ -45,6 +48,7 @@ class Restored(Struct, frozen=True):
 
     `kept`, `deleted`: keys of the cluster that the backup lacks. `jump_ms`: how far the oracle was moved forward.
     `delayed`: values that expire later than in the backup, by the duration of a commit.
+    `missing`: ranges about which the backup knows nothing. `lead_ms`: see Source.
     """
 
     keys: int
@@ -55,9 +59,11 @@ class Restored(Struct, frozen=True):
     deleted: int
     jump_ms: int
     delayed: int
+    missing: tuple[KeyRange, ...]
+    lead_ms: int
 
 
-def verify(path: Directory) -> list[tuple[Directory, BackupIndex]]:
+def verify(path: Directory) -> Chain:
     """Check every file of a backup and its parents against hashes and checksums. Returns the chain.
 
     Raises:
@@ -65,9 +71,7 @@ def verify(path: Directory) -> list[tuple[Directory, BackupIndex]]:
         OSError: the disk failed.
     """
     indexes = chain(path)
-    for directory, index in indexes:
-        for part in index.parts:
-            directory.verify(part)
+    verify_chain(indexes)
     return indexes
 
 
@@ -75,6 +79,8 @@ async def restore(
     db: "nokv.AsyncClient",
     directory: Directory,
     *,
+    at: Ts | None = None,
+    prefix: bytes = b"",
     jobs: int = 8,
     overwrite: bool = False,
     replace: bool = False,
@@ -84,42 +90,77 @@ async def restore(
     """Write the keys and values of a backup into a cluster.
 
     Args:
+        at: the moment to restore, by default the newest one in the backup.
+        prefix: only keys with this prefix are restored, deleted, or a reason to refuse.
         jobs: number of batches written at once.
         overwrite: replace existing keys, and continue an interrupted restore. Keys that are not in the backup stay.
         replace: like `overwrite`, but keys that are not in the backup are deleted.
         reset_clock: do not move the oracle above the timestamp of the backup.
 
     Raises:
-        BackupRefusedError: the cluster contains keys, or its oracle cannot be moved; nothing was changed.
+        BackupRefusedError: the backup lacks the moment, the cluster contains keys, or its oracle cannot be moved;
+            nothing was changed.
         BackupDamagedError: the backup is damaged; nothing was restored.
         nokv.NokvError: the cluster failed.
         OSError: the disk failed.
     """
     assert jobs > 0
-    indexes = await asyncio.to_thread(verify, directory)
-    newest = indexes[-1][1]
-    if not (overwrite or replace) and await _holds_keys(db):
-        raise BackupRefusedError(
-            "the cluster holds keys already: restore into an empty cluster, or give --overwrite (keeps keys that the "
-            "backup lacks) or --replace (deletes them)"
+    wanted = KeyRange(prefix, prefix_end(prefix))
+    with ExitStack() as files:
+        source = await asyncio.to_thread(open_source, files, directory, at, wanted)
+        origin, now = await history_of(db)
+        is_own = bool(origin) and origin == source.origin and now > source.newest.ts
+        if at is None and is_own and source.earlier_history:
+            raise BackupRefusedError(
+                "the newest moment of the backup is from this cluster, after its history has changed: choose a moment "
+                f"with --at; the backup covers {source.earlier_history}"
+            )
+        if not (overwrite or replace) and await _holds_keys(db, wanted):
+            raise BackupRefusedError(
+                f"the cluster holds keys {'with this prefix ' if prefix else ''}already: restore into an empty "
+                "cluster, or give --overwrite (keeps keys that the backup lacks) or --replace (deletes them)"
+            )
+        return await _write(
+            db, source, wanted, is_own=is_own, jobs=jobs, replace=replace, reset_clock=reset_clock, progress=progress
         )
+
+
+async def _write(
+    db: "nokv.AsyncClient",
+    backup: Source,
+    wanted: KeyRange,
+    *,
+    is_own: bool,
+    jobs: int,
+    replace: bool,
+    reset_clock: bool,
+    progress: Progress | None,
+) -> Restored:
+    """See `restore`. `is_own`: the backup is from the present history of this cluster, so both have the same clock."""
+    indexes, newest = backup.chain, backup.newest
+    missing = [part for gone in indexes[-1][1].missing if not (part := wanted.within(gone.start, gone.end)).is_empty]
     now = await cluster_time(db)
-    source_ms, target_ms = source_time_ms(newest, now.wall_ms), physical_ms(now.ts)
+    target_ms = physical_ms(now.ts)
+    source_ms = target_ms if is_own else source_time_ms(newest, now.wall_ms)
     jump_ms = source_ms - target_ms + 1 if now.ts <= newest.ts and not reset_clock else 0
     expired = 0
 
     def live_pairs(start: bytes = b"", end: bytes = b"") -> Iterator[Pair]:
         nonlocal expired
-        for pair in state_in(indexes, start, end):
+        inside = wanted.within(start, end)
+        for pair in () if inside.is_empty else state_in(indexes, inside.start, inside.end):
             if 0 < pair[2] <= source_ms:
                 expired += 1
             else:
                 yield pair
 
-    kept = 0 if replace else await _count_kept(_extra_keys(db, live_pairs()), jump_ms)
+    kept = 0 if replace else await _count_kept(_extra_keys(db, wanted, live_pairs(), missing), jump_ms)
+    if jump_ms > JUMP_MS_MAX:
+        for untouched in (*_around(wanted), *missing):
+            await _count_kept(_keys_in(db, untouched), jump_ms)
     if jump_ms:
         await _advance_oracle(db, ts_of(source_ms))
-    deleted = await _delete(db, _extra_keys(db, live_pairs())) if replace else 0
+    deleted = await _delete(db, _extra_keys(db, wanted, live_pairs(), missing)) if replace else 0
 
     report = progress or (lambda _file, _changes, _bytes: None)
     shift_ms = 0 if jump_ms else target_ms - source_ms
@@ -143,12 +184,16 @@ async def restore(
     async with prepared_regions(db, live_pairs()):
         borders = [route.region.start for route in await db.cluster.regions()]
         expired = 0  # only the pass that writes counts
-        source = in_turn(batches(live_pairs(start, end), borders) for start, end in lanes(borders, jobs))
+        starts = [wanted.start, *(border for border in borders if wanted.has(border) and border != wanted.start)]
+        source = in_turn(batches(live_pairs(start, end), borders) for start, end in lanes(starts, jobs))
         async with asyncio.TaskGroup() as group:
             for _ in range(jobs):
                 group.create_task(work(source, borders))
     timestamps = tuple(index.ts for _directory, index in indexes)
-    return Restored(keys, value_bytes, expired + expired_meanwhile, timestamps, kept, deleted, jump_ms, delayed)
+    expired += expired_meanwhile
+    return Restored(
+        keys, value_bytes, expired, timestamps, kept, deleted, jump_ms, delayed, tuple(missing), backup.lead_ms
+    )
 
 
 async def _write_expiring(db: "nokv.AsyncClient", batch: Sequence[Pair], shift_ms: int) -> tuple[int, int]:
@@ -186,13 +231,27 @@ async def _advance_oracle(db: "nokv.AsyncClient", above: Ts) -> None:
 # ---- keys that the backup lacks -------------------------------------------------------------------------------------
 
 
-async def _extra_keys(db: "nokv.AsyncClient", pairs: Iterator[Pair]) -> AsyncIterator["nokv.KV"]:
-    """The keys of the cluster that are not among `pairs`, which are in key order."""
+def _keys_in(db: "nokv.AsyncClient", keys: KeyRange) -> AsyncIterator["nokv.KV"]:
+    return aiter(db.scan(keys.start, keys.end or None, keys_only=True, page=PAGE))
+
+
+def _around(keys: KeyRange) -> Iterator[KeyRange]:
+    """The ranges below and above a range."""
+    if keys.start:
+        yield KeyRange(b"", keys.start)
+    if keys.end:
+        yield KeyRange(keys.end, b"")
+
+
+async def _extra_keys(
+    db: "nokv.AsyncClient", wanted: KeyRange, pairs: Iterator[Pair], missing: Sequence[KeyRange]
+) -> AsyncIterator["nokv.KV"]:
+    """The wanted keys of the cluster that are neither among `pairs`, which are in key order, nor in `missing`."""
     known = b""  # lower than every key
-    async for found in db.scan(keys_only=True, page=PAGE):
+    async for found in _keys_in(db, wanted):
         if known < found.key:
             known = next((key for key, _value, _expire_ms in pairs if key >= found.key), b"")
-        if known != found.key:
+        if known != found.key and not any(gone.has(found.key) for gone in missing):
             yield found
 
 
@@ -204,7 +263,8 @@ async def _count_kept(extra: AsyncIterator["nokv.KV"], jump_ms: int) -> int:
             raise BackupRefusedError(
                 f"the backup's clock is {duration(jump_ms)} ahead of this cluster's clock, and advancing the clock "
                 f"would expire keys that the backup lacks, such as {found.key!r:.80}: restore into an empty cluster, "
-                "or give --replace (deletes these keys) or --reset-clock (fencing tokens then decrease)"
+                "or give --replace (deletes such keys in the restored range) or --reset-clock (fencing tokens then "
+                "decrease)"
             )
         kept += 1
     return kept
@@ -224,8 +284,8 @@ async def _delete(db: "nokv.AsyncClient", extra: AsyncIterator["nokv.KV"]) -> in
     return deleted
 
 
-async def _holds_keys(db: "nokv.AsyncClient") -> bool:
-    async for _pair in db.scan(limit=1, keys_only=True):
+async def _holds_keys(db: "nokv.AsyncClient", keys: KeyRange) -> bool:
+    async for _pair in db.scan(keys.start, keys.end or None, limit=1, keys_only=True):
         return True
     return False
 

@@ -7,7 +7,8 @@ repeated soon. Exit code 3: the backup is damaged or was refused. Exit code 4: t
 import asyncio
 import sys
 import time
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
@@ -16,13 +17,20 @@ import click
 
 import nokv
 from nokv.cli.backup.blocks import BackupDamagedError
+from nokv.cli.backup.continuous.archive import Archive
+from nokv.cli.backup.continuous.moments import parse_moment, time_of
 from nokv.cli.backup.dump import BackupRefusedError, back_up
 from nokv.cli.backup.files import Directory
 from nokv.cli.backup.restore import restore as restore_backup
 from nokv.cli.backup.restore import verify
+from nokv.cli.cluster import continuous_backup
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import NODES, json_option, timeout_option
-from nokv.cli.common.output import duration, emit_json
+from nokv.cli.common.output import duration, emit_json, encode, escaped, key_from_argument
+from nokv.client.routing.key_range import KeyRange
+from nokv.proto.ids import Ts
+from nokv.proto.stats import WALL_OFF_MS_MAX
+from nokv.runtime import clocks
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_UNREACHABLE
 
 T = TypeVar("T")
@@ -32,6 +40,18 @@ url_option = click.option("--url", help=f"{NODES}  [default: $NOKV_URL, else the
 jobs_option = click.option(
     "--jobs", type=click.IntRange(1, 64), default=4, show_default=True, help="Parallel requests."
 )
+TIME = "an ISO 8601 time (local time without a zone), an age such as 15m or 7d, or a timestamp"
+
+
+def _moment(text: str) -> Ts:
+    return parse_moment(text, clocks.wall_ms())
+
+
+def _address(text: str) -> str:
+    host, _, port = text.rpartition(":")
+    if not host or not port.isdecimal() or not 0 < int(port) < 1 << 16:
+        raise ValueError(f"{text!r:.80} is not an address: give HOST:PORT")
+    return text
 
 
 @click.command("backup")
@@ -48,27 +68,82 @@ jobs_option = click.option(
     is_flag=True,
     help="Only verify the checksums of DIRECTORY and of the backups that it builds on.",
 )
+@click.option("--follow", is_flag=True, help="Append all changes as they happen, until Ctrl-C: a continuous backup.")
+@click.option("--metrics-addr", type=_address, metavar="HOST:PORT", help="With --follow: serve /metrics here.")
+@click.option("--metrics-hosts", default="", help="Further host names for --metrics-addr, separated by commas.")
+@click.option("--status", is_flag=True, help="Only show which moments a continuous backup can restore.")
+@click.option(
+    "--prune",
+    type=_moment,
+    metavar="TIME",
+    help=f"Only remove the moments before TIME from a continuous backup. TIME is {TIME}.",
+)
 @jobs_option
 @timeout_option(30.0)
 @json_option
 def backup(
-    folder: Path, url: str | None, since: Path | None, verify_only: bool, jobs: int, timeout: float, as_json: bool
+    folder: Path,
+    url: str | None,
+    since: Path | None,
+    verify_only: bool,
+    follow: bool,
+    metrics_addr: str | None,
+    metrics_hosts: str,
+    status: bool,
+    prune: Ts | None,
+    jobs: int,
+    timeout: float,
+    as_json: bool,
 ) -> int:
     """Back up all keys at one timestamp into DIRECTORY while the cluster runs.
 
     An interrupted backup continues if the command is repeated soon. After gc.lifetime_ms (10 minutes) the cluster may
     have removed the versions at that timestamp; then begin again in another directory.
-    """
-    if verify_only:
-        indexes = run_or_refuse(asyncio.to_thread(verify, Directory(folder)))
-        if as_json:
-            emit_json(
-                "nokv.cli.backup-verify.v1", {"folder": str(folder), "chain": [index.ts for _at, index in indexes]}
-            )
-        else:
-            click.echo(f"{folder}: sound; {len(indexes)} backups, newest at timestamp {indexes[-1][1].ts}")
-        return EXIT_FINE
 
+    With --follow, every later moment can be restored as well. The same command continues after any interruption.
+    """
+    forms = {
+        "--verify": verify_only,
+        "--since": since is not None and not verify_only,
+        "--follow": follow,
+        "--status": status,
+        "--prune": prune is not None,
+    }
+    if len(given := [name for name, is_given in forms.items() if is_given]) > 1:
+        raise click.UsageError(f"{given[0]} cannot be combined with {given[1]}: run two commands")
+    if (metrics_addr or metrics_hosts) and not follow:
+        raise click.UsageError("--metrics-addr and --metrics-hosts need --follow")
+    archive = Archive(folder)
+
+    async def run_follower() -> None:
+        async with nokv.AsyncClient(url, timeout=timeout, client_name="nokv-backup") as db:
+            await continuous_backup.run_follower(
+                db, archive, metrics_addr=metrics_addr or "", metrics_hosts=metrics_hosts, jobs=jobs
+            )
+
+    with explained_failures():
+        if follow:
+            run_or_refuse(run_follower())
+        elif prune is not None:
+            continuous_backup.run_pruner(archive, prune, as_json=as_json)
+        elif status or (verify_only and archive.exists()):
+            continuous_backup.show(archive, verify=verify_only, as_json=as_json)
+        elif verify_only:
+            _verify(folder, as_json=as_json)
+        else:
+            _back_up(folder, url, since, jobs=jobs, timeout=timeout, as_json=as_json)
+    return EXIT_FINE
+
+
+def _verify(folder: Path, *, as_json: bool) -> None:
+    indexes = verify(Directory(folder))
+    if as_json:
+        emit_json("nokv.cli.backup-verify.v1", {"folder": str(folder), "chain": [index.ts for _at, index in indexes]})
+    else:
+        click.echo(f"{folder}: sound; {len(indexes)} backups, newest at timestamp {indexes[-1][1].ts}")
+
+
+def _back_up(folder: Path, url: str | None, since: Path | None, *, jobs: int, timeout: float, as_json: bool) -> None:
     async def work(progress: "Bars") -> Any:
         async with nokv.AsyncClient(url, timeout=timeout, client_name="nokv-backup") as db:
             return await back_up(db, folder, since=since, jobs=jobs, progress=progress)
@@ -85,12 +160,18 @@ def backup(
             f"{folder}: {changes:,} {'changes' if since else 'keys'} at timestamp {index.ts}, "
             f"{file_bytes / MIB:.1f} MiB in {len(index.parts)} parts, {time.monotonic() - began:.1f} s"
         )
-    return EXIT_FINE
 
 
 @click.command("restore")
 @click.argument("folder", metavar="DIRECTORY", type=click.Path(exists=True, file_okay=False, path_type=Path))
 @url_option
+@click.option(
+    "--at",
+    type=_moment,
+    metavar="TIME",
+    help=f"The moment of a continuous backup: {TIME}.  [default: the newest]",
+)
+@click.option("--prefix", metavar="TEXT", help="Only keys with this prefix; hex:... or b64:... for bytes.")
 @click.option(
     "--overwrite",
     is_flag=True,
@@ -108,6 +189,8 @@ def backup(
 def restore(
     folder: Path,
     url: str | None,
+    at: Ts | None,
+    prefix: str | None,
     overwrite: bool,
     replace: bool,
     reset_clock: bool,
@@ -116,12 +199,17 @@ def restore(
     as_json: bool,
 ) -> int:
     """Verify a backup and the backups that it builds on, then write them into a cluster."""
+    wanted = key_from_argument(prefix or "", as_hex=False)
+    if prefix is not None and not wanted:  # perhaps a variable of a script is not set
+        raise click.UsageError("--prefix is empty: omit it to restore all keys")
 
     async def work(progress: "Bars") -> Any:
         async with nokv.AsyncClient(url, timeout=timeout, client_name="nokv-restore") as db:
             return await restore_backup(
                 db,
                 Directory(folder),
+                at=at,
+                prefix=wanted,
                 jobs=jobs,
                 overwrite=overwrite,
                 replace=replace,
@@ -135,11 +223,17 @@ def restore(
     if as_json:
         fields = {"folder": str(folder), "keys": done.keys, "expired": done.expired, "chain": done.chain}
         counts = {"kept": done.kept, "deleted": done.deleted, "jump_ms": done.jump_ms, "delayed": done.delayed}
-        emit_json("nokv.restore.v1", {**fields, **counts})
+        moment = {"at": done.chain[-1], "time": time_of(done.chain[-1]), "missing": ranges_json(done.missing)}
+        emit_json("nokv.restore.v1", {**fields, **counts, **moment})
     else:
         gone = f", {done.expired:,} skipped because they expired" if done.expired else ""
         took = time.monotonic() - began
         click.echo(f"{done.keys:,} keys, {done.value_bytes / MIB:.1f} MiB restored in {took:.1f} s{gone}")
+        click.echo(f"the state is that of {time_of(done.chain[-1])}, timestamp {done.chain[-1]}")
+        if done.lead_ms > WALL_OFF_MS_MAX:
+            click.echo(f"this is the time of the backup's cluster, which was {duration(done.lead_ms)} ahead")
+        for keys in done.missing:
+            click.echo(f"not restored, because the backup lacks them: {range_text(keys)}")
         if done.kept:
             click.echo(f"kept {_keys(done.kept)} that the backup lacks; --replace deletes such keys")
         if done.deleted:
@@ -152,6 +246,17 @@ def restore(
         if done.jump_ms:
             click.echo(f"moved the cluster's time {duration(done.jump_ms)} forward, past the timestamps of the backup")
     return EXIT_FINE
+
+
+def range_text(keys: KeyRange) -> str:
+    """A range of keys, for messages."""
+    start, end = escaped(keys.start) or "the beginning", escaped(keys.end) or "the end"
+    return f"the keys from {start} to {end}"
+
+
+def ranges_json(ranges: Iterable[KeyRange]) -> list[dict[str, str]]:
+    """Ranges of keys, for JSON. An empty end is no bound."""
+    return [{"start": encode(keys.start), "end": encode(keys.end)} for keys in ranges]
 
 
 def _keys(count: int) -> str:
@@ -171,8 +276,15 @@ def run_or_refuse(work: Coroutine[Any, Any, T]) -> T:
         except ExceptionGroup as group:  # not except*: Python 3.11 wraps exceptions raised in it once more
             raise first_of(group) from None
 
-    try:
+    with explained_failures():
         return asyncio.run(alone())
+
+
+@contextmanager
+def explained_failures() -> Iterator[None]:
+    """Turn every expected failure into a CommandError."""
+    try:
+        yield
     except (BackupDamagedError, BackupRefusedError) as error:
         raise CommandError(str(error), EXIT_DEGRADED) from error
     except (nokv.ConnectError, nokv.TimeoutError, nokv.UnavailableError) as error:

@@ -4,6 +4,8 @@
 "ac".
 """
 
+from typing import Final
+
 from msgspec import Struct
 
 from nokv.client.errors import ProtocolError, UsageError
@@ -37,6 +39,17 @@ class KeyRange(Struct, frozen=True):
     def is_empty(self) -> bool:
         """Whether it contains no key."""
         return bool(self.end) and self.start >= self.end
+
+    def has(self, key: bytes) -> bool:
+        """Whether it contains a key."""
+        return self.start <= key and (not self.end or key < self.end)
+
+    def within(self, start: bytes, end: bytes) -> "KeyRange":
+        """The keys that also lie between two bounds."""
+        return KeyRange(max(self.start, start), min(self.end or end, end or self.end))
+
+
+EVERYTHING: Final = KeyRange(b"", b"")
 
 
 def range_of(start: BytesLike, end: BytesLike | None, prefix: BytesLike | None) -> KeyRange:

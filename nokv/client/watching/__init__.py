@@ -46,6 +46,7 @@ expiries         when the values of a range expire
 delivery         what one watch returns, and the position at which it can be continued
 reader           requests to the leaders of all regions of a range
 feed             reads a range for all watches of a client that need it
+tail             reads all commits for a continuous backup
 async_watch      the watch of an asynchronous client
 blocking_watch   the twin for threads
 background_loop  the thread in which an asynchronous client reads for blocking watches

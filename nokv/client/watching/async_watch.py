@@ -242,8 +242,8 @@ class AsyncWatches:
         resolver: LockResolver,
     ) -> None:
         """`begin` begins a call that the program has made."""
-        self._parts = ReaderParts(begin, sender, oracle, reads, resolver)
-        self._feeds = Feeds(self._parts)
+        self.parts: Final = ReaderParts(begin, sender, oracle, reads, resolver)
+        self._feeds = Feeds(self.parts)
 
     def watch(
         self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool, batches: bool
@@ -254,4 +254,4 @@ class AsyncWatches:
 
     def source(self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool) -> ChangeSource:
         """The part of a watch that reads."""
-        return ChangeSource(self._feeds, self._parts, wanted, since, previous=previous, progress=progress)
+        return ChangeSource(self._feeds, self.parts, wanted, since, previous=previous, progress=progress)

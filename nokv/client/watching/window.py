@@ -24,6 +24,8 @@ class Window:
     def __init__(self, after: Ts, until: Ts, *, bytes_max: int, has_file: bool = True) -> None:
         """`bytes_max`: changes in memory. Without `has_file`, the spool uses memory, too."""
         self.after: Final = after
+        self.read_ts: Final = until
+        """The timestamp at which the reading began."""
         self.until = until
         self.is_shortened = False
         """Whether there are more changes than fit into the window."""

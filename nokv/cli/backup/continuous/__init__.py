@@ -1,0 +1,30 @@
+"""Continuous backups: ordinary backups as bases, and a log of all later commits. The state at a timestamp T is the
+newest base at or below T, overlaid with the commits up to T.
+
+    backup.json                 format 3, which older versions refuse. If an ordinary backup was continued, its parts
+                                stay listed here, and it is the first base of the first span
+    follow.lock  prune.lock  read.lock
+    span-00001/                 a time without a gap, in one history of the cluster (archive.py)
+        span.json               the position up to which the log is complete, and where the log ends
+        base-<timestamp>/       an ordinary, complete backup
+        base.new/               the base that the follower is writing
+        log-<timestamp>.nkl     commits above the timestamp, in commit order (log.py)
+
+Invariants
+- span.json is replaced only after the log is synced, and readers use the log only as far as span.json says. So a torn
+  end is never read, a missing end is noticed, and an idle cluster advances the position without using space.
+- The position is a timestamp at which all regions were read (nokv.client.watching). All changes of a transaction have
+  one commit timestamp, so each restorable state has whole transactions.
+- The log of a span reaches back to its oldest base. Pruning adds a base, then removes bases, then segments.
+- If commits cannot be read any more, or the history of the cluster has changed, a new span begins. Timestamps between
+  two spans are refused.
+
+Modules
+    archive    the directory: spans, bases, locks
+    log        the format of segments
+    follow     `backup --follow`
+    metrics    the follower's lag and counters
+    replay     the state at a timestamp, as a chain of ordinary backups
+    prune      `backup --prune`
+    moments    times and timestamps on the command line
+"""

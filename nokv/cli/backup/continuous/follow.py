@@ -1,0 +1,388 @@
+"""Appends the commits of a cluster to a continuous backup as they happen.
+
+Separate tasks read the commits, write them, write bases, and hold back garbage collection. So a slow sync or a large
+base does not delay the reads, and the leaders can answer them from memory.
+
+- Failures that can end, of the cluster or the disk, are repeated without limit. The lag shows them.
+- The hold outlives the process, so that the next follower finds the commits that it has missed. It is renewed only
+  while the backup advances, so neither a dead follower nor a full disk stops garbage collection for long.
+- A new span begins if the commits after the position cannot be read any more.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from functools import partial
+from typing import Final, NoReturn, TypeVar
+
+from msgspec.structs import replace
+
+import nokv
+from nokv.cli.backup.blocks import BackupDamagedError
+from nokv.cli.backup.clocks import ClusterTime, cluster_time
+from nokv.cli.backup.continuous.archive import FOLLOW_LOCK, READ_LOCK, Archive, Span, Witness, remove_tree
+from nokv.cli.backup.continuous.metrics import FollowerMetrics
+from nokv.cli.backup.continuous.moments import time_of
+from nokv.cli.backup.dump import BackupRefusedError, back_up, cluster_id_of
+from nokv.cli.backup.files import Directory, chain, verify_chain
+from nokv.cli.backup.index import CONTINUOUS_FORMAT, STOPPED_FORMAT, BackupIndex
+from nokv.client.watching.spool import size_of
+from nokv.client.watching.tail import Tail, history_of
+from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.kv import KeyChange
+from nokv.runtime import clocks
+
+SYNC_S: Final = 0.1
+"""Pause between two writes of the log, unless the buffer is full."""
+BUFFER_BYTES: Final = 16 << 20
+"""Changes that are read and not written yet, besides the last transaction."""
+RETRY_S: Final = 0.5
+"""Pause after a failure."""
+SUSPECT_S: Final = 1.0
+"""After this long without an answer, the cluster may have been started from older disks."""
+HOLD_LIFETIMES: Final = 6
+"""The hold lasts this many times `gc.lifetime_ms`, which is an hour, and at most `gc.hold_ttl_ms_max`."""
+RENEW_S: Final = 30.0
+"""Longest time between two renewals of the hold, and between two measurements of the cluster's clock."""
+BASE_LOG_BYTES_MIN: Final = 256 << 20
+"""A new base is written when the log after the last base is larger than this size and than the base. So a restore reads
+at most about twice the data."""
+BASE_CHECK_S: Final = 30.0
+BASE_RETRY_S_MAX: Final = 600.0
+"""The pause after a failed base doubles up to this limit, because each attempt reads the cluster again."""
+STOP_S: Final = 3.0
+"""How long a follower that is asked to stop tries to write the commits up to this moment."""
+CLOCK_STEP_S: Final = 0.25
+"""It also follows for this long, so that the cluster's clock, which advances in ticks, has passed the moment."""
+NEW_BASE_NAME: Final = "base.new"
+
+T = TypeVar("T")
+Tell = Callable[[str], None]
+
+
+class _SpanEndedError(Exception):
+    """The log of the span cannot be continued. The text says why."""
+
+
+async def follow(
+    db: "nokv.AsyncClient",
+    archive: Archive,
+    stop: asyncio.Event,
+    metrics: FollowerMetrics,
+    tell: Tell,
+    *,
+    jobs: int = 4,
+) -> None:
+    """Begin or continue a continuous backup, until `stop` is set. An ordinary backup becomes the first base.
+
+    Args:
+        tell: receives a line for each event that the operator should know.
+        jobs: number of ranges that are read at once for a base.
+
+    Raises:
+        BackupRefusedError: the directory has other files, a backup of another cluster, or a follower.
+        BackupDamagedError: the directory is damaged.
+        nokv.NokvError: the cluster refuses the follower, or does not answer before a continuous backup exists.
+        OSError: the disk failed before a continuous backup exists.
+    """
+    index = _usable_index(archive)
+    if index is None or index.format != CONTINUOUS_FORMAT:
+        _check_cluster(archive, index, await cluster_id_of(db))  # before any file is created
+    archive.path.mkdir(parents=True, exist_ok=True)
+    # The executor ends first: no write may outlive the lock.
+    with archive.following(), ThreadPoolExecutor(1, "nokv-backup") as disk:
+        async with asyncio.TaskGroup() as group:
+            follower = group.create_task(_Follower(db, archive, disk, metrics, tell, jobs).run())
+            await stop.wait()
+            asked_at = time.monotonic()
+            while metrics.complete_at < asked_at + CLOCK_STEP_S and time.monotonic() < asked_at + STOP_S:
+                await asyncio.sleep(SYNC_S)
+            follower.cancel()
+
+
+def _usable_index(archive: Archive) -> BackupIndex | None:
+    """The index of a backup that can be continued; None if the directory is empty."""
+    index = archive.directory.read_index()
+    if index is None:
+        harmless = {FOLLOW_LOCK, READ_LOCK, archive.directory.new_index_path.name}
+        if archive.path.exists() and any(entry.name not in harmless for entry in archive.path.iterdir()):
+            raise BackupRefusedError(f"{archive.path} is not empty and holds no backup: choose an empty directory")
+    elif index.format == STOPPED_FORMAT:
+        raise BackupRefusedError(
+            f"{archive.path} was read from stopped nodes and may lack commits: use a new directory"
+        )
+    elif index.format != CONTINUOUS_FORMAT:
+        chain(archive.directory)
+    return index
+
+
+def _check_cluster(archive: Archive, index: BackupIndex | None, cluster_id: int) -> None:
+    if index is not None and index.cluster_id != cluster_id:
+        raise BackupRefusedError(
+            f"{archive.path} is a backup of cluster {index.cluster_id}, not of {cluster_id}: use a new directory"
+        )
+
+
+class _Follower:
+    """Follows one span after the other."""
+
+    def __init__(
+        self,
+        db: "nokv.AsyncClient",
+        archive: Archive,
+        disk: ThreadPoolExecutor,
+        metrics: FollowerMetrics,
+        tell: Tell,
+        jobs: int,
+    ) -> None:
+        """`disk` has one thread, which makes all changes of span.json."""
+        self.db: Final = db
+        self.metrics: Final = metrics
+        self.tell: Final = tell
+        self.jobs: Final = jobs
+        self._archive: Final = archive
+        self._disk: Final = disk
+
+    async def run(self) -> NoReturn:
+        span = await self._open()
+        while True:
+            try:
+                await _SpanFollower(self, span).run()
+            except* _SpanEndedError as ended:
+                gap = str(ended.exceptions[0])
+            self.metrics.gaps += 1
+            self.metrics.has_base = False
+            ended_at = span.state.position
+            await self.write(partial(remove_tree, span.path / NEW_BASE_NAME))
+            span = await self._new_span(gap)
+            self.tell(
+                f"gap: moments between {time_of(ended_at)} and {time_of(span.state.position)} cannot be restored, "
+                f"because {gap}"
+            )
+
+    async def _open(self) -> Span:
+        """The last span, or else a first one."""
+        archive, span = self._archive, self._archive.last_span()
+        if span is not None:
+            behind_ms = clocks.wall_ms() - span.state.time_at(span.state.position).wall_ms
+            self.metrics.complete_at = time.monotonic() - max(0, behind_ms) / 1000
+        index = _usable_index(archive)  # again, now with the lock
+        cluster_id = await self.persist("reaching the cluster", partial(cluster_id_of, self.db))
+        _check_cluster(archive, index, cluster_id)
+        if span is not None:
+            return span
+        now = await self.persist("reaching the cluster", partial(cluster_time, self.db))
+        if index is None:
+            index = BackupIndex(CONTINUOUS_FORMAT, cluster_id, now.ts, now.made, nokv.__version__, ())
+        if index.parts:
+            await asyncio.to_thread(verify_chain, chain(archive.directory))
+        archive.directory.write_index(replace(index, format=CONTINUOUS_FORMAT))
+        return await self._new_span("", Ts(index.ts) if index.parts else None)
+
+    async def _new_span(self, gap: str, base_ts: Ts | None = None) -> Span:
+        """Begin a span now, or at the timestamp of an existing base."""
+        now = await self.persist("reaching the cluster", partial(cluster_time, self.db))
+        origin, ts = await self.persist("reaching the cluster", partial(history_of, self.db))
+        if base_ts is not None:
+            origin, ts = origin if origin - 1 <= base_ts <= ts else Ts(0), base_ts
+        begin = ClusterTime(ts, physical_ms(ts) - now.lead_ms)
+        return await self.write(partial(self._archive.begin_span, origin, begin, gap))
+
+    async def write(self, change: Callable[[], T]) -> T:
+        """Change the files in the thread for the disk, as often as it takes."""
+        submit = partial(asyncio.get_running_loop().run_in_executor, self._disk, change)
+        return await self.persist("writing the backup", submit)
+
+    async def persist(self, activity: str, step: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a step until it succeeds or raises an error that cannot end."""
+        has_failed = False
+        while True:
+            try:
+                result = await step()
+            except (nokv.NokvError, OSError) as error:
+                if not _can_end(error):
+                    raise
+                self.metrics.failures += 1
+                if not has_failed:
+                    self.tell(f"{activity} fails, and is repeated: {error}")
+                has_failed = True
+                await asyncio.sleep(RETRY_S)
+            else:
+                if has_failed:
+                    self.tell(f"{activity} works again")
+                return result
+
+
+def _can_end(error: Exception) -> bool:
+    if isinstance(error, nokv.SnapshotTooOldError | nokv.WatchCompactedError):
+        return False
+    return not isinstance(error, nokv.NokvError) or error.retryable or error.outcome == "unknown"
+
+
+class _SpanFollower:
+    """The tasks that continue one span."""
+
+    def __init__(self, follower: _Follower, span: Span) -> None:
+        self._follower: Final = follower
+        self._metrics: Final = follower.metrics
+        self._span: Final = span
+        self._tail: Final = Tail(follower.db, span.state.origin)
+        self._lead_ms = span.state.lead_ms
+
+        self._read_ts = span.state.position
+        """All commits up to this timestamp are in the log or in the buffer."""
+        self._complete_at = 0.0
+        """The time of `_read_ts` on the monotonic clock."""
+        self._witness = span.state.witness
+        self._buffer: list[KeyChange] = []
+        self._buffer_bytes = 0
+        self._changed: Final = asyncio.Condition()
+        """Notified when the buffer or the span's position changes."""
+
+    async def run(self) -> None:
+        """Raises an ExceptionGroup, with _SpanEndedError if the next span must begin."""
+        self._metrics.has_base = self._span.first is not None
+        self._follower.tell(f"following from {time_of(self._read_ts)} in {self._span.path}")
+        with closing(self._tail):
+            async with asyncio.TaskGroup() as group:
+                for task in (self._read, self._write, self._write_bases, self._hold, self._tail.keep_recording):
+                    group.create_task(task())
+
+    # ---- the log ----------------------------------------------------------------------------------------------------
+
+    async def _read(self) -> NoReturn:
+        try:
+            while True:
+                await self._follower.persist("reading the changes", self._read_window)
+        except nokv.HistoryChangedError:
+            gap = "the history of the cluster was changed by a restore, a recovery or a new foundation"
+        except nokv.SnapshotTooOldError:
+            gap = "garbage collection removed changes before the follower had read them"
+        except _SpanEndedError as error:
+            gap = str(error)
+        await self._wait_for(lambda: self._span.state.position == self._read_ts)
+        raise _SpanEndedError(gap)
+
+    async def _read_window(self) -> None:
+        with closing(await self._tail.read(self._read_ts)) as window:
+            if time.monotonic() > self._complete_at + SUSPECT_S:
+                await self._check_witness()
+            while not window.is_done:
+                await self._wait_for(lambda: self._buffer_bytes < BUFFER_BYTES)
+                changes = window.take()
+                self._buffer += changes
+                self._buffer_bytes += sum(map(size_of, changes))
+                self._witness = Witness.of(changes[-1]) if changes else self._witness
+                self._read_ts = window.taken_ts
+                behind_ms = physical_ms(window.read_ts) - physical_ms(window.taken_ts)
+                self._complete_at = self._tail.read_at - behind_ms / 1000
+                await self._notify()
+
+    async def _check_witness(self) -> None:
+        """A cluster that starts from older disks keeps its origin, but lacks the latest commits."""
+        witness, ts = self._witness, self._read_ts
+        if witness is not None and not witness.agrees(await self._tail.value(witness.key, ts), ts):
+            raise _SpanEndedError("the cluster was rolled back to an older state")
+
+    async def _write(self) -> NoReturn:
+        while True:
+            await self._wait_for(lambda: self._read_ts > self._span.state.position)
+            changes, complete_at = self._buffer, self._complete_at
+            self._buffer, self._buffer_bytes = [], 0
+            append = partial(self._append, changes, self._read_ts, self._witness)
+            await self._notify()
+            await self._follower.write(append)
+            self._metrics.complete_at = complete_at
+            self._metrics.changes += len(changes)
+            await self._notify()
+            if self._buffer_bytes < BUFFER_BYTES:
+                await asyncio.sleep(SYNC_S)
+
+    def _append(self, changes: list[KeyChange], position: Ts, witness: Witness | None) -> None:
+        state = self._span.state
+        end = self._span.log.append(state.end, state.position, changes) if changes else state.end
+        self._span.write(replace(state, position=position, end=end, witness=witness, lead_ms=self._lead_ms))
+
+    async def _wait_for(self, is_reached: Callable[[], bool]) -> None:
+        async with self._changed:
+            await self._changed.wait_for(is_reached)
+
+    async def _notify(self) -> None:
+        async with self._changed:
+            self._changed.notify_all()
+
+    # ---- bases ------------------------------------------------------------------------------------------------------
+
+    async def _write_bases(self) -> NoReturn:
+        span, write, pause_s = self._span, self._follower.write, RETRY_S
+        await self._wait_for(lambda: self._complete_at > 0)  # the cluster has the history of this span
+        while True:
+            if not span.state.next_base:
+                while not await write(self._needs_base):
+                    await asyncio.sleep(BASE_CHECK_S)
+                await write(lambda: span.write(replace(span.state, next_base=span.state.position)))
+            try:
+                await self._write_base(span.state.next_base)
+                pause_s = RETRY_S
+            except* (nokv.NokvError, OSError, BackupDamagedError, BackupRefusedError) as errors:
+                self._metrics.failures += 1
+                self._follower.tell(f"the base has failed, and begins again: {errors.exceptions[0]}")
+                pause_s = min(2 * pause_s, BASE_RETRY_S_MAX)
+            await write(partial(remove_tree, span.path / NEW_BASE_NAME))  # on a full disk, the log needs the space
+            await write(lambda: span.write(replace(span.state, next_base=Ts(0))))
+            await asyncio.sleep(pause_s)
+
+    def _needs_base(self) -> bool:
+        newest = max(self._span.bases(), default=None)
+        if newest is None:
+            return True
+        log_bytes = self._span.log.size_bytes(newest)
+        if log_bytes < BASE_LOG_BYTES_MIN:
+            return False
+        with suppress(BackupDamagedError):  # a damaged base is one more reason for a new one
+            return log_bytes > sum(part.file_bytes for _, index in self._span.base_for(newest) for part in index.parts)
+        return True
+
+    async def _write_base(self, ts: Ts) -> None:
+        """Write or continue the base at a timestamp."""
+        follower, span, fresh = self._follower, self._span, Directory(self._span.path / NEW_BASE_NAME)
+
+        async def attempt() -> None:
+            index = fresh.read_index()
+            if index is not None and index.ts != ts:
+                raise BackupDamagedError(f"{fresh.path} was begun at another timestamp")
+            if index is None or not index.complete:
+                await back_up(follower.db, fresh.path, at=span.state.time_at(ts), jobs=follower.jobs)
+
+        while ts not in span.bases():
+            try:
+                await attempt()
+                await follower.write(partial(span.add_base, fresh.path, ts))
+            except* nokv.NokvError as errors:
+                if not all(map(_can_end, errors.exceptions)):
+                    raise
+                self._metrics.failures += 1
+                await asyncio.sleep(RETRY_S)
+        self._metrics.has_base = True
+        follower.tell(f"the base of {time_of(ts)} is complete")
+
+    # ---- garbage collection -----------------------------------------------------------------------------------------
+
+    async def _hold(self) -> NoReturn:
+        db, renewed_at = self._follower.db, Ts(0)
+        while True:
+            state, limits = self._span.state, db.limits
+            ttl_ms = min(HOLD_LIFETIMES * limits.gc_lifetime_ms, limits.gc_hold_ttl_ms_max)
+            pause_s = min(RENEW_S, max(RETRY_S, min(limits.gc_lifetime_ms, ttl_ms) / 4000))
+            if state.position > renewed_at:
+                try:
+                    await self._tail.hold(state.hold, state.next_base or state.position, ttl_ms)
+                    renewed_at, self._lead_ms = state.position, (await cluster_time(db)).lead_ms
+                except nokv.NokvError as error:
+                    if _can_end(error):
+                        pause_s = RETRY_S
+                    elif not isinstance(error, nokv.SnapshotTooOldError):  # the reading task reports this one
+                        self._follower.tell(f"garbage collection cannot be held back: {error}")
+            await asyncio.sleep(pause_s)

@@ -1,0 +1,62 @@
+"""Finds and verifies what a restore reads: an ordinary backup with its parents, or a moment of a continuous backup."""
+
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from nokv.cli.backup.continuous.archive import Archive, covered
+from nokv.cli.backup.continuous.moments import time_of
+from nokv.cli.backup.continuous.replay import chain_at, span_at
+from nokv.cli.backup.dump import BackupRefusedError
+from nokv.cli.backup.files import Chain, Directory, chain, verify_chain
+from nokv.cli.backup.index import BackupIndex
+from nokv.client.routing.key_range import KeyRange
+from nokv.proto.ids import Ts
+
+
+class Source(NamedTuple):
+    """The state to restore. Only a continuous backup has the last three fields."""
+
+    chain: Chain
+    newest: BackupIndex
+    """Has the last known time of the backup's cluster, which the timestamps after a restore must exceed."""
+    origin: Ts = Ts(0)
+    """The history of the cluster to which the state belongs."""
+    lead_ms: int = 0
+    """How far the times of the backup are ahead of the nodes' clocks."""
+    earlier_history: str = ""
+    """All restorable times, if the backup also has a span of another history."""
+
+
+def open_source(files: ExitStack, directory: Directory, at: Ts | None, keys: KeyRange) -> Source:
+    """The state of `keys` at a timestamp, by default the newest one. Its files exist until `files` is closed.
+
+    Raises:
+        BackupRefusedError: the backup does not have this moment.
+        BackupDamagedError: a file that the state needs is damaged.
+        OSError: the disk failed.
+    """
+    archive = Archive(directory.path)
+    files.enter_context(archive.reading())
+    if not archive.exists() or (archive.index().parts and archive.last_span() is None):
+        return _ordinary(directory, at, keys)
+    span, ts = span_at(archive, at)
+    state, spans = span.state, archive.spans()
+    found = chain_at(span, ts, keys, Path(files.enter_context(TemporaryDirectory(prefix="nokv-restore-"))))
+    newest = replace(found[-1][1], ts=state.position, made=state.time_at(state.position).made)
+    has_other = any(other.state.origin != state.origin and other.first is not None for other in spans)
+    return Source(found, newest, state.origin, state.lead_ms, covered(spans) if has_other else "")
+
+
+def _ordinary(directory: Directory, at: Ts | None, keys: KeyRange) -> Source:
+    found = chain(directory)
+    newest = found[-1][1]
+    if at not in (None, newest.ts):
+        raise BackupRefusedError(
+            f"{directory.path} has only the moment {time_of(newest.ts)}: omit --at; other moments need --follow"
+        )
+    verify_chain(found, keys)
+    return Source(found, newest)

@@ -1,0 +1,117 @@
+"""The forms of `nokv-node backup` for continuous backups: --follow, --status, --verify and --prune."""
+
+import asyncio
+import os
+import signal
+import time
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from typing import Final
+
+import click
+
+import nokv
+from nokv.cli.backup.continuous.archive import Archive, Span, covered, interval
+from nokv.cli.backup.continuous.follow import follow
+from nokv.cli.backup.continuous.metrics import FollowerMetrics
+from nokv.cli.backup.continuous.moments import last_time_up_to, time_of
+from nokv.cli.backup.continuous.prune import prune
+from nokv.cli.backup.continuous.replay import verify_span
+from nokv.cli.common.entry import CommandError
+from nokv.cli.common.output import duration, emit_json
+from nokv.proto.ids import Ts
+from nokv.runtime import clocks
+from nokv.runtime.exit_codes import EXIT_PORT
+from nokv.status.server.http import HttpServer
+
+MIB: Final = 1 << 20
+
+
+async def run_follower(
+    db: "nokv.AsyncClient", archive: Archive, *, metrics_addr: str, metrics_hosts: str, jobs: int
+) -> None:
+    """Follow until Ctrl-C or SIGTERM. Raises like `follow`, and CommandError if the address cannot be used."""
+    stop, metrics = asyncio.Event(), FollowerMetrics()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    async with AsyncExitStack() as stack:
+        if metrics_addr:
+            page = HttpServer(metrics_addr, metrics_hosts, metrics.page, hosts_setting="--metrics-hosts")
+            try:
+                await page.start()
+            except OSError as error:
+                raise CommandError(f"{error.strerror or error}: change --metrics-addr", EXIT_PORT) from error
+            stack.push_async_callback(page.close)
+        await follow(db, archive, stop, metrics, _log, jobs=jobs)
+
+
+def _log(text: str) -> None:
+    with suppress(OSError):  # the log may be on the backup's full disk
+        click.echo(f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())} {text}", err=True)
+
+
+def show(archive: Archive, *, verify: bool, as_json: bool) -> None:
+    """Print the moments that can be restored. `verify`: check all files first.
+
+    Raises:
+        BackupRefusedError, BackupDamagedError, OSError.
+    """
+    archive.index()
+    with archive.reading():
+        spans = archive.spans()
+        for span in spans if verify else ():
+            verify_span(span)
+        size_bytes, is_followed = _size_bytes(archive.path), archive.is_followed()
+        state = None if (last := archive.last_span()) is None else last.state
+        lag_ms = None if state is None else max(0, clocks.wall_ms() - state.time_at(state.position).wall_ms)
+        if as_json:
+            fields = {"folder": str(archive.path), "following": is_followed, "lag_ms": lag_ms, "verified": verify}
+            shown = {"file_bytes": size_bytes, "spans": [_span_fields(span) for span in spans]}
+            emit_json("nokv.cli.backup-status.v1", {**fields, **shown})
+            return
+        follower = "a follower runs" if is_followed else "no follower runs"
+        lag = "" if lag_ms is None else f", lag {duration(lag_ms)}"
+        click.echo(f"{archive.path}: {'sound; ' if verify else ''}{size_bytes / MIB:,.1f} MiB, {follower}{lag}")
+        for span in spans:
+            if span is not spans[0]:
+                click.echo(f"gap: {span.state.gap}")
+            if (first := span.first) is None:
+                click.echo(f"not restorable without a complete base: the log up to {time_of(span.state.position)}")
+            else:
+                click.echo(f"restorable: {interval(first, span.state.position)}")
+
+
+def _span_fields(span: Span) -> dict[str, object]:
+    first, last = span.first, span.state.position
+    return {
+        "first": first,
+        "last": last,
+        "first_time": None if first is None else time_of(first),
+        "last_time": last_time_up_to(last),
+        "bases": list(span.bases()),
+        "gap_before": span.state.gap,
+    }
+
+
+def run_pruner(archive: Archive, before: Ts, *, as_json: bool) -> None:
+    """Prune and print the result. Raises like `prune`."""
+    archive.index()
+    size_before = _size_bytes(archive.path)
+    prune(archive, before, clocks.wall_ms())
+    with archive.reading():
+        spans, size_bytes = archive.spans(), _size_bytes(archive.path)
+        if as_json:
+            sizes = {"folder": str(archive.path), "file_bytes_before": size_before, "file_bytes": size_bytes}
+            emit_json("nokv.cli.backup-prune.v1", {**sizes, "spans": [_span_fields(span) for span in spans]})
+        else:
+            sizes_text = f"{size_before / MIB:,.1f} MiB before, {size_bytes / MIB:,.1f} MiB now"
+            click.echo(f"{archive.path}: {sizes_text}; covers {covered(spans)}")
+
+
+def _size_bytes(path: Path) -> int:
+    size = 0
+    for directory, _directories, names in os.walk(path):
+        for name in names:
+            with suppress(FileNotFoundError):  # the follower has renamed it
+                size += Path(directory, name).stat().st_size
+    return size

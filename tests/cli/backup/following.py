@@ -1,0 +1,75 @@
+"""Runs a follower in the event loop of a test."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import nokv
+from nokv.cli.backup.continuous.archive import Archive
+from nokv.cli.backup.continuous.follow import follow
+from nokv.cli.backup.continuous.metrics import FollowerMetrics
+from nokv.cli.backup.files import Directory
+from nokv.cli.backup.restore import restore
+from nokv.proto.ids import Ts
+from nokv.testing import AsyncMemoryClient
+
+State = dict[bytes, bytes]
+
+
+class Following:
+    """A running follower."""
+
+    def __init__(self, db: "nokv.AsyncClient", path: Path) -> None:
+        self.archive = Archive(path)
+        self.metrics = FollowerMetrics()
+        self.lines: list[str] = []
+        self.task = asyncio.create_task(follow(db, self.archive, asyncio.Event(), self.metrics, self.lines.append))
+        self._db = db
+
+    async def until(self, is_reached: Callable[[], object]) -> None:
+        """Wait for a condition. Raises the error of a follower that has ended."""
+        async with asyncio.timeout(60):
+            while not is_reached():
+                if (await asyncio.wait((self.task,), timeout=0.005))[0]:
+                    self.task.result()
+
+    async def caught_up(self) -> Ts:
+        """Wait until the present moment can be restored, and return it."""
+        await self.until(lambda: self.metrics.has_base)
+        now = Ts(await self._db.now())
+        await self.until(lambda: (span := self.archive.last_span()) and span.first and span.state.position >= now)
+        return now
+
+
+@asynccontextmanager
+async def following(db: "nokv.AsyncClient", path: Path, *, wait: bool = True) -> AsyncIterator[Following]:
+    """A follower, which ends without a last write. `wait`: enter and leave the block when it has caught up."""
+    follower = Following(db, path)
+    try:
+        if wait:
+            await follower.caught_up()
+        yield follower
+        if wait:
+            await follower.caught_up()
+    finally:
+        follower.task.cancel()
+        await asyncio.wait((follower.task,))
+
+
+async def state_of(db: "nokv.AsyncClient") -> State:
+    """All keys and values."""
+    return {pair.key: pair.value async for pair in db.scan()}
+
+
+async def moment_of(db: "nokv.AsyncClient") -> tuple[Ts, State]:
+    """A snapshot."""
+    async with db.snapshot() as snapshot:
+        return Ts(snapshot.ts), {pair.key: pair.value async for pair in snapshot.scan()}
+
+
+async def restored(path: Path, at: Ts | None = None) -> State:
+    """The state after a restore into an empty cluster."""
+    async with AsyncMemoryClient() as target:
+        await restore(target, Directory(path), at=at)
+        return await state_of(target)

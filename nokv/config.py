@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Struct, field
 
 from nokv.proto.frame import FRAME_BYTES_MAX, HEADER_BYTES
+from nokv.proto.labels import Labels, label_fault
 from nokv.proto.region import KEY_BYTES_MAX
 
 KIB: Final = 1 << 10
@@ -104,6 +105,18 @@ class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     routers: int = 0
     """Number of router processes, which share the ports for clients and nodes. 0: one for each worker, but only
     one if there are two workers."""
+
+
+class LabelsSection(Struct, frozen=True, forbid_unknown_fields=True):
+    """Where this node runs. The cluster spreads replicas over zones, then over racks, then over hosts. A label has
+    letters, digits, dots, underscores and hyphens."""
+
+    zone: str = ""
+    """The widest group of nodes that can fail together, such as an availability zone or a data centre."""
+    rack: str = ""
+    """The group of nodes within the zone that can fail together."""
+    host: str = ""
+    """The machine, if several nodes may run on one."""
 
 
 class ListenSection(Struct, frozen=True, forbid_unknown_fields=True):
@@ -381,8 +394,8 @@ class ManifestSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Ids in one answer."""
     voters_max: int = 5
     """Most nodes that get a vote in the control plane, always an odd number; further nodes follow it without one. Nodes
-    that found a cluster together all vote. Five voters survive two losses; each further voter stores everything that
-    the control plane writes."""
+    that found a cluster together all vote, unless nodes have labels. Five voters survive two losses; each further voter
+    stores everything that the control plane writes."""
 
 
 class GcSection(Struct, frozen=True, forbid_unknown_fields=True):
@@ -470,6 +483,10 @@ class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     merge_after_s: float = 60.0
     """Time before a merge in which the range and the replicas of both regions have not changed, and their load was
     low."""
+    spread_replicas: bool = True
+    """Move replicas of a region that share a zone, rack or host if other nodes allow a wider spread."""
+    leader_zone: str = ""
+    """The zone whose nodes should lead all regions and the control plane while they are healthy. "": none."""
 
 
 class CurveSection(Struct, frozen=True, forbid_unknown_fields=True):
@@ -512,6 +529,7 @@ class NodeConfig(Struct, frozen=True, forbid_unknown_fields=True):
     curve: CurveSection = field(default_factory=CurveSection)
     chaos: ChaosSection = field(default_factory=ChaosSection)
     log: LogSection = field(default_factory=LogSection)
+    labels: LabelsSection = field(default_factory=LabelsSection)
 
 
 # ---- derived values --------------------------------------------------------------------------------------------------
@@ -550,6 +568,11 @@ def advertised_limits(config: NodeConfig) -> dict[str, int]:
         "gc_hold_ttl_ms_max": config.gc.hold_ttl_ms_max,
         "tso_window_ms": config.manifest.tso_window_ms,
     }
+
+
+def labels_of(config: NodeConfig) -> Labels:
+    """The labels of the node."""
+    return Labels(**msgspec.structs.asdict(config.labels))
 
 
 def client_addr(config: NodeConfig) -> str:
@@ -703,6 +726,8 @@ def check(config: NodeConfig) -> None:
     """
     _check_positive(config)
     _check_node(config.node)
+    for name, value in labels_of(config).given().items():
+        _check_label(f"labels.{name}", value)
     _check_listen(config.listen)
     _check_raft(config.raft)
     _check_storage(config.storage)
@@ -744,6 +769,11 @@ def _check_node(node: NodeSection) -> None:
     )
     if node.pin not in ("auto", "none"):
         parse_cpu_list("node.pin", node.pin)
+
+
+def _check_label(path: str, value: str) -> None:
+    fault = label_fault(value)
+    _require(not fault, path, fault)
 
 
 def _check_listen(listen: ListenSection) -> None:
@@ -858,6 +888,7 @@ def _check_manifest(manifest: ManifestSection) -> None:
 
 
 def _check_schedule(schedule: ScheduleSection) -> None:
+    _check_label("schedule.leader_zone", schedule.leader_zone)
     _at_most("schedule.replicas", schedule.replicas, REPLICAS_MAX, "each replica stores every write")
     why = "half of schedule.split_bytes, or merges and splits undo each other"
     _at_most("schedule.merge_bytes", schedule.merge_bytes, schedule.split_bytes // 2, why)

@@ -6,7 +6,8 @@
 So addresses and ports are edited in one place.
 
 - Kubernetes: the StatefulSet names the pods, so the hosts become nokv-0.nokv, nokv-1.nokv and so on, in the order of
-  the store ids. All pods have the ports of the first store.
+  the store ids. All pods have the ports of the first store. Kubernetes decides where a pod runs, so the zone and host
+  of a pod replace the labels in the topology file.
 - Compose: each store should have ports of its own. They are published under the same numbers, so that programs on the
   host reach the store at the address that it advertises.
 """
@@ -194,7 +195,7 @@ data:
 
 
 def _in_pods(topology: Topology) -> Topology:
-    """The topology with the names of the pods, which all have the same ports."""
+    """The topology with the names of the pods, which all have the same ports, and without labels."""
     first = topology.stores[0]
     stores = tuple(
         msgspec.structs.replace(
@@ -205,7 +206,7 @@ def _in_pods(topology: Topology) -> Topology:
         )
         for at, store in enumerate(topology.stores)
     )
-    return msgspec.structs.replace(topology, stores=stores)
+    return msgspec.structs.replace(topology, stores=stores, labels={})
 
 
 def _ports(store: StoreInfo) -> dict[str, int]:
@@ -315,6 +316,12 @@ spec:
         fsGroup: 6658
         fsGroupChangePolicy: OnRootMismatch # once for each volume, not at every start
         seccompProfile: {{type: RuntimeDefault}}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway # nodes may have no zones; nokv-node status shows the result
+          labelSelector:
+            matchLabels: {{app: nokv}}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -332,6 +339,10 @@ spec:
             - {{name: SERVE_BIND, value: 0.0.0.0}}
             - {{name: SERVE_DATA, value: /var/lib/nokv/data}}
             - {{name: SERVE_JOIN, valueFrom: {{configMapKeyRef: {{name: nokv-topology, key: join, optional: true}}}}}}
+            # Kubernetes 1.35 gives a pod the zone of its node. With earlier versions, use ops/kubernetes/record_zones.
+            - name: NOKV_LABELS__ZONE
+              valueFrom: {{fieldRef: {{fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}}
+            - {{name: NOKV_LABELS__HOST, valueFrom: {{fieldRef: {{fieldPath: spec.nodeName}}}}}}
 {keys_environ}\
           securityContext: {{allowPrivilegeEscalation: false, capabilities: {{drop: [ALL]}}}}
           ports:

@@ -82,7 +82,7 @@ ALLOWED: dict[str, frozenset[str]] = {
             *STATUS,
         }
     ),
-    "status": frozenset({"proto", "config", "region.route_table", "runtime.clocks"}),
+    "status": frozenset({"proto", "config", "region.route_table", "region.spread", "runtime.clocks"}),
     "client": frozenset(
         {
             "proto",
@@ -289,6 +289,7 @@ PURE = [
     "cli.doctor.host_checks",
     "cli.doctor.record_checks",
     "status.health",
+    "status.survival",
     "status.view",
     "status.events",
     "testing.checkers",

@@ -7,7 +7,7 @@ Grammar::
     host    := name [":" port] | "[" IPv6 "]" [":" port]         port defaults to 6658
     option  := "timeout=" span | "txn_timeout=" span | "connect_timeout=" span | "max_inflight=" n
              | "client_name=" text | "cluster_id=" n | "read=leader" | "topology=" path
-             | "isolation=" ("snapshot" | "serializable")
+             | "isolation=" ("snapshot" | "serializable") | "zone=" text
              | "server_key=" Z85 | "key=" path                   with nokv+curve
     span    := number ["s" | "ms"]                               seconds if no unit is given
 
@@ -28,6 +28,7 @@ from nokv.client.errors import UsageError
 from nokv.client.limits import checked_seconds
 from nokv.client.transactions.read_set import Isolation, checked_isolation
 from nokv.config import ConfigError, parse_address
+from nokv.proto.labels import label_fault
 
 URL_DEFAULT: Final = "nokv://127.0.0.1:6658"
 PORT_DEFAULT: Final = 6658
@@ -64,6 +65,8 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     """Whether connections are encrypted."""
     isolation: Isolation = "snapshot"
     """Isolation level of transactions that name none."""
+    zone: str = ""
+    """The zone in which the program runs. Follower reads go to a replica in this zone."""
 
     def __post_init__(self) -> None:
         """Check all settings, so that a bad value is reported where it is given."""
@@ -75,6 +78,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
         _require(self.cluster_id >= 0, f"cluster_id must be 0 or more, not {self.cluster_id}")
         _require(self.read == "leader", f"read must be 'leader', not {self.read!r}")
         checked_isolation(self.isolation)
+        _require(not label_fault(self.zone), f"zone: {label_fault(self.zone)}")
         _require(
             len(self.server_key) in (0, SERVER_KEY_CHARS),
             f"server_key has {len(self.server_key)} characters instead of {SERVER_KEY_CHARS}; {_QUOTING}",
@@ -92,7 +96,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
 
 _SPANS: Final = ("timeout", "txn_timeout", "connect_timeout")
 _COUNTS: Final = ("max_inflight", "cluster_id")
-_TEXTS: Final = ("client_name", "read", "topology", "isolation")
+_TEXTS: Final = ("client_name", "read", "topology", "isolation", "zone")
 _CURVE: Final = {"server_key": "server_key", "key": "key_file"}
 _QUOTING: Final = "inside a value of a URL, write & as %26 and % as %25"
 

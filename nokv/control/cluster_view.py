@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Struct
 
 from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
+from nokv.proto.labels import NO_LABELS, Labels
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.proto.region import PeerRole, Region
 
@@ -66,6 +67,9 @@ class StoreView(Struct, frozen=True, dict=True):
     """Whether the store's network loses packets. Such a store transfers its leaderships too."""
     other_version: bool = False
     """Whether the store runs another version than group 0's leader, as during an upgrade."""
+    labels: Labels = NO_LABELS
+    up_ms: int = INFINITE_MS
+    """Time since the node started. 0 while one of its workers does not serve."""
 
     @cached_property
     def worker_costs(self) -> Mapping[WorkerId, float]:

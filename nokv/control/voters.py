@@ -16,19 +16,24 @@ priority:
 5. A voter that has been silent for `gone_ms` loses its vote, if the other voters then need a smaller majority.
   There is no other reason to reduce the number: a cluster that was founded by two stores keeps both voters.
 
+If stores have labels, and three or more can vote, `spread_voters` names the stores that should vote. Rule 1 then
+promotes these stores, and a last rule demotes the other voters when all of these vote and are alive.
+
 The functions are pure. A step changes one vote, so no joint configuration is needed. The peer id of a store is its
 store id. The leader does not demote itself, but transfers the leadership first.
 """
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import Final
 
 from msgspec import Struct
 
 from nokv.proto.ids import PeerId, StoreId
+from nokv.proto.labels import Labels
 from nokv.proto.region import Peer, PeerRole, Region
 from nokv.proto.region_changes import PeerChange, PeerChangeKind
 from nokv.proto.stores import StoreState
+from nokv.region.spread import Spread, losses_survived
 
 CAUGHT_UP_ENTRIES: Final = 64
 """Maximum number of entries that a learner may lack when it becomes a voter. A busy control plane writes this many
@@ -36,6 +41,9 @@ entries in about a second."""
 
 SILENT_MS: Final = 4000
 """Time without a heartbeat after which a store is not considered alive. It equals four heartbeat intervals."""
+
+SPREAD_VOTERS_MIN: Final = 3
+"""Fewer voters survive no failure, wherever they are."""
 
 
 class GroupZeroMembers(Struct, frozen=True):
@@ -51,10 +59,21 @@ class GroupZeroMembers(Struct, frozen=True):
     silent_ms: Mapping[StoreId, int]
     matches: Mapping[PeerId, int]
     last_index: int
+    labels: Mapping[StoreId, Labels] = {}
+    leader_zone: str = ""
 
     def is_alive(self, store_id: StoreId) -> bool:
         """Whether a store has sent a heartbeat lately."""
         return store_id == self.own or 0 <= self.silent_ms.get(store_id, -1) < SILENT_MS
+
+    def is_gone(self, store_id: StoreId, gone_ms: int) -> bool:
+        """Whether a store has been silent for so long that it should lose its vote."""
+        return store_id != self.own and self.silent_ms.get(store_id, 0) >= max(gone_ms, SILENT_MS)
+
+    @property
+    def voters(self) -> frozenset[StoreId]:
+        """The stores that vote."""
+        return frozenset(peer.store_id for peer in self.region.peers if peer.role is PeerRole.VOTER)
 
     def can_vote(self, peer: Peer) -> bool:
         """Whether a learner can become a voter now."""
@@ -72,12 +91,14 @@ def next_steps(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -> I
     peers = members.region.peers
     voters = [peer for peer in peers if peer.role is PeerRole.VOTER]
     ready = [peer for peer in peers if peer.role is PeerRole.LEARNER and members.can_vote(peer)]
-    gone = [peer for peer in voters if members.silent_ms.get(peer.store_id, 0) >= max(gone_ms, SILENT_MS)]
-    gone = [peer for peer in gone if peer.store_id != members.own]
+    gone = [peer for peer in voters if members.is_gone(peer.store_id, gone_ms)]
     staying = [peer for peer in voters if members.states.get(peer.store_id) in (StoreState.UP, StoreState.LEAVING)]
     living = sum(peer not in gone for peer in staying)
     nobody_stays = not any(members.states.get(peer.store_id) is StoreState.UP for peer in voters)
-    if ready and (living < _odd(min(living + len(ready), voters_max)) or nobody_stays):
+    wanted_voters = spread_voters(members, voters_max=voters_max, gone_ms=gone_ms)
+    if wanted_voters:
+        yield from (_change(PeerChangeKind.PROMOTE, id_) for id_ in wanted_voters if id_ not in members.voters)
+    elif ready and (living < _odd(min(living + len(ready), voters_max)) or nobody_stays):
         yield _change(PeerChangeKind.PROMOTE, ready[0].store_id)
     for peer in peers:
         state = members.states.get(peer.store_id, StoreState.TOMBSTONE)
@@ -93,6 +114,41 @@ def next_steps(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -> I
             yield PeerChange(PeerChangeKind.ADD_LEARNER, store_id, PeerId(store_id))
     if gone and (len(voters) - len(gone)) // 2 < len(voters) // 2:
         yield _change(PeerChangeKind.DEMOTE, gone[0].store_id)
+    surplus = sorted(
+        surplus_voters(members, wanted_voters) - {members.own}, key=lambda id_: (members.is_alive(id_), id_)
+    )
+    yield from (_change(PeerChangeKind.DEMOTE, store_id) for store_id in surplus)
+
+
+def spread_voters(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -> list[StoreId]:
+    """The stores that should vote, by their labels. Empty without labels, or if too few stores can vote.
+
+    The number is odd, and the highest that survives as many failures of the widest domain as any other number. With
+    four stores in one zone and one in each of two others, three voters survive the loss of a zone, and five do not.
+    Among equally good stores, this leader and the other voters are taken first. A voter that is down but not gone
+    counts like the others, so a short loss of a zone changes nothing.
+    """
+    spread, voters = Spread(members.labels, members.leader_zone), members.voters
+    if not spread:
+        return []
+    staying = [id_ for id_ in voters if members.states.get(id_) is StoreState.UP and not members.is_gone(id_, gone_ms)]
+    learners = [peer for peer in members.region.peers if peer.role is PeerRole.LEARNER]
+    candidates = sorted(staying, key=lambda id_: (id_ != members.own, not members.is_alive(id_), id_))
+    candidates += sorted(peer.store_id for peer in learners if members.can_vote(peer))
+    best = spread.choose((), candidates, voters_max)
+    levels = spread.domains().values()
+
+    def rank(count: int) -> tuple[list[int], int]:
+        chosen = frozenset(best[:count])
+        return [losses_survived(chosen, chosen, domains) for domains in levels], count
+
+    return best[: max(range(SPREAD_VOTERS_MIN, len(best) + 1, 2), key=rank, default=0)]
+
+
+def surplus_voters(members: GroupZeroMembers, wanted: Sequence[StoreId]) -> frozenset[StoreId]:
+    """The voters that can lose their votes now, because all `wanted` stores vote and are alive."""
+    is_complete = wanted and all(id_ in members.voters and members.is_alive(id_) for id_ in wanted)
+    return members.voters.difference(wanted) if is_complete else frozenset()
 
 
 def successor(members: GroupZeroMembers, degraded: Container[StoreId] = ()) -> StoreId | None:

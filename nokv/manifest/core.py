@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from nokv.config import NodeConfig
+from nokv.config import NodeConfig, labels_of
 from nokv.control.change_detector import ChangeDetector
 from nokv.control.heartbeats import HeartbeatDelta, Heartbeats, RoundTrips
 from nokv.manifest.bootstrap import Started
@@ -34,6 +34,7 @@ from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.manifest.processes import Processes
 from nokv.manifest.status import GroupZeroStatus, NodeStatusBoard, oracle_stats
 from nokv.manifest.stores.addresses import TRY_MS, Addresses, authenticated
+from nokv.manifest.stores.labels import StoreLabels
 from nokv.manifest.stores.lifecycle import StoreLifecycle
 from nokv.manifest.stores.membership import ALIAS_STEP, StoreMembership
 from nokv.manifest.stores.runs import Runs, RunStatus
@@ -41,6 +42,7 @@ from nokv.proto import control, errors, formats, stores
 from nokv.proto.cluster_records import RECORDS_FORMAT, ChangeRecords
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, WorkerId, physical_ms
+from nokv.proto.labels import Layout
 from nokv.proto.link import (
     FROM_CLIENT,
     FROM_COMBINER,
@@ -166,6 +168,7 @@ class ManifestCore:
         # Other stores
         self.heartbeats: Final = Heartbeats()
         self._heartbeat_delta: Final = HeartbeatDelta(self.heartbeats)
+        self._labels: Final = StoreLabels(state, self.heartbeats)
         self._round_trips: Final = RoundTrips(self.store_id, self._stopwatch_us())
         self._addresses: Final = Addresses(self.store_id, started.listed, started.stores)
         self._bound_address: Final = () if started.bound is None else (StoreLocation(started.bound, started.start),)
@@ -333,6 +336,9 @@ class ManifestCore:
             changed = membership.stop_refused_runs(self.host.effects, now_ms, leads=self._replica.leads)
             self._update_stores(changed=changed)
         self._propose_all(self._store_lifecycle.tick())
+        command = self._labels.command(now_ms) if self._replica.serves_reads else None
+        if command is not None and self._replica.propose_control(encode_body(command), None):
+            self.host.touch(self._replica)
         step = self._store_lifecycle.member_step(now_ms)
         if step is not None and propose_change(
             self._replica.region, (step,), self._replica.node, self._replica.proposals
@@ -348,6 +354,7 @@ class ManifestCore:
     def _better_oracle_store(self, now_ms: int) -> StoreId | None:
         """A healthy store on which the oracle would be closer to the writes (nokv.control.oracle_placement)."""
         wanted = self._grants.placement.tick(self._replica.not_leader().leader_store, now_ms)
+        wanted = self._scheduler.in_leader_zone(wanted, now_ms)
         if wanted is None or not self._scheduler.may_hand_over or wanted in self.heartbeats.degraded_disks():
             return None
         record = self.machine.state.store_record(wanted)
@@ -434,7 +441,7 @@ class ManifestCore:
             case SettingsRequest():
                 self._answer(address, frame, self._settings.reply())
             case ChangeSettingsRequest():
-                self._change_records(address, frame, self._settings.changes(request), now_ms)
+                self._change_records(address, frame, self._settings.changes(request, self._labels.zones()), now_ms)
             case moves.MoveWorkerRequest():
                 self._answer(address, frame, self.moves.request(request, now_ms))
             case scheduling.OperationsRequest() | scheduling.SchedulersRequest() | scheduling.PrepareLoadRequest():
@@ -459,13 +466,18 @@ class ManifestCore:
             return errors.InvalidArgument("limit", f"{request.limit} is below 1")
         limit = min(request.limit, self._config.limits.routes_page_max)
         routes, more = self.machine.state.directory.routes(request.start, limit)
-        return control.RoutesReply(self.cluster_id, self.processes.stores, routes, more)
+        return control.RoutesReply(self.cluster_id, self.processes.stores, routes, more, self._labels.all())
 
     def _status_reply(self, request: control.StatusRequest, now_ms: int) -> control.StatusReply:
         """The status of this node, which is available even if no worker runs."""
-        peers = [info.id for info in self.processes.stores if info.id != self.store_id]
-        reply = self._status.reply(now_ms, self._group_zero_status(), peers, regions=request.regions)
+        reply = self._own_status(now_ms, regions=request.regions)
         return msgspec.structs.replace(reply, summary=self._exchange.summary) if request.summary else reply
+
+    def _own_status(self, now_ms: int, *, regions: bool) -> control.StatusReply:
+        peers = [info.id for info in self.processes.stores if info.id != self.store_id]
+        reply = self._status.reply(now_ms, self._group_zero_status(), peers, regions=regions)
+        layout = Layout(self._replica.region, self._labels.all(), self._scheduler.settings.leader_zone)
+        return msgspec.structs.replace(reply, layout=layout)
 
     def _block_stores(self, request: control.ChaosRequest) -> control.ChaosReply | errors.ErrorDetail:
         """Cut the connections to other stores for a test, if `chaos.enabled` is set."""
@@ -631,6 +643,7 @@ class ManifestCore:
             locations=(*self._bound_address, *self._addresses.unregistered()),
             logs=self._log_positions(node),
             added_learners=self._scheduler.learners.all(),
+            labels=labels_of(self._config),
         )
         body = encode_body(self._heartbeat_delta.outgoing(heartbeat, now_ms))
         frame = encode(Kind.STORE_HEARTBEAT, 0, GROUP_ZERO, body)
@@ -779,7 +792,7 @@ class ManifestCore:
             store_id=self.store_id,
             stores=stores,
             routes=self.machine.state.directory.first(REGIONS_MAX),
-            own=self._status.reply(now_ms, self._group_zero_status(), peers, regions=True),
+            own=self._own_status(now_ms, regions=True),
             peers={id_: PeerNode(one.heartbeat, one.seen_ms, one.restarts) for id_, one in seen.items() if one},
             rtt_us=self._round_trips.measured_us(),
             draining=self.processes.draining,

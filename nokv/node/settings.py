@@ -1,7 +1,8 @@
 """Merges the sources of settings into one `NodeConfig` and records where each value comes from.
 
-The sources, from lowest to highest priority: defaults, topology file (the addresses of this store), configuration file,
-environment, flags. A source never hides the others; it only overrides the settings that it contains.
+The sources, from lowest to highest priority: defaults, topology file (addresses and labels of this store),
+configuration file, environment, flags. A source never hides the others; it only overrides the settings that it
+contains.
 
 - Some defaults follow other settings (nokv.settings.dependent_defaults). A file may list such a default unchanged, as
   the output of `config default` does.
@@ -33,6 +34,7 @@ from nokv.config import (
     http_addr,
 )
 from nokv.node.runtime_settings import CHANGEABLE
+from nokv.proto.labels import NO_LABELS
 from nokv.proto.region import PeerRole
 from nokv.runtime.text_files import NotTextError, bare, decode_text
 from nokv.runtime.topology import REPLICAS_DEFAULT, Topology, TopologyError, parse
@@ -217,6 +219,8 @@ def env_layer(environ: Mapping[str, str]) -> Layer:
         value = bare(environ[name])
         if not value and path in paths and not accepts_text(paths[path]):
             continue  # an empty variable is the usual way to leave out a number
+        if not value and section == "labels" and path in paths:
+            continue  # Kubernetes sets an empty variable for a label that the pod does not have
         values[path] = value
         origins[path] = f"env {name}"
     return Layer(values, origins, _literal(values, environ.get(variable_of("node.data_dir"))), tuple(misnamed))
@@ -248,6 +252,7 @@ _ALIASES: Final = {
     "peer_advertise": "listen.advertise_peer",
     "node_id": "node.store_id",
     "workdir": "node.data_dir",
+    "zone": "labels.zone",
 }
 """Names of flags that differ from those of their settings."""
 
@@ -290,8 +295,8 @@ def flag_layer(flags: Mapping[str, object], sets: Iterable[str]) -> Layer:
 
 
 def topology_layer(topology: Topology, store_id: int) -> Layer:
-    """The settings that follow from the topology: the addresses of this store, and the number of replicas if it is not
-    the usual one.
+    """The settings that follow from the topology: the addresses and labels of this store, and the number of replicas
+    if it is not the usual one.
 
     Raises:
         ConfigError: the topology does not contain this store.
@@ -308,6 +313,8 @@ def topology_layer(topology: Topology, store_id: int) -> Layer:
             replicas = min(sum(peer.role is PeerRole.VOTER for peer in region.peers) for region in topology.regions)
             if replicas != min(REPLICAS_DEFAULT, len(topology.stores)):
                 values["schedule.replicas"] = min(replicas, REPLICAS_MAX)
+            labels = topology.labels.get(store.id, NO_LABELS)
+            values |= {f"labels.{name}": value for name, value in labels.given().items()}
             return Layer(values, dict.fromkeys(values, "topology"))
     known = ", ".join(str(store.id) for store in topology.stores)
     raise ConfigError("node.store_id", f"{store_id} is not in the topology, which lists {known}")
@@ -332,6 +339,8 @@ def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
             origin = layer.origins[path]
             if path not in paths:
                 raise ConfigError(path, f"unknown setting ({origin}){hint(path)}")
+            if layer.is_file and path.startswith("labels.") and raw == "":
+                continue  # the output of `config default` must not remove the labels of the topology file
             values[path], origins[path] = convert(path, raw, paths[path], origin), origin
             is_chosen[path] = not layer.is_file or values[path] != defaults[path]
     if not is_chosen["limits.txn_bytes_max"]:

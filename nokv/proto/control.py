@@ -12,6 +12,7 @@ from msgspec import Struct, field
 from nokv.proto.cluster_records import ChangeRecords, ClusterRecords
 from nokv.proto.formats import FIRST_FORMAT, RaiseFormat
 from nokv.proto.ids import ClusterId, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts, WorkerId
+from nokv.proto.labels import NO_LABELS, Labels, Layout
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region
 from nokv.proto.stats import NodeStatus, NodeSummary, RouterStats, WorkerStats
@@ -81,6 +82,8 @@ class RoutesReply(Struct, array_like=True, frozen=True):
     stores: tuple[StoreInfo, ...]
     regions: tuple[RegionRoute, ...]
     more: bool = False
+    labels: dict[StoreId, Labels] = {}
+    """The labels of the stores. Empty if no store has one, or if the node runs an older version."""
 
 
 class TsoRequest(Struct, array_like=True, frozen=True, omit_defaults=True):
@@ -167,6 +170,8 @@ class StatusReply(Struct, array_like=True, frozen=True):
     summary: NodeSummary | None = None
     loads: tuple[RegionLoad, ...] = ()
     """The loads and sizes of the regions that the node leads. They are present together with `regions`."""
+    layout: Layout | None = None
+    """None if the node runs an older version."""
 
 
 class TransferLeaderRequest(Struct, array_like=True, frozen=True):
@@ -406,6 +411,7 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
     sender was reverted to an earlier state."""
     added_learners: tuple[tuple[RegionId, StoreId], ...] = ()
     """The learners that the sender's schedulers have added (nokv.control.added_learners)."""
+    labels: Labels = NO_LABELS
 
 
 STATUS_PAGE_PATH: Final = "/api/v1/self"

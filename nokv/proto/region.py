@@ -129,6 +129,14 @@ class Region(Struct, array_like=True, frozen=True):
         """Whether the region is changing from one set of voters to another."""
         return any(peer.role in JOINT_ROLES for peer in self.peers)
 
+    def quorums(self) -> tuple[frozenset[StoreId], ...]:
+        """The stores of the voters. A joint region has two such sets, and needs a majority of each."""
+        new = frozenset(peer.store_id for peer in self.peers if peer.role in (PeerRole.VOTER, PeerRole.INCOMING_VOTER))
+        if not self.joint:
+            return (new,)
+        without_old_vote = (PeerRole.LEARNER, PeerRole.INCOMING_VOTER)
+        return new, frozenset(peer.store_id for peer in self.peers if peer.role not in without_old_vote)
+
     def describe(self) -> str:
         """One line for logs: `region 7 ["a", "m") v3 c2 peers 101@1 102@2`."""
         peers = " ".join(f"{peer.id}@{peer.store_id}{ROLE_WORDS[peer.role]}" for peer in self.peers)

@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.ids import ClusterId, StoreId
+from nokv.proto.labels import NO_LABELS, Labels
 from nokv.proto.region import Region
 
 
@@ -225,6 +226,7 @@ class StoreView(Struct, array_like=True, frozen=True):
     had_data: bool = False
     """Whether the store must have data, because it has joined, has sent a heartbeat or has left. If the data directory
     of a store that must have data is empty, the data is lost."""
+    labels: Labels = NO_LABELS
 
 
 class StoresReply(Struct, array_like=True, frozen=True):

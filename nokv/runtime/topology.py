@@ -4,7 +4,8 @@ Format (unknown fields are refused)::
 
     topology := {"cluster_id": int > 0, "stores": [store+], "regions": [region+]}
               | {"cluster_id": int > 0, "stores": [store+], "presplit": {"regions": int > 0?, "replicas": int?}?}
-    store    := {"id", "client": "host:port", "peer": "host:port", "http"?: "host:port", "server_key"?: Z85 text}
+    store    := {"id", "client": "host:port", "peer": "host:port", "http"?: "host:port", "server_key"?: Z85 text,
+                 "labels"?: {"zone"?: text, "rack"?: text, "host"?: text}}
     region   := {"id", "start", "end", "epoch"?: {"version", "conf_ver"}, "peers": [peer+], "leader"?: store id}
     peer     := {"store": store id, "peer": peer id, "role"?: "voter" | "learner"}
     key      := plain text, or "hex:" and hexadecimal digits; "" = unbounded
@@ -16,7 +17,8 @@ Format (unknown fields are refused)::
   store, until that store announces a new address.
 """
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import Final
 
@@ -26,9 +28,11 @@ from msgspec import Struct
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import ClusterId, PeerId, RegionId, StoreId
 from nokv.proto.key_text import HEX, key_text
+from nokv.proto.labels import NO_LABELS, Labels, label_fault
 from nokv.proto.region import FIRST_EPOCH, KEY_BYTES_MAX, Peer, PeerRole, Region, RegionEpoch
 from nokv.region.presplit import REGIONS_MAX as PRESPLIT_MAX
 from nokv.region.presplit import split_ranges
+from nokv.region.spread import Spread
 from nokv.runtime.text_files import NotTextError, decode_text
 
 REPLICAS_DEFAULT: Final = 3
@@ -57,6 +61,8 @@ class Topology(Struct, frozen=True):
     regions: tuple[Region, ...]
     leaders: dict[RegionId, StoreId] = {}
     """The stores that start the first elections. Regions that are not listed elect a leader after the usual timeout."""
+    labels: dict[StoreId, Labels] = {}
+    """The labels of the stores that have some."""
 
     def store(self, store_id: StoreId) -> StoreInfo | None:
         """The store with this id; None if it is not listed."""
@@ -76,12 +82,19 @@ class Topology(Struct, frozen=True):
 # ---- the document ---------------------------------------------------------------------------------------------------
 
 
+class _Labels(Struct, frozen=True, forbid_unknown_fields=True):
+    zone: str = ""
+    rack: str = ""
+    host: str = ""
+
+
 class _Store(Struct, frozen=True, forbid_unknown_fields=True):
     id: int
     client: str
     peer: str
     http: str = ""
     server_key: str = ""
+    labels: _Labels = _Labels()
 
 
 class _Epoch(Struct, frozen=True, forbid_unknown_fields=True):
@@ -135,31 +148,38 @@ def parse(data: bytes | str) -> Topology:
     except msgspec.DecodeError as error:
         raise TopologyError("", f"not JSON: {error}") from error
     _require(0 < document.cluster_id < 1 << 63, "cluster_id", f"{document.cluster_id} is outside 1 to 2**63 - 1")
-    stores = _stores(document.stores)
+    stores, labels = _stores(document.stores), _labels(document.stores)
     if document.regions is None:
-        return _from_presplit(ClusterId(document.cluster_id), stores, document.presplit or _Presplit())
+        return _from_presplit(ClusterId(document.cluster_id), stores, labels, document.presplit or _Presplit())
     _require(document.presplit is None, "presplit", "regions is given too: give only one of the two")
-    return _from_regions(ClusterId(document.cluster_id), stores, document.regions)
+    return msgspec.structs.replace(
+        _from_regions(ClusterId(document.cluster_id), stores, document.regions), labels=labels
+    )
 
 
 def encode(topology: Topology) -> bytes:
     """The topology as a readable file, with all regions. `parse` restores it."""
     document = {
         "cluster_id": topology.cluster_id,
-        "stores": [_store_fields(store) for store in topology.stores],
+        "stores": [_store_fields(store, topology.labels.get(store.id, NO_LABELS)) for store in topology.stores],
         "regions": [_region_fields(region, topology.leaders.get(region.id)) for region in topology.regions],
     }
     return msgspec.json.format(msgspec.json.encode(document), indent=2) + b"\n"
 
 
 def presplit(
-    cluster_id: ClusterId, stores: tuple[StoreInfo, ...], *, regions: int, replicas: int = REPLICAS_DEFAULT
+    cluster_id: ClusterId,
+    stores: tuple[StoreInfo, ...],
+    *,
+    regions: int,
+    replicas: int = REPLICAS_DEFAULT,
+    labels: Mapping[StoreId, Labels] | None = None,
 ) -> Topology:
     """The topology of a new cluster with `regions` regions. Each has `replicas` voters, or fewer if there are fewer
     stores.
 
-    Replicas and first leaders are distributed evenly, in order of the store ids. Regions have the ids 1 to `regions`,
-    and peer ids follow them.
+    Replicas and first leaders are distributed evenly, in order of the store ids, as far as the spread over the failure
+    domains in `labels` allows. Regions have the ids 1 to `regions`, and peer ids follow them.
     """
     assert 0 < regions <= PRESPLIT_MAX
     assert replicas > 0
@@ -168,15 +188,21 @@ def presplit(
     made: list[Region] = []
     leaders: dict[RegionId, StoreId] = {}
     peer_id = regions + 1
+    labelled = {store_id: one for store_id, one in (labels or {}).items() if one}
+    spread, held = Spread(labelled), Counter[StoreId]()
     for at, (start, end) in enumerate(split_ranges(regions)):
-        chosen = [store_ids[(at + offset) % len(store_ids)] for offset in range(replicas)]
+        first, *others = (store_ids[(at + offset) % len(store_ids)] for offset in range(len(store_ids)))
+        if spread:
+            others = spread.choose([first], sorted(others, key=held.__getitem__), replicas - 1)
+        chosen = [first, *others[: replicas - 1]]
+        held.update(chosen)
         leaders[RegionId(at + 1)] = chosen[0]
         peers = []
         for store_id in sorted(chosen):
             peers.append(Peer(PeerId(peer_id), store_id))
             peer_id += 1
         made.append(Region(RegionId(at + 1), start, end, FIRST_EPOCH, tuple(peers)))
-    return Topology(cluster_id, tuple(sorted(stores, key=lambda store: store.id)), tuple(made), leaders)
+    return Topology(cluster_id, tuple(sorted(stores, key=lambda store: store.id)), tuple(made), leaders, labelled)
 
 
 def with_listed_addresses(members: Sequence[StoreInfo], listed: Sequence[StoreInfo]) -> tuple[StoreInfo, ...]:
@@ -238,6 +264,15 @@ def _stores(listed: list[_Store]) -> tuple[StoreInfo, ...]:
     return tuple(sorted(stores, key=lambda store: store.id))
 
 
+def _labels(listed: list[_Store]) -> dict[StoreId, Labels]:
+    found = {StoreId(store.id): Labels(**msgspec.structs.asdict(store.labels)) for store in listed}
+    for at, labels in enumerate(found.values()):
+        for name, value in labels.given().items():
+            fault = label_fault(value)
+            _require(not fault, f"stores[{at}].labels.{name}", fault)
+    return {store_id: labels for store_id, labels in found.items() if labels}
+
+
 def _check_address(where: str, address: str) -> None:
     host, _, port = address.rpartition(":")
     _require(bool(host) and ":" not in host, where, f"{address!r} is not host:port")
@@ -245,7 +280,9 @@ def _check_address(where: str, address: str) -> None:
     _require(valid, where, f"{address!r} has an invalid port: use 1 to 65535")
 
 
-def _from_presplit(cluster_id: ClusterId, stores: tuple[StoreInfo, ...], wanted: _Presplit) -> Topology:
+def _from_presplit(
+    cluster_id: ClusterId, stores: tuple[StoreInfo, ...], labels: Mapping[StoreId, Labels], wanted: _Presplit
+) -> Topology:
     _require(0 < wanted.regions <= PRESPLIT_MAX, "presplit.regions", f"{wanted.regions} is outside 1 to {PRESPLIT_MAX}")
     _require(wanted.replicas >= 0, "presplit.replicas", f"{wanted.replicas} is negative")
     _require(
@@ -253,7 +290,9 @@ def _from_presplit(cluster_id: ClusterId, stores: tuple[StoreInfo, ...], wanted:
         "presplit.replicas",
         f"{wanted.replicas} replicas need as many stores, there are {len(stores)}",
     )
-    return presplit(cluster_id, stores, regions=wanted.regions, replicas=wanted.replicas or REPLICAS_DEFAULT)
+    return presplit(
+        cluster_id, stores, regions=wanted.regions, replicas=wanted.replicas or REPLICAS_DEFAULT, labels=labels
+    )
 
 
 def _from_regions(cluster_id: ClusterId, stores: tuple[StoreInfo, ...], listed: list[_Region]) -> Topology:
@@ -333,12 +372,14 @@ def _tiling(regions: list[tuple[Region, str]]) -> tuple[Region, ...]:
     return tuple(region for region, _ in ordered)
 
 
-def _store_fields(store: StoreInfo) -> dict[str, object]:
+def _store_fields(store: StoreInfo, labels: Labels) -> dict[str, object]:
     fields: dict[str, object] = {"id": store.id, "client": store.client_addr, "peer": store.peer_addr}
     if store.http_addr:
         fields["http"] = store.http_addr
     if store.server_key:
         fields["server_key"] = store.server_key
+    if labels:
+        fields["labels"] = labels.given()
     return fields
 
 

@@ -16,12 +16,15 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from enum import Enum
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from nokv.proto.control import RegionRoute, StatusReply, StoreInfo
-from nokv.proto.region import PeerRole, Region
+from nokv.proto.ids import StoreId
+from nokv.proto.labels import NO_LABELS, Layout
+from nokv.proto.region import Region
 from nokv.proto.stats import NodeStatus, Problem, has_control_leader
 from nokv.status.problems import CAUSED_BY_NODE_DOWN, REFUSES, UNHEARD, UNREACHABLE
+from nokv.status.survival import Placements, Survival, assess_survival, placements_of
 
 
 class HealthState(Enum):
@@ -67,6 +70,7 @@ class NodeRow(Struct, frozen=True):
     worker_states: tuple[str, ...] = ()
     damaged: tuple[str, ...] = ()
     """Processes that have ended because their data are damaged."""
+    labels: dict[str, str] = {}
 
 
 class ProblemRow(Struct, frozen=True):
@@ -101,14 +105,17 @@ class ClusterHealth(Struct, frozen=True):
     """Why the cluster is not HEALTHY: first the reported problems, then those inferred from which nodes answer."""
     ready: bool = False
     """All nodes are up, and the control plane and every region have a leader, so all requests are served."""
+    survives: Survival | None = None
+    """Which further failures the cluster survives. None if the regions or the control plane's voters are unknown."""
 
 
 class UnhealthyRegions(Struct, frozen=True):
-    """Numbers of regions with each defect."""
+    """Numbers of regions with each defect, and the voters of all regions."""
 
     without_quorum: int
     without_leader: int
     under_replicated: int
+    placements: Placements = ()
 
 
 def count_unhealthy(routes: Sequence[RegionRoute], alive: frozenset[int]) -> UnhealthyRegions:
@@ -116,7 +123,9 @@ def count_unhealthy(routes: Sequence[RegionRoute], alive: frozenset[int]) -> Unh
     short = [route for route in routes if any(peer.store_id not in alive for peer in route.region.peers)]
     no_quorum = sum(not has_quorum(route.region, alive) for route in short)
     leaderless = sum(route.leader_store not in alive for route in routes)
-    return UnhealthyRegions(no_quorum, max(leaderless, no_quorum), len(short))
+    return UnhealthyRegions(
+        no_quorum, max(leaderless, no_quorum), len(short), placements_of(route.region for route in routes)
+    )
 
 
 Count = Callable[[Sequence[RegionRoute], frozenset[int]], UnhealthyRegions]
@@ -154,9 +163,39 @@ def assess_health(
 ) -> ClusterHealth:
     """Assess the health of the cluster of `stores`. `answers` maps each client address to the node's status, or to the
     reason why there is no status."""
-    rows = tuple(_row(store, reply_of(store, answers)) for store in stores)
+    replies = [reply_of(store, answers) for store in stores]
+    layout = _newest_layout(reply for reply in replies if isinstance(reply, StatusReply))
+    labels = {} if layout is None else layout.labels
+    rows = tuple(
+        structs.replace(_row(store, reply), labels=labels.get(store.id, NO_LABELS).given())
+        for store, reply in zip(stores, replies, strict=True)
+    )
+    found = count(routes, frozenset(row.store_id for row in rows if row.state != "DOWN"))
+    health = _assess(rows, _reports(stores, answers), routes, found)
+    if layout is None or not routes:
+        return health
+    cut_off = {problem.store_id for problem in health.problems if problem.kind in (UNREACHABLE, REFUSES, UNHEARD)}
+    running = (StoreId(row.store_id) for row in rows if row.state == "up" and row.store_id not in cut_off)
+    survives = assess_survival(layout, found.placements, (store.id for store in stores), running)
+    return structs.replace(health, survives=survives)
+
+
+def _newest_layout(replies: Iterable[StatusReply]) -> Layout | None:
+    """The layout with the newest members of the control plane, if possible from its leader. Labels that this node does
+    not know are taken from the others."""
+    ranked = [(one.layout, one.node.control_role == "leader") for one in replies if one.layout is not None]
+    layouts = [layout for layout, _ in sorted(ranked, key=lambda pair: (pair[0].group_zero.epoch, pair[1]))]
+    labels = {store_id: one for layout in layouts for store_id, one in layout.labels.items() if one}
+    return structs.replace(layouts[-1], labels=labels) if layouts else None
+
+
+def _assess(
+    rows: tuple[NodeRow, ...],
+    reported: Sequence[tuple[int, Problem]],
+    routes: Sequence[RegionRoute],
+    found: UnhealthyRegions,
+) -> ClusterHealth:
     alive = frozenset(row.store_id for row in rows if row.state != "DOWN")
-    found = count(routes, alive)
     no_quorum, leaderless, under = found.without_quorum, found.without_leader, found.under_replicated
     down = len(rows) - len(alive)
     problems = [_node_down(row) for row in rows if row.store_id not in alive]
@@ -187,9 +226,7 @@ def assess_health(
     if leaderless:
         problems.append(_leaderless(leaderless, no_quorum))
     ready = not faults
-    reports = combine_reports(
-        _reports(stores, answers), {row.store_id: row.up_ms for row in rows if row.store_id in alive}
-    )
+    reports = combine_reports(reported, {row.store_id: row.up_ms for row in rows if row.store_id in alive})
     faults += [problem.cause for problem in reports[:REPORTS_MAX]]
     if len(reports) > REPORTS_MAX:
         faults.append(f"{len(reports) - REPORTS_MAX} further problem{'s' if len(reports) - REPORTS_MAX > 1 else ''}")
@@ -332,8 +369,7 @@ def _stores(store_ids: Sequence[int]) -> str:
 
 def has_quorum(region: Region, alive: Container[int]) -> bool:
     """Whether the voters on these stores can elect a leader and commit entries."""
-    voters = [peer.store_id for peer in region.peers if peer.role is PeerRole.VOTER]
-    return 2 * sum(store_id in alive for store_id in voters) > len(voters)
+    return all(2 * sum(store_id in alive for store_id in voters) > len(voters) for voters in region.quorums())
 
 
 def _row(store: StoreInfo, answer: StatusReply | str) -> NodeRow:

@@ -38,6 +38,7 @@ from nokv.status.process_status import (
     worker_name,
 )
 from nokv.status.registry import EXPORTS
+from nokv.status.survival import Survival
 
 Rows = Iterable[tuple[Any, ...]]
 """The series of a metric. Each row has the values of the labels, followed by a number or a Histogram."""
@@ -62,17 +63,18 @@ _DROPS: Final = {
 }
 
 
-def render(monitor: NodeMonitor, cluster: ClusterState | None) -> bytes:
+def render(monitor: NodeMonitor, cluster: ClusterState | None, survives: Survival | None = None) -> bytes:
     """All metrics as text."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(NodeCollector(monitor, cluster))
+    registry.register(NodeCollector(monitor, cluster, survives))
     return generate_latest(registry)
 
 
 class NodeCollector(Collector):
     """Converts the current status of a node."""
 
-    def __init__(self, monitor: NodeMonitor, cluster: ClusterState | None) -> None:
+    def __init__(self, monitor: NodeMonitor, cluster: ClusterState | None, survives: Survival | None = None) -> None:
+        self._survives: Final = survives
         self._monitor: Final = monitor
         self._cluster: Final = cluster
         self._statuses: Final = monitor.statuses()
@@ -187,6 +189,12 @@ class NodeCollector(Collector):
         yield _gauge("nokv_regions_total_by_state", "Replicas of this node by state.", "state", rows)
         rows = [] if self._cluster is None else [(self._cluster.own.node.regions_without_leader,)]
         yield _gauge("nokv_regions_without_leader", "Replicas of this node that know no leader.", "", rows)
+        yield _gauge(
+            "nokv_survivable_losses",
+            "Zones, racks, hosts or nodes that can fail now while the control plane and all regions keep a majority.",
+            "level",
+            [] if self._survives is None else self._survives.losses.items(),
+        )
 
     def _txns(self) -> Iterator[Metric]:
         rows: Rows = [(worker, *outcome) for worker, one in self._workers for outcome in txns_of(one).items()]

@@ -98,7 +98,9 @@ def view_of(
     answers: dict[str, StatusReply | str] = {}
     for node in nodes:
         heard = "no heartbeat so far" if node.age_ms == NEVER_MS else f"silent for {node.age_ms / 1000:.0f} s"
-        answers[node.info.client_addr] = StatusReply(node.node) if node.alive and node.node is not None else heard
+        answers[node.info.client_addr] = (
+            StatusReply(node.node, layout=cluster.own.layout) if node.alive and node.node is not None else heard
+        )
     return ClusterView(own.wall_ms, cluster, nodes, assess_health(cluster.stores, answers, cluster.routes, count))
 
 
@@ -144,6 +146,8 @@ def status_document(view: ClusterView) -> Json:
         "regions_without_leader": health.regions_without_leader,
         "regions_without_quorum": health.regions_without_quorum,
         "under_replicated": health.under_replicated,
+        "survives": msgspec.to_builtins(health.survives),
+        "survives_lines": [] if health.survives is None else health.survives.lines(),
         "reads_per_s": round(sum(worker.reads_per_s for node in view.nodes for worker in node.workers), 1),
         "writes_per_s": round(sum(worker.writes_per_s for node in view.nodes for worker in node.workers), 1),
         "read_p50_us": round(percentile_us(reads, 50)),
@@ -172,6 +176,7 @@ def nodes_document(view: ClusterView) -> Json:
                 "client_addr": node.info.client_addr,
                 "peer_addr": node.info.peer_addr,
                 "http_addr": (summary.http_addr if summary else "") or node.info.http_addr,
+                "labels": row.labels,
                 "state": row.state,
                 "note": row.error,
                 "age_ms": node.age_ms,

@@ -25,6 +25,7 @@ from nokv.config import HTTP_AUTO_STEP
 from nokv.node.admin import Address, AdminClient, AdminError
 from nokv.proto.control import RegionRoute, StatusReply, StoreInfo
 from nokv.proto.ids import ClusterId, StoreId
+from nokv.proto.labels import Labels
 from nokv.proto.stats import SERVING
 from nokv.runtime.topology import Topology, encode, parse, presplit
 from nokv.testing.keys import add_node, make_keys
@@ -67,6 +68,7 @@ class LocalCluster:
         relayed: bool = False,
         clocks: bool = False,
         fixed_layout: bool = True,
+        zones: Sequence[str] = (),
     ) -> None:
         """Reserve ports and write the topology file. Nothing is started yet.
 
@@ -83,9 +85,11 @@ class LocalCluster:
             clocks: the wall clocks of these nodes can be set wrong with `clocks`.
             fixed_layout: regions are not split, merged or moved unless `settings` switch that on. False: the nodes
                 have the default settings.
+            zones: the zone of each node, for the topology file.
         """
         assert nodes > 0
         assert workers > 0
+        assert len(zones) in (0, nodes)
         self.workers = workers
         self._keep = keep
         self.run_root = Path(tempfile.mkdtemp(prefix="nokv-", dir="/tmp"))
@@ -104,7 +108,7 @@ class LocalCluster:
         self.keys = make_keys(self.data_root, nodes) if curve else None
         self.topology_path = self.data_root / "topology.json"
         usual_regions = REGIONS_PER_WORKER * workers * min(nodes, 2) if fixed_layout else 1
-        self.topology = self._topology(ports, regions or usual_regions)
+        self.topology = self._topology(ports, regions or usual_regions, zones)
         self._settings = {**(FIXED_LAYOUT if fixed_layout else {}), **(settings or {})}
         self._joined_leases: list[PortLease] = []
         self._relay_lease: PortLease | None = None
@@ -114,7 +118,7 @@ class LocalCluster:
         self.network = self._relays() if relayed else None
         self.clocks = self._node_clocks() if clocks else {}
 
-    def _topology(self, ports: Sequence[tuple[int, int]], regions: int) -> Topology:
+    def _topology(self, ports: Sequence[tuple[int, int]], regions: int, zones: Sequence[str]) -> Topology:
         """The topology in the data directory, or a new one with a random cluster id."""
         if self.topology_path.exists():
             return parse(self.topology_path.read_bytes())
@@ -129,7 +133,8 @@ class LocalCluster:
             )
             for at, (client, peer) in enumerate(ports, start=1)
         )
-        made = presplit(ClusterId(SystemRandom().randrange(1, 1 << 53)), stores, regions=regions)
+        labels = {StoreId(at): Labels(zone) for at, zone in enumerate(zones, start=1)}
+        made = presplit(ClusterId(SystemRandom().randrange(1, 1 << 53)), stores, regions=regions, labels=labels)
         self.topology_path.write_bytes(encode(made))
         return made
 

@@ -11,6 +11,7 @@ PROGRAMS: Final = {
     "crashes": "kill processes under load, again and again, and check all data",
     "recovery-paths": "each way in which a store recovers: log, snapshot, backup",
     "network": "network faults between nodes",
+    "zone-loss": "each zone is lost under load: every region takes writes within 10 s, and nothing is lost",
     "regions": "split, merge, move and replace regions at random under load",
     "lagging-store": "a store returns after far more writes than logs are kept for",
     "split-pauses": "no write fails while regions are split; reports how long writes wait",

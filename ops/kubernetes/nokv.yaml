@@ -112,6 +112,12 @@ spec:
         fsGroup: 6658
         fsGroupChangePolicy: OnRootMismatch # once for each volume, not at every start
         seccompProfile: {type: RuntimeDefault}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway # nodes may have no zones; nokv-node status shows the result
+          labelSelector:
+            matchLabels: {app: nokv}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -129,6 +135,10 @@ spec:
             - {name: SERVE_BIND, value: 0.0.0.0}
             - {name: SERVE_DATA, value: /var/lib/nokv/data}
             - {name: SERVE_JOIN, valueFrom: {configMapKeyRef: {name: nokv-topology, key: join, optional: true}}}
+            # Kubernetes 1.35 gives a pod the zone of its node. With earlier versions, use ops/kubernetes/record_zones.
+            - name: NOKV_LABELS__ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            - {name: NOKV_LABELS__HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           ports:
             - {name: client, containerPort: 6658}

@@ -150,7 +150,7 @@ def test_every_command_with_a_report_has_the_option_json() -> None:
 
 def test_every_option_of_start_belongs_to_an_existing_setting() -> None:
     names = {parameter.name for parameter in start.params}
-    assert names == set(FLAGS) | {"config_path", "sets", "die_with", "check_only"}
+    assert names == set(FLAGS) | {"config_path", "sets", "labels", "die_with", "check_only"}
     assert set(FLAGS.values()) <= set(schema())
 
 

@@ -13,13 +13,15 @@ from pathlib import Path
 import msgspec
 import psutil
 import pytest
+from msgspec.structs import replace
 
 import nokv
 from nokv.cli.local.redis import redis
-from nokv.config import ConfigError, NodeConfig
+from nokv.config import ConfigError, NodeConfig, labels_of
 from nokv.node.settings import load, read_topology
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import StoreId
+from nokv.proto.labels import Labels
 from nokv.runtime.topology import encode, presplit
 from nokv.testing.ports import PortLease
 from ops.render import compose, kubernetes, probe
@@ -28,7 +30,14 @@ from tests.processes.waiting import retry, wait_until
 
 ROOT = Path(__file__).parents[2]
 OPS = ROOT / "ops"
-SCRIPTS = ("serve_from_config", "bootstrap_from_config", "run_local_cluster", "pin-cores", "kubernetes/restart_pods")
+SCRIPTS = (
+    "serve_from_config",
+    "bootstrap_from_config",
+    "run_local_cluster",
+    "pin-cores",
+    "kubernetes/restart_pods",
+    "kubernetes/record_zones",
+)
 NODE = f"{sys.executable} -m nokv.cli.node"
 
 
@@ -417,3 +426,52 @@ def test_serve_from_config_refuses_a_store_that_the_file_does_not_list(tmp_path:
     assert (done.returncode, "has no store 9" in done.stderr) == (5, True)
     path.write_text("{}")
     assert script("serve_from_config", str(path), "1", NODE_COMMAND=node_command).returncode == 5
+
+
+# ---- zones ----------------------------------------------------------------------------------------------------------
+
+
+def test_a_pod_gets_its_zone_and_host_from_kubernetes_and_not_from_the_topology_file(tmp_path: Path) -> None:
+    yaml = pytest.importorskip("yaml", reason="PyYAML is not installed: pip install pyyaml")
+    topology = replace(read_topology(OPS / "deploy" / "topology.json"), labels={StoreId(1): Labels("elsewhere")})
+    text = kubernetes(topology)
+    assert "elsewhere" not in text
+    pod = list(yaml.safe_load_all(text))[-1]["spec"]["template"]["spec"]
+    assert pod["topologySpreadConstraints"][0]["topologyKey"] == "topology.kubernetes.io/zone"
+    fields = {"metadata.labels['topology.kubernetes.io/zone']": "eu-1a", "spec.nodeName": "ip-10-0-0-1.internal"}
+    sources = {one["name"]: one.get("valueFrom", {}).get("fieldRef") for one in pod["containers"][0]["env"]}
+    environ = {name: fields[source["fieldPath"]] for name, source in sources.items() if source}
+    config = load(config_path=None, environ=environ, flags={}, sets=(), cwd=tmp_path).config
+    assert labels_of(config) == Labels("eu-1a", "", "ip-10-0-0-1.internal")
+
+
+KUBECTL_WITH_ZONES = """#!/bin/sh
+case "$*" in
+    *spec.replicas*) echo 2 ;;
+    "get pod"*) echo "node-of-$3" ;;
+    "get node node-of-nokv-0"*) echo a ;;
+    "get node"*) echo "$LAST_ZONE" ;;
+    patch*) echo "$5" ;;
+esac
+"""
+
+
+def test_zones_are_recorded_for_all_pods_or_for_none(tmp_path: Path) -> None:
+    (tmp_path / "kubectl").write_text(KUBECTL_WITH_ZONES)
+    (tmp_path / "kubectl").chmod(0o755)
+    path = f"{tmp_path}:{os.environ['PATH']}"
+    recorded = script("kubernetes/record_zones", PATH=path, LAST_ZONE="b")
+    assert json.loads(recorded.stdout) == {"data": {"zone.nokv-0": "a", "zone.nokv-1": "b"}}
+    refused = script("kubernetes/record_zones", PATH=path, LAST_ZONE="")
+    assert (refused.returncode, refused.stdout) == (4, "")
+
+
+def test_a_container_gets_a_recorded_zone_and_a_replacement_gets_the_labels_of_its_store(tmp_path: Path) -> None:
+    node = tmp_path / "node"
+    node.write_text('#!/bin/sh\n[ "$1" = start ] && echo "$NOKV_LABELS__ZONE $*" || echo "1 a:1 a:2 - - rack=r1"\n')
+    node.chmod(0o755)
+    (tmp_path / f"zone.{os.uname().nodename}").write_text("recorded")
+    serve = {"NODE_COMMAND": str(node), "SERVE_DATA": str(tmp_path / "data"), "SERVE_JOIN": "b:1"}
+    for given, zone in (("", "recorded"), ("given", "given")):
+        told = script("serve_from_config", str(tmp_path / "t.json"), "1", NOKV_LABELS__ZONE=given, **serve).stdout
+        assert told.startswith(f"{zone} start") and "--label rack=r1" in told

@@ -7,7 +7,16 @@ import pytest
 from nokv.testing.lost_writes.counter_sum import Options as SumOptions
 from nokv.testing.lost_writes.counter_sum import add_up
 from nokv.testing.workloads.catalog import WORKLOADS
-from ops.cluster_tests import crashes, hot_region, lagging_store, network, recovery_paths, regions, transactions
+from ops.cluster_tests import (
+    crashes,
+    hot_region,
+    lagging_store,
+    network,
+    recovery_paths,
+    regions,
+    transactions,
+    zone_loss,
+)
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(300)]
 
@@ -128,3 +137,13 @@ def test_a_counter_equals_the_number_of_its_increments(by: str) -> None:
     assert result.acknowledged == 320
     if not result.unknown:
         assert result.found == 320
+
+
+# ---- zones ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.xdist_group("zone_loss")
+def test_a_cluster_that_gets_its_labels_later_survives_the_loss_of_its_largest_zone() -> None:
+    report = zone_loss.run(zone_loss.Options("a,a,a,b,c", regions=5, losses=1, late_labels=1), log=print)
+    assert report.passed, report
+    assert report.acknowledged > 100, "a run without load proves nothing"

@@ -12,6 +12,7 @@ import click
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import duration, emit_json, table
+from nokv.proto.labels import labels_text
 from nokv.proto.stores import StoreState, StoreView
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
 
@@ -40,6 +41,7 @@ def stores(url: str, topology: str, gone: bool, timeout: float, as_json: bool) -
     if as_json:
         emit_json("nokv.stores.v1", {"stores": [row_of(view) for view in found]})
         return EXIT_FINE
+    has_labels = any(view.labels for view in found)
     cells = [
         (
             view.info.id,
@@ -51,12 +53,13 @@ def stores(url: str, topology: str, gone: bool, timeout: float, as_json: bool) -
             megabytes(view.used_bytes),
             megabytes(view.free_bytes),
             view.info.client_addr or "-",
+            *([labels_text(view.labels.given()) or "-"] if has_labels else []),
             view.waits or "-",
         )
         for view in found
     ]
-    header = ("ID", "STATE", "HEARD", "REPLICAS", "LEADERS", "CONTROL", "USED", "FREE", "CLIENT", "WAITS FOR")
-    click.echo(table(header, cells))
+    header = ("ID", "STATE", "HEARD", "REPLICAS", "LEADERS", "CONTROL", "USED", "FREE", "CLIENT")
+    click.echo(table((*header, *(["LABELS"] if has_labels else []), "WAITS FOR"), cells))
     return EXIT_FINE
 
 
@@ -131,6 +134,7 @@ def row_of(view: StoreView) -> dict[str, object]:
         "used_bytes": view.used_bytes,
         "free_bytes": view.free_bytes,
         "waits": view.waits,
+        "labels": view.labels.given(),
     }
 
 

@@ -10,6 +10,7 @@ from nokv.cli.common.hints import complete
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import duration, emit_json, table
 from nokv.cli.common.reach import Reach
+from nokv.proto.labels import labels_text
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
 from nokv.status.health import ClusterHealth, HealthState, assess_health, problem_lines
 
@@ -72,12 +73,13 @@ def ask_health(reach: Reach, *, cluster: bool, timeout_ms: int) -> ClusterHealth
 
 
 def show(health: ClusterHealth, *, as_json: bool) -> None:
-    """Print the health as JSON, or as a sentence with a table and the problems with their remedies."""
+    """Print the health as JSON, or as a sentence, a table, the failures that are survived, and the problems."""
     if as_json:
         fields: dict[str, object] = msgspec.to_builtins(health)
         emit_json("nokv.status.v1", fields)
         return
     click.echo(f"{health.state.value}  {health.sentence}")
+    has_labels = any(node.labels for node in health.nodes)
     rows = []
     for node in health.nodes:
         down = node.state == "DOWN"
@@ -85,6 +87,7 @@ def show(health: ClusterHealth, *, as_json: bool) -> None:
             [
                 node.store_id or "?",
                 node.address,
+                *([labels_text(node.labels) or "-"] if has_labels else []),
                 node.state,
                 "-" if down else duration(node.up_ms),
                 "?" if down else f"{node.workers_up}/{node.workers}",
@@ -95,4 +98,7 @@ def show(health: ClusterHealth, *, as_json: bool) -> None:
             ]
         )
     header = ["NODE", "ADDRESS", "STATE", "UP", "WORKERS", "REGIONS", "LEADERS", "REQUESTS", "NOTE"]
-    click.echo("\n".join([table(header, rows), *map(complete, problem_lines(health))]))
+    if has_labels:
+        header.insert(2, "LABELS")
+    survives = [] if health.survives is None else health.survives.lines()
+    click.echo("\n".join([table(header, rows), *survives, *map(complete, problem_lines(health))]))

@@ -20,6 +20,7 @@ from nokv.node.local_nodes import LocalNodeProcess, run_dir_of
 from nokv.node.rundir import EFFECTIVE_NAME
 from nokv.node.settings import Settings, file_layer, load, merge, read_topology, with_changes
 from nokv.proto.key_text import hex_text, key_text
+from nokv.proto.labels import NO_LABELS, labels_text
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_FINE, EXIT_UNREACHABLE
 from nokv.runtime.process import load_origins
 from nokv.runtime.text_files import NotTextError, decode_text
@@ -105,14 +106,16 @@ def check_file(file: Path) -> None:
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @json_option
 def stores(file: Path, as_json: bool) -> None:
-    """Print the nodes of a topology FILE: id, client, peer and HTTP address, public key ("-": none)."""
+    """Print the nodes of a topology FILE: id, client, peer and HTTP address, public key ("-": none), labels."""
     topology = _topology(file)
+    labels = {store.id: topology.labels.get(store.id, NO_LABELS).given() for store in topology.stores}
     if as_json:
-        emit_json("nokv.runtime.topology-stores.v1", {"stores": [struct_fields(store) for store in topology.stores]})
+        rows = [{**struct_fields(store), "labels": labels[store.id]} for store in topology.stores]
+        emit_json("nokv.runtime.topology-stores.v1", {"stores": rows})
         return
     for store in topology.stores:
         fields = (store.id, store.client_addr, store.peer_addr, store.http_addr or "-", store.server_key or "-")
-        click.echo(" ".join(map(str, fields)))
+        click.echo(" ".join(map(str, (*fields, labels_text(labels[store.id])))).rstrip())
 
 
 @config.command("regions")

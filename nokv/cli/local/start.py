@@ -8,6 +8,7 @@ import click
 from nokv.node.settings import Settings, load
 from nokv.node.start import start as start_node
 from nokv.node.supervision.children import die_with_parent
+from nokv.proto.labels import LEVELS
 
 FLAGS = {
     "workers": "node.workers",
@@ -53,6 +54,13 @@ FLAGS = {
     metavar="HOST:PORT,...",
     help="Join the running cluster of these nodes. Keep this flag for all later starts.",
 )
+@click.option(
+    "--label",
+    "labels",
+    multiple=True,
+    metavar="NAME=VALUE,...",
+    help="Where this node runs: zone, rack and host, e.g. zone=a,rack=r1; may be repeated.",
+)
 @click.option("--listen", "--addr", "listen", metavar="HOST:PORT", help="Address for clients.")
 @click.option("--peer-listen", metavar="HOST:PORT", help="Address for other nodes.")
 @click.option("--advertise", metavar="HOST:PORT", help="Address by which clients reach this node.")
@@ -79,7 +87,12 @@ FLAGS = {
 @click.option("--die-with", type=int, hidden=True, help="Stop when the process with this id ends; for test harnesses.")
 @click.option("--check", "check_only", is_flag=True, help="Only check settings and ports.")
 def start(
-    config_path: str | None, sets: tuple[str, ...], die_with: int | None, check_only: bool, **flags: object
+    config_path: str | None,
+    sets: tuple[str, ...],
+    labels: tuple[str, ...],
+    die_with: int | None,
+    check_only: bool,
+    **flags: object,
 ) -> int:
     """Run a node in the foreground.
 
@@ -89,12 +102,29 @@ def start(
     """
     if die_with is not None:
         die_with_parent(die_with)
-    given = flag_values(flags)
+    given = flag_values(flags) | label_values(labels)
 
     def settings() -> Settings:
         return load(config_path=config_path, environ=os.environ, flags=given, sets=sets, cwd=Path.cwd())
 
     return start_node(settings, environ=os.environ, check_only=check_only)
+
+
+def label_values(labels: tuple[str, ...]) -> dict[str, object]:
+    """The settings of the --label options.
+
+    Raises:
+        click.BadParameter: a label is unknown, has no value, or has two.
+    """
+    values: dict[str, object] = {}
+    for text in (text for option in labels for text in option.split(",")):
+        name, _, value = (part.strip() for part in text.partition("="))
+        if name not in LEVELS or not value:
+            forms = ", ".join(f"{level}=NAME" for level in LEVELS)
+            raise click.BadParameter(f"{text!r} is none of {forms}", param_hint="--label")
+        if values.setdefault(f"labels.{name}", value) != value:
+            raise click.BadParameter(f"{name} is given twice", param_hint="--label")
+    return values
 
 
 def flag_values(flags: dict[str, object]) -> dict[str, object]:

@@ -81,6 +81,7 @@ class AsyncClient:
         max_inflight: requests in flight at the same time. Further ones wait until their deadline.
         read: "leader", the only value. For a single read, see `get(read_mode=)`.
         isolation: "snapshot" (the default) or "serializable", for transactions that name no level.
+        zone: the zone in which the program runs. Follower reads go to a replica in this zone.
         client_name: name in the nodes' lists of clients.
         cluster_id: refuse nodes of other clusters.
         topology: path of the static topology file, instead of a URL.
@@ -112,6 +113,7 @@ class AsyncClient:
         dial: Dial | None = None,
         random: Random | None = None,
         isolation: Isolation | None = None,
+        zone: str | None = None,
     ) -> None:
         given = {
             "timeout": timeout,
@@ -126,6 +128,7 @@ class AsyncClient:
             "key_file": key_file,
             "curve": curve,
             "isolation": isolation,
+            "zone": zone,
         }
         self.config = config_of(url, given)
         self._timeout_s = self.config.timeout

@@ -24,6 +24,7 @@ from nokv.client.connections.link import Answer, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings
 from nokv.client.errors import BusyError, LimitError, UnavailableError, error_of
 from nokv.client.limits import Limits
+from nokv.client.routing.local_reads import LocalReads
 from nokv.client.routing.region_cache import RegionCache, learn_topology
 from nokv.client.routing.retry import NextStep, OnRefusal, classify
 from nokv.proto.control import HelloReply, RegionRoute
@@ -67,6 +68,7 @@ class RequestSender:
             learn_topology(config.topology, self.cache, self.session)
         self.net: Final = AsyncNet(NetSettings.of(config, random), self.session, dial)
         self.routes: Final = RouteLoader(self.net, self.cache, connect_timeout_s=config.connect_timeout)
+        self._local_reads: Final = LocalReads(self.cache, config.zone)
 
     async def call(
         self,
@@ -91,7 +93,7 @@ class RequestSender:
             resolve_lock: for requests that may meet locks.
             wait_for_reserved: for writes. Without it, a write of a reserved key is repeated until it is admitted.
             renew_timestamp: awaited before `build` if time has passed: before a retry, or after a long wait.
-            follower_first: send the first attempt to a replica that does not lead.
+            follower_first: send the first attempt to a replica in the client's zone, or else to one that does not lead.
 
         Raises:
             NokvError: a retry cannot help, or the deadline has passed.
@@ -103,7 +105,9 @@ class RequestSender:
                 await renew_timestamp()  # after find_leader, which may take long
             is_retry = True
             if follower_first and not ctx.attempts:
-                store_id = cache.follower(route, ctx.trace)
+                if self._local_reads.wants_labels(route, net.now()):
+                    await self.routes.refresh(ctx)
+                store_id = self._local_reads.choose(route, ctx.trace, net.now())
                 endpoint = cache.endpoint(store_id) or endpoint
             due = ctx.attempt_due(net.now())
             ctx.attempts += 1
@@ -122,6 +126,8 @@ class RequestSender:
                 if route.leader_store != store_id and not follower_first:
                     cache.leader_answered(route, store_id)
                 return ctx.decode(decode, answer[1])
+            if follower_first and answer[0] not in (_ERROR, BUSY):
+                self._local_reads.unanswered(store_id, net.now())
             if on_refusal is not None and answer[0] == _ERROR:
                 on_refusal(ctx.decode(decode_error, answer[1]))
             delay_s = await self.handle_failure(ctx, kind, route, store_id, answer, resolve_lock, wait_for_reserved)

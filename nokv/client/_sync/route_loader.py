@@ -149,7 +149,7 @@ class RouteLoader:
             regions = tuple(route for page in pages for route in page.regions)
             consistent = len(pages) == 1 or tiling_fault([route.region for route in regions]) is None
             if consistent or reads == PAGED_READS_MAX:
-                return RoutesReply(pages[-1].cluster_id, pages[-1].stores, regions)
+                return RoutesReply(pages[-1].cluster_id, pages[-1].stores, regions, labels=pages[-1].labels)
 
     def _read_pages(self, endpoint: Endpoint, *, due: float) -> list[RoutesReply] | NokvError:
         pages: list[RoutesReply] = []

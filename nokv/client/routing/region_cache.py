@@ -9,7 +9,7 @@ each refusal corrects it.
   handler, or to the child if another thread forks. Both see the empty table and load the routes again.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -25,6 +25,7 @@ from nokv.client.errors import UsageError
 from nokv.proto.control import RegionRoute, RoutesReply, StoreInfo
 from nokv.proto.errors import EpochNotMatch, NotLeader
 from nokv.proto.ids import GROUP_ZERO, PeerId, StoreId
+from nokv.proto.labels import NO_LABELS, Labels
 from nokv.proto.region import Peer, PeerRole, Region, RegionEpoch
 from nokv.region.route_table import NO_STORE, RouteTable
 from nokv.runtime.topology import TopologyError, parse
@@ -41,6 +42,7 @@ class RegionCache:
 
         # Learned
         self._stores: dict[StoreId, StoreInfo] = {}
+        self._labels: Mapping[StoreId, Labels] = {}
         self._control: RegionRoute | None = None
         self._use(RouteTable())
 
@@ -104,6 +106,10 @@ class RegionCache:
         others = [peer.store_id for peer in route.region.peers if peer.store_id != leader]
         return others[number % len(others)] if others else leader
 
+    def in_zone(self, route: RegionRoute, zone: str) -> list[Peer]:
+        """The replicas of a region in a zone."""
+        return [peer for peer in route.region.peers if self._labels.get(peer.store_id, NO_LABELS).zone == zone]
+
     # ---- updates ----------------------------------------------------------------------------------------------------
 
     @contextmanager
@@ -133,9 +139,14 @@ class RegionCache:
         if peers:
             self._control = RegionRoute(Region(GROUP_ZERO, b"", b"", EPOCH_ZERO, peers), leader)
 
+    def learn_labels(self, labels: Mapping[StoreId, Labels]) -> None:
+        """Take the labels of all stores. An older node lists none, so an empty list changes nothing."""
+        self._labels = labels or self._labels
+
     def learn_routes(self, reply: RoutesReply) -> None:
         """Take the stores and regions that a node has listed."""
         self.learn_stores(reply.stores)
+        self.learn_labels(reply.labels)
         with self._changing() as table:
             table.learn(reply.regions)
             table.fill_gaps(reply.regions)
@@ -288,4 +299,5 @@ def learn_topology(path: str, cache: RegionCache, session: Session) -> None:
         raise UsageError(f"topology file {path} is of cluster {topology.cluster_id}, not {session.cluster_id}")
     session.cluster_id = topology.cluster_id
     cache.learn_stores(topology.stores)
+    cache.learn_labels(topology.labels)
     cache.learn_regions(RegionRoute(region, topology.leaders.get(region.id, StoreId(0))) for region in topology.regions)

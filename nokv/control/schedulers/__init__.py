@@ -7,6 +7,7 @@ A scheduler is called as `scheduler(view, settings) -> plans`, and must keep to 
 - A scheduler plans nothing for a region that is busy, has no known leader, or was not reported lately (common.py).
 - A scheduler converges: as its plans are carried out, it plans less, and soon nothing. So it moves load only if the
   target ends up with no more load than the source had, and only if the difference exceeds the measurement error.
+- A scheduler keeps the voters of a region spread over failure domains, and leaders in the preferred zone (zones.py).
 - A scheduler returns at most BATCH plans. The next call is only a second later and has newer data.
 
 `tests/server/control/test_schedulers.py` runs the schedulers on model clusters and checks that they converge.
@@ -14,6 +15,7 @@ A scheduler is called as `scheduler(view, settings) -> plans`, and must keep to 
 `repair` replaces replicas on stores that are gone or leaving, and `replica_count` adds replicas up to the configured
 number. `leader_balance`, `replica_balance` and `worker_balance` spread load and data; `worker_loads` has the CPU time
 of each worker. `splits` and `merges` change regions. `bulk_loads` splits and places regions ahead of a bulk load.
+`zones` repairs the spread over failure domains.
 `missing_replicas` explains why `repair` and `add-replicas` have not given a region its replicas yet.
 """
 
@@ -34,6 +36,7 @@ from nokv.control.schedulers.replica_count import add_replicas
 from nokv.control.schedulers.splits import split_by_load, split_by_size
 from nokv.control.schedulers.worker_balance import balance_workers
 from nokv.control.schedulers.worker_loads import cool_us_per_s
+from nokv.control.schedulers.zones import prefer_zone, spread_replicas
 from nokv.proto.placement.scheduling import RegionLoad
 
 Scheduler = Callable[[ClusterView, ScheduleSection], Sequence[OperationPlan]]
@@ -42,7 +45,9 @@ SCHEDULERS: Final[dict[str, Scheduler]] = {
     "repair": repair,
     "split-by-size": split_by_size,
     "add-replicas": add_replicas,
+    "spread-replicas": spread_replicas,
     "limit-leaders": limit_leaders,
+    "prefer-zone": prefer_zone,
     "split-by-load": split_by_load,
     "balance-workers": balance_workers,
     "merge-small": merge_small,
@@ -56,6 +61,8 @@ SCHEDULERS: Final[dict[str, Scheduler]] = {
 DESCRIPTIONS: Final[dict[str, str]] = {
     "repair": "replaces replicas on stores that are silent for schedule.store_gone_s or leaving",
     "add-replicas": "adds replicas until regions have schedule.replicas of them",
+    "spread-replicas": "moves replicas of a region out of a shared zone, rack or host",
+    "prefer-zone": "moves leaders to the stores in schedule.leader_zone",
     "balance-replicas": "makes stores hold equal amounts of data",
     "balance-workers": "relieves busy workers, and spreads the data of a node over its workers",
     "merge-small": "merges neighbours with little load and less than schedule.merge_bytes",
@@ -75,6 +82,8 @@ def configured_on(name: str, settings: ScheduleSection) -> bool:
         return settings.max_leaders > 0
     if name == "add-replicas":
         return settings.replicas > 0
+    if name == "prefer-zone":
+        return bool(settings.leader_zone)
     value: bool = getattr(settings, name.replace("-", "_"))
     return value
 
@@ -95,4 +104,6 @@ def with_switches(settings: ScheduleSection, enabled: Mapping[str, bool]) -> Sch
     """The settings with the switches that an administrator has set, so that each scheduler knows which others run."""
     fields = {name.replace("-", "_"): on for name, on in enabled.items()}
     switched: dict[str, Any] = {name: on for name, on in fields.items() if hasattr(settings, name)}
+    if not enabled.get("prefer-zone", True):
+        switched["leader_zone"] = ""
     return replace(settings, **switched)

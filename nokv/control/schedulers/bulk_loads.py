@@ -26,6 +26,7 @@ from nokv.control.schedulers.common import (
     is_upgrading,
     may_change_stores,
     settled_regions,
+    spread_of,
 )
 from nokv.control.steps import AddLearner, MoveToWorker, Replace, SplitAt, Step, worker_of
 from nokv.proto.ids import StoreId, WorkerId
@@ -108,6 +109,7 @@ class _Placement:
     def __init__(self, view: ClusterView, settings: ScheduleSection) -> None:
         self._view: Final = view
         self._settings: Final = settings
+        self._spread: Final = spread_of(view, settings)
         self._filled_bytes: Final = filled_bytes(settings)
         self._store_bytes: Final = Counter[StoreId]()
         self._worker_bytes: Final = Counter[tuple[StoreId, WorkerId | None]]()
@@ -133,8 +135,13 @@ class _Placement:
         targets = [store.id for store in others if accepts_replicas(store) and has_room(store, region)]
         fullest = sorted(region.voters, key=lambda id_: (-held[id_], id_ == region.leader, id_))
         steps: list[Step] = []
-        for source, target in zip(fullest, sorted(targets, key=lambda id_: (held[id_], id_)), strict=False):
-            if self._helps(held[source], held[target]):
+        voters = set(region.voters)
+        targets.sort(key=lambda id_: (held[id_], id_))
+        for source in fullest:
+            target = next((id_ for id_ in targets if self._spread.allows(voters, source, id_)), None)
+            if target is not None and self._helps(held[source], held[target]):
+                targets.remove(target)
+                voters ^= {source, target}
                 held[source] -= self._filled_bytes
                 held[target] += self._filled_bytes
                 steps += [AddLearner(target), Replace(target, source)]

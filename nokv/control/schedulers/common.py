@@ -8,6 +8,7 @@ from nokv.control.cluster_view import FRESH_MS, ClusterView, RegionView, StoreVi
 from nokv.control.operations import TIMEOUT_MS
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import OperationKind
+from nokv.region.spread import Spread
 
 BATCH: Final = 8
 """Maximum number of plans that a scheduler returns at once: about as many as the queue starts in one or two ticks."""
@@ -133,6 +134,11 @@ def may_change_stores(region: RegionView, view: ClusterView, settings: ScheduleS
         return False
     voters = len(region.voters)
     return voters >= settings.replicas or (voters > 1 and voters >= voters_possible(view, settings))
+
+
+def spread_of(view: ClusterView, settings: ScheduleSection) -> Spread:
+    """The failure domains of the stores. Every scheduler that chooses a store for a replica or a leader asks them."""
+    return Spread({id_: store.labels for id_, store in view.stores.items()}, settings.leader_zone)
 
 
 def may_change_worker(region: RegionView, store: StoreView) -> bool:

@@ -9,18 +9,29 @@ in an idle cluster and the CPU time in a busy one.
 - The cluster's total CPU time decides whether leaders are balanced by count or by CPU time. Transfers do not change
   this total, so the two modes cannot undo each other's work.
 - Transfers by number leave a busy region where it is if `balance-workers` would bring it back.
+- Only `limit_leaders` transfers a leadership out of the preferred zone.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
 from nokv.control.operations import OperationPlan
-from nokv.control.schedulers.common import BATCH, US_PER_S, accepts_leaders, format_cores, is_settled, settled_regions
+from nokv.control.schedulers.common import (
+    BATCH,
+    US_PER_S,
+    accepts_leaders,
+    format_cores,
+    is_settled,
+    settled_regions,
+    spread_of,
+)
 from nokv.control.schedulers.worker_loads import WorkerLoads
 from nokv.control.steps import TransferLeader
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
+from nokv.region.spread import Spread
 
 SETTLE_MS: Final = 10_000
 """Time after a transfer until the measured loads include its effect."""
@@ -40,7 +51,7 @@ def limit_leaders(view: ClusterView, settings: ScheduleSection) -> list[Operatio
     for region in settled_regions(view):
         if leads[region.leader] <= limit or len(plans) >= BATCH:
             continue
-        target = _least_loaded_voter(region, view, leads)
+        target = _least_loaded_voter(region, region.voters, view, leads)
         if target is not None and leads[target] < limit:
             why = f"store {region.leader} leads {leads[region.leader]} regions, the limit is {limit}"
             plans.append(_transfer(region, target, leads, "limit-leaders", why))
@@ -57,7 +68,7 @@ def balance_leaders(view: ClusterView, settings: ScheduleSection) -> list[Operat
     costs = {id_: sum(load.cost_us_per_s for load in store.loads.values()) for id_, store in view.stores.items()}
     total = sum(costs.values())
     if total >= settings.worker_busy_min * US_PER_S:
-        return _by_cost(view, costs, settings.max_leaders)
+        return _by_cost(view, costs, settings.max_leaders, spread_of(view, settings))
     return _by_count(view, settings, "balance-leaders") if _is_idle(total, settings) else []
 
 
@@ -70,7 +81,7 @@ def _is_idle(cost_us_per_s: float, settings: ScheduleSection) -> bool:
     return cost_us_per_s < settings.worker_busy_min * US_PER_S / 2
 
 
-def _by_cost(view: ClusterView, costs: dict[StoreId, float], most: int) -> list[OperationPlan]:
+def _by_cost(view: ClusterView, costs: dict[StoreId, float], most: int, spread: Spread) -> list[OperationPlan]:
     """Transfer one leader from the busiest store that can give one. The next plan waits until the new load is measured.
 
     `most`: maximum number of leaders of a store, 0 for no limit.
@@ -82,7 +93,7 @@ def _by_cost(view: ClusterView, costs: dict[StoreId, float], most: int) -> list[
     for source in sorted(costs, key=lambda store_id: (-costs[store_id], store_id)):
         best: tuple[float, RegionView, StoreId] | None = None
         for region in settled_regions(view):
-            for target in set(region.voters) - {source} if region.leader == source else ():
+            for target in set(_may_lead(region, spread)) - {source} if region.leader == source else ():
                 if target in full or target not in costs or not accepts_leaders(view.stores[target]):
                     continue
                 gap = costs[source] - costs[target]
@@ -134,7 +145,11 @@ def _best_by_count(
     for source in sorted(leads, key=lambda store_id: (-leads[store_id], store_id)):
         if leads[source] - lowest < 2:
             break
-        targets = ((one, _least_loaded_voter(one, view, leads)) for one in led[source] if is_settled(one, view))
+        targets = (
+            (one, _least_loaded_voter(one, _may_lead(one, loads.spread), view, leads))
+            for one in led[source]
+            if is_settled(one, view)
+        )
         possible = [(one, to) for one, to in targets if to is not None and leads[source] - leads[to] >= 2]
         for region, target in sorted(possible, key=lambda transfer: leads[transfer[1]]):
             if not _disturbs(region, target, view, loads):
@@ -157,10 +172,17 @@ def _change(region: RegionView, target: StoreId, view: ClusterView) -> tuple[flo
     return cost, Worker(region.leader, here.worker_id), Worker(target, there.worker_id)
 
 
-def _least_loaded_voter(region: RegionView, view: ClusterView, leads: dict[StoreId, int]) -> StoreId | None:
-    """Of the stores with a voter of the region, the one with the fewest leaders. The current leader's store is
+def _may_lead(region: RegionView, spread: Spread) -> list[StoreId]:
+    """The stores of the voters to which the leadership may move for balance."""
+    return [store_id for store_id in region.voters if spread.allows_leader(region.leader, store_id)]
+
+
+def _least_loaded_voter(
+    region: RegionView, voters: Iterable[StoreId], view: ClusterView, leads: dict[StoreId, int]
+) -> StoreId | None:
+    """Of the stores in `voters`, the one with the fewest leaders. The current leader's store is
     excluded. None if there is no other store."""
-    others = [store_id for store_id in region.voters if store_id != region.leader and store_id in view.stores]
+    others = [store_id for store_id in voters if store_id != region.leader and store_id in view.stores]
     others = [store_id for store_id in others if accepts_leaders(view.stores[store_id])]
     return min(others, key=lambda store_id: (leads[store_id], store_id), default=None)
 

@@ -9,10 +9,12 @@ Every region costs heartbeats, memory and an entry in each table, even if it is 
 - all of their stores have sent a heartbeat lately: each store is asked before the merge begins.
 
 The smaller region is merged into the larger one. Before that, its replicas move to the stores and workers of the larger
-one, because a merge happens inside one process.
+one, because a merge happens inside one process. If the smaller region is spread better over failure domains, the larger
+one moves instead.
 """
 
-from itertools import pairwise
+from collections.abc import Iterator
+from itertools import pairwise, product
 from typing import Final
 
 from nokv.config import ScheduleSection
@@ -28,12 +30,14 @@ from nokv.control.schedulers.common import (
     is_settled,
     may_change_worker,
     pending_copies,
+    spread_of,
 )
 from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, Replace, Step, worker_of
-from nokv.proto.ids import RegionId
+from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import OperationKind
 from nokv.proto.region import RegionState
 from nokv.region.merge import merge_fault, touches
+from nokv.region.spread import Spread
 
 MERGE_COST_MAX: Final = 1 / 3
 """Share of `schedule.worker_busy_min` that the leaders of two regions may have used lately, together."""
@@ -47,7 +51,7 @@ def merge_small(view: ClusterView, settings: ScheduleSection) -> list[OperationP
     if not pairs:
         return []
     copies_left = COPIES_MAX // 2 - pending_copies(view)
-    taken: set[RegionId] = set()
+    spread, taken = spread_of(view, settings), set[RegionId]()
     plans: list[OperationPlan] = []
     for left, right in pairs:
         if len(plans) >= BATCH:
@@ -57,7 +61,9 @@ def merge_small(view: ClusterView, settings: ScheduleSection) -> list[OperationP
         if not (is_settled(left, view) and is_settled(right, view)):
             continue
         source, target = sorted((left, right), key=lambda region: (region.size_bytes, region.id))
-        steps = _steps_to_join(source, target, view)
+        if spread.cost(source.voters) < spread.cost(target.voters):
+            source, target = target, source
+        steps = _steps_to_join(source, target, view, spread)
         copies = len(set(target.stores) - set(source.stores))
         if steps is None or (copies and copies_left <= 0):
             continue
@@ -103,7 +109,7 @@ def _are_small(left: RegionView, right: RegionView, settings: ScheduleSection) -
     return left.peak_us_per_s + right.peak_us_per_s <= MERGE_COST_MAX * settings.worker_busy_min * US_PER_S
 
 
-def _steps_to_join(source: RegionView, target: RegionView, view: ClusterView) -> list[Step] | None:
+def _steps_to_join(source: RegionView, target: RegionView, view: ClusterView, spread: Spread) -> list[Step] | None:
     """The steps that bring the replicas of `source` to those of `target`. None if that is not possible now."""
     if any(id_ not in view.stores or not is_fresh(view.stores[id_]) for id_ in (*source.stores, *target.stores)):
         return None
@@ -113,7 +119,7 @@ def _steps_to_join(source: RegionView, target: RegionView, view: ClusterView) ->
     if not all(accepts_replicas(view.stores[id_]) and has_room(view.stores[id_], source) for id_ in new):
         return None
     steps: list[Step] = []
-    for gone_id, new_id in zip(gone, new, strict=True):
+    for gone_id, new_id in _moves(set(source.stores), set(target.stores), spread):
         steps += (AddLearner(new_id), Replace(new_id, gone_id))
     for store_id in sorted(target.stores):
         here, there = worker_of(source.id, store_id, view), worker_of(target.id, store_id, view)
@@ -124,6 +130,14 @@ def _steps_to_join(source: RegionView, target: RegionView, view: ClusterView) ->
                 return None
             steps.append(MoveToWorker(store_id, there))
     return steps
+
+
+def _moves(voters: set[StoreId], goal: set[StoreId], spread: Spread) -> Iterator[tuple[StoreId, StoreId]]:
+    """The moves (from, to) that turn `voters` into `goal`, in the order that keeps them spread best meanwhile."""
+    while moves := list(product(voters - goal, goal - voters)):
+        _cost, source, target = min((spread.cost_after(voters, *move), *move) for move in moves)
+        voters ^= {source, target}
+        yield source, target
 
 
 def _can_follow(source: RegionView, target: RegionView) -> bool:

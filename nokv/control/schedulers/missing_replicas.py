@@ -21,6 +21,7 @@ from nokv.control.schedulers.common import (
     has_room,
     is_fresh,
     is_gone,
+    spread_of,
     voters_wanted,
 )
 from nokv.control.schedulers.repair import possible_stores
@@ -87,7 +88,7 @@ def _obstacle(
         has_learner = len(region.voters) < len(region.stores)
         has_target = has_learner or bool(possible_stores(region, dict.fromkeys(gone, "is gone"), stores))
     else:
-        has_target = bool(next_voters(region, stores, view.replica_bytes, settings.replicas))
+        has_target = bool(next_voters(region, stores, view.replica_bytes, settings.replicas, spread_of(view, settings)))
     if not has_target:
         return _lack_of_stores(region, stores, vacated)
     if not vacated and has_just_changed(region, settings):

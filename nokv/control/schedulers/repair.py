@@ -5,6 +5,8 @@ administrator.
 
 - One replica of a region is replaced at a time, and the new one is added first. So a region never has fewer replicas
   than before. The exception is a leaving store when all other stores already have a replica.
+- The new replica goes where it spreads the region best. If a whole zone is gone, that is another zone, until
+  `spread-replicas` can move it back.
 - A store is gone after `store_gone_s` without a heartbeat, and not earlier: copying replicas that come back is a waste.
 - A learner that an interrupted replacement has left behind takes the place of the lost replica. A learner is not
   removed for its age alone, because copying can take hours, and some learners are permanent. But if its store has not
@@ -27,6 +29,7 @@ from nokv.control.schedulers.common import (
     has_replica,
     has_room,
     pending_copies,
+    spread_of,
     stores_to_vacate,
     voters_possible,
 )
@@ -34,6 +37,7 @@ from nokv.control.steps import AddLearner, RemovePeer, Replace
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
 from nokv.proto.region import PeerRole
+from nokv.region.spread import Spread
 
 ABANDONED_MS: Final = 10_000
 """If a voter is lost and the region has had a learner for this time without changes, a replacement was interrupted by a
@@ -48,7 +52,7 @@ def repair(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
     if not impaired:
         return []
     room = COPIES_MAX - pending_copies(view)
-    weights, stores = dict(view.replica_bytes), dict(view.stores)
+    weights, stores, spread = dict(view.replica_bytes), dict(view.stores), spread_of(view, settings)
     plans: list[OperationPlan] = []
     for region in impaired:
         if len(plans) >= min(room, BATCH):
@@ -59,7 +63,7 @@ def repair(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
         if has_learner:
             plan = _learner_plan(region, bad, stores) or _cleanup_plan(region, bad, voters_possible(view, settings))
         else:
-            plan = _replacement_plan(region, bad, stores, weights)
+            plan = _replacement_plan(region, bad, stores, weights, spread)
         if plan is not None:
             plans.append(plan)
     return plans
@@ -76,7 +80,11 @@ def _is_sound(region: RegionView, sound: Set[StoreId]) -> bool:
 
 
 def _replacement_plan(
-    region: RegionView, bad: dict[StoreId, str], stores: dict[StoreId, StoreView], weights: dict[StoreId, int]
+    region: RegionView,
+    bad: dict[StoreId, str],
+    stores: dict[StoreId, StoreView],
+    weights: dict[StoreId, int],
+    spread: Spread,
 ) -> OperationPlan | None:
     """Plan the replacement of a replica on a bad store. None if there is no such replica, or no store accepts a new
     one. Updates `stores` and `weights`."""
@@ -96,7 +104,8 @@ def _replacement_plan(
                 OperationKind.REMOVE_PEER, region.id, (RemovePeer(gone),), "repair", f"store {gone} is leaving"
             )
         return None
-    new = min(possible, key=lambda store_id: (weights[store_id], store_id))
+    staying = [store_id for store_id in region.voters if store_id not in lost]
+    (new,) = spread.choose(staying, sorted(possible, key=lambda store_id: (weights[store_id], store_id)), 1)
     weights[new] += replica_weight(region)
     stores[new] = after_copy(stores[new], region)
     steps = (AddLearner(new), Replace(new, gone))

@@ -3,6 +3,7 @@
 The fullest disk limits how much a cluster can hold, and a new store is useful only when it has data. A replica moves
 only if the difference between the two stores becomes clearly smaller, so no replica ever moves back. Learners stay
 where they are, and so do regions that will soon be merged, and busy replicas that `balance-workers` would bring back.
+No move narrows the spread of a region over failure domains, so the stores of a small zone hold more than the others.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -71,7 +72,8 @@ def _best(
         if not evens_bytes(REPLICA_BYTES, weights[source], weights[emptiest[0]]):
             break
         for region in sorted(movable(source), key=lambda one: (one.leader == source, -replica_weight(one), one.id)):
-            others = (store_id for store_id in emptiest if store_id not in region.stores)
+            voters, taken = region.voters, region.stores
+            others = (id_ for id_ in emptiest if id_ not in taken and loads.spread.allows(voters, source, id_))
             target = next((store_id for store_id in others if has_room(stores[store_id], region)), None)
             if target is None or not evens_bytes(replica_weight(region), weights[source], weights[target]):
                 continue

@@ -27,12 +27,14 @@ from nokv.control.schedulers.common import (
     has_replica,
     has_room,
     pending_copies,
+    spread_of,
     stores_to_vacate,
     voters_wanted,
 )
 from nokv.control.steps import AddLearner, GiveVotes, Step
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
+from nokv.region.spread import Spread
 
 COOLDOWNS: Final = 6
 """A region gets replicas only if its replicas have not changed for this many times `schedule.cooldown_ms`: by
@@ -40,16 +42,16 @@ default half a minute."""
 
 
 def add_replicas(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
-    """Add the missing voters, on the stores with the least data."""
+    """Add the missing voters, on the stores that spread the region best and have the least data."""
     room = COPIES_MAX - pending_copies(view)
-    weights, stores = dict(view.replica_bytes), dict(view.stores)
+    weights, stores, spread = dict(view.replica_bytes), dict(view.stores), spread_of(view, settings)
     plans: list[OperationPlan] = []
     for region in underreplicated_regions(view, settings):
         if len(plans) >= BATCH or room <= 0:
             break
         if not can_change(region, view) or region.description.joint or has_just_changed(region, settings):
             continue
-        new = next_voters(region, stores, weights, settings.replicas)
+        new = next_voters(region, stores, weights, settings.replicas, spread)
         if not new:
             continue
         added = [store_id for store_id in new if store_id not in region.stores]
@@ -81,7 +83,11 @@ def _is_on(region: RegionView, stores: Set[StoreId]) -> bool:
 
 
 def next_voters(
-    region: RegionView, stores: Mapping[StoreId, StoreView], weights: Mapping[StoreId, int], replicas: int
+    region: RegionView,
+    stores: Mapping[StoreId, StoreView],
+    weights: Mapping[StoreId, int],
+    replicas: int,
+    spread: Spread,
 ) -> list[StoreId]:
     """The stores whose replicas become voters next, so that the number of voters is odd again. Empty if there are too
     few stores."""
@@ -93,6 +99,9 @@ def next_voters(
     }
     possible = [id_ for id_, store in stores.items() if id_ not in voters and (accepts_replicas(store) or id_ in begun)]
     possible = [id_ for id_ in possible if id_ in region.stores or has_room(stores[id_], region)]
-    possible.sort(key=lambda id_: (id_ not in region.stores, weights[id_], id_))
+    possible.sort(key=lambda id_: (weights[id_], id_))
     missing = voters_wanted(len(voters) + len(possible), replicas) - len(voters)
-    return possible[: max(0, min(missing, 1 + len(voters) % 2))]
+    count = min(missing, 1 + len(voters) % 2)
+    learners = spread.choose(voters, [id_ for id_ in possible if id_ in region.stores], count)
+    others = [id_ for id_ in possible if id_ not in region.stores]
+    return learners + spread.choose([*voters, *learners], others, count - len(learners))

@@ -22,6 +22,7 @@ from nokv.control.schedulers.common import (
     may_change_stores,
     may_change_worker,
     may_split,
+    spread_of,
 )
 from nokv.control.steps import AddLearner, MoveToWorker, Replace, Step, TransferLeader
 from nokv.proto.ids import StoreId
@@ -72,6 +73,7 @@ class WorkerLoads:
         self._settings: Final = settings
         self._busy: Final = settings.worker_busy_min * US_PER_S
         self._cool: Final = cool_us_per_s(settings)
+        self.spread: Final = spread_of(view, settings)
 
         self._workers: Final = {
             store.id: [Worker(store.id, worker_id) for worker_id in store.worker_costs]
@@ -171,7 +173,7 @@ class WorkerLoads:
     def _transfers(self, source: Worker, region: RegionView, cost: float, share: float) -> Iterator[Shift]:
         """Another voter leads, on the worker that has it now or on the idlest worker of its node."""
         for store_id in region.voters:
-            if store_id == source.store or not self._takes_leader(store_id):
+            if store_id == source.store or not self._takes_leader(source.store, store_id):
                 continue
             follower = self._view.stores[store_id].loads.get(region.id)
             if follower is None or Worker(store_id, follower.worker_id) not in self.costs:
@@ -190,17 +192,22 @@ class WorkerLoads:
             store = self._view.stores[store_id]
             if store_id in region.stores or not accepts_replicas(store) or not has_room(store, region):
                 continue
-            if (leads and not self._takes_leader(store_id)) or not self._evens_stores(cost, source.store, store_id):
+            if leads and not self._takes_leader(source.store, store_id):
+                continue
+            if not self.spread.allows(region.voters, source.store, store_id):
+                continue
+            if not self._evens_stores(cost, source.store, store_id):
                 continue
             target = self._idlest(store_id)
             steps: tuple[Step, ...] = (AddLearner(store_id), Replace(store_id, source.store))
             steps += (MoveToWorker(store_id, target.id), *([TransferLeader(store_id)] if leads else []))
             yield Shift(region, source, target, cost, cost, OperationKind.REPLACE_PEER, steps, 3)
 
-    def _takes_leader(self, store_id: StoreId) -> bool:
-        if store_id not in self._workers or not accepts_leaders(self._view.stores[store_id]):
+    def _takes_leader(self, source: StoreId, target: StoreId) -> bool:
+        if target not in self._workers or not accepts_leaders(self._view.stores[target]):
             return False
-        return not 0 < self._settings.max_leaders <= self._leader_counts[store_id]
+        is_full = 0 < self._settings.max_leaders <= self._leader_counts[target]
+        return not is_full and self.spread.allows_leader(source, target)
 
     def _evens_stores(self, cost: float, source: StoreId, target: StoreId) -> bool:
         """Whether the mean worker of `target` is less busy with `cost` than that of `source` is now."""

@@ -26,13 +26,16 @@ from nokv.control.schedulers.merges import unneeded_borders
 from nokv.control.schedulers.missing_replicas import explain_missing_replicas
 from nokv.control.schedulers.repair import impaired_regions
 from nokv.control.schedulers.replica_count import underreplicated_regions
+from nokv.control.schedulers.zones import STEADY_MS, takes_preferred_leaders, waits_for_zones
 from nokv.control.state import ControlState
 from nokv.control.steps import AddLearner, MoveToWorker, SplitAt, Step, StepRequest, TransferLeader, new_voters
 from nokv.manifest.group_zero.bulk_loads import BulkLoads
 from nokv.manifest.moves.worker_moves import WorkerMoves
+from nokv.manifest.stores.labels import StoreLabels
 from nokv.proto import errors
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId, Term
+from nokv.proto.labels import Labels
 from nokv.proto.link import TO_OWN_STORE
 from nokv.proto.placement.moves import MoveWorkerReply, MoveWorkerRequest
 from nokv.proto.placement.scheduling import (
@@ -50,7 +53,7 @@ from nokv.proto.placement.scheduling import (
     decode_outcome,
     decode_step,
 )
-from nokv.proto.region import FIRST_EPOCH, Region, RegionEpoch
+from nokv.proto.region import FIRST_EPOCH, PeerRole, Region, RegionEpoch
 from nokv.proto.region_changes import ChangeRefusalReason
 from nokv.proto.stores import StoreInfo, StoreState
 from nokv.workers.effects import Effects
@@ -92,6 +95,7 @@ class SchedulerDriver:
         self._state: Final = state
         self._replica: Final = replica
         self._heartbeats: Final = heartbeats
+        self._labels: Final = StoreLabels(state, heartbeats)
         self._moves: Final = moves
         self.learners: Final = AddedLearners()
 
@@ -111,6 +115,8 @@ class SchedulerDriver:
         self._bulk_loads: Final = BulkLoads()
         self._changes: Final = ChangeDetector()
         self._skip_until_ms = 0
+        self._next_handover_ms = 0
+        self._seen_labels: list[Labels] = []
         self.missing: tuple[MissingReplicas, ...] = ()
         """Why regions lacked replicas in the last pass. Empty unless this replica leads."""
 
@@ -119,9 +125,25 @@ class SchedulerDriver:
         """Whether the operator lets the cluster choose its leaders, and a new leader of group 0 would lose neither an
         operation nor a switch."""
         settings = self._applied_settings
-        if self._queue is None or self._queue.pending() or not (settings.spread_leaders or settings.balance_leaders):
+        chooses_leaders = settings.spread_leaders or settings.balance_leaders or settings.leader_zone
+        if self._queue is None or self._queue.pending() or not chooses_leaders:
             return False
         return all(on == configured_on(name, settings) for name, on in self._enabled.items())
+
+    def in_leader_zone(self, wanted: StoreId | None, now_ms: int) -> StoreId | None:
+        """The store that should lead group 0 instead of this one, if any. `wanted` would be closer to the writes, but
+        `schedule.leader_zone` takes precedence."""
+        zone = self._applied_settings.leader_zone
+        if not zone or not self.may_hand_over or (wanted is not None and self._labels.of(wanted).zone == zone):
+            return wanted
+        if self._labels.of(self._store_id).zone == zone:
+            return None
+        if now_ms < self._next_handover_ms:
+            return wanted
+        self._next_handover_ms = now_ms + STEADY_MS
+        voters = {peer.store_id for peer in self._replica.region.peers if peer.role is PeerRole.VOTER}
+        there = (info for info in self._state.stores() if info.id in voters and self._labels.of(info.id).zone == zone)
+        return next((info.id for info in there if takes_preferred_leaders(self._store_view(info, now_ms))), wanted)
 
     # ---- time -------------------------------------------------------------------------------------------------------
 
@@ -176,7 +198,7 @@ class SchedulerDriver:
         if vacated or self._bulk_loads.announced or not self._history.is_cool:
             return 0  # a gone store may return any time
         waits = impaired_regions(view, vacated) or underreplicated_regions(view, settings)
-        if waits or (settings.merge_small and unneeded_borders(view, settings)):
+        if waits or (settings.merge_small and unneeded_borders(view, settings)) or waits_for_zones(view, settings):
             return min(WAITING_INTERVAL_MS, int(settings.merge_after_s * 1000))
         return HEALTHY_INTERVAL_MS
 
@@ -190,6 +212,8 @@ class SchedulerDriver:
         counts = (count for heartbeat in fresh for count in (len(heartbeat.loads), len(heartbeat.node.workers)))
         changes = self._state.directory.changes
         same = self._changes.unchanged("cluster", changes, self._term, self._applied_settings, *counts)
+        labels, self._seen_labels = self._seen_labels, [one.labels for one in fresh]
+        same &= labels == self._seen_labels
         new = [one.loads for one in fresh if not self._changes.unchanged(one.store.id, one.loads)]
         if not same or now_ms >= self._skip_until_ms or queue.pending() or len(fresh) < len(stores):
             return False
@@ -208,6 +232,7 @@ class SchedulerDriver:
         )
         self._queue.observers.append(self._operation_ended)
         self._term, self._since_ms, self._next_check_ms = term, now_ms, now_ms
+        self._next_handover_ms = now_ms + STEADY_MS
         self._enabled = {name: configured_on(name, settings) for name in SCHEDULERS}
         self._plan_counts = dict.fromkeys(SCHEDULERS, 0)
         self._epochs.clear()
@@ -297,7 +322,14 @@ class SchedulerDriver:
         copy_timeout_age_ms = INFINITE_MS if timeout_ms is None else now_ms - timeout_ms
         if seen is None:
             silent_ms = now_ms - self._since_ms
-            return StoreView(info.id, silent_ms, leaving=leaving, copy_timeout_age_ms=copy_timeout_age_ms, seen=False)
+            return StoreView(
+                info.id,
+                silent_ms,
+                leaving=leaving,
+                copy_timeout_age_ms=copy_timeout_age_ms,
+                seen=False,
+                labels=self._labels.of(info.id),
+            )
         workers = seen.heartbeat.node.workers
         return StoreView(
             info.id,
@@ -312,6 +344,8 @@ class SchedulerDriver:
             slow_disk=any(one.stats.slow_disk for one in workers),
             lossy_network=any(one.stats.lossy_network for one in workers),
             other_version=seen.heartbeat.node.version != __version__,
+            labels=seen.heartbeat.labels,
+            up_ms=seen.heartbeat.node.uptime_ms if all(one.state == "up" for one in workers) else 0,
         )
 
     def _region_view(self, region: Region, stores: Mapping[StoreId, StoreView], now_ms: int) -> RegionView:

@@ -4,7 +4,7 @@ Only the manifest combines them. Workers and routers get the resulting values wi
 """
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from nokv.config import ConfigError, NodeConfig
@@ -64,8 +64,14 @@ class SettingsDriver:
         now = self.current
         return SettingsReply(self._records.revision, self._cluster, flatten(now.config), now.origins, now.conflicts)
 
-    def changes(self, request: ChangeSettingsRequest) -> dict[str, bytes | None] | InvalidArgument:
-        """The cluster records that a request changes, or its refusal."""
+    def changes(
+        self, request: ChangeSettingsRequest, zones: Sequence[str]
+    ) -> dict[str, bytes | None] | InvalidArgument:
+        """The cluster records that a request changes, or its refusal. `zones`: those that have a store."""
+        zone = request.changes.get("schedule.leader_zone")
+        if zone and zone not in zones:
+            known = f"the zones are {', '.join(zones)}" if zones else "start the nodes with --label zone=NAME"
+            return InvalidArgument("schedule.leader_zone", f"no node is in zone {zone!r:.80}; {known:.800}")
         try:
             return record_changes(self._own, self._state.records, request.changes)
         except ConfigError as error:

@@ -7,7 +7,7 @@ The rules are in `nokv.control.store_lifecycle` and `nokv.control.voters`. The s
 `membership` ends the process of a store that has left.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Final
 
 from nokv.config import NodeConfig
@@ -22,7 +22,8 @@ from nokv.control.store_lifecycle import (
     address_fault,
     decommission_fault,
 )
-from nokv.control.voters import SILENT_MS, GroupZeroMembers, next_steps, successor
+from nokv.control.voters import SILENT_MS, GroupZeroMembers, next_steps, spread_voters, successor, surplus_voters
+from nokv.manifest.stores.labels import StoreLabels
 from nokv.manifest.stores.runs import Runs
 from nokv.proto import errors
 from nokv.proto.control import ControlCommand, PutStore, StoreHeartbeat
@@ -56,6 +57,8 @@ KEY_NOT_LISTED: Final = (
 """The key of a member gives permanent access to the peer plane, so a client must not be able to add it."""
 STEP_MS: Final = 500
 """Time between two changes of group 0's members. Within this time the previous change is applied or lost."""
+HANDOVER_MS: Final = 10_000
+"""Time between two attempts of a leader that must lose its vote for a wider spread. Each pauses the timestamps."""
 
 
 class StoreLifecycle:
@@ -81,9 +84,10 @@ class StoreLifecycle:
         self._state: Final = state
         self._replica: Final = replica
         self._heartbeats: Final = heartbeats
+        self._labels: Final = StoreLabels(state, heartbeats)
         self._since_ms: Final = now_ms
         self._may_join: Final = may_join
-        self._next_step_ms = 0
+        self._next_step_ms = self._next_handover_ms = 0
         self._reverted_stores: set[StoreId] = set()
         """Stores that have reported that their disk was rolled back. The next `tick` proposes to record this."""
 
@@ -200,6 +204,7 @@ class StoreLifecycle:
             self._free_bytes(store_id),
             self._waiting_reason(store_id, here, now_ms),
             had_data=record is not None and (bool(record.nonce) or record.state is StoreState.TOMBSTONE),
+            labels=self._labels.of(store_id),
         )
 
     def _free_bytes(self, store_id: StoreId) -> int:
@@ -279,7 +284,21 @@ class StoreLifecycle:
     def successor(self, now_ms: int) -> StoreId | None:
         """The store that should take the leadership of group 0 from this one, None if this store can keep it or no
         other store can take it."""
-        return successor(self._members(now_ms), self._heartbeats.degraded_disks()) if self._replica.leads else None
+        if not self._replica.leads:
+            return None
+        members, degraded = self._members(now_ms), self._heartbeats.degraded_disks()
+        return successor(members, degraded) or self._successor_of_surplus(members, degraded, now_ms)
+
+    def _successor_of_surplus(
+        self, members: GroupZeroMembers, degraded: Container[StoreId], now_ms: int
+    ) -> StoreId | None:
+        """The next leader if this store is the last one that must lose its vote for a wider spread."""
+        if not members.labels or now_ms < self._next_handover_ms:
+            return None
+        wanted = spread_voters(members, voters_max=self._voters_max, gone_ms=int(self.settings.store_gone_s * 1000))
+        is_surplus = surplus_voters(members, wanted) == {self._own}
+        self._next_handover_ms = now_ms + (HANDOVER_MS if is_surplus else STEP_MS)
+        return next((store_id for store_id in wanted if store_id not in degraded), None) if is_surplus else None
 
     def others_leaving(self) -> list[StoreId]:
         """The other voters of group 0 that do not keep a leadership, because they are about to lose their votes."""
@@ -305,6 +324,8 @@ class StoreLifecycle:
             silent_ms,
             replica.node.match_indexes(),
             replica.log.last_index(),
+            self._labels.all(),
+            self.settings.leader_zone,
         )
 
     # ---- what is seen ----------------------------------------------------------------------------------------------

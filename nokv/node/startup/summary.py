@@ -8,10 +8,11 @@ from typing import Final
 import zmq
 
 from nokv import __version__
-from nokv.config import NodeConfig, client_addr, http_addr
+from nokv.config import NodeConfig, client_addr, http_addr, labels_of
 from nokv.node.startup.rehoming import Rehomed
 from nokv.proto.control import RegionStatus, RoutesReply, StatusReply
 from nokv.proto.ids import StoreId
+from nokv.proto.labels import labels_text
 
 SAMPLE_REGIONS: Final = 5
 _LABEL_CHARS: Final = 9
@@ -36,7 +37,7 @@ def opening(
     alone = "a store that has joined" if joined else "no topology file: a cluster of this store"
     cluster = f"{stores} stores in the topology" if stores else alone
     libraries = f"python {platform.python_version()}  lmdb {version('lmdb')}  zmq {zmq.zmq_version()}"
-    page = http_addr(config)
+    page, labels = http_addr(config), labels_of(config).given()
     encryption = "" if config.curve.dir else "   no encryption"
     routers = f"   {config.node.routers} routers" if config.node.routers > 1 else ""
     listen = f"client {config.listen.client}   peer {config.listen.peer}{routers}{encryption}"
@@ -47,6 +48,7 @@ def opening(
         line("cpus", cpus),
         line("listen", listen + (f"   page http://{page}/" if page else "")),
         line("cluster", cluster),
+        *([line("labels", labels_text(labels))] if labels else []),
     ]
 
 

@@ -190,7 +190,8 @@ class Api:
     def _metrics(self, sample: Sample | None) -> Response:
         if sample is None:
             return Response(503, _TEXT, b"starting\n")
-        return Response(200, CONTENT_TYPE, render(sample.monitor, sample.cluster))
+        survives = None if sample.view is None else sample.view.health.survives
+        return Response(200, CONTENT_TYPE, render(sample.monitor, sample.cluster, survives))
 
 
 def readiness(sample: Sample | None) -> dict[str, str]:

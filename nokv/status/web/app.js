@@ -27,6 +27,7 @@ function drawHealth(status) {
   document.querySelector("[data-testid=health-state]").textContent = status.state;
   document.querySelector("[data-testid=health-sentence]").textContent = status.sentence;
   document.getElementById("who").textContent = `${status.version} · seen from node ${status.store_id}`;
+  document.getElementById("survives").textContent = status.survives_lines.join(" · ");
   document.getElementById("problems").hidden = status.problems.length === 0;
   replace("problems", ...status.problems.map((problem) => {
     const others = problem.told_by.filter((id) => id !== problem.store_id);

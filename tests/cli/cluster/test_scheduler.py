@@ -64,7 +64,8 @@ def test_the_command_lists_running_and_dead_nodes_of_a_real_cluster() -> None:
         found = told()
         assert [(store["state"], store["replicas"]) for store in found["stores"]] == [("up", 3)] * 3
         assert all(0 <= region["heard_ms"] < 5000 and len(region["peers"]) == 3 for region in found["regions"])
-        assert found["schedulers"] == ["add-replicas", "repair", "spread-leaders"] and found["fault"] == ""
+        assert found["schedulers"] == ["add-replicas", "repair", "spread-leaders", "spread-replicas"]
+        assert found["fault"] == ""
         wait_until(lambda: told()["stores"][2]["heard_ms"] >= 0, "the last node to be heard of")
         cluster.nodes[2].kill()
         wait_until(lambda: told()["stores"][2]["heard_ms"] > 3000, "the silence to grow")

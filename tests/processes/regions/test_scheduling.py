@@ -79,7 +79,7 @@ def test_only_the_enabled_schedulers_act() -> None:
         assert told["queue"]["done"] >= 4  # type: ignore[index]
         told = ctl(cluster, "schedulers", "off", "limit-leaders")
         on = {row["name"]: row["on"] for row in told["schedulers"]}  # type: ignore[attr-defined]
-        assert on == {name: name in ("repair", "add-replicas") for name in on}
+        assert on == {name: name in ("repair", "add-replicas", "spread-replicas") for name in on}
 
 
 def test_large_regions_are_split_only_if_this_is_enabled() -> None:

@@ -3,6 +3,7 @@
 from nokv.control.state import ControlState
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import PeerId, RegionId, StoreId
+from nokv.proto.labels import Labels
 from nokv.proto.region import Peer, PeerRole, Region, RegionEpoch, RegionState
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import CONTROL_PREFIX, prefix_bounds
@@ -30,6 +31,11 @@ def region(
 def store(store_id: int, *, port: int = 7000) -> StoreInfo:
     """A store on 127.0.0.1, whose ports depend on its id."""
     return StoreInfo(StoreId(store_id), f"127.0.0.1:{port + 10 * store_id}", f"127.0.0.1:{port + 10 * store_id + 1}")
+
+
+def labelled(text: str) -> dict[StoreId, Labels]:
+    """The labels of stores 1, 2 and so on, from words such as "a", "a/rack/host" and "-" for none."""
+    return {StoreId(at): Labels(*word.strip("-").split("/")) for at, word in enumerate(text.split(), start=1)}
 
 
 def three_regions() -> tuple[Region, ...]:

@@ -636,6 +636,6 @@ def test_all_schedulers_together_come_to_rest(seed: int) -> None:
 
 def test_by_default_regions_are_repaired_split_merged_and_spread() -> None:
     off = [name for name in SCHEDULERS if not configured_on(name, ScheduleSection())]
-    assert off == ["limit-leaders", "balance-leaders"]
+    assert off == ["limit-leaders", "prefer-zone", "balance-leaders"]
     assert not configured_on("add-replicas", ScheduleSection(replicas=0))
     assert configured_on("limit-leaders", ScheduleSection(max_leaders=3))

@@ -3,13 +3,23 @@
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
-from nokv.control.voters import CAUGHT_UP_ENTRIES, SILENT_MS, GroupZeroMembers, next_steps, successor
+from nokv.control.voters import (
+    CAUGHT_UP_ENTRIES,
+    SILENT_MS,
+    GroupZeroMembers,
+    next_steps,
+    spread_voters,
+    successor,
+    surplus_voters,
+)
 from nokv.proto.ids import GROUP_ZERO, PeerId, StoreId
 from nokv.proto.region import FIRST_EPOCH, Peer, PeerRole, Region
 from nokv.proto.region_changes import PeerChange, PeerChangeKind
 from nokv.proto.stores import StoreState
 from nokv.region.membership import with_changes
+from tests.server.control.builders import labelled
 
 
 def members(
@@ -177,3 +187,65 @@ def test_a_leaving_leader_does_not_transfer_to_a_store_that_would_transfer_back(
     assert successor(members(zero(1, 2, 3), states={1: LEAVING}), degraded=(2,)) == 3
     assert successor(members(zero(1, 2), states={1: LEAVING}), degraded=(2,)) is None
     assert successor(members(zero(1, 2), states={1: OFFLINE}), degraded=(2,)) == 2
+
+
+# ---- labels ---------------------------------------------------------------------------------------------------------
+
+
+def settled(group: GroupZeroMembers) -> GroupZeroMembers:
+    """The members after all steps. A leader that must lose its vote hands over, as the manifest does."""
+    for _ in range(20):
+        change = next(next_steps(group, voters_max=5, gone_ms=60_000), None)
+        wanted = spread_voters(group, voters_max=5, gone_ms=60_000)
+        if change is not None:
+            group = replace(group, region=with_changes(group.region, (change,)))
+            assert len(group.voters) >= 3
+        elif surplus_voters(group, wanted):
+            group = replace(group, own=wanted[0])
+        else:
+            return group
+    raise AssertionError(f"the voters do not come to rest: {group}")
+
+
+@pytest.mark.parametrize(
+    ("labels", "voters", "silent", "expected"),
+    [
+        ("a a b b c c", (1, 2, 3, 4, 5, 6), {}, {1, 2, 3, 4, 5}),
+        ("a a a b b c", (1, 2, 3, 4, 5, 6), {}, {1, 2, 4, 5, 6}),
+        ("a a a a b c", (1, 2, 3, 4, 5, 6), {}, {1, 5, 6}),
+        ("a a a b c", (1, 2, 3), {}, {1, 4, 5}),
+        ("a a a a a b b c c", (1, 2, 3, 4, 5), {}, {1, 2, 6, 7, 8}),
+        ("a a a b b b", (1, 2, 3), {}, {1, 2, 3, 4, 5}),
+        ("- a b c", (1, 2, 3), {}, {2, 3, 4}),
+        ("a b", (1, 2), {}, {1, 2}),
+        ("a a b b c c", (1, 2, 3, 5, 6), {5: 59_999, 6: 59_999}, {1, 2, 3, 5, 6}),
+        ("a a b b c c", (1, 2, 3, 4, 5), {5: 60_000}, {1, 2, 3, 4, 6}),
+        ("a a b b c c", (1, 2, 3, 5, 6), {5: 60_000, 6: 60_000}, {1, 2, 3}),
+        ("a a a b b c", (1, 2, 3, 4, 5, 6), {6: SILENT_MS}, {1, 2, 3, 4, 5, 6}),
+    ],
+)
+def test_with_labels_the_voters_survive_the_widest_failure(
+    labels: str, voters: tuple[int, ...], silent: dict[int, int], expected: set[int]
+) -> None:
+    stores = labelled(labels)
+    group = members(zero(*voters, learners=tuple(id_ for id_ in stores if id_ not in voters)), silent=silent)
+    assert settled(replace(group, labels=stores)).voters == expected
+
+
+def test_the_preferred_zone_of_leaders_gets_a_voter() -> None:
+    group = replace(members(zero(1, 2, 3, learners=(4,))), labels=labelled("a b c d"), leader_zone="d")
+    assert settled(group).voters == {1, 2, 4}
+
+
+@settings(max_examples=100)
+@given(
+    st.lists(st.sampled_from(["a/x", "a/y", "b/x", "b", "c/x", "d", "-", "/x"]), min_size=3, max_size=9),
+    st.integers(3, 9),
+    st.sampled_from(["", "a", "d"]),
+)
+def test_the_voters_come_to_rest_with_any_labels(labels: list[str], founders: int, leader_zone: str) -> None:
+    stores = labelled(" ".join(labels))
+    group = members(zero(*list(stores)[:founders], learners=tuple(stores)[founders:]))
+    assert len(settled(replace(group, labels=stores, leader_zone=leader_zone)).voters) in (3, 5) or not any(
+        stores.values()
+    )

@@ -3,7 +3,7 @@
 The stores have no workers. Time advances in steps of one millisecond, and the same seed gives the same run.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
 from random import Random
@@ -12,7 +12,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import structs
 
-from nokv.config import GcSection, ManifestSection, NodeConfig, NodeSection, RaftSection, ScheduleSection
+from nokv.config import GcSection, LabelsSection, ManifestSection, NodeConfig, NodeSection, RaftSection, ScheduleSection
 from nokv.control.tso import Oracle
 from nokv.manifest import bootstrap
 from nokv.manifest.bootstrap import Founding, finish_snapshot, open_group_zero
@@ -26,6 +26,7 @@ from nokv.proto.errors import ErrorDetail, decode_error
 from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, ClusterId, Incarnation, StoreId
+from nokv.proto.labels import NO_LABELS, Labels
 from nokv.proto.region import Region
 from nokv.proto.stores import StoreInfo, StoreStart
 from nokv.router.frames import FROM_REMOVED_STORES
@@ -83,6 +84,8 @@ class Cores:
         latency_ms: int = 1,
         leases: bool = True,
         may_join: Callable[[str], bool] | None = None,
+        labels: Mapping[StoreId, Labels] | None = None,
+        data_format: int = FIRST_FORMAT,
         **manifest: int,
     ) -> None:
         """Found the cluster. `latency_ms` is the shortest delay of a message."""
@@ -92,6 +95,8 @@ class Cores:
         self.latency_ms = latency_ms
         self.leases = leases
         self.may_join = may_join
+        self.labels: dict[int, Labels] = {**(labels or {})}
+        """The labels of stores from their next start on."""
         self.now_ms = 1000
         self.manifest = ManifestSection(**manifest)
         self.blocked: set[tuple[int, int]] = set()
@@ -106,7 +111,7 @@ class Cores:
         infos = tuple(store(at) for at in range(1, stores + 1))
         listed = regions or (region(1, stores=tuple(range(1, stores + 1))),)
         founding = Founding(CLUSTER, infos, listed, {}, 1000)
-        self.nodes = {info.id: Node(founding, at=info.peer_addr) for info in infos}
+        self.nodes = {info.id: Node(founding, at=info.peer_addr, data_format=data_format) for info in infos}
         for at in self.nodes:
             self.start(at)
 
@@ -130,6 +135,7 @@ class Cores:
             manifest=self.manifest,
             gc=self.gc,
             schedule=ScheduleSection(store_gone_s=60.0),
+            labels=LabelsSection(*self.labels.get(at, NO_LABELS).path),
         )
         wal = Wal(node.disk)
         finish_snapshot(config, node.engine, wal)

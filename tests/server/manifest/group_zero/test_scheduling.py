@@ -43,7 +43,15 @@ from nokv.workers.effects import Effects
 from tests.server.control.builders import region, store
 
 OWN = StoreId(2)
-OFF = ("spread_leaders", "balance_replicas", "balance_workers", "split_by_size", "split_by_load", "merge_small")
+OFF = (
+    "spread_leaders",
+    "balance_replicas",
+    "balance_workers",
+    "split_by_size",
+    "split_by_load",
+    "merge_small",
+    "spread_replicas",
+)
 
 
 class SchedulingManifest:
@@ -63,7 +71,7 @@ class SchedulingManifest:
             state.apply(PutRegion(one))
         self.infos = tuple(store(id_) for id_ in (1, 2, 3))
         self.listed = SimpleNamespace(
-            stores=lambda: self.infos, store_record=lambda _id: None, directory=state.directory
+            stores=lambda: self.infos, store_record=lambda _id: None, directory=state.directory, records=state.records
         )
         self.heartbeats = Heartbeats()
         self.replica = SimpleNamespace(

@@ -328,6 +328,13 @@ async def test_damaged_and_missing_files_are_noticed(db: AsyncMemoryClient, tmp_
             state_at(path, None)
 
 
+@pytest.mark.parametrize("name", ["last segment missing", "last segment truncated"])
+async def test_a_follower_reads_a_lost_end_of_the_log_again(db: AsyncMemoryClient, tmp_path: Path, name: str) -> None:
+    moments = await history(db, tmp_path, 3)
+    DAMAGE[name](tmp_path)
+    assert_sound(tmp_path, moments + await history(db, tmp_path, 2))
+
+
 # ---- pruning --------------------------------------------------------------------------------------------------------
 
 

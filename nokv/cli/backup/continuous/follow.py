@@ -172,6 +172,7 @@ class _Follower:
         cluster_id = await self.persist("reaching the cluster", partial(cluster_id_of, self.db))
         _check_cluster(archive, index, cluster_id)
         if span is not None:
+            await self._cut_damaged_end(span)
             return span
         now = await self.persist("reaching the cluster", partial(cluster_time, self.db))
         if index is None:
@@ -180,6 +181,16 @@ class _Follower:
             await asyncio.to_thread(verify_chain, chain(archive.directory))
         archive.directory.write_index(replace(index, format=CONTINUOUS_FORMAT))
         return await self._new_span("", Ts(index.ts) if index.parts else None)
+
+    async def _cut_damaged_end(self, span: Span) -> None:
+        """A disk that ignores syncs, or a copy of a growing directory, can lose the end of the log. The cluster
+        probably still has these changes."""
+        if (intact := await self.write(partial(span.log.intact_end, span.state.end))) is not None:
+            end, position = intact
+            self.tell(f"the log is damaged after {time_of(position)}: reading the later changes again")
+            await self.write(
+                partial(span.write, replace(span.state, end=end, position=position, next_base=Ts(0), witness=None))
+            )
 
     async def _new_span(self, gap: str, base_ts: Ts | None = None) -> Span:
         """Begin a span now, or at the timestamp of an existing base."""
@@ -335,14 +346,14 @@ class _SpanFollower:
             await asyncio.sleep(pause_s)
 
     def _needs_base(self) -> bool:
-        newest = max(self._span.bases(), default=None)
-        if newest is None:
+        if not (bases := self._span.bases()):
             return True
+        newest = max(bases)
         log_bytes = self._span.log.size_bytes(newest)
         if log_bytes < BASE_LOG_BYTES_MIN:
             return False
         with suppress(BackupDamagedError):  # a damaged base is one more reason for a new one
-            return log_bytes > sum(part.file_bytes for _, index in self._span.base_for(newest) for part in index.parts)
+            return log_bytes > sum(part.file_bytes for _, index in chain(bases[newest]) for part in index.parts)
         return True
 
     async def _write_base(self, ts: Ts) -> None:

@@ -26,6 +26,7 @@ from msgspec import Struct
 
 from nokv.cli.backup.blocks import BODY_BYTES_MAX, COMPRESSION_LEVEL, BackupDamagedError, in_blocks
 from nokv.cli.backup.files import numbered, sync_directory
+from nokv.proto.ids import Ts
 from nokv.proto.kv import KeyChange
 
 MAGIC: Final = b"NOKVLOG\n"
@@ -97,7 +98,7 @@ class Log:
         """
         if end.offset >= self._segment_bytes:
             self._segment_bytes = min(max(SEGMENT_BYTES_MIN, self.size_bytes() // SEGMENT_SHARE), SEGMENT_BYTES_MAX)
-        if end.offset >= self._segment_bytes:
+        if end.offset >= self._segment_bytes and position > end.segment:
             with self._opened_at(end) as file:
                 _sync(file)
             for segment in self._segments():
@@ -147,22 +148,48 @@ class Log:
             if not path.exists():
                 raise BackupDamagedError(f"{path} is missing")
             with open(path, "rb") as file:
-                magic, version, named, previous = _SEGMENT_HEAD.unpack(_read(file, _SEGMENT_HEAD.size))
-                if (magic, version, named) != (MAGIC, FORMAT, segment):
-                    raise BackupDamagedError(f"{path} does not begin with the header of a segment of format {FORMAT}")
+                previous = _read_head(file, segment)
                 if checksum not in (None, previous):
                     raise BackupDamagedError(f"{path}: the changes before this segment are missing or incomplete")
                 checksum = previous
                 size = end.offset if segment == end.segment else path.stat().st_size
                 while file.tell() < size:
-                    block, checksum = _read_block(file, checksum)
-                    yield block
+                    body, checksum = _read_block(file, checksum)
+                    yield _decoded(file, body)
         if checksum != end.checksum:
             raise BackupDamagedError(f"{self._file(end.segment)} does not end as span.json says")
 
+    def intact_end(self, end: LogEnd) -> tuple[LogEnd, Ts] | None:
+        """None if the last segment is intact. Otherwise the end of the last intact block before the damage, and the
+        timestamp up to which the log is complete there.
 
-def _read_block(file: BinaryIO, previous: int) -> tuple[list[KeyChange], int]:
-    """The changes of the next block, and its checksum."""
+        Raises:
+            BackupDamagedError: no segment can be read.
+        """
+        for segment in reversed([segment for segment in self._segments() if segment <= end.segment]):
+            with open(self._file(segment), "rb") as file, suppress(BackupDamagedError):
+                intact, body = LogEnd(segment, _SEGMENT_HEAD.size, _read_head(file, segment)), b""
+                with suppress(BackupDamagedError):
+                    while intact != end:
+                        body, checksum = _read_block(file, intact.checksum)
+                        intact = LogEnd(segment, file.tell(), checksum)
+                if intact == end:
+                    return None
+                # The last transaction may continue in a lost block. Its changes do no harm if they are logged twice.
+                return intact, Ts(_decoded(file, body)[-1].commit_ts - 1 if body else segment)
+        raise BackupDamagedError(f"{self._path} has no readable segment")
+
+
+def _read_head(file: BinaryIO, segment: int) -> int:
+    """Check the header of a segment. Returns the checksum of the previous block."""
+    magic, version, named, previous = _SEGMENT_HEAD.unpack(_read(file, _SEGMENT_HEAD.size))
+    if (magic, version, named) != (MAGIC, FORMAT, segment):
+        raise BackupDamagedError(f"{file.name} does not begin with the header of a segment of format {FORMAT}")
+    return int(previous)
+
+
+def _read_block(file: BinaryIO, previous: int) -> tuple[bytes, int]:
+    """The body of the next block, and its checksum."""
     place = f"{file.name} offset {file.tell()}"
     body_bytes, checksum = _BLOCK_HEAD.unpack(_read(file, _BLOCK_HEAD.size))
     if not 0 < body_bytes <= BODY_BYTES_MAX:
@@ -170,10 +197,14 @@ def _read_block(file: BinaryIO, previous: int) -> tuple[list[KeyChange], int]:
     body = _read(file, body_bytes)
     if extend(previous, body) != checksum:
         raise BackupDamagedError(f"{place}: a block fails its checksum")
+    return body, checksum
+
+
+def _decoded(file: BinaryIO, body: bytes) -> list[KeyChange]:
     try:
-        return _decode(zlib.decompress(body)), checksum
+        return _decode(zlib.decompress(body))
     except (zlib.error, msgspec.DecodeError) as error:
-        raise BackupDamagedError(f"{place}: a block passes its checksum but cannot be decoded: {error}") from error
+        raise BackupDamagedError(f"{file.name}: a block passes its checksum but cannot be decoded: {error}") from error
 
 
 def _read(file: BinaryIO, size: int) -> bytes:

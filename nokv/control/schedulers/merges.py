@@ -63,9 +63,8 @@ def merge_small(view: ClusterView, settings: ScheduleSection) -> list[OperationP
         source, target = sorted((left, right), key=lambda region: (region.size_bytes, region.id))
         if spread.cost(source.voters) < spread.cost(target.voters):
             source, target = target, source
-        steps = _steps_to_join(source, target, view, spread)
         copies = len(set(target.stores) - set(source.stores))
-        if steps is None or (copies and copies_left <= 0):
+        if (copies and copies_left <= 0) or (steps := _steps_to_join(source, target, view, spread)) is None:
             continue
         why = f"{left.size_bytes + right.size_bytes} bytes together with region {target.id}"
         merge = MergeInto(target.id, even_if_fixed=settings.merge_fixed)

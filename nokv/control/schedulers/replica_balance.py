@@ -71,9 +71,14 @@ def _best(
     for source in reversed(emptiest):
         if not evens_bytes(REPLICA_BYTES, weights[source], weights[emptiest[0]]):
             break
+        allowed: dict[frozenset[StoreId], list[StoreId]] = {}  # no replica may leave a small zone, so all are tried
         for region in sorted(movable(source), key=lambda one: (one.leader == source, -replica_weight(one), one.id)):
-            voters, taken = region.voters, region.stores
-            others = (id_ for id_ in emptiest if id_ not in taken and loads.spread.allows(voters, source, id_))
+            voters = frozenset(region.voters)
+            if voters not in allowed:
+                allowed[voters] = [
+                    id_ for id_ in emptiest if id_ not in voters and loads.spread.allows(voters, source, id_)
+                ]
+            others = (store_id for store_id in allowed[voters] if store_id not in region.stores)
             target = next((store_id for store_id in others if has_room(stores[store_id], region)), None)
             if target is None or not evens_bytes(replica_weight(region), weights[source], weights[target]):
                 continue

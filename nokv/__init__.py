@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from nokv.client.errors import MembershipError as MembershipError
     from nokv.client.errors import NokvError as NokvError
     from nokv.client.errors import NotATimestampError as NotATimestampError
+    from nokv.client.errors import PermissionDeniedError as PermissionDeniedError
     from nokv.client.errors import ProtocolError as ProtocolError
     from nokv.client.errors import ServerError as ServerError
     from nokv.client.errors import SnapshotTooOldError as SnapshotTooOldError
@@ -136,6 +137,7 @@ _HOMES: Final = {
         "MembershipError",
         "NokvError",
         "NotATimestampError",
+        "PermissionDeniedError",
         "ProtocolError",
         "ServerError",
         "SnapshotTooOldError",

@@ -38,6 +38,7 @@ WORDS: Final = (
     (r"anext", "next"),
     (r"check_async", "check_blocking"),
     (r"AbstractAsyncContextManager", "AbstractContextManager"),
+    (r"AsyncAccess", "Access"),
     (r"AsyncAttempt", "Attempt"),
     (r"AsyncAttempts", "Attempts"),
     (r"AsyncClient", "Client"),

@@ -279,7 +279,7 @@ def import_file(
     source = transfer.Source(file, form, (key_column, value_column), encoding)
     try:
         with transfer.opened_source(file) as opened, _client(url, timeout) as db:
-            db.get(b"\0")  # fail at once if no cluster answers; after this check the import waits out outages
+            db.now()  # fail at once if no cluster answers; after this check the import waits out outages
             total = transfer.count_rows(opened, source)
             entries = transfer.read_entries(opened, source, lambda text: click.echo(f"note: {text}", err=True))
             count = transfer.import_pairs(db, entries, ttl=ttl, skip=skip, total=total)

@@ -15,7 +15,7 @@ Modules
 ::
 
     _async/          the client itself: client (the public methods), reads, writes, loader, scan, snapshot, txn,
-                     commits, locks, split_ahead, cluster; request_sender, their only way to the nodes
+                     commits, locks, split_ahead, cluster, access; request_sender, their only way to the nodes
     _sync/           the same for threads, generated from _async by `ops/unasync.py`
     connections/     requests over ZeroMQ: handshake, answers, timeouts, limits in flight
     routing/         region cache, decisions after a failed attempt, key ranges

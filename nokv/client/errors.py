@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol, Self,
 
 from nokv.client.connections.forks import is_forked
 from nokv.proto import errors as wire
+from nokv.proto.access import is_denial
 from nokv.proto.region import printable
 from nokv.proto.region_changes import ChangeRefusalReason
 from nokv.proto.reservations import reserved_key
@@ -349,6 +350,12 @@ class ProtocolError(NokvError):
 # ---- other refusals -------------------------------------------------------------------------------------------------
 
 
+class PermissionDeniedError(NokvError):
+    """The roles of the client's user do not allow the call, or its key has been withdrawn."""
+
+    default_code = "permission_denied"
+
+
 class SnapshotTooOldError(NokvError):
     """The timestamp is below the safe point of garbage collection."""
 
@@ -488,7 +495,7 @@ def error_of(detail: wire.ErrorDetail) -> NokvError:
             text = "the write was proposed, but its replica does not know the outcome"
             return TransientError(text, code="unknown", outcome="unknown", region=detail.region_id)
         case wire.InvalidArgument():
-            return UsageError(f"{detail.field}: {detail.reason}")
+            return (PermissionDeniedError if is_denial(detail) else UsageError)(f"{detail.field}: {detail.reason}")
         case wire.MalformedFrame() | wire.ProtocolMismatch() | wire.UnknownKind() | wire.ClusterMismatch():
             return _protocol_error(detail)
         case wire.DuplicateRequest():

@@ -115,6 +115,10 @@ class Directory:
         page = tuple(islice(self._readable(start), wanted + 1))
         return page[:wanted], len(page) > wanted
 
+    def all_routes(self) -> tuple[RegionRoute, ...]:
+        """All regions that `routes` lists."""
+        return tuple(self._readable())
+
     @property
     def changes(self) -> int:
         """A number that rises when the description or the leader hint of a region changes."""

@@ -23,6 +23,7 @@ from nokv.config import NodeConfig, labels_of
 from nokv.control.change_detector import ChangeDetector
 from nokv.control.heartbeats import HeartbeatDelta, Heartbeats, RoundTrips
 from nokv.manifest.bootstrap import Started
+from nokv.manifest.group_zero.access import AccessDriver
 from nokv.manifest.group_zero.data_format import FormatDriver, RaiseDirectory
 from nokv.manifest.group_zero.grants import ANSWERS, Grants, Relays
 from nokv.manifest.group_zero.oracle import OracleDriver
@@ -38,7 +39,7 @@ from nokv.manifest.stores.labels import StoreLabels
 from nokv.manifest.stores.lifecycle import StoreLifecycle
 from nokv.manifest.stores.membership import ALIAS_STEP, StoreMembership
 from nokv.manifest.stores.runs import Runs, RunStatus
-from nokv.proto import control, errors, formats, stores
+from nokv.proto import access, control, errors, formats, stores
 from nokv.proto.cluster_records import RECORDS_FORMAT, ChangeRecords
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, WorkerId, physical_ms
@@ -84,6 +85,8 @@ _client_decoders: Final[dict[int, "msgspec.msgpack.Decoder[object]"]] = {
     Kind.STORE_LIST: msgspec.msgpack.Decoder(stores.StoresRequest),
     Kind.DECOMMISSION: msgspec.msgpack.Decoder(stores.DecommissionRequest),
     Kind.READMIT_STORE: msgspec.msgpack.Decoder(stores.ReadmitRequest),
+    Kind.ACCESS: msgspec.msgpack.Decoder(access.AccessRequest),
+    Kind.CHANGE_ACCESS: msgspec.msgpack.Decoder(access.ChangeAccessRequest),
     Kind.RAISE_FORMAT: msgspec.msgpack.Decoder(formats.RaiseFormatRequest),
     Kind.SETTINGS: msgspec.msgpack.Decoder(SettingsRequest),
     Kind.CHANGE_SETTINGS: msgspec.msgpack.Decoder(ChangeSettingsRequest),
@@ -192,6 +195,9 @@ class ManifestCore:
         self._format: Final = FormatDriver(
             state, replica, self.heartbeats, raise_directory, self._status.format_of_workers, clock_ms()
         )
+        self._access: Final = AccessDriver(
+            state, replica, self.heartbeats, clock_ms(), has_curve=bool(config.curve.dir)
+        )
 
         # Attributes that the loop reads
         self.stores = control.Stores(started.stores)
@@ -294,6 +300,8 @@ class ManifestCore:
         """Do periodic work. Called every `raft.tick_ms`."""
         self.host.tick(now_ms, ticks)
         self._tick_format(now_ms)
+        self._access.tick(now_ms)
+        self.processes.set_freshness(self._access.freshness, self.host.effects)
         self._oracle_driver.tick(wall_ms, now_ms)
         self._status.set_problems("oracle", self._oracle_driver.problems(self._config.manifest.tso_window_ms))
         self._propose_all(self._safe_point.tick(self.host.effects, now_ms))
@@ -384,6 +392,7 @@ class ManifestCore:
         logged = self.host.apply(now_ms)
         if self._settings.follow_cluster():
             self._use_settings()
+        self._access.follow()
         self.processes.set_records(self.machine.state.records, self.host.effects)
         directory, replica = self.machine.state.directory, self._replica
         if not self._changes.unchanged("publish", directory, directory.description_changes) and replica.leads:
@@ -417,6 +426,9 @@ class ManifestCore:
         if decoder is None:
             self._answer(address, frame, errors.UnknownKind(frame.kind))
             return
+        if frame.kind != Kind.TSO and self._access.must_wait(address):
+            self._answer(address, frame, access.RIGHTS_UNKNOWN)
+            return
         try:
             request = decoder.decode(frame.body)
         except DECODE_ERRORS as error:
@@ -428,8 +440,11 @@ class ManifestCore:
             case control.AllocIdsRequest():
                 self._alloc_ids(address, frame, request, now_ms)
             case control.HoldSafePointRequest():
-                not_leader = None if self._replica.leads else self._replica.not_leader()
-                self._propose_or_refuse(address, frame, not_leader or self._safe_point.hold(request), now_ms)
+                self._propose_or_refuse(address, frame, self._hold(address, request), now_ms)
+            case access.AccessRequest():
+                self._answer(address, frame, self._access.answer(address, request))
+            case access.ChangeAccessRequest():
+                self._change_records(address, frame, self._access.changes(address, request.change), now_ms)
             case stores.JoinRequest() | stores.DecommissionRequest():
                 self._propose_or_refuse(address, frame, self._store_lifecycle.command(request, now_ms), now_ms)
             case stores.ReadmitRequest():
@@ -447,7 +462,7 @@ class ManifestCore:
             case scheduling.OperationsRequest() | scheduling.SchedulersRequest() | scheduling.PrepareLoadRequest():
                 self._answer(address, frame, self._scheduler.answer(request, now_ms))
             case control.RoutesRequest():
-                self._answer(address, frame, self._routes(request))
+                self._answer(address, frame, self._routes(address, request))
             case control.StatusRequest():
                 self._answer(address, frame, self._status_reply(request, now_ms))
             case control.ChaosRequest():
@@ -460,12 +475,19 @@ class ManifestCore:
             case _:
                 raise AssertionError(f"no answer for {request!r}")
 
-    def _routes(self, request: control.RoutesRequest) -> control.RoutesReply | errors.ErrorDetail:
+    def _hold(
+        self, address: bytes, request: control.HoldSafePointRequest
+    ) -> control.HoldSafePoint | errors.ErrorDetail:
+        """The command for a client's request to hold the safe point, or its refusal."""
+        own = self._access.own_hold(address, request) if self._replica.leads else self._replica.not_leader()
+        return self._safe_point.hold(own) if isinstance(own, control.HoldSafePointRequest) else own
+
+    def _routes(self, address: bytes, request: control.RoutesRequest) -> control.RoutesReply | errors.ErrorDetail:
         """A page of the directory, with the leaders that this node knows."""
         if request.limit < 1:
             return errors.InvalidArgument("limit", f"{request.limit} is below 1")
         limit = min(request.limit, self._config.limits.routes_page_max)
-        routes, more = self.machine.state.directory.routes(request.start, limit)
+        routes, more = self._access.routes(address, request.start, limit)
         return control.RoutesReply(self.cluster_id, self.processes.stores, routes, more, self._labels.all())
 
     def _status_reply(self, request: control.StatusRequest, now_ms: int) -> control.StatusReply:
@@ -496,7 +518,7 @@ class ManifestCore:
         if type(outcome) in errors.REMEDY:
             kind, body = Kind.ERROR, encode_body(outcome)
         else:
-            kind, body = Kind.OK, encode_body(outcome)
+            kind, body = Kind.OK, encode_body(self._access.shown(address, outcome))
         self.host.effects.refuse(address, encode(kind, frame.request_id, frame.region_id, body))
 
     def _admit(self, address: bytes, frame: Frame) -> bool:
@@ -644,6 +666,7 @@ class ManifestCore:
             logs=self._log_positions(node),
             added_learners=self._scheduler.learners.all(),
             labels=labels_of(self._config),
+            access_revision=self._access.revision,
         )
         body = encode_body(self._heartbeat_delta.outgoing(heartbeat, now_ms))
         frame = encode(Kind.STORE_HEARTBEAT, 0, GROUP_ZERO, body)
@@ -802,6 +825,7 @@ class ManifestCore:
             oracle_steps_back=oracle.steps_back,
             oracle_jumps=oracle.jumps,
             missing=self._scheduler.missing,
+            has_access_rights=self._access.is_enabled,
         )
 
     def _group_zero_status(self) -> GroupZeroStatus:

@@ -22,6 +22,7 @@ from nokv.manifest.identity import StoreIdentity
 from nokv.manifest.reconciliation import merged_replicas, missing_replicas, place_replicas, removed_replicas
 from nokv.manifest.status import NodeStatusBoard
 from nokv.proto import control
+from nokv.proto.access import Freshness
 from nokv.proto.cluster_records import ClusterRecords
 from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
@@ -72,6 +73,7 @@ class Processes:
         self._degraded_disks: tuple[StoreId, ...] = ()
         self._data_format = FIRST_FORMAT
         self._records = records
+        self._freshness = Freshness.UNCONFIRMED if self._config.curve.dir else Freshness.CURRENT
         self._serving: set[WorkerId] = set()
         self.removed_store_keys: tuple[str, ...] = ()
         self.nonces: tuple[tuple[StoreId, bytes], ...] = ()
@@ -114,6 +116,7 @@ class Processes:
             copied_runs=self.copied_runs,
             records=self._records,
             settings=self._overrides,
+            freshness=self._freshness,
         )
         effects.local.append((TO_ROUTER, encode(Kind.ROUTING, 0, 0, encode_body(routing))))
 
@@ -145,6 +148,12 @@ class Processes:
         """Tell workers and routers the settings of the cluster."""
         self._config, self._overrides = settings.config, settings.overrides
         self.push_stores(self.stores, effects)
+
+    def set_freshness(self, freshness: Freshness, effects: Effects) -> None:
+        """Tell the routers whether the users and roles in the records are current."""
+        if freshness is not self._freshness:
+            self._freshness = freshness
+            self.push_routing(effects)
 
     def push_stores(self, stores: tuple[control.StoreInfo, ...], effects: Effects) -> None:
         """Tell workers and router the stores of the cluster."""

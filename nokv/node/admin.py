@@ -17,6 +17,7 @@ import zmq
 from msgspec import Struct
 
 from nokv.proto import frame
+from nokv.proto.access import is_denial
 from nokv.proto.control import (
     ReplicaHashRequest,
     RoutesReply,
@@ -190,7 +191,8 @@ def _answer(message: bytes, request_id: int, reply_type: type[Reply]) -> Reply |
                 return msgspec.msgpack.decode(part.body, type=reply_type)
             if part.kind == Kind.ERROR:
                 detail = decode_error(part.body)
-                return AdminError(f"refused: {detail}", detail)
+                text = f"{detail.field}: {detail.reason}" if is_denial(detail) else f"refused: {detail}"
+                return AdminError(text, detail)
     except (frame.FrameError, msgspec.DecodeError) as error:
         return AdminError(f"the reply is not in the NoKV protocol: {error}")
     return None

@@ -15,6 +15,7 @@ log. This package imports msgspec, but no other package of the project.
   node
 - `stores`            addresses, states, joining and leaving of stores
 - `formats`           the data format of the cluster, which decides when new log entries may be written
+- `access`            users, roles and the requests that manage them
 - `placement`         scheduler operations and the load of regions; moves of replicas between the workers of a node
 - `stats`             counters and gauges of processes
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
+from nokv.proto.access import Freshness
 from nokv.proto.cluster_records import ChangeRecords, ClusterRecords
 from nokv.proto.formats import FIRST_FORMAT, RaiseFormat
 from nokv.proto.ids import ClusterId, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts, WorkerId
@@ -413,6 +414,9 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
     """The learners that the sender's schedulers have added (nokv.control.added_learners)."""
     labels: Labels = NO_LABELS
 
+    access_revision: int = 0
+    """The revision of the sender's cluster records, if they have ever had users or roles."""
+
 
 STATUS_PAGE_PATH: Final = "/api/v1/self"
 """The path at which a node's HTTP server returns its StatusPage."""
@@ -526,6 +530,9 @@ class Routing(Struct, array_like=True, frozen=True):
     records: ClusterRecords = field(default_factory=ClusterRecords)
     settings: dict[str, Any] = {}
     """Values that replace those of the node's configuration (nokv.settings.cluster)."""
+
+    freshness: Freshness = Freshness.CURRENT
+    """Whether the users and roles in `records` are current."""
 
 
 class SafePoints(Struct, array_like=True, frozen=True):

@@ -257,11 +257,16 @@ class CommitTsTooLow(Struct, array_like=True, frozen=True, tag=38):
     min_commit_ts: Ts
 
 
-class TxnNotFound(Struct, array_like=True, frozen=True, tag=39):
-    """A heartbeat found no lock of the transaction, or a status request found no record of it at all."""
+class TxnNotFound(Struct, array_like=True, frozen=True, omit_defaults=True, tag=39):
+    """A heartbeat found no lock of the transaction, or a status request found no record of it at all.
+
+    `withheld`: the status was not checked, because that can roll the transaction back and the sender may only read the
+    key. Clients of all versions then wait for the lock.
+    """
 
     primary: bytes
     start_ts: Ts
+    withheld: bool = False
 
 
 class SnapshotTooOld(Struct, array_like=True, frozen=True, tag=40):

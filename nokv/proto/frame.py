@@ -125,6 +125,10 @@ class Kind(IntEnum):
     CHANGE_SETTINGS = 74
     """Sent to group 0's leader: changes settings of the cluster."""
 
+    ACCESS = 76
+    """Requests users and roles. Group 0's leader answers ACCESS and CHANGE_ACCESS."""
+    CHANGE_ACCESS = 77
+
     # -- peer plane: 96..111, one-way, never answered on the connection they came by
     RAFT = 96
     PEER_TSO = 97
@@ -170,6 +174,8 @@ class Kind(IntEnum):
     """A worker tells the router which regions it has just split off (region_changes.NewRegions)."""
     MOVE = 122
     """Moves a replica between workers of the node (moves.py)."""
+    LOCK_MET = 125
+    """A router tells a region's leader that a lock blocks a user who may not resolve it. It has no body."""
 
 
 class Plane(IntEnum):

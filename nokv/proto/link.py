@@ -5,7 +5,7 @@ names the sender.
 
 | first byte | as the receiver | as the sender |
 |---|---|---|
-| C | a client, followed by its router's index (one byte) and its identity | the same client |
+| C | a client, followed by its router's index (one byte), `caller_tag` and identity | the same client |
 | T | a router's combined timestamp request, followed by the router's index | the same router |
 | P | the replicas of this store, by region | a store of this cluster, or this one |
 | F | | a former store |
@@ -59,6 +59,20 @@ CLIENT_PREFIX_BYTES: Final = 2
 def client_prefix(router: int) -> bytes:
     """The beginning of the addresses of a router's clients."""
     return TO_CLIENT + bytes((router,))
+
+
+CALLER_TAG_BYTES: Final = 41
+
+
+def caller_tag(key: str, *, is_node: bool) -> bytes:
+    """The part of a client's address that has its public key (Z85), and says whether that is the key of a node of this
+    cluster. Empty without CURVE."""
+    return (b"N" if is_node else b"K") + key.encode() if key else b""
+
+
+def parse_caller_tag(tag: bytes) -> tuple[str, bool]:
+    """The arguments of `caller_tag`."""
+    return tag[1:].decode(), tag[:1] == b"N"
 
 
 def combiner_address(router: int) -> bytes:

@@ -113,6 +113,8 @@ class RouterStats(Struct, array_like=True, frozen=True, gc=False):
     another protocol."""
     timestamp_requests: int = 0
     """Number of clients' requests for timestamps, before they are combined."""
+    denied: int = 0
+    """Number of requests that were refused for lack of rights."""
 
 
 def total_router_stats(stats: Iterable[RouterStats]) -> RouterStats:

@@ -1,5 +1,5 @@
 """The router processes of a node. A router receives messages of clients and other stores, and forwards them by region
-to the node's workers and its manifest, without decoding the requests for keys.
+to the node's workers and its manifest. It decodes requests for keys only to check access rights.
 
 A node with many workers has several routers on the same two ports (nokv.runtime.ports). Each connection stays with one
 router, and each router has a link to each worker and to the manifest. Routers share nothing.
@@ -16,6 +16,7 @@ router, and each router has a link to each worker and to the manifest. Routers s
 - `queues`        bounded queues for receivers that do not read fast enough (pure)
 - `client_hello`  checks the first frame of clients and stores: protocol, cluster and store ids (pure)
 - `auth`          decides which CURVE keys may connect (pure)
+- `guard`         checks the rights of requests, and hides the keys of others in replies (pure)
 - `curve`         key files and key pairs
 - `allow_lists`   follows changes of the lists of allowed keys
 - `sockets`       creates all sockets, with all options set explicitly

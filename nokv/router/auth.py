@@ -3,26 +3,27 @@ answers from two lists of keys: a client's key gives access only to the client p
 peer plane, and to the client plane of that node itself.
 
 - A node with keys accepts only connections whose key is listed. An expired key counts as not listed.
+- While access rights are enabled, the keys of users and of all stores give access to the client plane too.
 - A node without keys accepts every unencrypted connection of the current ZMTP version.
 - A request that violates RFC 27 is answered with a refusal.
 - The key of a store that has left the cluster still allows the peer plane. The router recognises that store's messages
   by the key, and their only effect is a reply that the store has left.
 """
 
-import struct
 from collections.abc import Iterable, Sequence
+from enum import Enum
 from typing import Final
 
 from msgspec import Struct
 from zmq.utils import z85
+
+from nokv.access.keys import decode_key as decode_key
 
 CLIENT_DOMAIN: Final = b"client"
 PEER_DOMAIN: Final = b"peer"
 
 NEVER: Final = 1 << 62
 """Expiry of a key without an expiry date, in seconds since the epoch."""
-KEY_CHARS: Final = 40
-"""Length of a CURVE key in its text form."""
 
 _VERSION: Final = b"1.0"
 _REFUSED_FOR_GOOD: Final = b"400"
@@ -51,24 +52,19 @@ class Decision(Struct, frozen=True):
     refusal: str = ""
 
 
-def decode_key(text: str) -> bytes:
-    """The 32 bytes of a CURVE key in its text form, Z85 (ZeroMQ RFC 32).
+class Standing(Enum):
+    """What a key is for the client plane."""
 
-    Raises:
-        ValueError: the text is not a key. The error omits the text, which may be a secret.
-    """
-    if len(text) != KEY_CHARS:
-        raise ValueError(f"has {len(text)} characters instead of {KEY_CHARS}")
-    try:
-        return z85.decode(text)
-    except (KeyError, ValueError, struct.error):
-        raise ValueError("is not Z85") from None
+    REFUSED = "the key may not connect, or not any more"
+    CLIENT = "the key is in clients.allow, or belongs to a user"
+    JOINING = "the key may connect, and is in peers.allow too, but no store has it"
+    NODE = "the key may connect, and is that of this node or of another store"
 
 
 class Gate:
     """The accepted keys, from the node's files and from the manifest."""
 
-    __slots__ = ("_files", "_merged", "_own", "_pushed", "former")
+    __slots__ = ("_files", "_merged", "_own", "_pushed", "_users", "_with_members", "former", "is_complete")
 
     def __init__(self, own_public: bytes | None) -> None:
         """`own_public` (Z85): the node's own key, with which its tools and supervisor connect as clients. None: no
@@ -79,6 +75,10 @@ class Gate:
         self.former: dict[str, bytes] = {}
         """Keys of stores that have left, as text: libzmq adds the sender's key to each message in this form. These keys
         give no normal access, even if a file still lists them."""
+        self._users: tuple[Allowed, ...] = ()
+        self._with_members = False
+        self.is_complete = True
+        """Whether the keys of all users are known. Until then, a refused client tries again."""
 
         # domain -> key -> last second of validity, derived from the lists
         self._merged: dict[bytes, dict[bytes, int]] = {}
@@ -107,6 +107,20 @@ class Gate:
         self._merge()
         return bad_clients + bad_peers + bad_former
 
+    def set_users(self, keys: Iterable[str], *, is_complete: bool, with_members: bool = False) -> None:
+        """Set the keys of users (Z85 texts). `with_members`: the keys of stores may use the client plane too."""
+        self._users, self._with_members, self.is_complete = _decoded(keys)[0], with_members, is_complete
+        self._merge()
+
+    def standing(self, text: str, now_s: int) -> Standing:
+        """What the key of a connection to the client plane (Z85) is at this time (wall clock, seconds)."""
+        key = decode_key(text)
+        if not self.allows(CLIENT_DOMAIN, key, now_s):
+            return Standing.REFUSED
+        if key == self._own or any(key == member.key for member in self._pushed[PEER_DOMAIN]):
+            return Standing.NODE
+        return Standing.JOINING if self.allows(PEER_DOMAIN, key, now_s) else Standing.CLIENT
+
     def allows(self, domain: bytes, key: bytes, now_s: int) -> bool:
         """Whether a binary public key may use a plane at this time (wall clock, seconds)."""
         return self._merged.get(domain, {}).get(key, -1) >= now_s
@@ -127,7 +141,7 @@ class Gate:
         key = request[_REQUEST_PARTS_MIN]
         former = domain == PEER_DOMAIN and key in self.former.values()
         if not former and not self.allows(domain, key, now_s):
-            status = _REFUSED_FOR_NOW if domain == PEER_DOMAIN else _REFUSED_FOR_GOOD
+            status = _REFUSED_FOR_NOW if domain == PEER_DOMAIN or not self.is_complete else _REFUSED_FOR_GOOD
             plane = domain.decode(errors="replace")
             return _refuse(request_id, source, status, f"key not allowed on the {plane} plane")
         reply = (_VERSION, request_id, b"200", b"OK", z85.encode(key), b"")
@@ -136,7 +150,8 @@ class Gate:
     def _merge(self) -> None:
         own = {self._own: NEVER} if self._own is not None else {}
         merged: dict[bytes, dict[bytes, int]] = {CLIENT_DOMAIN: own, PEER_DOMAIN: {}}
-        for lists in (self._files, self._pushed):
+        members = self._pushed[PEER_DOMAIN] if self._with_members else ()
+        for lists in (self._files, self._pushed, {CLIENT_DOMAIN: (*self._users, *members)}):
             for domain, entries in lists.items():
                 known = merged[domain]
                 for entry in entries:

@@ -132,6 +132,7 @@ class Counters:
     dropped_local: int = 0
     handshakes_failed: int = 0
     timestamp_requests: int = 0
+    denied: int = 0
 
     def statistics(self) -> RouterStats:
         """The current values."""
@@ -269,6 +270,17 @@ class Dispatcher:
                 self._add_local(self._queue(worker_identity(index)), own_address, frames)
             else:
                 self.counters.malformed += 1
+
+    def answer(self, identity: bytes, frame: bytes) -> None:
+        """Send the reply to a request that was refused before it reached the dispatcher."""
+        self.counters.client_frames += 1
+        self._reply(identity, frame)
+
+    def tell_worker(self, region_id: int, frame: bytes) -> None:
+        """Send a one-way frame of this router to the worker of a region, if the node has a replica of it."""
+        queue = self._routes.get(region_id)
+        if queue is not None and queue is not self._manifest:
+            self._add_local(queue, TO_ROUTER, frame)
 
     # ---- output -----------------------------------------------------------------------------------------------------
 

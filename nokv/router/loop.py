@@ -31,6 +31,7 @@ from nokv.router.allow_lists import AllowLists
 from nokv.router.auth import Gate
 from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW
 from nokv.router.dispatch import Dispatcher
+from nokv.router.guard import Guard
 from nokv.router.link import LinkClosedError
 from nokv.router.refusals import RefusalLog
 from nokv.router.sockets import Socket, Sockets
@@ -78,6 +79,7 @@ class Loop:
         self._sockets: Final = sockets
         self._dispatcher: Final = dispatcher
         self._gate: Final = gate
+        self._guard: Final = Guard(config.router, dispatcher, gate)
         self._status_file: Final = status_file
         self._refusals: Final = RefusalLog(config.router.auth_log_ms)
         self._wake_fd: Final = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -90,7 +92,8 @@ class Loop:
         self._busy_ns = 0
         self._next_report_ms = 0
         self._connections = 0
-        self._pushed_keys: Routing | None = None
+        self._routing: Routing | None = None
+        """The routing that the gate and the guard know."""
 
         self._client_fd: Final = sockets.client.fileno()
         self._readers: Final[dict[int, Callable[[int], bool]]] = {
@@ -128,6 +131,8 @@ class Loop:
         now_ms = began_ns // 1_000_000
         for message in sockets.link.receive(ready):
             self._dispatcher.from_link(message)
+        if self._dispatcher.routing is not self._routing:
+            self._follow_routing()
         for descriptor, read in self._readers.items():
             if descriptor in ready or descriptor in unread:
                 if read(now_ms):
@@ -140,8 +145,9 @@ class Loop:
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 
-    def _drain_client(self, _now_ms: int) -> bool:
-        socket, dispatcher = self._sockets.client, self._dispatcher
+    def _drain_client(self, now_ms: int) -> bool:
+        socket, dispatcher, guard = self._sockets.client, self._dispatcher, self._guard
+        has_keys = self._gate.names_senders
         recv, counters = socket.recv, dispatcher.counters
         frames_end = counters.client_frames + self._limits.frames_per_turn_max
         for read in range(self._limits.messages_per_turn_max):
@@ -152,9 +158,12 @@ class Loop:
             except zmq.Again:
                 return False
             part = recv(NOBLOCK, copy=False)
+            key = str(part.get("User-Id")) if has_keys else ""
             if part.more:
                 _skip(recv, part)
-                dispatcher.from_client_in_parts(identity)
+                guard.from_client_in_parts(identity, key)
+            elif guard.is_active:
+                guard.from_client(identity, key, part.bytes, now_ms)
             else:
                 dispatcher.from_client(identity, part.bytes)
             if counters.client_frames >= frames_end:
@@ -252,18 +261,19 @@ class Loop:
                     break
 
     def _flush_replies(self, now_ms: int) -> None:
-        dispatcher, send = self._dispatcher, self._send_to_client
+        dispatcher, guard, send = self._dispatcher, self._guard, self._send_to_client
         replies = dispatcher.take_replies(now_ms)
-        for identity, message in replies:
+        for client, message in replies:
+            identity, shown = guard.to_client(client, message) if guard.is_active else (client, message)
             try:
                 send(identity, MORE)
-                send(message, NOBLOCK)
+                send(shown, NOBLOCK)
             except zmq.Again:
-                dispatcher.client_full(identity, message, now_ms)
+                dispatcher.client_full(client, message, now_ms)
             except zmq.ZMQError as error:
                 if error.errno != zmq.EHOSTUNREACH:
                     raise
-                dispatcher.client_gone(identity, message)
+                dispatcher.client_gone(client, message)
         if replies and has_message(self._sockets.client):  # sending may have consumed the signal
             self._unread.add(self._client_fd)
 
@@ -276,7 +286,6 @@ class Loop:
         self._miss_descriptors(now_ms)
         self._dispatcher.report(os.getpid())
         self._read_allow_files()
-        self._take_pushed_keys()
 
     def _miss_descriptors(self, now_ms: int) -> None:
         """Log that no more clients can connect. libzmq would report each attempt, thousands of times a second."""
@@ -306,15 +315,17 @@ class Loop:
         lists = self._allow_lists
         if lists is not None and lists.refresh():
             self._gate.set_files(lists.entries[CLIENTS_ALLOW], lists.entries[PEERS_ALLOW])
+        self._guard.forget_keys(int(time.time()))
 
-    def _take_pushed_keys(self) -> None:
-        routing = self._dispatcher.routing
-        if routing is None or routing is self._pushed_keys:
-            return
-        self._pushed_keys = routing
+    def _follow_routing(self) -> None:
+        """Take the keys, users and roles of a new routing, before any further request is read."""
+        routing = self._routing = self._dispatcher.routing
+        assert routing is not None
         bad = self._gate.set_pushed(routing.client_keys, routing.peer_keys, routing.removed_store_keys)
         if bad:
             log.error("ignored %d invalid CURVE keys from the manifest", bad)
+        self._guard.follow(routing)
+        self._guard.forget_keys(int(time.time()))
 
     def _log_refusal(self, plane: str, source: str, reason: str, now_ms: int, level: int = logging.WARNING) -> None:
         passed_over = self._refusals.note(f"{plane} {source} {reason}", now_ms)

@@ -59,6 +59,7 @@ _DROPS: Final = {
     "refused_plane": "plane",
     "unknown_region": "unknown_region",
     "auth_refused": "auth",
+    "denied": "denied",
     "busy_replies": "busy",
 }
 

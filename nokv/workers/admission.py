@@ -59,6 +59,7 @@ from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.workers.effects import Effects
 from nokv.workers.metrics.meter import Meter
 from nokv.workers.metrics.watchers import Watchers
+from nokv.workers.oracle_clock import OracleClock
 from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.reads import PendingRead, StaleRead
 from nokv.workers.replica.replica import Replica
@@ -143,6 +144,8 @@ class Admission:
         (leader_eviction.py)."""
         self.draining = False
         self.wall_ms = 0
+        self.oracle_clock: OracleClock | None = None
+        """The limit for timestamps of requests while access rights are enabled."""
         self._lacking_formats = FORMAT_OF
         """The kinds whose data format the cluster is not known to have."""
 
@@ -297,7 +300,10 @@ class Admission:
         ahead_ms_max = self._config.limits.ts_ahead_ms_max
         ahead_ms = physical_ms(ts) - ahead_ms_max
         if ahead_ms <= self.wall_ms or ahead_ms <= physical_ms(replica.proposals.max_known_ts) or not replica.leads:
-            return None
+            if self.oracle_clock is None or not self.oracle_clock.is_ahead(ts, now_ms) or not replica.leads:
+                return None
+            replica.timestamp_floor.ask(replica.term, replica.region, effects)
+            return errors.ServerIsBusy(f"timestamp {ts} is ahead of the oracle's last known time", 1)
         if replica.timestamp_floor.future_check.is_refuted(ts, now_ms):
             return errors.InvalidArgument(field, f"{ts} lies more than {ahead_ms_max} ms ahead of the oracle")
         replica.timestamp_floor.ask(replica.term, replica.region, effects)

@@ -24,6 +24,7 @@ from nokv.storage.wal.log import Wal
 from nokv.workers.change_tracker import Change
 from nokv.workers.effects import Effects
 from nokv.workers.hibernation.legacy import CompatibleHibernation
+from nokv.workers.oracle_clock import OracleClock
 from nokv.workers.region_changes.coordinator import Operation, RegionChanges
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
@@ -58,6 +59,7 @@ class RegionHost(ReplicaHost):
         self.hibernation: Final = CompatibleHibernation(
             config, worker_id, incarnation, self.replicas, obstacle, self.touch
         )
+        self.oracle_clock: Final = OracleClock()
         self.write_timestamps: Final = WriteTimestamps(
             StoreId(config.node.store_id), incarnation, self.replicas, self.touch
         )
@@ -137,6 +139,7 @@ class RegionHost(ReplicaHost):
     def _handle_other(self, replica: Replica, frame: Frame, now_ms: int) -> bool:
         if frame.kind == Kind.PEER_TSO_GRANT:
             grant = _grant_decoder.decode(frame.body)
+            self.oracle_clock.granted(grant.ts, now_ms)
             if grant.term == NO_TERM:
                 self.write_timestamps.receive(grant, self.effects, now_ms)
             else:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from nokv.access.policy import is_enabled
 from nokv.config import NodeConfig
 from nokv.mvcc.limits import Limits
 from nokv.proto.control import (
@@ -31,9 +32,9 @@ from nokv.proto.control import (
 from nokv.proto.errors import MalformedFrame, ProtocolMismatch, encode_error
 from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import VERSION, Frame, FrameError, Kind, encode, encode_body, split
-from nokv.proto.ids import ClusterId, Incarnation, StoreId, WorkerId
+from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
 from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS
-from nokv.proto.link import FROM_CLIENT, FROM_MANIFEST, FROM_STORE, FROM_WORKER, TO_MANIFEST
+from nokv.proto.link import FROM_CLIENT, FROM_MANIFEST, FROM_ROUTER, FROM_STORE, FROM_WORKER, TO_MANIFEST
 from nokv.proto.stores import StoreStart
 from nokv.runtime.fault_sites import site
 from nokv.settings.values import with_overrides
@@ -219,6 +220,9 @@ class Worker:
             elif origin == FROM_WORKER and self.assigned:
                 for frame in split(message):
                     self._changes.moves.receive(address, frame, now_ms)
+            elif origin == FROM_ROUTER:
+                for frame in split(message):
+                    self.gc.lock_cleanup.hurry(RegionId(frame.region_id))  # LOCK_MET is the only kind
         except FrameError as error:
             self.host.meter.bad_input += 1
             if origin == FROM_CLIENT:
@@ -233,6 +237,7 @@ class Worker:
         requests = meter.requests + meter.applied_commands - meter.txns.gc_steps
         self.host.pacer.tick(now_ms, requests=requests, busy_us=meter.loop_busy_us_total)
         self.admission.wall_ms = wall_ms
+        self.host.oracle_clock.tick(wall_ms, now_ms)
         self._gc_due = True
         if not self.assigned:
             self._register(now_ms)
@@ -360,6 +365,7 @@ class Worker:
             self._set_overrides(self.stores.settings)
             self.host.pacer.node_serving = self.stores.serving
             self.admission.learn_format(self.stores.data_format)
+            self._follow_access()
             self.admission.degraded_disks = self.stores.degraded_disks
             self.host.leader_eviction.set_degraded_stores(self.stores.degraded_disks, self.store_id)
         elif frame.kind == Kind.SAFE_POINTS:
@@ -372,6 +378,9 @@ class Worker:
             self.admission.draining = self._changes.moves.draining = True
         else:
             self._changes.moves.receive(address, frame, now_ms)
+
+    def _follow_access(self) -> None:
+        self.admission.oracle_clock = self.host.oracle_clock if is_enabled(self.stores.records) else None
 
     def _register(self, now_ms: int) -> None:
         if now_ms < self._next_register_ms:
@@ -396,6 +405,7 @@ class Worker:
         self.stores, self.stores_changed = Stores(assign.stores, records=assign.records), True
         self.admission.learn_format(assign.data_format)
         self._set_overrides(assign.settings)
+        self._follow_access()
         new = prepare_assigned(self.engine, self.wal, assign, self._config.storage.checkpoint_bytes)
         regions = [region for region in stored_regions(self.engine) if region.state.is_here]  # also split off since
         self._reports.removed(

@@ -116,6 +116,9 @@ def test_the_help_of_a_command_contains_its_line_in_the_list(name: str, capsys: 
 
 NO_REPORTS = {
     "start",
+    "access enable",
+    "access disable",
+    *(f"access {what} {verb}" for what in ("role", "user") for verb in ("add", "grant", "revoke", "remove")),
     "completion",
     "config check",
     "config default",

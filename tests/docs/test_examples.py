@@ -9,6 +9,7 @@ import re
 import shlex
 import urllib.request
 from importlib.metadata import entry_points
+from pathlib import Path
 
 import pytest
 
@@ -30,6 +31,8 @@ GROUPS = {"nokv": data.data, "nokv-node": node_cli.node}
 REDIS_PORT = "port=6380"
 FIXTURES = {"nokv_memory", "nokv_clock", "nokv_cluster", "nokv_nodes", "nokv_workers", "nokv_regions"}
 RUN_BY_PYTEST = "docs/testing.md"
+NEEDS_CURVE = "docs/operate/access.md"
+PLAIN = [name for name in NAMES if name != NEEDS_CURVE]
 PLUGIN = (
     ()
     if any(one.value == "nokv.testing.pytest_plugin" for one in entry_points(group="pytest11"))
@@ -37,7 +40,7 @@ PLUGIN = (
 )
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if name != RUN_BY_PYTEST and any(blocks(name, "python"))])
+@pytest.mark.parametrize("name", [name for name in PLAIN if name != RUN_BY_PYTEST and any(blocks(name, "python"))])
 def test_python_examples_run(name: str, node: LocalCluster, request: pytest.FixtureRequest) -> None:
     with nokv.Client(node.url) as db:
         db.delete_range(b"")
@@ -71,7 +74,7 @@ def test_examples_of_tests_pass(node: LocalCluster, pytester: pytest.Pytester) -
     result.assert_outcomes(passed=6)
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if any(blocks(name, "console"))])
+@pytest.mark.parametrize("name", [name for name in PLAIN if any(blocks(name, "console"))])
 def test_commands_print_what_the_page_shows(
     name: str, node: LocalCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -85,6 +88,42 @@ def test_commands_print_what_the_page_shows(
             captured = capsys.readouterr()
             shown = spaced(captured.out + captured.err).replace(node.url, DEFAULT_URL).replace(address, DEFAULT_ADDRESS)
             assert fnmatch.fnmatchcase(shown, glob_of(spaced(expected))), f"{name}: {command} printed\n{shown}"
+
+
+def test_the_examples_of_access_rights_run_on_a_node_with_curve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The blocks run in their order. Names such as OPS_KEY stand for the keys that `keygen` has printed."""
+    monkeypatch.chdir(tmp_path)
+    with LocalCluster(nodes=1, workers=1, regions=1, curve=True) as cluster:
+        assert cluster.keys is not None
+        real = {
+            "nokv-1:6658": cluster.nodes[0].client_addr,
+            "/etc/nokv/keys": str(cluster.keys.node_dirs[0]),
+            "app.key": str(cluster.keys.client_file),
+            "NODE_KEY": cluster.keys.public[0],
+            "APP_KEY": cluster.keys.client.public.decode(),
+        }
+
+        def filled(text: str) -> str:
+            return re.sub("|".join(map(re.escape, real)), lambda found: real[found[0]], text)
+
+        for block in blocks(NEEDS_CURVE, "console", "python"):
+            if block.language == "python":
+                exec(compile(filled(block.text), NEEDS_CURVE, "exec"), {})
+                capsys.readouterr()
+            for step in re.split(r"^\$ ", block.text, flags=re.MULTILINE)[1:]:
+                command, _, expected = step.partition("\n")
+                program, *arguments = map(filled, shlex.split(command))
+                if program == "export":
+                    monkeypatch.setenv(*arguments[0].split("=", 1))
+                    continue
+                entry.run(GROUPS[program], program, arguments)
+                captured = capsys.readouterr()
+                if arguments[0] == "keygen":
+                    real[expected.split()[0]] = captured.out.strip()
+                shown, pattern = spaced(captured.out + captured.err), glob_of(spaced(filled(expected)))
+                assert fnmatch.fnmatchcase(shown, pattern), f"{command} printed\n{shown}"
 
 
 def spaced(text: str) -> str:

@@ -18,11 +18,12 @@ from nokv.config import ConfigError
 from nokv.node.admin import Address, AdminClient, AdminError, status_request
 from nokv.node.http_queries import page_address, read_pages, status_of, token_headers
 from nokv.node.settings import read_topology
+from nokv.proto.access import is_denial
 from nokv.proto.control import RegionRoute, RoutesReply, StatusPage, StatusReply, StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.router.curve import KeyFileError, read_key_file
-from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_UNREACHABLE, EXIT_USAGE
+from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_UNEXPECTED, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.runtime.topology import with_listed_addresses
 from nokv.status.server.tokens import TokenFileError
 
@@ -70,7 +71,11 @@ class Reach:
         self.admin.close()
 
     def find(self, *, timeout_ms: int) -> Cluster:
-        """The nodes and regions of the cluster. If no node answers, only the addresses that were given."""
+        """The nodes and regions of the cluster. If no node answers, only the addresses that were given.
+
+        Raises:
+            CommandError: the key has no rights.
+        """
         pages = self._read_pages(self._ask_order, timeout_ms=timeout_ms // 2)
         for store in self._ask_order:
             page = pages.get(store.client_addr)
@@ -106,7 +111,11 @@ class Reach:
     def statuses(
         self, stores: tuple[StoreInfo, ...], *, regions: bool, timeout_ms: int, summary: bool = False
     ) -> dict[str, StatusReply | str]:
-        """The status of every store by its client address, or the error. All are asked at the same time."""
+        """The status of every store by its client address, or the error. All are asked at the same time.
+
+        Raises:
+            CommandError: the key lacks the right to monitor.
+        """
         pages = self._read_pages(stores, timeout_ms=timeout_ms // 2)
         requests = {
             store.client_addr: status_request(address_of(store), regions=regions, summary=summary)
@@ -114,6 +123,9 @@ class Reach:
             if store.client_addr not in pages
         }
         asked = self.admin.request_all(requests, StatusReply, timeout_ms=timeout_ms) if requests else {}
+        for answer in asked.values():
+            if isinstance(answer, AdminError) and is_denial(answer.detail):
+                raise CommandError(answer.reason, EXIT_UNEXPECTED)
         answers = {key: answer.reason if isinstance(answer, AdminError) else answer for key, answer in asked.items()}
         told = {key: status_of(page) for key, page in pages.items()}
         return {store.client_addr: (told | answers)[store.client_addr] for store in stores}
@@ -131,7 +143,9 @@ class Reach:
     def _routes_of(self, store: StoreInfo, *, timeout_ms: int) -> RoutesReply | None:
         try:
             return self.admin.routes(address_of(store), timeout_ms=timeout_ms)
-        except AdminError:
+        except AdminError as error:
+            if is_denial(error.detail):
+                raise CommandError(error.reason, EXIT_UNEXPECTED) from error
             return None
 
 

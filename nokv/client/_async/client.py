@@ -12,6 +12,7 @@ from random import Random
 from types import TracebackType
 from typing import Concatenate, Literal, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
+from nokv.client._async.access import AsyncAccess
 from nokv.client._async.attempts import AsyncAttempts, OnRetry
 from nokv.client._async.cluster import AsyncCluster
 from nokv.client._async.commits import Commits
@@ -150,6 +151,7 @@ class AsyncClient:
         # These parts also begin calls.
         self._txn_parts = TxnParts(self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks)
         self.cluster = AsyncCluster(self._begin, sender)
+        self.access = AsyncAccess(self._begin, sender)
         self._loader_parts = LoaderParts(self._begin, sender, oracle, resolver, self.cluster)
         self.locks = AsyncLocks(self._begin, sender, oracle, resolver)
         self._watches = AsyncWatches(self._begin, sender, oracle, reads, resolver)

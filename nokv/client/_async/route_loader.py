@@ -11,9 +11,10 @@ from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.link import NOT_YET
-from nokv.client.errors import ConnectError, NokvError, ProtocolError
+from nokv.client.errors import ConnectError, NokvError, PermissionDeniedError, ProtocolError, error_of
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import net_log
+from nokv.proto.access import is_denial
 from nokv.proto.control import RoutesReply, RoutesRequest
 from nokv.proto.errors import decode_error
 from nokv.proto.frame import Kind, encode_body
@@ -50,6 +51,7 @@ class RouteLoader:
         Raises:
             ConnectError: no node answered within connect_timeout.
             AuthError: the nodes refuse the client's key, or the client refuses theirs.
+            PermissionDeniedError: the client's key has no rights.
             ProtocolError: the nodes belong to another cluster or have another protocol version.
         """
         while not self._cache.knows_stores:
@@ -89,6 +91,8 @@ class RouteLoader:
                 result = await self._load_from(endpoint, due=min(until, self._net.now() + share_s))
                 if not isinstance(result, NokvError):
                     return
+                if isinstance(result, PermissionDeniedError):
+                    raise result
                 if str(result) != NOT_YET.decode() or endpoint.address not in failures:
                     failures[endpoint.address] = result  # an earlier real failure explains more than "not connected"
             if all(self._net.refusal(endpoint) is not None for endpoint in endpoints):
@@ -171,10 +175,12 @@ def _failure(endpoint: Endpoint, code: int, body: bytes) -> NokvError:
     if code != Kind.ERROR:
         return ConnectError(body.decode(errors="replace"), address=endpoint.address)
     try:
-        text = str(decode_error(body))
+        detail = decode_error(body)
     except msgspec.MsgspecError as error:
         return ProtocolError(f"{endpoint.address}: unreadable refusal: {error}")
-    return ConnectError(f"{endpoint.address}: {text}", address=endpoint.address)
+    if is_denial(detail):
+        return error_of(detail)
+    return ConnectError(f"{endpoint.address}: {detail}", address=endpoint.address)
 
 
 def _most_informative(failures: dict[str, NokvError]) -> NokvError:

@@ -15,6 +15,7 @@ from random import Random
 from types import TracebackType
 from typing import Concatenate, Literal, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
+from nokv.client._sync.access import Access
 from nokv.client._sync.attempts import Attempts, OnRetry
 from nokv.client._sync.cluster import Cluster
 from nokv.client._sync.commits import Commits
@@ -153,6 +154,7 @@ class Client:
         # These parts also begin calls.
         self._txn_parts = TxnParts(self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks)
         self.cluster = Cluster(self._begin, sender)
+        self.access = Access(self._begin, sender)
         self._loader_parts = LoaderParts(self._begin, sender, oracle, resolver, self.cluster)
         self.locks = Locks(self._begin, sender, oracle, resolver)
         self._watches = BlockingWatches(self._begin, sender, oracle, reads, resolver)

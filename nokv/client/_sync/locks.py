@@ -22,7 +22,7 @@ import msgspec
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import ATTEMPT_S, CallContext
-from nokv.client.errors import LockedError, NokvError, TimeoutError, UnavailableError, error_of
+from nokv.client.errors import LockedError, NokvError, PermissionDeniedError, TimeoutError, UnavailableError, error_of
 from nokv.client.limits import BytesLike, checked_key
 from nokv.client.results import TxnStatus
 from nokv.client.routing.backoff import BACKOFF_S_MAX, pause_for_lock
@@ -75,6 +75,10 @@ class _TxnNotFound(NokvError):
     """The primary's region has no record of the transaction."""
 
 
+class _StatusWithheld(PermissionDeniedError):
+    """The user may read the primary, but may not decide its transaction."""
+
+
 class LockResolver:
     """Resolves the locks that calls of one client meet."""
 
@@ -83,8 +87,9 @@ class LockResolver:
         self._sender = sender
         self._cache = sender.cache
         self._oracle = oracle
-        self._outcomes: OrderedDict[Ts, Ts] = OrderedDict()
-        """Commit timestamps (0: rolled back) by start timestamps."""
+        self._outcomes: OrderedDict[tuple[Ts, bytes], Ts] = OrderedDict()
+        """Commit timestamps (0: rolled back) by start timestamp and primary. The start timestamp alone would let one
+        user decide the transaction of another user, by reusing that timestamp."""
 
     def resolve(self, ctx: CallContext, locks: Sequence[KeyIsLocked]) -> list[LiveLock]:
         """Resolve locks whose transactions are over. Returns the locks of live transactions.
@@ -95,12 +100,12 @@ class LockResolver:
             NokvError: the deadline has passed, or a region refused and a retry cannot help.
         """
         own = ctx.child(f"{ctx.name}/resolve", self._net.now())
-        by_txn: dict[Ts, list[KeyIsLocked]] = {}
+        by_txn: dict[tuple[Ts, bytes], list[KeyIsLocked]] = {}
         for lock in locks:
-            by_txn.setdefault(lock.start_ts, []).append(lock)
+            by_txn.setdefault((lock.start_ts, lock.primary), []).append(lock)
         live: list[LiveLock] = []
-        for start_ts, met in by_txn.items():
-            commit_ts = self._outcomes.get(start_ts)
+        for txn, met in by_txn.items():
+            commit_ts = self._outcomes.get(txn)
             if commit_ts is None:
                 status = self._status_of(own, met[0], read_ts=ctx.read_ts)
                 if status.lock_ttl_ms:
@@ -109,7 +114,7 @@ class LockResolver:
                     live += (LiveLock(lock, left_s) for lock in met if not pushed or lock.key != lock.primary)
                     continue
                 commit_ts = status.commit_ts
-                self._remember(start_ts, commit_ts)
+                self._remember(txn, commit_ts)
             self._finish_met(own, met, commit_ts)
         return live
 
@@ -134,7 +139,7 @@ class LockResolver:
     def is_new(self, lock: KeyIsLocked, now_ts: Ts) -> bool:
         """Whether the owner of a lock began at about `now_ts`, and is not known to have ended."""
         apart_ms = abs(physical_ms(now_ts) - physical_ms(lock.start_ts))
-        return apart_ms <= NEW_LOCK_MS and lock.start_ts not in self._outcomes
+        return apart_ms <= NEW_LOCK_MS and (lock.start_ts, lock.primary) not in self._outcomes
 
     def wait_if_new(self, ctx: CallContext, lock: KeyIsLocked, now_ts: Ts) -> bool:
         """Wait briefly for a lock that is new at `now_ts`. Returns whether the lock has ended.
@@ -218,14 +223,17 @@ class LockResolver:
     def _status_of(self, ctx: CallContext, lock: KeyIsLocked, *, read_ts: Ts) -> CheckTxnStatusReply:
         now_ts = self._oracle.get_timestamp(ctx)
         left_ms = physical_ms(lock.start_ts) + lock.ttl_ms - physical_ms(now_ts)
-        status = self.ask(
-            ctx,
-            primary=lock.primary,
-            start_ts=lock.start_ts,
-            read_ts=read_ts,
-            now_ts=now_ts,
-            rollback_if_missing=left_ms < 0,
-        )
+        try:
+            status = self.ask(
+                ctx,
+                primary=lock.primary,
+                start_ts=lock.start_ts,
+                read_ts=read_ts,
+                now_ts=now_ts,
+                rollback_if_missing=left_ms < 0,
+            )
+        except _StatusWithheld:
+            status = None  # the region's leader resolves the lock
         # If the region has no record of the transaction, the prewrite of the primary may still be on its way.
         return status if status is not None else CheckTxnStatusReply(TxnAction.NONE, Ts(0), max(1, left_ms))
 
@@ -257,14 +265,16 @@ class LockResolver:
             more, start = reply.more, reply.resume
         return count
 
-    def _remember(self, start_ts: Ts, commit_ts: Ts) -> None:
-        self._outcomes[start_ts] = commit_ts
+    def _remember(self, txn: tuple[Ts, bytes], commit_ts: Ts) -> None:
+        self._outcomes[txn] = commit_ts
         if len(self._outcomes) > OUTCOMES_MAX:
             self._outcomes.popitem(last=False)
 
 
 def _raise_if_not_found(detail: ErrorDetail) -> None:
     """A lock of another transaction on the primary's key also means that this transaction has no lock there."""
+    if isinstance(detail, TxnNotFound) and detail.withheld:
+        raise _StatusWithheld("permission denied: the status of a transaction needs the right to write its primary")
     if isinstance(detail, TxnNotFound | KeyIsLocked):
         raise _TxnNotFound("the transaction is not known")
 

@@ -48,7 +48,7 @@ ELECTION_PAUSE_S: Final = 0.25
 """Longest pause while replicas answer but none leads. An election takes a few round trips or an election timeout."""
 RESERVED_PAUSE_S: Final = 0.02
 """Longest pause of a write that does not queue. Its first repetition is admitted unless the reservation is strict."""
-READ_ONLY_KINDS: Final = READ_KINDS | {Kind.TSO, Kind.STORE_LIST, Kind.OPERATIONS}
+READ_ONLY_KINDS: Final = READ_KINDS | {Kind.TSO, Kind.STORE_LIST, Kind.OPERATIONS, Kind.ACCESS}
 """Requests that change nothing. SCHEDULERS is missing because it can switch schedulers, too."""
 
 net_log: Final = logging.getLogger("nokv.net")

@@ -54,6 +54,9 @@ _HEADERS: Final = [
     ("Cross-Origin-Opener-Policy", "same-origin"),
 ]
 _TEXT: Final = "text/plain; charset=utf-8"
+_PRIVATE: Final = Response(
+    403, _TEXT, b"access rights are enabled, and this page shows keys: set listen.http_token_file on this node\n"
+)
 _NEEDS_TOKEN: Final = Response(401, _TEXT, b"send the token as a bearer token, or as the password of any user name\n")
 
 
@@ -68,6 +71,7 @@ class HttpServer:
         *,
         hosts_setting: str = "listen.http_hosts",
         tokens: Tokens | None = None,
+        is_private: Callable[[], bool] = bool,
     ) -> None:
         """Create it.
 
@@ -77,12 +81,14 @@ class HttpServer:
             get: returns the reply to a path and query.
             hosts_setting: the setting with these names, for error messages.
             tokens: requests need one of these tokens. None: they need none.
+            is_private: whether a server without tokens must now refuse everything except metrics and probes.
         """
         self._host, _, port = address.rpartition(":")
         self._port: Final = int(port)
         self._get: Final = get
         self._hosts_setting: Final = hosts_setting
         self._tokens: Final = tokens
+        self._is_private: Final = is_private
         names = ["localhost", self._host, *more_hosts.split(",")]
         self._names: Final = frozenset(_without_port(name.strip()) for name in names if name.strip())
 
@@ -180,7 +186,7 @@ class HttpServer:
     def _has_token(self, request: h11.Request) -> bool:
         """Whether the request has a valid token, or needs none."""
         if self._tokens is None:
-            return True
+            return not self._is_private() or request.target.partition(b"?")[0] == b"/metrics"
         values = [value for name, value in request.headers if name == b"authorization"]
         return len(values) == 1 and self._tokens.accepts(values[0])
 
@@ -191,7 +197,7 @@ class HttpServer:
             return Response(405, _TEXT, b"GET only\n")
         if not self._has_token(request):
             if path not in PROBE_PATHS:
-                return _NEEDS_TOKEN
+                return _PRIVATE if self._tokens is None else _NEEDS_TOKEN
             status = self._get(path, "").status
             return Response(status, _TEXT, b"ok\n" if status == 200 else b"not ok\n")
         response = self._get(path, query)

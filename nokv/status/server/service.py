@@ -63,7 +63,8 @@ class StatusService:
         if self._address:
             token_file = config.listen.http_token_file
             tokens = Tokens(token_file, clocks.boot_ms) if token_file else None
-            self._server = HttpServer(self._address, config.listen.http_hosts, self._api.get, tokens=tokens)
+            hosts, is_private = config.listen.http_hosts, self._has_access_rights
+            self._server = HttpServer(self._address, hosts, self._api.get, tokens=tokens, is_private=is_private)
 
         self._count_unhealthy: Final = CachedUnhealthyCount()
         self._problems: Final = ProblemDetector()
@@ -85,6 +86,10 @@ class StatusService:
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._stopped.set)
             self._thread.join(JOIN_S)
+
+    def _has_access_rights(self) -> bool:
+        cluster = self._exchange.cluster
+        return cluster is not None and cluster.has_access_rights
 
     # ---- the thread -------------------------------------------------------------------------------------------------
 

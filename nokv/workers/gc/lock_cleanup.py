@@ -80,6 +80,7 @@ class _LockScans:
         "cleared_epoch",
         "cleared_ts",
         "expired_cursor",
+        "grace_ms",
         "lock_free_index",
         "next_expired_scan_ms",
         "next_old_scan_ms",
@@ -94,6 +95,7 @@ class _LockScans:
         # the scan for expired locks
         self.next_expired_scan_ms = 0
         self.expired_cursor = b""
+        self.grace_ms = GRACE_MS
         self.lock_free_index = LogIndex(-1)  # the region had no lock at all at this applied index
 
         # the scan for locks from below the safe point
@@ -201,7 +203,7 @@ class LockCleanup:
         oracle_ms = physical_ms(replica.proposals.max_known_ts)
         low, high = encode_bounds(max(replica.region.start, scans.expired_cursor), replica.region.end)
         from_start, scans.expired_cursor = not scans.expired_cursor, b""
-        found = False
+        found, grace_ms, scans.grace_ms = False, scans.grace_ms, GRACE_MS
         for count, (encoded, raw) in enumerate(self._reader.scan(ColumnFamily.LOCK, low, high)):
             if count >= self.config.locks_per_turn or len(scans.queries) >= QUERIES_MAX:
                 scans.expired_cursor = decode_key(encoded)
@@ -209,22 +211,34 @@ class LockCleanup:
                 break
             found = True
             lock = decode_lock(raw)
-            if physical_ms(lock.start_ts) + lock.ttl_ms + GRACE_MS < oracle_ms:
+            if physical_ms(lock.start_ts) + lock.ttl_ms + grace_ms < oracle_ms:
                 self._inquire(replica, scans, decode_key(encoded), lock, effects, now_ms)
         if found:
             replica.timestamp_floor.ask(replica.term, replica.region, effects)
         elif from_start:
             scans.lock_free_index = replica.applied
 
+    def hurry(self, region_id: RegionId) -> None:
+        """Make the next scan for expired locks at once and without grace, because a lock blocks a user who may not
+        resolve it. The user's client repeats its request, so this method is called until the lock is gone."""
+        if region_id in self._replicas:
+            scans = self._scans_of(region_id)
+            scans.next_expired_scan_ms = scans.grace_ms = 0
+
     # ---- inquiries about transactions ------------------------------------------------------------------------------
 
     def _inquire(
         self, replica: Replica, scans: _LockScans, key: bytes, lock: LockRecord, effects: Effects, now_ms: int
     ) -> None:
-        """Request the status of a lock's transaction. One request covers all locks of the transaction."""
+        """Request the status of a lock's transaction. One request covers all locks of the transaction.
+
+        A lock with the same start_ts and another primary is left to a later scan. One user could otherwise decide the
+        transaction of another user by reusing its start_ts.
+        """
         query = scans.queries.get(lock.start_ts)
         if query is not None:
-            if len(query.locks) < QUERIES_MAX and all(known != key for known, _ in query.locks):
+            is_same = query.locks[0][1].primary == lock.primary
+            if is_same and len(query.locks) < QUERIES_MAX and all(known != key for known, _ in query.locks):
                 query.locks.append((key, lock))
             return
         scans.queries[lock.start_ts] = _TxnQuery(now_ms + RETRY_MS, [(key, lock)])

@@ -289,7 +289,7 @@ def test_an_import_without_a_cluster_ends_at_once(
     importing: Import, monkeypatch: pytest.MonkeyPatch, db: MemoryClient
 ) -> None:
     class Gone(MemoryClient):
-        def get(self, key: Any, *_more: Any, **_options: Any) -> Any:
+        def now(self) -> int:
             raise nokv.ConnectError("connection refused")
 
     monkeypatch.setattr(nokv, "Client", lambda _url, **_options: Gone(db.store))

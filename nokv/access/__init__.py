@@ -1,0 +1,11 @@
+"""Access rights: who may send which request, and what a reply may reveal. All modules are pure.
+
+- `keys`      public CURVE keys as text
+- `rights`    what a user may do: sets of keys, monitoring, administration
+- `policy`    users and roles in the cluster records, and the rules for changing them
+- `requests`  the right that each kind of request needs
+- `hiding`    removes the keys of others from replies
+
+The messages are in `nokv.proto.access`. Routers apply the rules (`nokv.router.guard`), and the manifest process manages
+the records (`nokv.manifest.group_zero.access`).
+"""

@@ -1,0 +1,249 @@
+"""Reads users and roles from the cluster records, and turns a requested change into changes of records.
+
+Records (values in msgpack)::
+
+    access/enabled       true; missing while users and roles do not apply
+    access/role/NAME     proto.access.Role
+    access/user/NAME     proto.access.User
+    access/last-change   a text that says who made the last change, for the logs of the nodes
+
+- A key belongs to at most one user, and every role of a user exists.
+- While the policy is enabled, an administrator has a key.
+- Adding what exists in the same form is no error, so a client can repeat a request whose answer was lost. Removing what
+  does not exist is an error, because a misspelt name must not look like a withdrawn right.
+"""
+
+import re
+from collections.abc import Collection, Iterable
+from typing import Final, TypeVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from nokv.access.keys import decode_key
+from nokv.access.rights import rights_of
+from nokv.proto.access import (
+    AccessChange,
+    AccessPolicy,
+    AddRole,
+    AddUser,
+    ChangeUser,
+    GrantRights,
+    RemoveRole,
+    RemoveUser,
+    RevokeRights,
+    Role,
+    SwitchAccess,
+    User,
+)
+from nokv.proto.cluster_records import ClusterRecords
+from nokv.proto.frame import encode_body
+from nokv.proto.region import KEY_BYTES_MAX, printable
+
+ENABLED_RECORD: Final = "access/enabled"
+LAST_CHANGE_RECORD: Final = "access/last-change"
+_ROLES: Final = "access/role/"
+_USERS: Final = "access/user/"
+
+PASSWORD_HASH_CHARS_MAX: Final = 256
+
+_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,63}")
+_decode_role: Final = msgspec.msgpack.Decoder(Role).decode
+_decode_user: Final = msgspec.msgpack.Decoder(User).decode
+
+T = TypeVar("T", bound=str | bytes)
+
+
+class PolicyError(ValueError):
+    """A change is refused. `field`: the part of the request that is wrong."""
+
+    def __init__(self, field: str, reason: str) -> None:
+        super().__init__(reason)
+        self.field = field
+
+
+def is_enabled(records: ClusterRecords) -> bool:
+    """Whether users and roles apply."""
+    return ENABLED_RECORD in records.values
+
+
+def policy_of(records: ClusterRecords) -> AccessPolicy:
+    """The users and roles in the records."""
+    users = tuple(map(_decode_user, records.under(_USERS).values()))
+    roles = tuple(map(_decode_role, records.under(_ROLES).values()))
+    return AccessPolicy(is_enabled(records), users, roles, records.revision)
+
+
+def record_changes(records: ClusterRecords, change: AccessChange) -> dict[str, bytes | None]:
+    """The records that a change writes or deletes; none if the policy is already as requested.
+
+    Raises:
+        PolicyError: the change is invalid, or would leave an enabled policy without an administrator.
+    """
+    name, value = _changed_record(policy_of(records), change)
+    encoded = None if value is None else encode_body(value)
+    after = policy_of(records.changed({name: encoded}))
+    if after.enabled and not any(user.keys and rights_of(after, user).admin for user in after.users):
+        reason = "no user with a key would have the right admin: first give a user a key and a role with that right"
+        raise PolicyError("change", reason)
+    return {} if records.values.get(name) == encoded else {name: encoded}
+
+
+def _changed_record(policy: AccessPolicy, change: AccessChange) -> tuple[str, Role | User | bool | None]:
+    """The name of the record that a change concerns, and its new value. None: it is deleted."""
+    match change:
+        case AddRole(role=wanted):
+            role = _granted(Role(_checked_name("role", wanted.name)), wanted)
+            if policy.role(role.name) not in (None, role):
+                raise PolicyError("role", f"role {role.name} already exists with other rights")
+            return _ROLES + role.name, role
+        case GrantRights(role=wanted):
+            return _ROLES + wanted.name, _granted(_existing_role(policy, wanted.name), wanted)
+        case RevokeRights(role=wanted):
+            return _ROLES + wanted.name, _revoked(_existing_role(policy, wanted.name), wanted)
+        case RemoveRole(name=name):
+            _existing_role(policy, name)
+            if holder := next((user for user in policy.users if name in user.roles), None):
+                raise PolicyError("role", f"user {holder.name} has role {name}: take the role from its users first")
+            return _ROLES + name, None
+        case AddUser(user=new):
+            parts = ChangeUser(new.name, add_keys=new.keys, add_roles=new.roles, password_hash=new.password_hash)
+            user = _changed_user(policy, User(_checked_name("user", new.name)), parts)
+            if policy.user(user.name) not in (None, user):
+                raise PolicyError("user", f"user {user.name} already exists with other keys, roles or password")
+            return _USERS + user.name, user
+        case ChangeUser(name=name):
+            return _USERS + name, _changed_user(policy, _existing_user(policy, name), change)
+        case RemoveUser(name=name):
+            return _USERS + _existing_user(policy, name).name, None
+        case SwitchAccess(enabled=enabled):
+            return ENABLED_RECORD, enabled or None
+        case _:
+            assert_never(change)
+
+
+# ---- roles ----------------------------------------------------------------------------------------------------------
+
+
+def _existing_role(policy: AccessPolicy, name: str) -> Role:
+    role = policy.role(_checked_name("role", name))
+    if role is None:
+        raise PolicyError("role", f"there is no role {name}")
+    return role
+
+
+def _granted(role: Role, more: Role) -> Role:
+    if (longest := max(map(len, more.read + more.write), default=0)) > KEY_BYTES_MAX:
+        raise PolicyError("prefix", f"a prefix has {longest} bytes, and keys have at most {KEY_BYTES_MAX}")
+    read, write = _edited(role.read, more.read, ()), _edited(role.write, more.write, ())
+    return Role(role.name, read, write, role.monitor or more.monitor, role.admin or more.admin)
+
+
+def _revoked(role: Role, less: Role) -> Role:
+    lacking = Role(
+        role.name,
+        _edited(less.read, (), role.read),
+        _edited(less.write, (), role.write),
+        less.monitor and not role.monitor,
+        less.admin and not role.admin,
+    )
+    if lacking != Role(role.name):
+        raise PolicyError("role", f"role {role.name} does not have {rights_text(lacking)}; it has {rights_text(role)}")
+    read, write = _edited(role.read, (), less.read), _edited(role.write, (), less.write)
+    return Role(role.name, read, write, role.monitor and not less.monitor, role.admin and not less.admin)
+
+
+# ---- users ----------------------------------------------------------------------------------------------------------
+
+
+def _existing_user(policy: AccessPolicy, name: str) -> User:
+    user = policy.user(_checked_name("user", name))
+    if user is None:
+        raise PolicyError("user", f"there is no user {name}")
+    return user
+
+
+def _changed_user(policy: AccessPolicy, user: User, change: ChangeUser) -> User:
+    for key in change.add_keys:
+        _check_key(key)
+        owner = policy.owner_of(key)
+        if owner is not None and owner.name != user.name:
+            raise PolicyError("key", f"the key belongs to user {owner.name}")
+    for name in change.add_roles:
+        _existing_role(policy, name)
+    if not set(change.remove_keys) <= set(user.keys):
+        raise PolicyError("key", f"user {user.name} does not have this key")
+    for name in change.remove_roles:
+        if _checked_name("role", name) not in user.roles:
+            raise PolicyError("role", f"user {user.name} does not have role {name}")
+    password_hash = user.password_hash if change.password_hash is None else change.password_hash
+    if len(password_hash) > PASSWORD_HASH_CHARS_MAX:
+        reason = f"the hash has {len(password_hash)} characters, and the limit is {PASSWORD_HASH_CHARS_MAX}"
+        raise PolicyError("password_hash", reason)
+    keys = _edited(user.keys, change.add_keys, change.remove_keys)
+    roles = _edited(user.roles, change.add_roles, change.remove_roles)
+    return replace(user, keys=keys, roles=roles, password_hash=password_hash)
+
+
+def _check_key(text: str) -> None:
+    try:
+        decode_key(text)
+    except ValueError as error:
+        raise PolicyError("key", f"the key {error}: give the public key that `nokv-node keygen` has printed") from None
+
+
+def _checked_name(field: str, name: str) -> str:
+    if _NAME.fullmatch(name) is None:
+        rule = "use 1 to 64 ASCII letters, digits and _ . @ -, and begin with a letter, a digit or _"
+        raise PolicyError(field, f"{name!r:.80} is not a valid name: {rule}")
+    return name
+
+
+def _edited(present: Iterable[T], added: Iterable[T], removed: Collection[T]) -> tuple[T, ...]:
+    return tuple(item for item in sorted(dict.fromkeys((*present, *added))) if item not in removed)
+
+
+# ---- texts ----------------------------------------------------------------------------------------------------------
+
+
+def rights_text(role: Role) -> str:
+    """The rights of a role in one line, such as `read "a/", monitor`."""
+    parts = [f"read {_prefix_text(prefix)}" for prefix in role.read]
+    parts += [f"write {_prefix_text(prefix)}" for prefix in role.write]
+    parts += ["monitor"] * role.monitor + ["admin"] * role.admin
+    return ", ".join(parts) or "no rights"
+
+
+def _prefix_text(prefix: bytes) -> str:
+    return printable(prefix) if prefix else "all keys"
+
+
+def change_text(change: AccessChange) -> str:
+    """What an accepted change does, in one line and without secrets."""
+    match change:
+        case AddRole(role=role):
+            return f"added role {role.name} with {rights_text(role)}"
+        case GrantRights(role=role):
+            return f"granted {rights_text(role)} to role {role.name}"
+        case RevokeRights(role=role):
+            return f"revoked {rights_text(role)} from role {role.name}"
+        case RemoveRole(name=name):
+            return f"removed role {name}"
+        case AddUser(user=user):
+            parts = [*(f"role {role}" for role in user.roles), *(f"key {key}" for key in user.keys)]
+            parts += ["a password"] * bool(user.password_hash)
+            return f"added user {user.name}" + (f" with {', '.join(parts)}" if parts else "")
+        case ChangeUser():
+            parts = [f"added role {role}" for role in change.add_roles]
+            parts += [f"removed role {role}" for role in change.remove_roles]
+            parts += [f"added key {key}" for key in change.add_keys]
+            parts += [f"removed key {key}" for key in change.remove_keys]
+            if change.password_hash is not None:
+                parts.append("set the password" if change.password_hash else "removed the password")
+            return f"changed user {change.name}: {', '.join(parts)}"
+        case RemoveUser(name=name):
+            return f"removed user {name}"
+        case SwitchAccess(enabled=enabled):
+            return f"{'enabled' if enabled else 'disabled'} access rights"
+        case _:
+            assert_never(change)

@@ -1,0 +1,233 @@
+"""The right that each kind of request needs. A kind without a rule is allowed only to administrators, and a test fails
+until it has a rule.
+
+The rules protect the keys of others against reading, changing and blocking:
+
+- Every key and range that a request names must be allowed. An open end of a range counts as the end of all keys.
+- A request without keys is refused, because it could be sent to any region.
+- Locking, reserving and deciding a transaction are writes. So the primary of a transaction must be writable too.
+- Resolving all locks of a transaction in a region needs the right to write all keys.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from nokv.access.rights import KeySet, Rights
+from nokv.proto import kv
+from nokv.proto.changes import AwaitChangeRequest
+from nokv.proto.cluster_records import RECORDS_FORMAT
+from nokv.proto.control import TsoRequest
+from nokv.proto.formats import RaiseFormatRequest
+from nokv.proto.frame import Kind
+from nokv.proto.placement.scheduling import PrepareLoadRequest, SchedulersRequest
+from nokv.proto.region import printable
+from nokv.proto.reservations import AwaitUnlockRequest, ReserveRequest
+
+TIMESTAMPS_MAX: Final = 2048
+"""Timestamps in one request of a user who is no administrator. Clients ask for about half as many at most. Each 16,384
+timestamps move the oracle's time by a millisecond, so large requests could make values of others expire early."""
+SHOWN_KEY_BYTES_MAX: Final = 80
+"""Longer keys are cut in refusals and logs."""
+
+T = TypeVar("T")
+
+
+class Rule:
+    """What a kind of request needs.
+
+    `check` gets the rights and the result of `decode` for the body. It returns what the rights do not allow, as a
+    phrase that follows "may not", or "" if the request is allowed. `decode` raises one of DECODE_ERRORS.
+    """
+
+    __slots__ = ("check", "decode")
+
+    def __init__(self, check: Callable[[Rights, Any], str], decode: Callable[[bytes], object] = bytes) -> None:
+        self.check: Final = check
+        self.decode: Final = decode
+
+
+def _rule(body: type[T], check: Callable[[Rights, T], str]) -> Rule:
+    return Rule(check, msgspec.msgpack.Decoder(body).decode)
+
+
+_NOT_ADMIN: Final = "do this without the right admin"
+_NO_KEYS: Final = "send a request without keys"
+
+ANY_RIGHT: Final = Rule(lambda rights, _body: "use this cluster" if rights.is_empty else "")
+READER: Final = Rule(lambda rights, _body: "read any key" if rights.read.is_empty else "")
+MONITOR: Final = Rule(lambda rights, _body: "" if rights.monitor else "see this without the right monitor")
+"""If the reply can contain keys, list it in `_REPORTS` of nokv.manifest.group_zero.access."""
+ADMIN: Final = Rule(lambda rights, _body: "" if rights.admin else _NOT_ADMIN)
+"""Changes the cluster. Routers log such requests."""
+ADMIN_READ: Final = Rule(ADMIN.check)
+"""Changes nothing, but reveals keys or secrets."""
+JOINING: Final = Rule(ADMIN.check)
+"""Like ADMIN, but a node whose key is in `peers.allow` may send it before it is a member."""
+
+
+# ---- keys -----------------------------------------------------------------------------------------------------------
+
+
+def _shown(key: bytes) -> str:
+    return printable(key[:SHOWN_KEY_BYTES_MAX]) + "..." * (len(key) > SHOWN_KEY_BYTES_MAX)
+
+
+def _keys(verb: str, allowed: KeySet, keys: Sequence[bytes]) -> str:
+    if not keys:
+        return "" if allowed.is_everything else _NO_KEYS
+    missing = allowed.first_missing(keys)
+    return "" if missing is None else f"{verb} the key {_shown(missing)}"
+
+
+def _range(verb: str, allowed: KeySet, start: bytes, end: bytes) -> str:
+    if allowed.has_range(start, end):
+        return ""
+    return f"{verb} all keys from {_shown(start) if start else 'the start'} to {_shown(end) if end else 'the end'}"
+
+
+def _spans(verb: str, allowed: KeySet, spans: Iterable[kv.Span]) -> str:
+    for start, end in spans:
+        if lacking := _keys(verb, allowed, (start,)) if end is None else _range(verb, allowed, start, end):
+            return lacking
+    return ""
+
+
+def _read_key(rights: Rights, request: kv.GetRequest | AwaitUnlockRequest) -> str:
+    return "" if rights.read.has(request.key) else f"read the key {_shown(request.key)}"
+
+
+def _read_keys(rights: Rights, request: kv.BatchGetRequest) -> str:
+    return _keys("read", rights.read, request.keys)
+
+
+def _read_range(rights: Rights, request: kv.ScanRequest | kv.ChangesRequest | AwaitChangeRequest) -> str:
+    return _range("read", rights.read, request.start, request.end)
+
+
+def _refresh(rights: Rights, request: kv.RefreshRequest) -> str:
+    return _spans("read", rights.read, request.reads) if request.reads else _keys("read", rights.read, ())
+
+
+def _mutations(rights: Rights, request: kv.OnePhaseRequest | kv.PrewriteRequest) -> str:
+    return _keys("write", rights.write, [mutation.key for mutation in request.mutations])
+
+
+def _extended_one_phase(rights: Rights, request: kv.ExtendedOnePhaseRequest) -> str:
+    return _mutations(rights, request) or _spans("read", rights.read, request.reads)
+
+
+def _primary(rights: Rights, request: kv.PrewriteRequest | kv.CheckTxnStatusRequest | kv.TxnHeartbeatRequest) -> str:
+    return _keys("write", rights.write, (request.primary,))
+
+
+def _prewrite(rights: Rights, request: kv.PrewriteRequest) -> str:
+    return _mutations(rights, request) or _primary(rights, request)
+
+
+def _write_keys(rights: Rights, request: kv.CommitRequest | kv.BatchRollbackRequest) -> str:
+    return _keys("write", rights.write, request.keys)
+
+
+def _resolve(rights: Rights, request: kv.ResolveLockRequest) -> str:
+    if not request.keys:
+        return "" if rights.write.is_everything else "resolve the locks of a whole region"
+    return _keys("write", rights.write, [*request.keys, *(key for other in request.others for key in other.keys)])
+
+
+def _atomic(rights: Rights, request: kv.AtomicRequest) -> str:
+    return _keys("write", rights.write, (request.key,))
+
+
+def _delete_range(rights: Rights, request: kv.DeleteRangeRequest) -> str:
+    return _range("write", rights.write, request.start, request.end)
+
+
+def _any_write(rights: Rights, keys: Sequence[bytes]) -> str:
+    """The rule of a request that has no effect on keys if it names none."""
+    if keys:
+        return _keys("write", rights.write, keys)
+    return "write any key" if rights.write.is_empty else ""
+
+
+def _reserve(rights: Rights, request: ReserveRequest) -> str:
+    """A reserved range delays its writers, so it needs more than the right to read."""
+    return _any_write(rights, request.keys) or _spans("reserve", rights.write, request.ranges)
+
+
+# ---- control plane --------------------------------------------------------------------------------------------------
+
+
+def _timestamps(rights: Rights, request: TsoRequest) -> str:
+    if rights.is_empty:
+        return "use this cluster"
+    if request.above and not rights.admin:
+        return "advance the timestamps of the cluster without the right admin"
+    if request.count > TIMESTAMPS_MAX and not rights.admin:
+        return f"request more than {TIMESTAMPS_MAX} timestamps at once"
+    return ""
+
+
+def _schedulers(rights: Rights, request: SchedulersRequest) -> str:
+    return (ADMIN if request.name else MONITOR).check(rights, request)
+
+
+def _prepare_load(rights: Rights, request: PrepareLoadRequest) -> str:
+    return _any_write(rights, request.starts)
+
+
+def _raise_format(rights: Rights, request: RaiseFormatRequest) -> str:
+    """Clients ask for the format of a call by themselves. A cluster with users has RECORDS_FORMAT already."""
+    return (ADMIN if request.data_format > RECORDS_FORMAT else ANY_RIGHT).check(rights, request)
+
+
+RULES: Final[dict[int, Rule]] = {
+    Kind.KV_GET: _rule(kv.GetRequest, _read_key),
+    Kind.KV_BATCH_GET: _rule(kv.BatchGetRequest, _read_keys),
+    Kind.KV_SCAN: _rule(kv.ScanRequest, _read_range),
+    Kind.KV_CHANGES: _rule(kv.ChangesRequest, _read_range),
+    Kind.KV_AWAIT_CHANGE: _rule(AwaitChangeRequest, _read_range),
+    Kind.KV_AWAIT_UNLOCK: _rule(AwaitUnlockRequest, _read_key),
+    Kind.KV_REFRESH: _rule(kv.RefreshRequest, _refresh),
+    Kind.KV_ONE_PHASE: _rule(kv.OnePhaseRequest, _mutations),
+    Kind.KV_ONE_PHASE_PREFETCHED: _rule(kv.OnePhaseRequest, _mutations),
+    Kind.KV_EXTENDED_ONE_PHASE: _rule(kv.ExtendedOnePhaseRequest, _extended_one_phase),
+    Kind.KV_ATOMIC: _rule(kv.AtomicRequest, _atomic),
+    Kind.KV_ATOMIC_PREFETCHED: _rule(kv.AtomicRequest, _atomic),
+    Kind.KV_DELETE_RANGE: _rule(kv.DeleteRangeRequest, _delete_range),
+    Kind.KV_PREWRITE: _rule(kv.PrewriteRequest, _prewrite),
+    Kind.KV_PREWRITE_UPDATES: _rule(kv.PrewriteUpdatesRequest, _prewrite),
+    Kind.KV_COMMIT: _rule(kv.CommitRequest, _write_keys),
+    Kind.KV_BATCH_ROLLBACK: _rule(kv.BatchRollbackRequest, _write_keys),
+    Kind.KV_RESOLVE_LOCK: _rule(kv.ResolveLockRequest, _resolve),
+    Kind.KV_CHECK_TXN_STATUS: _rule(kv.CheckTxnStatusRequest, _primary),
+    Kind.KV_TXN_HEARTBEAT: _rule(kv.TxnHeartbeatRequest, _primary),
+    Kind.KV_RESERVE: _rule(ReserveRequest, _reserve),
+    Kind.KV_GC: ADMIN,
+    Kind.TSO: _rule(TsoRequest, _timestamps),
+    Kind.ROUTES: ANY_RIGHT,
+    Kind.ACCESS: ANY_RIGHT,
+    Kind.HOLD_SAFE_POINT: READER,
+    Kind.PREPARE_LOAD: _rule(PrepareLoadRequest, _prepare_load),
+    Kind.RAISE_FORMAT: _rule(RaiseFormatRequest, _raise_format),
+    Kind.STATUS: MONITOR,
+    Kind.STORE_LIST: MONITOR,
+    Kind.SETTINGS: MONITOR,
+    Kind.OPERATIONS: MONITOR,
+    Kind.SCHEDULERS: _rule(SchedulersRequest, _schedulers),
+    Kind.REPLICA_HASH: ADMIN_READ,
+    Kind.JOIN: JOINING,
+    Kind.READMIT_STORE: JOINING,
+    Kind.ALLOC_IDS: ADMIN,
+    Kind.CHAOS: ADMIN,
+    Kind.TRANSFER_LEADER: ADMIN,
+    Kind.SPLIT_REGION: ADMIN,
+    Kind.MERGE_REGION: ADMIN,
+    Kind.CHANGE_PEERS: ADMIN,
+    Kind.MOVE_WORKER: ADMIN,
+    Kind.DECOMMISSION: ADMIN,
+    Kind.CHANGE_ACCESS: ADMIN,
+    Kind.CHANGE_SETTINGS: ADMIN,
+}
+"""Kind -> rule, for all kinds of the client plane except HELLO and PING, which every accepted key may send."""

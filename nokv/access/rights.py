@@ -1,0 +1,114 @@
+"""The rights of a user, in a form that is quick to check. Routers check every request against them."""
+
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from nokv.proto.access import AccessPolicy, Role, User
+
+
+class KeySet:
+    """The keys that begin with one of several prefixes."""
+
+    __slots__ = ("_bounds", "is_empty", "is_everything")
+
+    def __init__(self, prefixes: Iterable[bytes] = ()) -> None:
+        bounds: list[bytes] = []
+        for prefix in sorted(prefixes):
+            if bisect_right(bounds, prefix) % 2:
+                continue  # a shorter prefix includes it
+            if bounds and bounds[-1] == prefix:
+                bounds.pop()  # the range continues the previous one
+            else:
+                bounds.append(prefix)
+            if kept := prefix.rstrip(b"\xff"):
+                bounds.append(kept[:-1] + bytes((kept[-1] + 1,)))
+        self._bounds: Final = bounds
+        """Start and end of each range, ascending. The last range may have no end. So a key is in the set if an odd
+        number of bounds is at or below it."""
+        self.is_empty: Final = not bounds
+        self.is_everything: Final = bounds == [b""]
+
+    def has(self, key: bytes) -> bool:
+        """Whether the key is in the set."""
+        return bisect_right(self._bounds, key) % 2 == 1
+
+    def has_range(self, start: bytes, end: bytes) -> bool:
+        """Whether all of `start <= key < end` is in the set. `end` b"": no bound."""
+        bounds = self._bounds
+        at = bisect_right(bounds, start)
+        return at % 2 == 1 and (at == len(bounds) or b"" < end <= bounds[at])
+
+    def first_missing(self, keys: Sequence[bytes]) -> bytes | None:
+        """The first of the keys that is not in the set, or None."""
+        bounds = self._bounds
+        for key in keys:
+            if not bisect_right(bounds, key) % 2:
+                return key
+        return None
+
+    def gap_around(self, key: bytes) -> tuple[bytes, bytes]:
+        """(start, end) of the widest range without keys of the set that contains `key`. `end` b"": no bound.
+
+        REQUIRES: the key is not in the set.
+        """
+        bounds = self._bounds
+        at = bisect_right(bounds, key)
+        return bounds[at - 1] if at else b"", bounds[at] if at < len(bounds) else b""
+
+
+class Rights:
+    """What the holder of several roles may do. Administration includes all other rights, and writing includes
+    reading."""
+
+    __slots__ = ("admin", "is_empty", "monitor", "read", "write")
+
+    def __init__(self, roles: Sequence[Role] = ()) -> None:
+        admin = any(role.admin for role in roles)
+        written = [b""] if admin else [prefix for role in roles for prefix in role.write]
+        self.admin: Final = admin
+        self.monitor: Final = admin or any(role.monitor for role in roles)
+        self.write: Final = KeySet(written)
+        self.read: Final = KeySet([*written, *(prefix for role in roles for prefix in role.read)])
+        self.is_empty: Final = self.read.is_empty and not self.monitor
+
+
+NO_RIGHTS: Final = Rights()
+MONITORING: Final = Rights((Role("", monitor=True),))
+ALL_RIGHTS: Final = Rights((Role("", admin=True),))
+
+
+def rights_of(policy: AccessPolicy, user: User) -> Rights:
+    """The rights that the policy gives to a user."""
+    return Rights([role for role in policy.roles if role.name in user.roles])
+
+
+class Caller:
+    """The sender of a request. `title` names it in errors and logs. `user`: its name, or "" if it is no user."""
+
+    __slots__ = ("rights", "title", "user")
+
+    def __init__(self, title: str, rights: Rights, user: str = "") -> None:
+        self.title: Final = title
+        self.rights: Final = rights
+        self.user: Final = user
+
+
+class Callers:
+    """Finds the rights of public keys under one policy."""
+
+    def __init__(self, policy: AccessPolicy) -> None:
+        self.policy: Final = policy
+        self._owners: Final = {key: user for user in policy.users for key in user.keys}
+
+    def of(self, key: str, *, is_node: bool = False) -> Caller:
+        """The caller with an accepted key. `key` "": the node has no CURVE, so it cannot know its clients."""
+        enabled = self.policy.enabled
+        if is_node:
+            return Caller(f"node key {key}", ALL_RIGHTS)
+        if not key:
+            return Caller("a client of a node without CURVE", MONITORING if enabled else ALL_RIGHTS)
+        user = self._owners.get(key)
+        if user is None:
+            return Caller(f"key {key} (no user)", NO_RIGHTS if enabled else ALL_RIGHTS)
+        return Caller(f"user {user.name}", rights_of(self.policy, user) if enabled else ALL_RIGHTS, user.name)

@@ -1,0 +1,262 @@
+"""`nokv-node access`: manage the users and roles of the whole cluster.
+
+Exit code 2: the change is invalid. Exit code 3: a node has an older version. Exit code 4: no answer. A refused change
+changes nothing.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from nokv.access.policy import rights_text
+from nokv.cli.common.entry import CommandError, client_failure
+from nokv.cli.common.options import Command, json_option, reach_options, timeout_option
+from nokv.cli.common.output import emit_json, in_json, key_from_argument, table
+from nokv.proto.access import Role, User
+from nokv.runtime.exit_codes import EXIT_DEGRADED
+
+if TYPE_CHECKING:
+    from nokv.client._sync.access import Access
+
+TIMEOUT_S = 10.0
+
+
+def cluster_options(command: Command) -> Command:
+    """The options that `connected` takes."""
+    return reach_options(timeout_option(TIMEOUT_S)(command))
+
+
+@contextmanager
+def connected(url: str, topology: str, timeout: float) -> Iterator["Access"]:
+    """The users and roles of a cluster. Errors of the client end the command."""
+    import nokv
+
+    try:
+        with nokv.Client(url, topology=topology or None, timeout=timeout, client_name="nokv-access") as db:
+            yield db.access
+    except nokv.UpgradeRequiredError as error:
+        raise CommandError(str(error), EXIT_DEGRADED) from error
+    except nokv.NokvError as error:
+        raise client_failure(error) from error
+
+
+@click.group("access")
+def access() -> None:
+    """Manage users, roles and their rights for the whole cluster."""
+
+
+@access.command("show")
+@cluster_options
+@json_option
+def show(as_json: bool, **place: Any) -> None:
+    """List roles and users, and say whether they apply. Only administrators see other users."""
+    with connected(**place) as cluster:
+        policy = cluster.policy()
+    if as_json:
+        users, roles = [_user_row(one) for one in policy.users], [_role_row(one) for one in policy.roles]
+        emit_json("nokv.access.v1", {"enabled": policy.enabled, "roles": roles, "users": users})
+        return
+    click.echo("access rights are enabled" if policy.enabled else "access rights are disabled: allowed keys may do all")
+    if policy.roles:
+        click.echo("\n" + table(("ROLE", "RIGHTS"), [(one.name, rights_text(one)) for one in policy.roles]))
+    if policy.users:
+        click.echo("\n" + table(("USER", "ROLES", "PASSWORD", "KEYS"), [_user_cells(one) for one in policy.users]))
+
+
+@access.command("whoami")
+@cluster_options
+@json_option
+def whoami(as_json: bool, **place: Any) -> None:
+    """Print the name of the user who has the key in the URL."""
+    with connected(**place) as cluster:
+        found = cluster.whoami()
+    if as_json:
+        emit_json("nokv.whoami.v1", {"user": found and _user_row(found)})
+    else:
+        click.echo("this connection belongs to no user" if found is None else found.name)
+
+
+@access.command("enable")
+@cluster_options
+def enable(**place: Any) -> None:
+    """Apply users and roles from now on. Keys without a user lose all access. Use the key of an administrator."""
+    with connected(**place) as cluster:
+        cluster.enable()
+    click.echo("access rights are enabled")
+
+
+@access.command("disable")
+@cluster_options
+def disable(**place: Any) -> None:
+    """Give all rights to the keys in clients.allow again, and none to other keys. Users and roles stay stored."""
+    with connected(**place) as cluster:
+        cluster.disable()
+    click.echo("access rights are disabled")
+
+
+# ---- roles ----------------------------------------------------------------------------------------------------------
+
+
+@access.group("role")
+def role() -> None:
+    """Create, change and delete roles."""
+
+
+def _prefixes(_ctx: click.Context, _param: click.Parameter, texts: tuple[str, ...]) -> list[bytes]:
+    if "" in texts:  # often a variable that is not set
+        raise click.BadParameter("the prefix is empty: give --read-all or --write-all for all keys")
+    return [key_from_argument(text, as_hex=False) for text in texts]
+
+
+def _prefix_option(name: str, text: str) -> Callable[[Command], Command]:
+    return click.option(name, multiple=True, metavar="PREFIX", callback=_prefixes, help=text)
+
+
+def _rights_options(command: Command) -> Command:
+    options: list[Callable[[Command], Command]] = [
+        _prefix_option("--read", "Read the keys with this prefix (text, hex:... or b64:...); may be repeated."),
+        _prefix_option("--write", "Read and write the keys with this prefix; may be repeated."),
+        click.option("--read-all", is_flag=True, help="Read all keys, as a backup does."),
+        click.option("--write-all", is_flag=True, help="Read and write all keys."),
+        click.option("--monitor", is_flag=True, help="See the state of the cluster."),
+        click.option("--admin", is_flag=True, help="Do everything, including changes of users and of the cluster."),
+    ]
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def _take_rights(given: dict[str, Any], *, required: bool) -> dict[str, Any]:
+    """Remove the options of `_rights_options` from `given`, and return them as arguments for the client."""
+    rights = {name: given.pop(name) for name in ("read", "write", "monitor", "admin")}
+    for name in ("read", "write"):
+        rights[name] += [b""] * given.pop(f"{name}_all")
+    if required and not any(rights.values()):
+        raise click.UsageError("no right was given: use --read, --write, --monitor or --admin")
+    return rights
+
+
+@role.command("add")
+@click.argument("name")
+@_rights_options
+@cluster_options
+def add_role(name: str, **given: Any) -> None:
+    """Create the role NAME with these rights."""
+    rights = _take_rights(given, required=False)
+    with connected(**given) as cluster:
+        cluster.add_role(name, **rights)
+    click.echo(f"added role {name}")
+
+
+@role.command("grant")
+@click.argument("name")
+@_rights_options
+@cluster_options
+def grant_rights(name: str, **given: Any) -> None:
+    """Add rights to the role NAME."""
+    rights = _take_rights(given, required=True)
+    with connected(**given) as cluster:
+        cluster.grant(name, **rights)
+    click.echo(f"changed role {name}")
+
+
+@role.command("revoke")
+@click.argument("name")
+@_rights_options
+@cluster_options
+def revoke_rights(name: str, **given: Any) -> None:
+    """Take rights from the role NAME. Give prefixes exactly as they were granted."""
+    rights = _take_rights(given, required=True)
+    with connected(**given) as cluster:
+        cluster.revoke(name, **rights)
+    click.echo(f"changed role {name}")
+
+
+@role.command("remove")
+@click.argument("name")
+@cluster_options
+def remove_role(name: str, **place: Any) -> None:
+    """Delete the role NAME, which no user may have."""
+    with connected(**place) as cluster:
+        cluster.remove_role(name)
+    click.echo(f"removed role {name}")
+
+
+# ---- users ----------------------------------------------------------------------------------------------------------
+
+
+@access.group("user")
+def user() -> None:
+    """Create, change and delete users."""
+
+
+def _user_options(command: Command) -> Command:
+    keys = click.option("--key", "keys", multiple=True, metavar="PUBLIC_KEY", help="A CURVE key; may be repeated.")
+    roles = click.option("--role", "roles", multiple=True, metavar="ROLE", help="A role; may be repeated.")
+    return keys(roles(command))
+
+
+def _require_any(keys: tuple[str, ...], roles: tuple[str, ...]) -> None:
+    if not keys and not roles:
+        raise click.UsageError("no key and no role was given: use --key or --role")
+
+
+@user.command("add")
+@click.argument("name")
+@_user_options
+@cluster_options
+def add_user(name: str, keys: tuple[str, ...], roles: tuple[str, ...], **place: Any) -> None:
+    """Create the user NAME with these keys and roles."""
+    with connected(**place) as cluster:
+        cluster.add_user(name, keys=keys, roles=roles)
+        enabled = cluster.policy().enabled
+    click.echo(f"added user {name}" + ("" if enabled else "; users apply after `nokv-node access enable`"))
+
+
+@user.command("grant")
+@click.argument("name")
+@_user_options
+@cluster_options
+def grant_to_user(name: str, keys: tuple[str, ...], roles: tuple[str, ...], **place: Any) -> None:
+    """Give further keys or roles to the user NAME."""
+    _require_any(keys, roles)
+    with connected(**place) as cluster:
+        cluster.change_user(name, add_keys=keys, add_roles=roles)
+    click.echo(f"changed user {name}")
+
+
+@user.command("revoke")
+@click.argument("name")
+@_user_options
+@cluster_options
+def revoke_from_user(name: str, keys: tuple[str, ...], roles: tuple[str, ...], **place: Any) -> None:
+    """Take keys or roles from the user NAME. This also applies to open connections."""
+    _require_any(keys, roles)
+    with connected(**place) as cluster:
+        cluster.change_user(name, remove_keys=keys, remove_roles=roles)
+    click.echo(f"changed user {name}")
+
+
+@user.command("remove")
+@click.argument("name")
+@cluster_options
+def remove_user(name: str, **place: Any) -> None:
+    """Delete the user NAME. Its open connections lose their access."""
+    with connected(**place) as cluster:
+        cluster.remove_user(name)
+    click.echo(f"removed user {name}")
+
+
+def _role_row(one: Role) -> dict[str, object]:
+    read, write = ([in_json(prefix, as_hex=False) for prefix in prefixes] for prefixes in (one.read, one.write))
+    return {"name": one.name, "read": read, "write": write, "monitor": one.monitor, "admin": one.admin}
+
+
+def _user_row(one: User) -> dict[str, object]:
+    return {"name": one.name, "roles": one.roles, "keys": one.keys, "has_password": bool(one.password_hash)}
+
+
+def _user_cells(one: User) -> tuple[str, ...]:
+    return one.name, ",".join(one.roles) or "-", "yes" if one.password_hash else "no", " ".join(one.keys) or "-"

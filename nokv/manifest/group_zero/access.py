@@ -1,0 +1,187 @@
+"""Users and roles in the manifest process: it answers the requests that manage them, hides keys in its replies, and
+tells the routers whether this replica of group 0 has the current rights.
+
+The routers have checked each request before it arrives here (nokv.router.guard). The rules are in `nokv.access`.
+"""
+
+import logging
+from hashlib import sha256
+from itertools import islice
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from nokv.access.hiding import shown_report, shown_routes
+from nokv.access.policy import LAST_CHANGE_RECORD, PolicyError, change_text, policy_of, record_changes
+from nokv.access.rights import Caller, Callers, rights_of
+from nokv.control.heartbeats import Heartbeats
+from nokv.control.safe_point import HOLDERS_MAX
+from nokv.control.state import ControlState
+from nokv.proto import errors
+from nokv.proto.access import AccessChange, AccessPolicy, AccessReply, AccessRequest, Freshness, SwitchAccess, denial
+from nokv.proto.control import HoldSafePointRequest, RegionRoute, StatusReply
+from nokv.proto.ids import physical_ms
+from nokv.proto.link import CALLER_TAG_BYTES, CLIENT_PREFIX_BYTES, parse_caller_tag
+from nokv.proto.placement.scheduling import OperationsReply
+from nokv.proto.stores import StoresReply
+from nokv.workers.replica.replica import Replica
+
+log = logging.getLogger("nokv.access")
+
+CONFIRM_MS: Final = 3000
+"""Longest wait after the start for a heartbeat of group 0's leader. Without a leader, the rights cannot change."""
+BEHIND_MS: Final = 2000
+"""How long a replica may lack a change that another store has applied, before its node stops serving users."""
+HOLDS_MAX: Final = HOLDERS_MAX // 4
+"""Holds of the safe point by one user, so that it cannot take all of them."""
+HOLD_AGE_MS_MAX: Final = 24 * 3_600_000
+"""Age of the oldest timestamp that a user may hold. A hold stops garbage collection for the keys of all users."""
+
+_REPORTS: Final = (StatusReply, OperationsReply, StoresReply)
+"""Replies for monitoring that can contain keys."""
+
+
+class AccessDriver:
+    """The users and roles on this node. Times are monotonic milliseconds."""
+
+    def __init__(
+        self, state: ControlState, replica: Replica, heartbeats: Heartbeats, now_ms: int, *, has_curve: bool
+    ) -> None:
+        self._state: Final = state
+        self._replica: Final = replica
+        self._heartbeats: Final = heartbeats
+        self._has_curve: Final = has_curve
+        self._started_ms: Final = now_ms
+
+        self._callers = Callers(policy_of(state.records))
+        self._last_change = state.records.values.get(LAST_CHANGE_RECORD)
+        self._behind_since_ms: int | None = None
+        self.freshness = Freshness.UNCONFIRMED if has_curve else Freshness.CURRENT
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether users and roles apply."""
+        return self._callers.policy.enabled
+
+    @property
+    def revision(self) -> int:
+        """The revision for heartbeats. 0 if the cluster has never had users or roles."""
+        records = self._state.records
+        return records.revision if LAST_CHANGE_RECORD in records.values else 0
+
+    def follow(self) -> None:
+        """Use the records that were applied last, and log their change."""
+        records = self._state.records
+        if records.revision == self._callers.policy.revision:
+            return
+        self._callers = Callers(policy_of(records))
+        before, self._last_change = self._last_change, records.values.get(LAST_CHANGE_RECORD)
+        if self._last_change is not None and self._last_change != before:
+            log.info("%s", self._last_change.decode())
+
+    def tick(self, now_ms: int) -> None:
+        """Compare the own revision with those of the other stores."""
+        if not self._has_curve:
+            return
+        seen = (self._heartbeats.store(store.id) for store in self._state.stores())
+        leader = self._heartbeats.store(self._replica.not_leader().leader_store) if not self._replica.leads else None
+        own = self._state.records.revision
+        if any(one is not None and one.heartbeat.access_revision > own for one in (*seen, leader)):
+            self._behind_since_ms = self._behind_since_ms or now_ms
+            if now_ms - self._behind_since_ms >= BEHIND_MS:
+                self.freshness = Freshness.OUTDATED
+            return
+        self._behind_since_ms = None
+        if self._replica.serves_reads or leader is not None or now_ms - self._started_ms >= CONFIRM_MS:
+            self.freshness = Freshness.CURRENT
+
+    # ---- requests ---------------------------------------------------------------------------------------------------
+
+    def _key(self, address: bytes) -> tuple[str, bool]:
+        """The key of a client, and whether it is that of a node."""
+        tag = address[CLIENT_PREFIX_BYTES : CLIENT_PREFIX_BYTES + CALLER_TAG_BYTES]
+        return parse_caller_tag(tag if self._has_curve else b"")
+
+    def _caller(self, address: bytes) -> Caller:
+        key, is_node = self._key(address)
+        return self._callers.of(key, is_node=is_node)
+
+    def must_wait(self, address: bytes) -> bool:
+        """Whether a client's request must be refused for now, because this process may have outdated rights."""
+        return self.freshness is not Freshness.CURRENT and not self._key(address)[1]
+
+    def answer(self, address: bytes, request: AccessRequest) -> AccessReply | errors.ErrorDetail:
+        """The policy, as far as the client may see it."""
+        if not request.any_store and not self._replica.serves_reads:
+            is_new = self._replica.leads
+            return errors.ServerIsBusy("the control plane has a new leader") if is_new else self._replica.not_leader()
+        caller, policy = self._caller(address), self._callers.policy
+        if not caller.rights.admin:
+            users = tuple(replace(user, password_hash="") for user in policy.users if user.name == caller.user)
+            roles = tuple(role for role in policy.roles if any(role.name in user.roles for user in users))
+            policy = AccessPolicy(policy.enabled, users, roles, policy.revision)
+        return AccessReply(policy, caller.user)
+
+    def changes(self, address: bytes, change: AccessChange) -> dict[str, bytes | None] | errors.ErrorDetail:
+        """The changes of the cluster records for a client's request, or its refusal."""
+        caller, records = self._caller(address), self._state.records
+        if not caller.rights.admin:  # the router may not know the last change yet
+            return denial(f"{caller.title} may not do this without the right admin")
+        try:
+            changes = record_changes(records, change)
+            if change == SwitchAccess(True):
+                self._check_enabling(address)
+        except PolicyError as error:
+            return errors.InvalidArgument(error.field, str(error))
+        if changes:
+            line = f"{caller.title} {change_text(change)} (revision {records.revision + 1})"
+            changes[LAST_CHANGE_RECORD] = line.encode()
+        return changes
+
+    def _check_enabling(self, address: bytes) -> None:
+        """The sender must keep its rights. This proves that the key of an administrator was entered correctly."""
+        if not self._has_curve:
+            raise PolicyError("change", "the nodes have no CURVE keys, so they cannot recognise users")
+        (key, is_node), policy = self._key(address), self._callers.policy
+        user = policy.owner_of(key)
+        if not is_node and (user is None or not rights_of(policy, user).admin):
+            reason = f"the key {key} belongs to no administrator and would lose access: use the key of an administrator"
+            raise PolicyError("change", reason)
+
+    def own_hold(self, address: bytes, request: HoldSafePointRequest) -> HoldSafePointRequest | errors.ErrorDetail:
+        """A request to hold the safe point, with a name that no other user can renew or release."""
+        caller = self._caller(address)
+        if caller.rights.admin:
+            return request
+        prefix = _digest(caller.user) + "/"
+        name = prefix + _digest(request.name)
+        others = sum(one.name.startswith(prefix) and one.name != name for one in self._state.safe_point.holders)
+        if request.ts and others >= HOLDS_MAX:
+            return errors.LimitExceeded("holds_of_user_max", HOLDS_MAX, others + 1)
+        age_ms = physical_ms(self._state.tso_ahead) - physical_ms(request.ts)
+        if request.ts >= self._state.safe_point.ts and request.ts and age_ms > HOLD_AGE_MS_MAX:
+            return errors.LimitExceeded("hold_age_ms_max", HOLD_AGE_MS_MAX, age_ms)
+        return replace(request, name=name)
+
+    # ---- replies ----------------------------------------------------------------------------------------------------
+
+    def routes(self, address: bytes, start: bytes, limit: int) -> tuple[tuple[RegionRoute, ...], bool]:
+        """Like `Directory.routes`, with the borders that the client may see."""
+        directory, rights = self._state.directory, self._caller(address).rights
+        if rights.read.is_everything:
+            return directory.routes(start, limit)
+        shown = shown_routes(directory.all_routes(), rights)
+        page = tuple(islice((one for one in shown if not one.region.end or start < one.region.end), limit + 1))
+        return page[:limit], len(page) > limit
+
+    def shown(self, address: bytes, reply: Struct) -> Struct:
+        """A reply without the keys that the client may not read."""
+        if not self.is_enabled or not isinstance(reply, _REPORTS):
+            return reply
+        readable = self._caller(address).rights.read
+        return reply if readable.is_everything else shown_report(reply, readable)
+
+
+def _digest(text: str) -> str:
+    return sha256(text.encode()).hexdigest()[:24]

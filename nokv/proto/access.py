@@ -1,0 +1,164 @@
+"""Users, roles and the requests that manage them. nokv.access has the rules.
+
+`User` and `Role` are stored in the cluster records, so their fields must not change.
+"""
+
+from enum import IntEnum
+from typing import Final, TypeGuard
+
+from msgspec import Struct
+
+from nokv.proto.errors import ErrorDetail, InvalidArgument, ServerIsBusy
+
+PERMISSION: Final = "permission denied"
+"""The field in InvalidArgument for a request that the rights of its sender do not allow. Clients of all versions know
+this error type, and do not repeat the request."""
+RIGHTS_UNKNOWN: Final = ServerIsBusy("this node does not know the current access rights yet", 100)
+"""The refusal while the `Freshness` of a node is not CURRENT."""
+
+
+def denial(reason: str) -> InvalidArgument:
+    """The refusal of a request for lack of rights."""
+    return InvalidArgument(PERMISSION, reason)
+
+
+def is_denial(detail: ErrorDetail | None) -> TypeGuard[InvalidArgument]:
+    """Whether a request was refused for lack of rights."""
+    return isinstance(detail, InvalidArgument) and detail.field == PERMISSION
+
+
+class Role(Struct, array_like=True, frozen=True):
+    """A named set of rights.
+
+    `read` and `write` are prefixes of keys; b"" stands for all keys. The right to write includes the right to read.
+    `monitor`: see the state of the cluster. `admin`: everything.
+    """
+
+    name: str
+    read: tuple[bytes, ...] = ()
+    write: tuple[bytes, ...] = ()
+    monitor: bool = False
+    admin: bool = False
+
+
+class User(Struct, array_like=True, frozen=True):
+    """A person or program, which has the rights of all its roles.
+
+    `keys`: the public CURVE keys (Z85) with which the user connects. `password_hash`: for the Redis gateway; "": the
+    user has no password.
+    """
+
+    name: str
+    keys: tuple[str, ...] = ()
+    roles: tuple[str, ...] = ()
+    password_hash: str = ""
+
+
+class AccessPolicy(Struct, array_like=True, frozen=True):
+    """Users and roles, ordered by name. They apply only while `enabled`. `revision`: that of the cluster records."""
+
+    enabled: bool = False
+    users: tuple[User, ...] = ()
+    roles: tuple[Role, ...] = ()
+    revision: int = 0
+
+    def user(self, name: str) -> User | None:
+        """The user with this name, or None."""
+        return next((user for user in self.users if user.name == name), None)
+
+    def role(self, name: str) -> Role | None:
+        """The role with this name, or None."""
+        return next((role for role in self.roles if role.name == name), None)
+
+    def owner_of(self, key: str) -> User | None:
+        """The user with this public key, or None."""
+        return next((user for user in self.users if key in user.keys), None)
+
+
+class Freshness(IntEnum):
+    """Whether a node has the current policy. It serves users only if it has."""
+
+    CURRENT = 0
+    UNCONFIRMED = 1
+    """The manifest process has just started, and has not compared its records with those of group 0's leader."""
+    OUTDATED = 2
+    """Another store has applied a change that this store has lacked for some seconds."""
+
+
+class AccessRequest(Struct, array_like=True, frozen=True):
+    """Ask group 0's leader for the policy. With `any_store`, every node replies with the policy that it applies."""
+
+    any_store: bool = False
+
+
+class AccessReply(Struct, array_like=True, frozen=True):
+    """`user`: the owner of the sender's key; "" if there is none. A sender who is no administrator gets a policy with
+    only that user and its roles."""
+
+    policy: AccessPolicy
+    user: str = ""
+
+
+# ---- changes --------------------------------------------------------------------------------------------------------
+
+
+class AddRole(Struct, array_like=True, frozen=True, tag=1):
+    """Create a role."""
+
+    role: Role
+
+
+class GrantRights(Struct, array_like=True, frozen=True, tag=2):
+    """Add the rights of `role` to the role with its name."""
+
+    role: Role
+
+
+class RevokeRights(Struct, array_like=True, frozen=True, tag=3):
+    """Take the rights of `role` from the role with its name."""
+
+    role: Role
+
+
+class RemoveRole(Struct, array_like=True, frozen=True, tag=4):
+    """Delete a role that no user has."""
+
+    name: str
+
+
+class AddUser(Struct, array_like=True, frozen=True, tag=5):
+    """Create a user."""
+
+    user: User
+
+
+class ChangeUser(Struct, array_like=True, frozen=True, tag=6):
+    """Change a user. `password_hash` None: the password stays."""
+
+    name: str
+    add_keys: tuple[str, ...] = ()
+    remove_keys: tuple[str, ...] = ()
+    add_roles: tuple[str, ...] = ()
+    remove_roles: tuple[str, ...] = ()
+    password_hash: str | None = None
+
+
+class RemoveUser(Struct, array_like=True, frozen=True, tag=7):
+    """Delete a user."""
+
+    name: str
+
+
+class SwitchAccess(Struct, array_like=True, frozen=True, tag=8):
+    """Begin or end to apply users and roles."""
+
+    enabled: bool
+
+
+AccessChange = AddRole | GrantRights | RevokeRights | RemoveRole | AddUser | ChangeUser | RemoveUser | SwitchAccess
+
+
+class ChangeAccessRequest(Struct, array_like=True, frozen=True):
+    """Ask group 0's leader to change the policy. The reply is cluster_records.RecordsChanged."""
+
+    change: AccessChange

@@ -1,0 +1,297 @@
+"""Checks the rights of every request of a client, and removes the keys of others from the replies of workers. The guard
+stands between the client plane and the dispatcher, which is the only way from a client to the processes of a node.
+
+- Each message is checked against the key of its connection, so a withdrawal also applies to open connections.
+- The guard keeps nothing about connections or requests. The dispatcher gets each identity with the sender's key in
+  front of it (proto.link.caller_tag), so replies and the manifest name the sender too.
+- Until the manifest has confirmed the users and roles, only nodes are served.
+- A refused request reaches no other process.
+
+nokv.access has the rules. The manifest hides keys in its own replies.
+"""
+
+import logging
+from contextlib import suppress
+from struct import Struct
+from typing import Final
+
+import msgspec
+
+from nokv.access.hiding import may_resolve, shown_lock, shown_region
+from nokv.access.policy import policy_of
+from nokv.access.requests import ADMIN, ADMIN_READ, JOINING, RULES
+from nokv.access.rights import MONITORING, NO_RIGHTS, Caller, Callers, Rights
+from nokv.config import RouterSection
+from nokv.proto import errors
+from nokv.proto.access import RIGHTS_UNKNOWN, AccessPolicy, Freshness, Role, denial
+from nokv.proto.control import Routing
+from nokv.proto.frame import DECODE_ERRORS, HEADER, HEADER_BYTES, MAGIC, VERSION, Kind, encode, encode_body
+from nokv.proto.kv import CheckTxnStatusRequest, PrewriteUpdatesReply
+from nokv.proto.link import CALLER_TAG_BYTES, caller_tag, parse_caller_tag
+from nokv.proto.reservations import ReserveRequest, decode_reserve_reply
+from nokv.router.auth import Gate, Standing
+from nokv.router.dispatch import Dispatcher
+from nokv.router.frames import FIELDS, FROM_CLIENTS, PREFIX
+from nokv.router.refusals import RefusalLog
+
+log = logging.getLogger("nokv.access")
+
+WAIT_MS_MAX: Final = 10_000
+"""Longest wait of a user's request for a change, which may outlast the user's right. The reply contains no key."""
+REPEATED_MS: Final = 2000
+"""An administrative request that equals the previous one within this time is a retry, and is not logged again."""
+LOGGED_CHARS_MAX: Final = 300
+
+_ERROR: Final = int(Kind.ERROR)
+_AWAIT_CHANGE: Final = int(Kind.KV_AWAIT_CHANGE)
+_NAMES: Final = {int(kind): kind.name for kind in Kind}
+_UNCHECKED: Final = frozenset({int(Kind.HELLO), int(Kind.PING)})
+
+_MARK_SHIFT: Final = 48
+_PREWRITE_MARK: Final = 0xFFFE
+_RESERVE_MARK: Final = 0xFFFF
+_MARKS: Final = {
+    int(Kind.KV_PREWRITE): _PREWRITE_MARK,
+    int(Kind.KV_PREWRITE_UPDATES): _PREWRITE_MARK,
+    int(Kind.KV_RESERVE): _RESERVE_MARK,
+}
+"""The results of these requests can contain locks. A reply does not name the kind of its request, so the guard writes a
+mark into the upper bits of the request id, which the reply repeats."""
+_MARKED_FROM: Final = _PREWRITE_MARK << _MARK_SHIFT
+_REPLY_FIELDS: Final = Struct(">3xB4xI4xQ").unpack_from
+"""Kind, length of the body and request id."""
+
+_ALL_BUT_ADMIN: Final = Rights((Role("", write=(b"",), monitor=True),))
+_decode_prewrite_reply: Final = msgspec.msgpack.Decoder(PrewriteUpdatesReply).decode
+
+
+class _Sender:
+    """A key with its rights. `joins`: the key is that of a node which is no member yet."""
+
+    __slots__ = ("is_unchecked", "joins", "rights", "tag", "title")
+
+    def __init__(self, caller: Caller, tag: bytes, *, joins: bool, is_enabled: bool) -> None:
+        self.title: Final = caller.title
+        self.rights: Final = caller.rights
+        self.tag: Final = tag
+        self.joins: Final = joins
+        self.is_unchecked: Final = caller.rights.admin and not is_enabled
+
+
+class Guard:
+    """The access checks of one router. Times are monotonic milliseconds."""
+
+    def __init__(self, limits: RouterSection, dispatcher: Dispatcher, gate: Gate) -> None:
+        self._limits: Final = limits
+        self._dispatcher: Final = dispatcher
+        self._gate: Final = gate
+        self._tag_bytes: Final = CALLER_TAG_BYTES if gate.names_senders else 0
+        self._refusals: Final = RefusalLog(limits.auth_log_ms)
+
+        self._callers = Callers(AccessPolicy())
+        self._freshness = Freshness.UNCONFIRMED if gate.names_senders else Freshness.CURRENT
+        self._now_s = 0
+        self._by_key: Final[dict[str, _Sender]] = {}
+        self._by_tag: Final[dict[bytes, _Sender]] = {}
+        self._last_logged = "", 0
+        self.is_active = gate.names_senders
+        """Whether messages must pass the guard. A node without CURVE needs it only if the policy is enabled."""
+        gate.set_users((), is_complete=self._freshness is Freshness.CURRENT)
+
+    def follow(self, routing: Routing) -> None:
+        """Use the users and roles in a new routing."""
+        if routing.freshness is Freshness.UNCONFIRMED and self._freshness is not Freshness.UNCONFIRMED:
+            return  # the manifest has restarted, and may begin with older records than it has sent before
+        if routing.records.revision == self._callers.policy.revision and routing.freshness is self._freshness:
+            return
+        policy = policy_of(routing.records)
+        self._callers, self._freshness = Callers(policy), routing.freshness
+        self.is_active = self._gate.names_senders or policy.enabled
+        if policy.enabled and not self._gate.names_senders:
+            log.error("access rights are enabled, but this node has no CURVE keys: it refuses all requests for keys")
+        keys = (key for user in policy.users if policy.enabled for key in user.keys)
+        self._gate.set_users(keys, is_complete=self._freshness is Freshness.CURRENT, with_members=policy.enabled)
+
+    def forget_keys(self, now_s: int) -> None:
+        """Look up all keys again, because lists have changed or keys may have expired. `now_s`: the wall clock."""
+        self._now_s = now_s
+        self._by_key.clear()
+        self._by_tag.clear()
+
+    def _sender(self, key: str) -> _Sender:
+        standing = self._gate.standing(key, self._now_s) if key else Standing.CLIENT
+        is_node = standing is Standing.NODE
+        caller = self._callers.of(key, is_node=is_node)
+        if not is_node and self._freshness is not Freshness.CURRENT:
+            caller = Caller(caller.title, NO_RIGHTS)
+        elif standing is Standing.REFUSED:
+            caller = Caller(f"key {key} (withdrawn)", NO_RIGHTS)
+        elif standing is Standing.JOINING and caller.rights.is_empty:
+            caller = Caller(f"node key {key} (no member)", MONITORING)
+        tag, is_enabled = caller_tag(key, is_node=is_node), self._callers.policy.enabled
+        sender = _Sender(caller, tag, joins=standing is Standing.JOINING, is_enabled=is_enabled)
+        self._by_key[key] = self._by_tag[sender.tag] = sender
+        return sender
+
+    # ---- requests ---------------------------------------------------------------------------------------------------
+
+    def from_client(self, identity: bytes, key: str, message: bytes, now_ms: int) -> None:
+        """Give the allowed frames of a message to the dispatcher, and refuse the others. `key`: that of the connection,
+        "" without CURVE."""
+        sender = self._by_key.get(key) or self._sender(key)
+        client = sender.tag + identity
+        if sender.is_unchecked:
+            self._dispatcher.from_client(client, message)
+            return
+        # `passed` has the frames before `kept_from`. Usually no frame is refused or changed, and it stays empty.
+        passed: list[bytes] = []
+        at = kept_from = frames = 0
+        size = len(message)
+        while size - at >= HEADER_BYTES:
+            prefix, kind, body_bytes, request_id, region_id = FIELDS.unpack_from(message, at)
+            end = at + HEADER_BYTES + body_bytes
+            if prefix != PREFIX or end > size:
+                break  # the dispatcher stops here too, and names the fault
+            frames += 1
+            refusal: errors.ErrorDetail | None
+            if frames > self._limits.message_frames_max:
+                refusal, end = errors.LimitExceeded("message_frames_max", frames - 1, frames), size
+            else:
+                refusal = self._refusal(sender, kind, request_id, region_id, message[at + HEADER_BYTES : end], now_ms)
+            if refusal is not None:
+                self._dispatcher.answer(client, encode(_ERROR, request_id, region_id, encode_body(refusal)))
+                passed.append(message[kept_from:at])
+                kept_from = end
+            elif kind in _MARKS or kind == _AWAIT_CHANGE:
+                passed += (message[kept_from:at], _changed_header(message, at))
+                kept_from = at + HEADER_BYTES
+            at = end
+        if kept_from and not (message := b"".join((*passed, message[kept_from:]))):
+            return
+        self._dispatcher.from_client(client, message)
+
+    def from_client_in_parts(self, identity: bytes, key: str) -> None:
+        """See Dispatcher.from_client_in_parts."""
+        self._dispatcher.from_client_in_parts((self._by_key.get(key) or self._sender(key)).tag + identity)
+
+    def _refusal(
+        self, sender: _Sender, kind: int, request_id: int, region_id: int, body: bytes, now_ms: int
+    ) -> errors.ErrorDetail | None:
+        """The reply to a request that must not pass, or None."""
+        rule = RULES.get(kind)
+        if rule is None:
+            if kind in _UNCHECKED:
+                return None
+            if kind not in _NAMES or not FROM_CLIENTS[kind]:
+                return errors.UnknownKind(kind)
+            rule = ADMIN
+        try:
+            request = rule.decode(body)
+        except DECODE_ERRORS as error:
+            self._dispatcher.counters.malformed += 1
+            return errors.MalformedFrame(str(error))
+        lacking = rule.check(sender.rights, request)
+        if not lacking:
+            if request_id >> _MARK_SHIFT and kind in _MARKS:
+                return errors.InvalidArgument("request_id", f"{request_id} has more than {_MARK_SHIFT} bits")
+            if sender.rights.admin:
+                self._log_change(sender, kind, region_id, request, now_ms)
+            return None
+        if self._freshness is not Freshness.CURRENT:
+            return RIGHTS_UNKNOWN
+        if rule is JOINING and sender.joins:
+            return None
+        return self._denial(sender, kind, request, lacking, now_ms)
+
+    def _denial(self, sender: _Sender, kind: int, request: object, lacking: str, now_ms: int) -> errors.ErrorDetail:
+        """Count and log a refusal, unless clients send the request by themselves for keys that they may read."""
+        readable, reason = sender.rights.read, f"{sender.title} may not {lacking}"
+        if isinstance(request, CheckTxnStatusRequest) and readable.has(request.primary):
+            return errors.TxnNotFound(request.primary, request.lock_ts, withheld=True)
+        if isinstance(request, ReserveRequest) and request.keys and readable.first_missing(request.keys) is None:
+            return denial(reason)
+        self._dispatcher.counters.denied += 1
+        passed_over = self._refusals.note(f"{sender.title} {kind}", now_ms)
+        if passed_over is not None:
+            more = f" ({passed_over} more since the last line)" if passed_over else ""
+            log.warning("refused %s: %s%s", _NAMES[kind], reason, more)
+        return denial(reason)
+
+    def _log_change(self, sender: _Sender, kind: int, region_id: int, request: object, now_ms: int) -> None:
+        """Log an allowed request if only administrators may send it."""
+        rule = RULES.get(kind, ADMIN)
+        if rule is ADMIN_READ or kind == Kind.CHANGE_ACCESS:
+            return  # manifests log changes of the policy, without their secrets
+        if rule.check(_ALL_BUT_ADMIN, request):
+            content = "" if rule is JOINING else f": {_fields_text(request)}"  # it has the secret nonce of a store
+            line = f"{sender.title} requests {_NAMES[kind]} in region {region_id}{content}"
+            if line != self._last_logged[0] or now_ms - self._last_logged[1] >= REPEATED_MS:
+                log.info("%s", line)
+            self._last_logged = line, now_ms
+
+    # ---- replies ----------------------------------------------------------------------------------------------------
+
+    def to_client(self, client: bytes, message: bytes) -> tuple[bytes, bytes]:
+        """The identity of the connection for replies of the dispatcher, and the replies as its user may see them."""
+        tag, identity = client[: self._tag_bytes], client[self._tag_bytes :]
+        sender = self._by_tag.get(tag) or self._sender(parse_caller_tag(tag)[0])
+        if sender.is_unchecked:
+            return identity, message
+        shown: list[bytes] = []
+        at = kept_from = 0
+        size = len(message)
+        while at < size:
+            kind, body_bytes, request_id = _REPLY_FIELDS(message, at)
+            end = at + HEADER_BYTES + body_bytes
+            if kind == _ERROR or request_id >= _MARKED_FROM:
+                shown += (message[kept_from:at], self._shown_reply(message[at:end], sender.rights))
+                kept_from = end
+            at = end
+        return identity, b"".join((*shown, message[kept_from:])) if kept_from else message
+
+    def _shown_reply(self, frame: bytes, rights: Rights) -> bytes:
+        _prefix, kind, _body_bytes, request_id, region_id = FIELDS.unpack_from(frame)
+        body, mark = frame[HEADER_BYTES:], request_id >> _MARK_SHIFT
+        if request_id >= _MARKED_FROM:
+            request_id -= mark << _MARK_SHIFT
+        try:
+            if kind == _ERROR:
+                body = encode_body(self._shown_error(errors.decode_error(body), rights, region_id))
+            elif mark == _PREWRITE_MARK:
+                prewrite = _decode_prewrite_reply(body)
+                if prewrite.errors:
+                    shown = tuple(self._shown_error(error, rights, region_id) for error in prewrite.errors)
+                    body = encode_body(msgspec.structs.replace(prewrite, errors=shown))
+            elif (reserve := decode_reserve_reply(body)).lock is not None:
+                lock = self._shown_error(reserve.lock, rights, region_id)
+                body = encode_body(msgspec.structs.replace(reserve, lock=lock))
+        except DECODE_ERRORS:  # the client has chosen an id that looks like a mark
+            kind, body = _ERROR, encode_body(errors.InvalidArgument("request_id", "the id is reserved"))
+        return encode(kind, request_id, region_id, body)
+
+    def _shown_error(self, detail: errors.ErrorDetail, rights: Rights, region_id: int) -> errors.ErrorDetail:
+        if isinstance(detail, errors.EpochNotMatch):
+            regions = (shown_region(region, rights.read) for region in detail.regions)
+            return errors.EpochNotMatch(detail.region_id, tuple(region for region in regions if region is not None))
+        if isinstance(detail, errors.KeyIsLocked):
+            if not may_resolve(detail, rights):
+                self._dispatcher.tell_worker(region_id, encode(Kind.LOCK_MET, 0, region_id))
+            return shown_lock(detail, rights)
+        return detail
+
+
+def _changed_header(message: bytes, at: int) -> bytes:
+    """The header of an allowed request with its mark, or with the limit of its wait."""
+    _magic, _version, kind, trace, body_bytes, deadline_ms, request_id, region_id = HEADER.unpack_from(message, at)
+    if kind == _AWAIT_CHANGE:
+        deadline_ms = min(deadline_ms, WAIT_MS_MAX)
+    else:
+        request_id |= _MARKS[kind] << _MARK_SHIFT
+    return HEADER.pack(MAGIC, VERSION, kind, trace, body_bytes, deadline_ms, request_id, region_id)
+
+
+def _fields_text(request: object) -> str:
+    """A request or its encoded body as one line."""
+    with suppress(*DECODE_ERRORS):
+        request = msgspec.msgpack.decode(request) if isinstance(request, bytes) else request
+    return repr(request)[:LOGGED_CHARS_MAX]

@@ -1,0 +1,255 @@
+"""Two applications share a node with access rights. Each can use its own keys with all parts of the client, and can
+neither read, change nor block the keys of the other."""
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import urlopen
+
+import msgspec
+import pytest
+
+import nokv
+from nokv.cli import data
+from nokv.cli import node as node_cli
+from nokv.cli.common import entry
+from nokv.proto import kv
+from nokv.proto.access import is_denial
+from nokv.proto.control import HoldSafePointRequest, RoutesRequest, StatusRequest
+from nokv.proto.errors import ServerIsBusy
+from nokv.proto.frame import Kind, encode_body
+from nokv.proto.ids import GROUP_ZERO, Ts, ts_of
+from nokv.proto.placement.scheduling import OperationsRequest
+from nokv.recipes import Lock, Queue
+from nokv.testing.cluster import LocalCluster
+from nokv.testing.users import Users
+from tests.processes.raw import RawClient
+from tests.processes.waiting import region_at, wait_until
+from tests.server.access.samples import CLIENT_KINDS, FOR_APPLICATIONS, bodies_of
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(120), pytest.mark.xdist_group("access")]
+
+BORDERS = (b"a/m", b"b/secret-1", b"b/secret-2", b"c/secret")
+"""The second region has keys of both applications."""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(nodes=1, workers=1, regions=1, curve=True, http=True) as made:
+        yield made
+        assert not made.complaints()
+
+
+@pytest.fixture(scope="module")
+def users(cluster: LocalCluster) -> Iterator[Users]:
+    with Users(cluster) as made:
+        made.admin.cluster.split(*BORDERS)
+        made.add("a", write=[b"a/", b"_table/a."])
+        made.add("b", write=[b"b/"])
+        made.add("reader", read=[b"a/"])
+        made.add("monitor", monitor=True)
+        wait_until(lambda: len(cluster.routes()) == len(BORDERS) + 1, "the directory to list all regions")
+        yield made
+
+
+def raw(users: Users, name: str) -> RawClient:
+    address = users.cluster.nodes[0].address
+    return RawClient(address.host_port, server_key=address.server_key, keys=users.keys[name])
+
+
+def leave_locks(users: Users, name: str, primary: bytes, *others: bytes, start_ts: int = 0) -> Ts:
+    """Prewrite like a client that then dies. The locks expire after 200 ms."""
+    with raw(users, name) as client:
+        ts = Ts(start_ts) or client.timestamp()
+        for key in (primary, *others):
+            region, put = region_at(users.cluster, key), kv.Mutation(kv.MutationOp.PUT, key, b"new")
+            request = kv.PrewriteRequest(region.epoch, (put,), primary, ts, 200, txn_size=1000)
+            assert client.ask(Kind.KV_PREWRITE, region.id, encode_body(request)).kind == Kind.OK
+    return ts
+
+
+def commit(users: Users, name: str, key: bytes, start_ts: Ts) -> None:
+    with raw(users, name) as client:
+        region = region_at(users.cluster, key)
+        request = kv.CommitRequest(region.epoch, (key,), start_ts, client.timestamp())
+        assert client.ask(Kind.KV_COMMIT, region.id, encode_body(request)).kind == Kind.OK
+
+
+def test_the_node_refuses_every_kind_of_request_without_the_right(users: Users) -> None:
+    region = region_at(users.cluster, b"b/1")
+    with raw(users, "a") as client:
+        for kind in set(CLIENT_KINDS) - FOR_APPLICATIONS:
+            for body in bodies_of(kind, b"b/1"):
+                assert all(is_denial(client.refusal(kind, at, body)) for at in (region.id, GROUP_ZERO)), kind.name
+
+
+def test_an_application_uses_its_keys_in_several_regions(users: Users) -> None:
+    with nokv.Client(users.url("a")) as db, db.watch(prefix=b"a/use/") as watch:
+        db.put_many({b"a/1": b"1", b"a/z": b"2", b"a/use/1": b"3"})
+        assert next(watch).key == b"a/use/1"
+        with db.begin(isolation="serializable") as tx:
+            tx.put(b"a/1", tx.get(b"a/z") or b"")
+            tx.add(b"a/z", len(list(tx.scan(prefix=b"a/use/"))))
+        assert [pair.value for pair in db.scan(prefix=b"a/", reverse=True)] == [b"3", b"3", b"2"]
+        assert db.loader((b"a/load/%05d" % number, b"v" * 300) for number in range(1000)).run() == 1000
+        with Lock(db, b"a/lock"):
+            jobs = Queue(db, b"a/jobs/", value=nokv.Raw())
+            jobs.put(b"job")
+            job = jobs.get(timeout=10)
+            assert job is not None
+            with job:
+                assert job.value == b"job"
+        db.delete_range(prefix=b"a/")
+        assert not list(db.scan(prefix=b"a/"))
+
+
+def test_an_application_uses_tables_with_its_names(users: Users) -> None:
+    class Order(msgspec.Struct):
+        id: int
+        item: str
+
+    with nokv.Client(users.url("a")) as db:
+        table = nokv.Table(db, "a.orders", nokv.Json(Order), key="id", indexes={"item": nokv.Index("item")})
+        table.create()
+        table.insert(Order(1, "tea"))
+        assert list(table.find("item", "tea")) == [Order(1, "tea")]
+        table.drop()
+        with pytest.raises(nokv.PermissionDeniedError):
+            nokv.Table(db, "b.orders", nokv.Json(Order), key="id").create()
+
+
+def test_an_application_exports_and_imports_its_prefix(users: Users, tmp_path: Path) -> None:
+    url, file = ["--url", users.url("a")], str(tmp_path / "a.jsonl")
+    with nokv.Client(users.url("a")) as db:
+        db.put(b"a/exported", b"1")
+        assert entry.run(data.data, "nokv", ["export", "--prefix", "a/", file, *url]) == 0
+        db.delete(b"a/exported")
+        assert entry.run(data.data, "nokv", ["import", file, *url]) == 0
+        assert db.get(b"a/exported") == b"1"
+
+
+def test_a_refused_call_changes_nothing_and_leaves_no_lock(users: Users) -> None:
+    with nokv.Client(users.url("a")) as db:
+        calls = [
+            lambda: db.get(b"b/1"),
+            lambda: list(db.scan()),
+            lambda: next(db.watch(prefix=b"b/")),
+            lambda: db.put_many({b"a/0": b"x", b"b/secret-3": b"x"}),
+            lambda: db.put_many({b"a/x": b"x", b"b/1": b"x"}),
+            lambda: db.delete_range(prefix=b"b/"),
+            lambda: db.cluster.split(b"a/x"),
+            lambda: db.access.grant("a", admin=True),
+        ]
+        for call in calls:
+            with pytest.raises(nokv.PermissionDeniedError, match="user a may not") as refused:
+                call()
+            assert (refused.value.outcome, refused.value.retryable) == ("not_applied", False)
+        assert db.get_many([b"a/0", b"a/x"]) == {}
+
+
+def test_a_refused_call_does_not_fail_the_calls_in_its_batch(users: Users) -> None:
+    async def put_together() -> list[object]:
+        async with nokv.AsyncClient(users.url("a")) as db:
+            await db.get(b"a/x")
+            return await asyncio.gather(
+                *(db.put(key, b"1") for key in (b"a/y", b"b/1", b"a/w")), return_exceptions=True
+            )
+
+    assert [isinstance(one, nokv.PermissionDeniedError) for one in asyncio.run(put_together())] == [False, True, False]
+
+
+def test_routes_and_statistics_reveal_no_foreign_key(users: Users) -> None:
+    requests = {
+        Kind.ROUTES: RoutesRequest(),
+        Kind.STATUS: StatusRequest(True, True),
+        Kind.OPERATIONS: OperationsRequest(),
+    }
+    for name in ("a", "monitor", "admin"):
+        with raw(users, name) as client:
+            seen = b"".join(client.ask(kind, GROUP_ZERO, encode_body(body)).body for kind, body in requests.items())
+        assert (b"secret" in seen) == (name == "admin")
+    with nokv.Client(users.url("monitor")) as db:
+        assert len(db.cluster.regions()) == len(BORDERS) + 1
+    assert entry.run(node_cli.node, "nokv-node", ["regions", "--url", users.url("monitor")]) == 0
+
+
+def test_the_status_page_without_a_token_serves_only_metrics(users: Users) -> None:
+    def status_of(path: str) -> int:
+        try:
+            with urlopen(f"http://{users.cluster.nodes[0].http_addr}{path}", timeout=10) as reply:
+                return int(reply.status)
+        except HTTPError as error:
+            error.close()
+            return error.code
+
+    wait_until(lambda: status_of("/api/v1/regions") == 403, "the page to learn of the rights")
+    assert [status_of(path) for path in ("/api/v1/self", "/api/v1/stream", "/metrics", "/livez")] == [
+        403,
+        403,
+        200,
+        200,
+    ]
+
+
+def test_a_client_finds_the_regions_of_a_prefix_that_it_is_granted_later(users: Users) -> None:
+    users.admin.put_many({b"b/1": b"1", b"b/secret-3": b"2", b"d": b"3"})
+    users.add("late", read=[b"a/"])
+    with nokv.Client(users.url("late")) as db:
+        db.get(b"a/1")
+        users.admin.access.grant("late", read=[b""])
+        assert [pair.value for pair in db.scan(b"b/")] == [b"1", b"2", b"3"]
+
+
+@pytest.mark.parametrize("name", ["a", "reader"])
+def test_a_user_gets_past_an_abandoned_lock_with_a_foreign_primary(users: Users, name: str) -> None:
+    key, primary = b"a/left-" + name.encode(), b"b/secret-" + name.encode()
+    commit(users, "admin", primary, leave_locks(users, "admin", primary, key))
+    with nokv.Client(users.url(name), timeout=30) as db:
+        assert db.get(key) == b"new"
+
+
+def test_a_transaction_with_the_start_ts_of_another_user_does_not_decide_that_users_transaction(users: Users) -> None:
+    start_ts = leave_locks(users, "b", b"b/secret-1x", b"b/0")
+    leave_locks(users, "a", b"a/copy", b"a/z-copy", start_ts=start_ts)
+    commit(users, "a", b"a/copy", start_ts)
+    assert users.admin.get(b"a/z-copy") == b"new"
+    assert users.admin.get(b"b/0") is None
+
+
+def test_a_read_in_the_future_does_not_hide_the_writes_of_others(users: Users) -> None:
+    region = region_at(users.cluster, b"a/z")
+    with raw(users, "reader") as client:
+        request = kv.GetRequest(region.epoch, b"a/z", Ts(client.timestamp() + ts_of(50_000)))
+        assert isinstance(client.refusal(Kind.KV_GET, region.id, encode_body(request)), ServerIsBusy)
+
+
+def test_a_user_cannot_release_the_hold_of_another(users: Users) -> None:
+    with raw(users, "a") as holder, raw(users, "b") as other:
+        for client, ts in ((holder, holder.timestamp()), (other, Ts(0))):
+            request = HoldSafePointRequest("backup", ts, 60_000)
+            assert client.ask(Kind.HOLD_SAFE_POINT, GROUP_ZERO, encode_body(request)).kind == Kind.OK
+    assert users.cluster.status(users.cluster.nodes[0]).node.gc.holders >= 1
+
+
+def test_a_withdrawal_ends_calls_and_watches_of_open_connections_and_is_logged(users: Users) -> None:
+    users.add("leaver", write=[b"a/"])
+    with nokv.Client(users.url("leaver")) as db, db.watch(prefix=b"a/left/") as watch:
+        db.get(b"a/1")
+        users.admin.access.remove_user("leaver")
+        users.admin.put(b"a/left/1", b"1")
+        with pytest.raises(nokv.PermissionDeniedError, match="withdrawn"):
+            db.get(b"a/1")
+        with pytest.raises(nokv.PermissionDeniedError):
+            next(watch)
+    with nokv.Client(users.url("leaver")) as db, pytest.raises(nokv.AuthError):
+        db.get(b"a/1")
+    log = users.cluster.nodes[0].log_path
+    for line in ("user admin removed user leaver", "refused KV_GET: key ", "user admin requests SPLIT_REGION"):
+        wait_until(lambda line=line: line in log.read_text(), line)
+
+
+def test_a_user_sees_only_itself(users: Users) -> None:
+    with nokv.Client(users.url("b")) as db:
+        policy = db.access.policy()
+    assert ([user.name for user in policy.users], [role.name for role in policy.roles]) == (["b"], ["b"])

@@ -71,6 +71,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "control": frozenset({"proto", "config", "region", "storage.engine", "storage.keys"}),
     "workers": SERVER,
     "manifest": SERVER | {"workers", "status"},
+    "recovery": SERVER | {"workers", "manifest"},
     "router": frozenset(
         {
             "proto",
@@ -104,6 +105,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "testing": OUTSIDE,
     "gateway": frozenset({"client", "proto", "access", "router.refusals", "status"}),
     "cli.doctor": OUTSIDE | {"storage", "mvcc.records", "manifest.catalog", "manifest.identity"},
+    "cli.recover": OUTSIDE | {"recovery", "storage", "manifest.identity", "control.tso"},
     "cli": OUTSIDE | {"tables"},
 }
 """What each package may import of the others: whole packages, or single modules. A part of a package can have a line of
@@ -250,7 +252,16 @@ PURE = [
     "control.heartbeats",
     "manifest.group_zero.oracle",
     "manifest.stores.lifecycle",
+    "recovery.control_plane",
+    "recovery.plan",
+    "recovery.ranges",
+    "recovery.replay",
+    "recovery.report",
+    "recovery.rewrite",
+    "recovery.survey",
+    "recovery.transactions",
     "storage.engine",
+    "storage.overlay_engine",
     "storage.raft_log",
     "storage.keys",
     "storage.memory_engine",

@@ -68,6 +68,10 @@ COMMANDS = {
         "nokv.cli.cluster.backup:restore",
         "Verify a backup and the backups that it builds on, then write them into a cluster.",
     ),
+    "recover": (
+        "nokv.cli.recover.command:recover",
+        "Make a working cluster from the stopped survivors of a lost majority.",
+    ),
     "redis": (
         "nokv.cli.local.redis:redis",
         "Serve the Redis protocol in front of a cluster: strings, counters, expiry, transactions.",

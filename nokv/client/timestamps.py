@@ -1,8 +1,8 @@
 """Checks the timestamps that a program passes as `at` or `since`. The store holds nothing at a timestamp that is not
 from its own history, so without these checks it would look empty, or a watch would skip changes.
 
-A history begins at its `origin`, the lowest timestamp of the cluster's oracle. A cluster that is founded again has a
-new origin, even with the same id. The origin is 0 if the nodes do not know it (see `TsoReply`).
+A history begins at its `origin`, the lowest timestamp of the cluster's oracle. A cluster that is founded again or
+recovered has a new origin, even with the same id. The origin is 0 if the nodes do not know it (see `TsoReply`).
 """
 
 from datetime import UTC, datetime, timedelta
@@ -129,7 +129,9 @@ def check_position(position: Ts, its_origin: Ts, *, origin: Ts, now: Ts) -> None
     """
     remedy = "take a new snapshot, and watch from its timestamp"
     if its_origin and origin != its_origin:
-        text = f"the cluster was founded again at {_time_of(origin)}, and lacks the changes after {position}"
+        text = (
+            f"the cluster was founded again or recovered at {_time_of(origin)}, and lacks the changes after {position}"
+        )
         raise HistoryChangedError(f"{text}: {remedy}", position=position, earliest=now)
     if position < origin - 1:
         raise HistoryChangedError(f"{_before_origin(position, origin)}: {remedy}", position=position, earliest=now)
@@ -156,7 +158,8 @@ def _in_future(ts: Ts, now: Ts) -> str:
 
 
 def _before_origin(ts: Ts, origin: Ts) -> str:
-    return f"timestamp {ts} ({_time_of(ts)}) is older than this cluster, which was founded at {_time_of(origin)}"
+    began = f"which was founded or recovered at {_time_of(origin)}"
+    return f"timestamp {ts} ({_time_of(ts)}) is older than this cluster, {began}"
 
 
 def _time_of(ts: Ts) -> str:

@@ -17,6 +17,8 @@ from nokv.storage.keys import STORE_IDENTITY_KEY
 
 IDENTITY_FORMAT: Final = 1
 """Format of everything that the manifest process stores in its engine."""
+RECOVERING_FORMAT: Final = 1000
+"""Replaces the identity while a recovery rewrites the store. Older versions refuse it as an unknown format."""
 
 
 class StoreIdentity(Struct, array_like=True, frozen=True):
@@ -52,6 +54,15 @@ class UnknownFormatError(IdentityError):
             + ("install a newer nokv" if found > IDENTITY_FORMAT else "upgrade through an older nokv")
         )
         self.found = found
+
+
+class UnfinishedRecoveryError(UnknownFormatError):
+    """A recovery has begun to rewrite the store, and was interrupted."""
+
+    def __init__(self) -> None:
+        text = "the recovery of this node was interrupted: finish it with nokv-node recover --data-dir DIR --yes"
+        IdentityError.__init__(self, text)
+        self.found = RECOVERING_FORMAT
 
 
 class OtherStoreError(IdentityError):
@@ -145,6 +156,8 @@ def read_identity(reader: Reader) -> StoreIdentity | None:
         fields: Any = msgspec.msgpack.decode(data)
         if not isinstance(fields, list) or not fields or not isinstance(fields[0], int):
             raise CorruptionError("the record of the store's identity is not valid")
+        if fields[0] == RECOVERING_FORMAT:
+            raise UnfinishedRecoveryError
         if fields[0] != IDENTITY_FORMAT:
             raise UnknownFormatError(found=fields[0])
         return msgspec.msgpack.decode(data, type=StoreIdentity)
@@ -158,6 +171,11 @@ def write_identity(engine: Engine, identity: StoreIdentity) -> None:
     assert identity.cluster_id > 0 and identity.store_id > 0 and identity.workers > 0
     assert engine.get(ColumnFamily.META, STORE_IDENTITY_KEY) is None, "an identity is decided once"
     engine.put(ColumnFamily.META, STORE_IDENTITY_KEY, msgspec.msgpack.encode(identity))
+
+
+def withdraw_identity(engine: Engine) -> None:
+    """Make the identity unreadable in the open transaction, so that the store cannot start during a recovery."""
+    engine.put(ColumnFamily.META, STORE_IDENTITY_KEY, msgspec.msgpack.encode([RECOVERING_FORMAT]))
 
 
 def write_workers(engine: Engine, identity: StoreIdentity, workers: int) -> None:

@@ -47,13 +47,19 @@ class Hello(Struct, array_like=True, frozen=True):
 
 
 class HelloReply(Struct, array_like=True, frozen=True):
-    """The store that replies, and its limits in bytes and counts. The names of the limits are those of nokv.config."""
+    """The store that replies, and its limits in bytes and counts. The names of the limits are those of nokv.config.
+
+    `directory`: a digest that identifies the store's data directory; older versions send none. `lost`: the stores that
+    a recovery has given up, each with this digest.
+    """
 
     protocol: int
     cluster_id: ClusterId
     store_id: StoreId
     version: str
     limits: dict[str, int] = {}
+    directory: bytes = b""
+    lost: tuple[tuple[StoreId, bytes], ...] = ()
 
 
 class PeerHello(Struct, array_like=True, frozen=True):

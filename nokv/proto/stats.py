@@ -191,6 +191,10 @@ class GcStats(Struct, array_like=True, frozen=True, gc=False):
     lifetime_ms: int = 0
 
 
+RECOVER_REMEDY: Final = "stop the other nodes, and run nokv-node recover --data-dir DIR"
+"""What helps if the nodes of a majority are lost for good. Removing a node needs a majority."""
+
+
 class Problem(Struct, array_like=True, frozen=True):
     """A problem that an operator can fix. Nodes report problems, and `nokv.status.health` combines the reports.
 

@@ -116,6 +116,10 @@ class StoreRefusalReason(IntEnum):
     """The program of the node does not know the data format of the cluster."""
 
 
+LOST_NONCE_PREFIX: Final = b"lost "
+"""A recovery puts this before the nonce of each store that it gives up. So routers refuse the store's messages."""
+
+
 class StoreRecord(Struct, array_like=True, frozen=True):
     """The record that group 0 has about a store, in addition to its addresses.
 

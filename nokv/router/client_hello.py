@@ -8,6 +8,7 @@ frame is cached until the routing changes.
 """
 
 from collections.abc import Mapping
+from hashlib import sha256
 from typing import Final
 
 import msgspec
@@ -15,10 +16,12 @@ import msgspec
 from nokv.proto.control import Hello, HelloReply, PeerHello, Routing
 from nokv.proto.errors import ClusterMismatch, ErrorDetail, MalformedFrame, ProtocolMismatch, ServerIsBusy
 from nokv.proto.frame import DECODE_ERRORS, HEADER_BYTES, VERSION
+from nokv.proto.stores import LOST_NONCE_PREFIX
 
 RESULTS_MAX: Final = 1024
 """Maximum number of cached results. Each store of the cluster needs one result, so only invalid messages reach this
 limit."""
+DIGEST_BYTES: Final = 8
 ACCEPTED: Final = ""
 """Messages of the store are accepted."""
 BLOCKED: Final = "blocked by fault injection"
@@ -55,7 +58,18 @@ def answer_hello(
         return busy
     if hello.cluster_id not in (0, routing.cluster_id):
         return ClusterMismatch(ours=routing.cluster_id, theirs=hello.cluster_id)
-    return HelloReply(VERSION, routing.cluster_id, routing.store_id, version, routing.limits or dict(limits))
+    lost = tuple(
+        (store_id, _digest(nonce.removeprefix(LOST_NONCE_PREFIX)))
+        for store_id, nonce in routing.nonces
+        if nonce.startswith(LOST_NONCE_PREFIX)
+    )
+    own = _digest(dict(routing.nonces).get(routing.store_id, b""))
+    return HelloReply(VERSION, routing.cluster_id, routing.store_id, version, routing.limits or dict(limits), own, lost)
+
+
+def _digest(nonce: bytes) -> bytes:
+    """Identifies a data directory without revealing its nonce."""
+    return sha256(nonce).digest()[:DIGEST_BYTES]
 
 
 class PeerChecks:

@@ -22,7 +22,7 @@ from nokv.proto.control import RegionRoute, StatusReply, StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.proto.labels import NO_LABELS, Layout
 from nokv.proto.region import Region
-from nokv.proto.stats import NodeStatus, Problem, has_control_leader
+from nokv.proto.stats import RECOVER_REMEDY, NodeStatus, Problem, has_control_leader
 from nokv.status.problems import CAUSED_BY_NODE_DOWN, REFUSES, UNHEARD, UNREACHABLE
 from nokv.status.survival import Placements, Survival, assess_survival, placements_of
 
@@ -198,7 +198,9 @@ def _assess(
     alive = frozenset(row.store_id for row in rows if row.state != "DOWN")
     no_quorum, leaderless, under = found.without_quorum, found.without_leader, found.under_replicated
     down = len(rows) - len(alive)
-    problems = [_node_down(row) for row in rows if row.store_id not in alive]
+    no_control_leader = not has_control_leader({row.store_id: row.control_leader for row in rows})
+    lacks_majority = bool(alive) and (no_quorum > 0 or (no_control_leader and down >= len(alive)))
+    problems = [_node_down(row, lacks_majority=lacks_majority) for row in rows if row.store_id not in alive]
     if not alive:
         sentence = f"none of {len(rows)} nodes answers" if rows else "no node is known"
         return ClusterHealth(
@@ -206,7 +208,6 @@ def _assess(
         )
     full = [row.store_id for row in rows if DISK_FULL in row.worker_states]
     degraded = [row.store_id for row in rows if row.state in ("degraded", "starting") and row.store_id not in full]
-    no_control_leader = not has_control_leader({row.store_id: row.control_leader for row in rows})
     faults = []
     if down:
         faults.append(f"{down} of {len(rows)} nodes down")
@@ -317,11 +318,13 @@ def _reports(stores: Sequence[StoreInfo], answers: Mapping[str, StatusReply | st
 # ---- problems that follow from which nodes answer -------------------------------------------------------------------
 
 
-def _node_down(row: NodeRow) -> ProblemRow:
+def _node_down(row: NodeRow, *, lacks_majority: bool) -> ProblemRow:
     name = f"node {row.store_id}" if row.store_id else "the node"
     cause = f"{name} at {row.address} does not answer: {row.error}"
     remedy = "start the node: nokv-node start, with its --data-dir"
-    if row.store_id:
+    if lacks_majority:
+        remedy += f"; if too many nodes are lost for good: {RECOVER_REMEDY}"
+    elif row.store_id:
         remedy += f"; if the node is lost for good: nokv-node decommission {row.store_id}"
     return ProblemRow(NODE_DOWN, cause, remedy, row.store_id)
 
@@ -330,7 +333,7 @@ def _damaged_node(row: NodeRow) -> ProblemRow:
     cause = f"node {row.store_id}: the data of {', '.join(row.damaged)} are damaged, so the process is stopped"
     remedy = (
         f"the node's log names the damage; replace the node: nokv-node decommission {row.store_id} --force, then start "
-        "the node with --join and an empty data directory; if too few nodes are left, restore a backup"
+        "the node with --join and an empty data directory; if too few nodes are left, use nokv-node recover"
     )
     return ProblemRow("damaged-data", cause, remedy, row.store_id)
 
@@ -351,13 +354,16 @@ def _disk_full(store_id: int) -> ProblemRow:
 _NO_CONTROL_LEADER: Final = ProblemRow(
     "control-leader",
     "the control plane has no leader: no timestamps, so no transactions",
-    "start the nodes that are down: a majority of its voters has to run (nokv-node stores)",
+    f"start the nodes that are down: a majority of its voters has to run; if they are lost for good: {RECOVER_REMEDY}",
 )
 
 
 def _leaderless(leaderless: int, no_quorum: int) -> ProblemRow:
     if no_quorum:
-        remedy = "start the nodes that are down: more than half of a region's voters have to run"
+        remedy = (
+            "start the nodes that are down: more than half of a region's voters have to run; if they are lost for "
+            f"good: {RECOVER_REMEDY}"
+        )
         return ProblemRow("no-quorum", f"{no_quorum} regions have lost the majority of their voters", remedy)
     remedy = "wait for the election, a few seconds; then nokv-node doctor"
     return ProblemRow("no-leader", f"{leaderless} regions have no leader", remedy)

@@ -15,6 +15,7 @@ Files:
 - `engine`           the interface of engines, the column families, and all errors of this package
 - `lmdb_engine/`     the engine on LMDB. No other code imports lmdb
 - `memory_engine`    the engine in memory, for `nokv.testing` and the simulator
+- `overlay_engine`   changes in memory on top of a database, for tools that must not change it
 - `keys`             the format of all keys in an engine
 - `sizes/`           the size and the middle of any key range of an engine
 - `disk`             the interface between the log and a directory, and its implementation on files

@@ -9,6 +9,7 @@ Layout of a node's directory (each part is created when it is first needed):
     manifest/     the manifest process: LOCK VERSION wal/ lmdb/
     START         number of the node's newest run here, and its random token
     JOIN          how the store joined a running cluster, if it did (`JoinRecord`)
+    RECOVERY      the plan of the last recovery, if there was one, beside the reports (nokv.cli.recover)
     worker-00/    worker 0: LOCK VERSION wal/ lmdb/
     worker-01/    ...
     worker-02.gone/   directory of a removed worker, being deleted
@@ -38,7 +39,8 @@ import fcntl
 import os
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from enum import Enum
 from pathlib import Path
 from typing import Final
@@ -388,6 +390,29 @@ def inspect(path: str | os.PathLike[str], holds: DirectoryKind) -> Stamp | None:
 
 
 # ---- lock -----------------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def lock_directory(path: Path) -> Iterator[int | None]:
+    """Keep nodes from using the directory. Yields None, or the process id of the node that runs there (0: unknown).
+
+    Raises:
+        StorageError: there is no lock file.
+    """
+    try:
+        handle = os.open(path / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
+    except OSError as error:
+        raise StorageError(f"{path / LOCK_FILE}: {error.strerror}") from error
+    try:
+        try:
+            fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            text = os.pread(handle, 32, 0).strip()
+            yield int(text) if text.isdigit() else 0
+        else:
+            yield None
+    finally:
+        os.close(handle)
 
 
 def _take_lock(path: Path, give_up_s: float) -> int:

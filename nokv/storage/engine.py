@@ -60,7 +60,7 @@ class UnfinishedError(StorageError):
 REJOIN_REMEDY: Final = (
     "replace the store: run nokv-node decommission STORE --force on another node, then start this node with --join "
     "and a new, empty data directory, without --topology and --store-id (use other ports until the old store has "
-    "left); if the remaining stores have no majority, restore a backup"
+    "left); if the remaining stores have no majority, stop them and use nokv-node recover"
 )
 """The remedy for a store whose data are lost or damaged, while other stores have replicas. Such a store has forgotten
 votes and entries. If it started empty with its old id, it could help to elect a leader that lacks acknowledged

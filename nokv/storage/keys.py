@@ -18,6 +18,7 @@ Grammar (column family: key):
               "C" "c"                   group 0: the cluster records
               "C" name, "P" name        other state of group 0, of the manifest process
               "P" "r" u64(region_id)    catalog: a local replica's description and worker
+              "P" "y"                   the progress of the store's last recovery (nokv.recovery.rewrite)
               "R" u64(region_id)        region state
               "A" u64(region_id)        apply state
               "S" u64(region_id) "h"    progress of a received snapshot
@@ -291,6 +292,7 @@ CONTROL_STORE_PREFIX: Final = control_key(b"s")
 CONTROL_STORE_STATE_PREFIX: Final = control_key(b"l")
 CONTROL_REGION_PREFIX: Final = control_key(b"r")
 CATALOG_PREFIX: Final = placement_key(b"r")
+RECOVERY_KEY: Final = placement_key(b"y")
 
 
 def control_store_key(store_id: StoreId) -> bytes:

@@ -398,6 +398,8 @@ class Worker:
         if any(seed.awaits_snapshot for seed in assign.regions):
             # the message was meant for the previous process of this worker, and the assignment for this process follows
             return
+        if self.host.checkpoint.is_running:
+            return  # the worker registers again
         assert assign.store_id == self.store_id and assign.worker_id == self._worker_id
         self.cluster_id, self._nonce, self._node_run = assign.cluster_id, assign.nonce, assign.start
         self._hellos.clear()

@@ -10,6 +10,7 @@ PROGRAMS: Final = {
     "transactions": "transactions whose histories are checked, while processes are killed (./run chaos)",
     "crashes": "kill processes under load, again and again, and check all data",
     "recovery-paths": "each way in which a store recovers: log, snapshot, backup",
+    "lost-majority": "2 of 3 and 3 of 5 nodes are lost under load, and the survivors are recovered",
     "network": "network faults between nodes",
     "zone-loss": "each zone is lost under load: every region takes writes within 10 s, and nothing is lost",
     "regions": "split, merge, move and replace regions at random under load",

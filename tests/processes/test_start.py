@@ -15,11 +15,10 @@ import psutil
 import pytest
 
 import nokv
-from nokv.cli.doctor.data_facts import lock_directory
 from nokv.config import HTTP_AUTO_STEP
 from nokv.node.admin import Address
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DATA_DIR, EXIT_FINE, EXIT_PORT, EXIT_UNEXPECTED, EXIT_USAGE
-from nokv.storage.datadir import DataDir, DirectoryKind
+from nokv.storage.datadir import DataDir, DirectoryKind, lock_directory
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.faults import suspended
 from nokv.testing.local_node import LocalNode

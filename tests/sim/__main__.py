@@ -39,6 +39,7 @@ def main() -> int:
         choices=LOADS,
         help="instead of faults: 5 nodes with 8 workers each must spread this load, and merge their regions afterwards",
     )
+    parser.add_argument("--recover", action="store_true", help="lose a majority of the nodes, and recover the others")
     parser.add_argument("--seconds", type=int, default=SECONDS, help="virtual seconds until the faults end")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="number of processes")
     parser.add_argument("--hash-seed", type=int, default=0, help="PYTHONHASHSEED of these processes")
@@ -54,7 +55,13 @@ def main() -> int:
     kinds_of(arguments.faults)
     impairments_of(arguments.impair)
     job = Job(
-        arguments.workload, arguments.faults, arguments.seconds, arguments.mutant, arguments.impair, arguments.load
+        arguments.workload,
+        arguments.faults,
+        arguments.seconds,
+        arguments.mutant,
+        arguments.impair,
+        arguments.load,
+        arguments.recover,
     )
     if arguments.mutants:
         return find_mutants(arguments.jobs)
@@ -103,6 +110,8 @@ def replay(seed: int, job: Job) -> str:
         words.append(f"--impair {job.impaired}")
     if job.load:
         words.append(f"--load {job.load}")
+    if job.recover:
+        words.append("--recover")
     if job.mutant:
         words.append(f"--mutant {job.mutant}")
     if job.seconds != SECONDS:

@@ -46,7 +46,7 @@ class Clients:
         self._preparing: asyncio.Task[None]
         self._prepared = False
         self._numbers = 0
-        self._last_ts = 0
+        self.last_ts = 0
         self.stopping = False
         self.killed = 0
 
@@ -134,14 +134,14 @@ class Clients:
 
     async def _check_oracle(self, client: AsyncClient) -> None:
         while not self.stopping:
-            before = self._last_ts
+            before = self.last_ts
             try:
                 ts = await client.now()
             except NokvError:
                 ts = before + 1
             if ts <= before:
                 raise Broken(f"the oracle gave {ts} after {before}")
-            self._last_ts = max(self._last_ts, ts)
+            self.last_ts = max(self.last_ts, ts)
             await asyncio.sleep(ORACLE_EVERY_S)
 
     async def _check_snapshots(self, client: AsyncClient) -> None:

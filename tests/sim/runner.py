@@ -25,6 +25,7 @@ from tests.sim.impairments.availability import ImpairedWorld, draw_healthy
 from tests.sim.impairments.kinds import impairments_of
 from tests.sim.mutants import SEEDS_MAX, Mutant, applied
 from tests.sim.options import SECONDS, draw
+from tests.sim.recovery import RecoveryWorld, draw_disaster
 from tests.sim.scaling import ScalingWorld, draw_cluster
 from tests.sim.trace import TraceLog
 from tests.sim.world import Report, World, run
@@ -42,6 +43,8 @@ class Job(Struct, frozen=True):
     with faults."""
     load: str = ""
     """A pattern of load that the schedulers must spread, instead of faults (scaling.py)."""
+    recover: bool = False
+    """Whether the faults end with the loss of a majority, and a recovery (recovery.py)."""
 
 
 def one(seed: int, job: Job, *, trace: bool = False) -> Report:
@@ -67,6 +70,8 @@ def _world(seed: int, job: Job, out: Callable[[str], None] | None) -> World:
         return ImpairedWorld(draw_healthy(seed, job.workload), impairment, out)
     kinds = kinds_of(job.faults)
     always = frozenset(job.faults.split(",")) & frozenset(kinds)
+    if job.recover:
+        return RecoveryWorld(draw_disaster(seed, kinds, always), out)
     return World(draw(seed, kinds=kinds, always=always, workload=job.workload, seconds=job.seconds), out)
 
 

@@ -25,6 +25,7 @@ from nokv.config import NodeConfig, ScheduleSection, StorageSection, election_ti
 from nokv.manifest.processes import MERGED_AFTER_MS
 from nokv.runtime import fault_sites
 from nokv.testing.checkers.history import History, Outcome, tally
+from nokv.testing.workloads.site import Workload
 from tests.sim.clients import Clients
 from tests.sim.cluster import Cluster
 from tests.sim.contention import Contention
@@ -98,7 +99,9 @@ class Report(Struct, frozen=True):
 class World:
     """A cluster, its clients and their history."""
 
-    def __init__(self, options: Options, out: Callable[[str], None] | None = None) -> None:
+    def __init__(
+        self, options: Options, out: Callable[[str], None] | None = None, workload: Workload | None = None
+    ) -> None:
         self.options: Final = options
         self.loop: Final = VirtualLoop()
         self.trace: Final = Trace(self.loop, out)
@@ -106,7 +109,7 @@ class World:
         self.cluster: Final = Cluster(options, self.loop, self.trace)
         self.watch: Final = Watch(self.cluster)
         self.history: Final = History()
-        self.workload: Final = make_workload(options)
+        self.workload: Final = workload or make_workload(options)
         self.clients: Final = Clients(self.cluster, self.workload, self.history)
         self.cluster.kill_client = self.clients.kill
         self.healed_in_us = 0

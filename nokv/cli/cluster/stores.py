@@ -13,6 +13,7 @@ from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import duration, emit_json, table
 from nokv.proto.labels import labels_text
+from nokv.proto.stats import RECOVER_REMEDY
 from nokv.proto.stores import StoreState, StoreView
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 POLL_S = 0.5
 CALL_S_MAX = 10.0
 """Timeout of one request, however long --wait is."""
+NEEDS_MAJORITY = f"this needs a majority of the nodes, also with --force; if it is lost for good: {RECOVER_REMEDY}"
 
 
 @click.command("stores")
@@ -86,16 +88,26 @@ def decommission(
                 state = db.cluster.decommission(store_id, force=force)
             if wait and not cancel:
                 state = left(db, store_id, deadline=began + timeout)
+            elif force and not cancel:
+                warn_of_lost_majority(db, store_id)
     except nokv.StoreRefusedError as error:
         raise CommandError(f"store {store_id}: {error} ({error.code})", EXIT_DEGRADED) from error
     except nokv.NokvError as error:
-        raise CommandError(f"store {store_id}: {error}", EXIT_UNREACHABLE) from error
+        hint = f"; {NEEDS_MAJORITY}" if isinstance(error, nokv.UnavailableError | nokv.TimeoutError) else ""
+        raise CommandError(f"store {store_id}: {error}{hint}", EXIT_UNREACHABLE) from error
     if as_json:
         seconds = round(time.monotonic() - began, 2)
         emit_json("nokv.decommission.v1", {"store_id": store_id, "state": state.name, "seconds": seconds})
     else:
         click.echo(f"store {store_id} is {state.name}")
     return EXIT_FINE
+
+
+def warn_of_lost_majority(db: "Client", store_id: int) -> None:
+    """Say so if a store cannot leave, because some of its regions have no majority. Raises NokvError."""
+    for view in db.cluster.stores():
+        if view.info.id == store_id and RECOVER_REMEDY in view.waits:
+            click.echo(f"store {store_id} cannot leave: {view.waits}", err=True)
 
 
 def left(db: "Client", store_id: int, *, deadline: float) -> StoreState:

@@ -33,6 +33,9 @@ WATCH_LAG_SHARE: Final = 0.5
 START_IT: Final = "nokv-node start   # on its machine, with the flags that it had; if it runs, its log says more"
 
 
+RECOVER: Final = "nokv-node recover --data-dir DIR   # or, if they are lost for good: on the stopped survivors"
+
+
 def check_cluster(facts: ClusterFacts) -> list[Finding]:
     """Run all checks of a cluster."""
     found = [*_answering(facts), *_identity(facts), *_addresses(facts)]
@@ -156,7 +159,7 @@ def _quorum(facts: ClusterFacts) -> list[Finding]:
         if 2 * up <= len(voters):
             missing = ", ".join(str(store_id) for store_id in voters if store_id not in alive)
             text = f"region {route.region.id} has {up} of {len(voters)} voters: start store {missing}"
-            found.append(fail("quorum", text, f"nokv-node start --store-id {missing.partition(',')[0]} ..."))
+            found.append(fail("quorum", text, f"nokv-node start --store-id {missing.partition(',')[0]} ...", RECOVER))
         elif not route.leader_store:
             text = f"region {route.region.id} has a quorum but no leader"
             found.append(warn("leader", text, f"nokv-node regions show {route.region.id}"))

@@ -5,10 +5,7 @@ while they are read: the node cannot start meanwhile, and a running node is noti
 written.
 """
 
-import fcntl
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
 from struct import Struct as Layout
@@ -26,11 +23,11 @@ from nokv.proto.region import Region
 from nokv.runtime import clocks
 from nokv.storage import keys
 from nokv.storage.datadir import (
-    LOCK_FILE,
     DataDirRefusedError,
     DirectoryKind,
     Stamp,
     inspect,
+    lock_directory,
     read_start,
     worker_directory,
 )
@@ -74,29 +71,6 @@ def _failure_of(error: Exception) -> ReadFailure:
     if isinstance(error, UnfinishedError):
         return ReadFailure.UNFINISHED
     return ReadFailure.DAMAGE if isinstance(error, CorruptionError) else ReadFailure.OTHER
-
-
-@contextmanager
-def lock_directory(path: Path) -> Iterator[int | None]:
-    """Keep nodes from using the directory. Yields None, or the process id of the node that runs there (0: unknown).
-
-    Raises:
-        StorageError: there is no lock file.
-    """
-    try:
-        handle = os.open(path / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
-    except OSError as error:
-        raise StorageError(f"{path / LOCK_FILE}: {error.strerror}") from error
-    try:
-        try:
-            fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            text = os.pread(handle, 32, 0).strip()
-            yield int(text) if text.isdigit() else 0
-        else:
-            yield None
-    finally:
-        os.close(handle)
 
 
 # ---- a running node -------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from nokv.cli.doctor.data_facts import lock_directory, open_log
+from nokv.cli.doctor.data_facts import open_log
 from nokv.manifest.catalog import CatalogEntry, read_offline
 from nokv.mvcc.records import decode_commit, decode_lock, decode_txn_record
 from nokv.proto.command import COMMANDS, COMPACT, EntryError, commands_of, compact_index_of, decode_origin
@@ -34,7 +34,7 @@ from nokv.proto.raft import Entry, EntryType
 from nokv.proto.region import Region, printable
 from nokv.proto.updates import decode_steps
 from nokv.storage import keys
-from nokv.storage.datadir import worker_directory
+from nokv.storage.datadir import lock_directory, worker_directory
 from nokv.storage.engine import ColumnFamily, CorruptionError, Reader, StorageError
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from nokv.storage.raft_log import RaftLog

@@ -7,12 +7,11 @@ its directory is locked, and the last checkpoint on disk is older than what the 
 from pathlib import Path
 
 from nokv.cli.common.entry import CommandError
-from nokv.cli.doctor.data_facts import lock_directory
 from nokv.manifest.catalog import read_offline
 from nokv.manifest.identity import UnknownFormatError
 from nokv.proto.region import Region
 from nokv.runtime.exit_codes import EXIT_DATA_DIR
-from nokv.storage.datadir import DataDirLockedError, DataDirRefusedError, DirectoryKind, inspect
+from nokv.storage.datadir import DataDirLockedError, DataDirRefusedError, DirectoryKind, inspect, lock_directory
 from nokv.storage.engine import StorageError
 from nokv.storage.lmdb_engine.engine import DATA_FILE
 from nokv.storage.lmdb_engine.reader import LmdbReader

@@ -82,6 +82,9 @@ class Session:
         """The time from which the client may ask a node for the limits again."""
         self.handshakes = 0
         """Connections that nodes have accepted. Each new one may lead to a cluster that was founded again."""
+        self.lost_nodes: frozenset[tuple[int, bytes]] = frozenset()
+        """The nodes that a recovery has given up, as (store, digest of its directory). If several of them run again,
+        they may form the old cluster."""
         self._foreign_addresses: set[str] = set()
 
     def hello(self) -> bytes:
@@ -96,6 +99,10 @@ class Session:
         if self.cluster_id and reply.cluster_id != self.cluster_id:
             text = f"the node belongs to cluster {reply.cluster_id}, not to {self.cluster_id}"
             return ProtocolError(text, code="cluster_mismatch", ours=self.cluster_id, theirs=reply.cluster_id)
+        if (reply.store_id, reply.directory) in self.lost_nodes:
+            return _lost_node(reply.store_id)
+        if reply.lost:  # nodes of older versions send no digest
+            self.lost_nodes = self.lost_nodes.union(reply.lost, [(store_id, b"") for store_id, _digest in reply.lost])
         self.cluster_id = reply.cluster_id
         self.limits = Limits.from_hello(reply.limits)
         self.knows_limits = True
@@ -107,6 +114,11 @@ class Session:
         is_new = self.handshakes > 0 and address not in self._foreign_addresses
         self._foreign_addresses.add(address)
         return is_new
+
+
+def _lost_node(store_id: int) -> ProtocolError:
+    text = f"the node is store {store_id}, which a recovery has removed from the cluster: stop it"
+    return ProtocolError(text, code="cluster_mismatch")
 
 
 class LinkState(Enum):
@@ -127,6 +139,7 @@ class Link:
     __slots__ = (
         "_first_unsent",
         "_has_cancelled",
+        "_node",
         "_outbox",
         "_pending",
         "_session",
@@ -148,6 +161,7 @@ class Link:
         # Volatile
         self.state = LinkState.HANDSHAKE
         self.refusal: NokvError | None = None
+        self._node: tuple[int, bytes] = (0, b"")
         self.looks_up = False
         """Whether the address of the host name is not known yet."""
         self._pending: dict[int, tuple[Waiter, float]] = {}
@@ -159,6 +173,11 @@ class Link:
     def usable(self) -> bool:
         """Whether it accepts requests."""
         return self.state is _READY or self.state is LinkState.HANDSHAKE
+
+    def is_given_up(self) -> bool:
+        """Whether the client has learned since the handshake that a recovery has given up this node."""
+        lost_nodes = self._session.lost_nodes
+        return bool(lost_nodes) and self._node in lost_nodes
 
     @property
     def sendable(self) -> bool:
@@ -218,6 +237,9 @@ class Link:
         Late answers are dropped. Bytes that are not frames end the link.
         """
         before = self.state
+        if self.is_given_up():
+            self.refuse(_lost_node(self._node[0]))
+            return self.state is not before
         pending = self._pending
         unpack = HEADER.unpack_from
         at, size = 0, len(message)
@@ -286,7 +308,9 @@ class Link:
     def _finish_handshake(self, kind: int, body: bytes) -> None:
         try:
             if kind == _OK:
-                refusal: NokvError | None = self._session.accept(_decode_hello_reply(body))
+                reply = _decode_hello_reply(body)
+                self._node = (reply.store_id, reply.directory)
+                refusal: NokvError | None = self._session.accept(reply)
             elif kind == _ERROR:
                 detail = decode_error(body)
                 refusal = error_of(detail)

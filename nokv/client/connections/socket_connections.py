@@ -127,7 +127,7 @@ class SocketConnections(Forkable):
         """
         endpoint, kind, region_id, body, due, trace = request
         node = self._nodes.get(endpoint.address)
-        if node is None or node.link.state is not _READY or node.unsent:
+        if node is None or node.link.state is not _READY or node.unsent or node.link.is_given_up():
             return None
         self._next_id = request_id = self._next_id + 1
         left_s = due - time.monotonic()

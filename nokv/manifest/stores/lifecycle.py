@@ -30,7 +30,9 @@ from nokv.proto.control import ControlCommand, PutStore, StoreHeartbeat
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.region import PeerRole, Region
 from nokv.proto.region_changes import PeerChange
+from nokv.proto.stats import RECOVER_REMEDY
 from nokv.proto.stores import (
+    LOST_NONCE_PREFIX,
     ChangeStore,
     DecommissionRequest,
     JoinRequest,
@@ -47,6 +49,7 @@ from nokv.proto.stores import (
     StoreView,
 )
 from nokv.region.membership import change_fault, quorum_fault, with_changes
+from nokv.status.health import has_quorum
 from nokv.workers.replica.replica import Replica
 
 NO_MEMBER: Final = "none"
@@ -224,6 +227,9 @@ class StoreLifecycle:
             return "the control plane is recording that the store is empty"
         if not here:
             return "the end of the node's process" if self._is_alive(store_id, now_ms) else "removal from the registry"
+        alive = {other.id for other in self._state.stores() if self._is_alive(other.id, now_ms)}
+        if stuck := sum(not has_quorum(region, alive) for region in here):
+            return f"{stuck} regions have no majority: start their nodes; if they are lost for good: {RECOVER_REMEDY}"
         regions = ", ".join(str(region.id) for region in here[:3]) + (", ..." if len(here) > 3 else "")
         text = f"{len(here)} replicas must be moved (regions {regions})"
         if not self.settings.repair:
@@ -338,6 +344,11 @@ class StoreLifecycle:
         votes = peer is not None and peer.role is not PeerRole.LEARNER
         ready = state is StoreState.OFFLINE and not votes and self._is_empty(self._own)
         return state is StoreState.TOMBSTONE or ready
+
+    def is_lost(self, store_id: StoreId) -> bool:
+        """Whether a recovery has given up a store."""
+        record = self._state.store_record(store_id)
+        return record is not None and record.nonce.startswith(LOST_NONCE_PREFIX)
 
     def is_gone(self, store_id: StoreId) -> bool:
         """Whether a store has left the cluster."""

@@ -185,6 +185,6 @@ def _problem(run: RefusedRun) -> Problem:
         "disk-set-back",
         f"store {store.id} at {store.client_addr} has older data than before: its disk was rolled back",
         "wait until its replicas are replaced; to keep the replicas, stop the node and restore the newer data. If the "
-        "other stores have no majority, only the newer data or a backup helps",
+        "other stores have no majority, only the newer data or nokv-node recover helps",
         store.id,
     )

@@ -30,7 +30,7 @@ RETRY_S: Final = 1.0
 """Time between two requests to the control plane."""
 NO_LEADER: Final = (
     "the control plane has no leader; if the disks of other stores were rolled back too, restore their newest images "
-    "and restart their nodes; without newer images, restore a backup"
+    "and restart their nodes; without newer images, stop all nodes and use nokv-node recover"
 )
 LOG_AGAIN_S: Final = 30.0
 """Time after which the same reason is logged again."""

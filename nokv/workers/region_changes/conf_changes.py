@@ -50,7 +50,7 @@ def apply_change(entry: Entry, region: Region, peer_id: PeerId, node: RawNode, e
     site("members.change")
     try:
         change = decode_conf_change(entry.type, entry.data).as_v2()
-        after = _region_after(region, change)
+        after = region_after(region, change)
         if removes(after, peer_id):
             return after
         node.apply_conf_change(change)
@@ -71,7 +71,8 @@ def removes(after: Region, peer_id: PeerId) -> bool:
     return after.id != GROUP_ZERO and after.peer(peer_id) is None
 
 
-def _region_after(region: Region, change: ConfChangeV2) -> Region:
+def region_after(region: Region, change: ConfChangeV2) -> Region:
+    """The region after a committed change of its members. Raises EntryError, msgspec.DecodeError: it is invalid."""
     if region.state is RegionState.MERGING:
         raise EntryError(f"region {region.id} is frozen for a merge, which relies on its present members")
     if change.leaves_joint:

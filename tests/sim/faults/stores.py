@@ -30,9 +30,12 @@ def join(cluster: "Cluster", _rng: Random) -> None:
 
     A node that has given up uses the same nonce the next time, because the old request may still be carried out.
     """
-    if len(cluster.joined) >= JOINED_MAX or cluster.joining:
-        return
-    store_id = StoreId(cluster.options.stores + len(cluster.joined) + 1)
+    if len(cluster.joined) < JOINED_MAX and not cluster.joining:
+        add_store(cluster, StoreId(cluster.options.stores + len(cluster.joined) + 1))
+
+
+def add_store(cluster: "Cluster", store_id: StoreId) -> None:
+    """Let a node request to join with this store id."""
     info = StoreInfo(store_id, f"c{store_id}:1", f"p{store_id}:1")
     request = JoinRequest(info, Random(f"nonce {store_id}").randbytes(NONCE_BYTES), known_format=NEWEST_FORMAT)
     cluster.joining = True

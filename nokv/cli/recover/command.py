@@ -1,0 +1,248 @@
+"""`nokv-node recover`: makes a working cluster from stopped nodes that have no majority.
+
+The command gets a plan, prints it, and after a confirmation rewrites the given directories. Each directory keeps the
+plan before anything else is changed, so the same command continues an interrupted recovery.
+"""
+
+import secrets
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final, TypeVar
+
+import click
+import msgspec
+
+from nokv.cli.common.entry import CommandError
+from nokv.cli.common.options import json_option
+from nokv.cli.common.output import emit_json
+from nokv.cli.recover.text import describe
+from nokv.control.tso import PHYSICAL_MS_MAX
+from nokv.manifest.identity import IdentityError, RetiredError
+from nokv.node.admin import Address, AdminClient, status_request
+from nokv.proto.control import StatusReply
+from nokv.proto.ids import Ts, ts_of
+from nokv.recovery.directory import StoppedNode, facts_of, read_node, write_node
+from nokv.recovery.plan import Plan, RecoveryRefusedError, make_plan
+from nokv.recovery.report import SCHEMA, report_of
+from nokv.recovery.rewrite import Step, begin_rewrite, check_plan, rewrite
+from nokv.recovery.survey import Survey, survey_store
+from nokv.router.curve import KeyFileError, node_keys
+from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DATA_DIR, EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_USAGE
+from nokv.storage.datadir import DataDirLockedError, DataDirRefusedError
+from nokv.storage.disk import replace_file
+from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
+
+PLAN_FILE: Final = "RECOVERY"
+"""The plan of the last recovery, in the data directory."""
+REPORT_FILE: Final = "recovery-{origin}.json"
+"""A later recovery does not repeat the losses of an earlier one, so each has its own report."""
+
+Document = TypeVar("Document", Survey, Plan)
+_INPUT: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
+_OUTPUT: Final = click.Path(dir_okay=False, path_type=Path)
+
+
+@click.command("recover")
+@click.option(
+    "--data-dir",
+    "data_dirs",
+    multiple=True,
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Data directory of a stopped survivor; may be repeated. All nodes that are not named count as lost.",
+)
+@click.option("--yes", is_flag=True, help="Carry out the plan without asking.")
+@click.option("--save-survey", type=_OUTPUT, help="Only write what one --data-dir has to this file.")
+@click.option(
+    "--survey", "surveys", multiple=True, type=_INPUT, help="Survey of a survivor on another machine; may be repeated."
+)
+@click.option("--save-plan", type=_OUTPUT, help="Only write the plan to this file.")
+@click.option("--plan", "plan_file", type=_INPUT, help="Use this saved plan.")
+@click.option(
+    "--above",
+    type=click.IntRange(0, ts_of(PHYSICAL_MS_MAX) - 1),
+    default=0,
+    metavar="TIMESTAMP",
+    help="Continue above this timestamp or fencing token, if the clocks of the lost nodes were ahead.",
+)
+@click.option(
+    "--curve-dir",
+    type=click.Path(exists=True, file_okay=False),
+    help="Keys of a node, to check in an encrypted cluster that no lost node still runs.",
+)
+@json_option
+def recover(
+    data_dirs: tuple[Path, ...],
+    yes: bool,
+    save_survey: Path | None,
+    surveys: tuple[Path, ...],
+    save_plan: Path | None,
+    plan_file: Path | None,
+    above: int,
+    curve_dir: str | None,
+    as_json: bool,
+) -> int:
+    """Make a working cluster from the stopped survivors of a lost majority.
+
+    Prints the plan first: which replicas are used, and what may be lost. Without a confirmation nothing is changed, and
+    the exit code is 3.
+    """
+    if save_survey and (len(data_dirs) != 1 or yes or surveys or save_plan or plan_file or above):
+        raise click.UsageError("--save-survey needs exactly one --data-dir, and no other option")
+    if plan_file and (surveys or save_plan or above):
+        raise click.UsageError("a saved plan cannot be changed: leave out --survey, --save-plan and --above")
+    if save_plan and yes:
+        raise click.UsageError("--save-plan changes nothing: leave out --yes, and carry the plan out with --plan")
+    if surveys and not save_plan:
+        raise click.UsageError("all survivors must carry out the same plan: add --save-plan FILE")
+    if not data_dirs and not surveys:
+        raise click.UsageError("name the data directory of each survivor with --data-dir")
+    if len({path.resolve() for path in data_dirs}) < len(data_dirs):
+        raise click.UsageError("a data directory is named twice")
+    try:
+        if save_survey:
+            return _save_survey(data_dirs[0], save_survey, as_json=as_json)
+        with ExitStack() as stack:
+            nodes = [stack.enter_context(read_node(path)) for path in data_dirs]
+            plan = _load(plan_file, Plan) if plan_file else None if surveys else _begun_plan(nodes)
+            steps = {check_plan(node.store, plan, node.start).step for node in nodes} if plan else {Step.SETTLE}
+            plan = plan or _new_plan(nodes, surveys, Ts(above))
+        is_done = steps == {Step.DONE}
+        if Step.SETTLE in steps:
+            _refuse_running(plan, curve_dir or "")
+        if not as_json:
+            click.echo(describe(plan) + "\n")
+        if save_plan:
+            replace_file(save_plan, msgspec.json.encode(plan))
+            return _finish(plan, "planned", _next_steps(save_plan), as_json=as_json)
+        if not (is_done or yes or _is_confirmed(as_json=as_json)):
+            _finish(plan, "planned", "Nothing was changed. To carry out this plan, add --yes.", as_json=as_json)
+            return EXIT_DEGRADED
+        if not is_done:
+            _carry_out(plan, data_dirs)
+        return _finish(plan, "recovered", _last_steps(plan, data_dirs), as_json=as_json)
+    except RecoveryRefusedError as error:
+        raise CommandError(str(error), EXIT_DEGRADED) from error
+    except DataDirLockedError as error:
+        raise CommandError(f"the node in {error.path} is running: stop all survivors first", EXIT_DATA_DIR) from error
+    except (DataDirRefusedError, IdentityError, CorruptionError, OtherVersionError) as error:
+        raise CommandError(str(error), EXIT_DATA_DIR) from error
+    except StorageError as error:
+        raise CommandError(f"{error}; remove the cause and repeat the command", EXIT_UNEXPECTED) from error
+
+
+# ---- the plan -------------------------------------------------------------------------------------------------------
+
+
+def _survey(node: StoppedNode) -> Survey:
+    if node.progress is not None and node.progress.step is not Step.DONE:
+        raise RecoveryRefusedError(
+            f"the recovery of {node.path} was interrupted: finish it with nokv-node recover --data-dir DIR --yes"
+        )
+    if node.identity.retired:
+        raise RetiredError(node.identity)
+    return survey_store(node.store, node.identity, facts_of(node))
+
+
+def _save_survey(path: Path, file: Path, *, as_json: bool) -> int:
+    with read_node(path) as node:
+        survey = _survey(node)
+    replace_file(file, msgspec.json.encode(survey))
+    if as_json:
+        emit_json(SCHEMA, {"state": "surveyed", "cluster_id": survey.cluster_id, "survivors": [survey.store_id]})
+    else:
+        click.echo(f"The survey of store {survey.store_id} is in {file}. Keep the node stopped.")
+    return EXIT_FINE
+
+
+def _new_plan(nodes: Sequence[StoppedNode], files: Sequence[Path], above: Ts) -> Plan:
+    surveys = [*(_load(file, Survey) for file in files), *map(_survey, nodes)]
+    return make_plan(surveys, above=above, secret=secrets.token_bytes())
+
+
+def _begun_plan(nodes: Sequence[StoppedNode]) -> Plan | None:
+    """The plan of an interrupted recovery, or of a finished one whose nodes are all here and have not run since."""
+    for node in nodes:
+        progress = node.progress
+        if progress is None or (progress.step is Step.DONE and progress.start != node.start):
+            continue
+        plan = _load(node.path / PLAN_FILE, Plan)
+        survivors = {survivor.store_id for survivor in plan.survivors}
+        is_same = plan.digest() == progress.plan_digest and survivors == {one.identity.store_id for one in nodes}
+        if is_same or progress.step is not Step.DONE:
+            return plan
+    return None
+
+
+def _load(file: Path, kind: type[Document]) -> Document:
+    what = kind.__name__.lower()
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=kind)
+    except OSError as error:
+        raise CommandError(f"the {what} in {file} cannot be read: {error.strerror}", EXIT_DATA_DIR) from error
+    except msgspec.DecodeError as error:
+        raise CommandError(f"{file} is not a {what} of nokv-node recover: {error}", EXIT_USAGE) from error
+
+
+def _refuse_running(plan: Plan, curve_dir: str) -> None:
+    """Refuse to give up a node that answers at its address."""
+    try:
+        keys = node_keys(curve_dir)
+    except KeyFileError as error:
+        raise CommandError(str(error), EXIT_CONFIG) from error
+    if keys is None and any(store.server_key for store in plan.lost):
+        click.echo("warning: without --curve-dir it cannot be checked that the lost nodes are stopped", err=True)
+        return
+    requests = {store: status_request(Address(store.client_addr, store.server_key)) for store in plan.lost}
+    with AdminClient(keys) as admin:
+        answers = admin.request_all(requests, StatusReply)
+    for store, answer in answers.items():
+        found = (answer.node.cluster_id, answer.node.store_id) if isinstance(answer, StatusReply) else None
+        if found == (plan.cluster_id, store.id):
+            raise RecoveryRefusedError(
+                f"store {store.id} is running at {store.client_addr}, but would be given up: stop it, and name it as a "
+                "survivor if its data is sound"
+            )
+
+
+# ---- carrying it out ------------------------------------------------------------------------------------------------
+
+
+def _is_confirmed(*, as_json: bool) -> bool:
+    if as_json or not sys.stdin.isatty():
+        return False
+    return click.confirm("This cannot be undone, and the lost nodes can never return. Carry out the plan?")
+
+
+def _carry_out(plan: Plan, data_dirs: Sequence[Path]) -> None:
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(write_node(path)) for path in data_dirs]
+        checked = [check_plan(node.store, plan, node.start) for node in nodes]
+        report = msgspec.json.format(msgspec.json.encode({"schema": SCHEMA, **report_of(plan)}), indent=1)
+        for node, progress in zip(nodes, checked, strict=True):
+            replace_file(node.path / PLAN_FILE, msgspec.json.encode(plan))
+            replace_file(node.path / REPORT_FILE.format(origin=plan.origin), report + b"\n")
+            begin_rewrite(node.store, progress)
+        for node in nodes:
+            rewrite(node.store, plan)
+
+
+def _next_steps(file: Path) -> str:
+    return f"Nothing was changed. On each survivor, run: nokv-node recover --data-dir DIR --plan {file} --yes"
+
+
+def _last_steps(plan: Plan, data_dirs: Sequence[Path]) -> str:
+    others = "" if len(data_dirs) == len(plan.survivors) else "When all survivors have carried out this plan: "
+    return (
+        f"Recovered. The report is in {data_dirs[0] / REPORT_FILE.format(origin=plan.origin)}.\n"
+        f"{others}{'start' if others else 'Start'} the survivors as usual, and add new nodes with --join."
+    )
+
+
+def _finish(plan: Plan, state: str, text: str, *, as_json: bool) -> int:
+    if as_json:
+        emit_json(SCHEMA, {"state": state, **report_of(plan)})
+    else:
+        click.echo(text)
+    return EXIT_FINE

@@ -1,0 +1,121 @@
+"""The commands of docs/operate/recovery.md on the directories of real nodes. The cluster has four nodes, so that one
+or two survivors are no majority."""
+
+import json
+import shlex
+import shutil
+from collections.abc import Callable, Iterator
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+import nokv
+from nokv.cli.common import entry
+from nokv.cli.node import node as node_cli
+from nokv.runtime import fault_sites
+from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_DEGRADED, EXIT_RETIRED, EXIT_UNREACHABLE
+from nokv.storage.engine import StorageError
+from nokv.testing.cluster import LocalCluster
+from tests.docs.pages import blocks
+from tests.processes.waiting import retry, wait_until
+
+pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("recovery")]
+
+PLAN, CONFIRM, SURVEY, COMBINE, CARRY_OUT = (block.text for block in blocks("docs/operate/recovery.md", "sh"))
+VALUES = {bytes([letter]): b"value" for letter in b"0AZamz"}
+Run = Callable[..., tuple[int, str]]
+
+
+@pytest.fixture
+def run(capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
+    """Runs a command of the page for a directory. Returns the exit code and the output."""
+    monkeypatch.chdir(tmp_path)
+
+    def run_command(command: str, directory: object = "") -> tuple[int, str]:
+        code = entry.run(node_cli, "nokv-node", shlex.split(command.replace("/var/lib/nokv", str(directory)))[1:])
+        return code, "".join(capsys.readouterr())
+
+    return run_command
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    """Nodes 3 and 4 are lost. `survivor` is a copy of node 1, which runs again."""
+    with LocalCluster(nodes=4, workers=1, regions=4) as cluster:
+        with nokv.Client(cluster.url) as db:
+            db.put_many(VALUES)
+            db.cluster.change_settings({"schedule.burst": 7})
+
+        def have_applied_all() -> bool:
+            statuses = [status for node in cluster.nodes for status in cluster.status(node).regions]
+            return len({(status.region.id, status.applied) for status in statuses}) == 4
+
+        wait_until(have_applied_all, "equal replicas")
+        for node in cluster.nodes:
+            node.kill()
+        shutil.copytree(cluster.data_root / "node-1", cluster.data_root / "survivor")
+        yield cluster
+
+
+def content(directory: Path) -> dict[Path, tuple[int, int]]:
+    return {file: (file.stat().st_size, file.stat().st_mtime_ns) for file in directory.rglob("*") if file.is_file()}
+
+
+def test_the_plan_changes_nothing_and_an_interrupted_recovery_is_repeated(cluster: LocalCluster, run: Run) -> None:
+    directory = cluster.data_root / "survivor"
+    run(PLAN, directory)  # undoes a commit that the kill has interrupted
+    before = content(directory)
+    code, text = run(PLAN, directory)
+    assert (code, content(directory)) == (EXIT_DEGRADED, before)
+    assert "lost for good: store 2" in text and "no replica" in text and "writes after 20" in text
+
+    checkpoints = count(1)
+
+    def fail(name: str) -> None:
+        if name == "checkpoint.committed" and next(checkpoints) == 3:
+            raise StorageError("the disk failed")
+
+    fault_sites.arm(fail)
+    try:
+        assert "repeat the command" in run(CONFIRM, directory)[1]
+    finally:
+        fault_sites.arm(None)
+    code, text = run("nokv-node regions --data-dir /var/lib/nokv", directory)
+    assert code == EXIT_DATA_DIR and "the recovery of this node was interrupted" in text
+
+    assert run(CONFIRM, directory)[0] == 0
+    report, before = json.loads(next(directory.glob("recovery-*.json")).read_text()), content(directory)
+    code, text = run(f"{CONFIRM} --json", directory)
+    assert (code, json.loads(text)["first_ts"], content(directory)) == (0, report["first_ts"], before)
+    assert json.loads(run("nokv-node doctor --data-dir /var/lib/nokv --json", directory)[1])["counts"]["fail"] == 0
+
+
+def test_survivors_on_several_machines_are_recovered(cluster: LocalCluster, run: Run) -> None:
+    (first, second, lost, _other), root = cluster.nodes, cluster.data_root
+    assert run(SURVEY, root / "node-1")[0] == run(SURVEY.replace("node1", "node2"), root / "node-2")[0] == 0
+    assert run(COMBINE)[0] == 0
+
+    first.start()
+    url = f"--url nokv://{first.client_addr}"
+    wait_until(lambda: cluster.status(first), "node 1")
+    advice = run(f"nokv-node status {url}")[1]
+    assert "nokv-node recover" in advice and "decommission" not in advice
+    assert "nokv-node recover" in run(f"nokv-node doctor {url}")[1]
+    code, text = run(f"nokv-node decommission 3 --force --timeout 0.2 {url}")
+    assert code == EXIT_UNREACHABLE and "nokv-node recover" in text
+    assert "is running: stop all survivors" in run(CONFIRM, root / "node-1")[1]
+    assert "store 1 is running at" in run(CONFIRM, root / "node-2")[1]
+    first.kill()
+    assert "was started or changed after its survey" in run(CARRY_OUT, root / "node-1")[1]
+
+    assert run(SURVEY, root / "node-1")[0] == run(COMBINE)[0] == 0
+    assert run(CARRY_OUT, root / "node-1")[0] == run(CARRY_OUT, root / "node-2")[0] == 0
+    first.start()
+    second.start()
+    with nokv.Client(cluster.url) as db:
+        retry(lambda: db.put_many(dict.fromkeys((key + b"2" for key in VALUES), b"new")))
+        assert db.get_many(VALUES) == VALUES
+        assert db.cluster.settings() == {"schedule.burst": 7}
+    lost.start()
+    assert lost.exit_code(60) == EXIT_RETIRED

@@ -120,6 +120,22 @@ class EngineStatistics(Struct, frozen=True):
     """Open read transactions. Snapshots prevent the reuse of old pages."""
 
 
+class FileUse(Struct, frozen=True):
+    """What the file of an engine is used for, in bytes."""
+
+    file_bytes: int
+    tree_bytes: int
+    """Branch and leaf pages of COUNTED_FAMILIES, however full they are."""
+    long_value_bytes: int
+    """Pages of COUNTED_FAMILIES that contain a part of a single value."""
+    other_bytes: int
+    """Pages of the other column families."""
+    records: int
+    """Number of records in COUNTED_FAMILIES."""
+    work_bytes: int
+    """Space that checkpoints of the size of the open transaction need beyond these pages."""
+
+
 class Watcher(Protocol):
     """Receives all changes of a column family, to maintain derived data. A watcher may read the engine in every call.
     It may write only in `before_checkpoint`, and only to other column families. The changes of `put_run` and
@@ -212,7 +228,8 @@ class Engine(Reader, Protocol):
 
     def transaction(self) -> int:
         """Number of the open transaction: one more than that of the last committed transaction with changes. So
-        consecutive states have different numbers. After a crash, the numbers of lost transactions are used again."""
+        consecutive states have different numbers. After a crash, the numbers of lost transactions are used again. A
+        compaction begins new numbers, and deletes the records that contain old ones (keys.STAMP_KEYS)."""
         ...
 
     def put(self, cf: ColumnFamily, key: bytes, value: bytes) -> None:

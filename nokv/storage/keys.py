@@ -185,6 +185,8 @@ MOVE_RECORD_PREFIX: Final = b"V"
 EMPTY_RANGES_KEY: Final = b"E"
 BUCKETS_KEY: Final = b"B"
 BUCKET_PAGE_PREFIX: Final = BUCKETS_KEY + b"p"
+STAMP_KEYS: Final = (EMPTY_RANGES_KEY, BUCKETS_KEY)
+"""The records that contain the number of a transaction. Derived data without its stamp is built again."""
 
 
 def region_state_key(region_id: RegionId) -> bytes:

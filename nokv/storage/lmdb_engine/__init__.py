@@ -1,5 +1,6 @@
 """The storage engine on LMDB.
 
+- `compaction`  copies the engine into a smaller file while it is in use
 - `engine`      the engine: one transaction that stays open between checkpoints
 - `file_check`  refuses a damaged file before it is mapped
 - `head`        undoes a commit that a crash has left incomplete

@@ -14,6 +14,8 @@ properties of LMDB determine its design:
    thread syncs, while the owner may already use the next transaction. head.py undoes a commit that a crash has left
    incomplete.
 
+The file only grows. compaction.py replaces it by a smaller one.
+
 An environment is open at most once in a process, and never used in a forked child. After an OutOfSpaceError the open
 transaction is unchanged. Any other failure of a checkpoint closes the engine.
 """
@@ -24,6 +26,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from operator import add, ne
 from pathlib import Path
+from threading import Event
 from typing import Any, Final
 
 import lmdb
@@ -38,15 +41,17 @@ from nokv.storage.engine import (
     ColumnFamily,
     CorruptionError,
     EngineStatistics,
+    FileUse,
     OutOfSpaceError,
     SnapshotExpiredError,
     StorageError,
     Tally,
     Watcher,
 )
-from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, TS_BYTES
+from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, STAMP_KEYS, TS_BYTES
+from nokv.storage.lmdb_engine.compaction import FileCopy, free_file, remove_copies
 from nokv.storage.lmdb_engine.head import forget_head, keep_head, restore_head
-from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, PageBound, TreeShape
+from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, PageBound, bound_of
 from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES, Closed, LmdbReads, seal, seal_all, translate
 from nokv.storage.lmdb_engine.tree_sample import PAGE_FILL, sample_tree
 
@@ -75,6 +80,7 @@ LONG_READ_BYTES_MAX: Final = 8 * MIB
 LONG_VALUE_BYTES in order to count their removal. After that, sizes are estimated from the number of freed pages."""
 
 _WRITE: Final = ColumnFamily.WRITE
+_EXPIRED: Final = "the snapshot has ended, because the LMDB map has grown or the space of a replaced file was needed"
 
 
 class LmdbSnapshot(LmdbReads):
@@ -96,17 +102,13 @@ class LmdbSnapshot(LmdbReads):
 
     def _expire(self) -> None:
         self._expired = True
-        self._end(SnapshotExpiredError("the LMDB map has grown, which ends all snapshots"))
+        self._end(SnapshotExpiredError(_EXPIRED))
 
     def _end(self, error: Exception) -> None:
         self._take(error).abort()
 
     def _failed(self, error: lmdb.Error | CorruptionError) -> Exception:
-        return (
-            SnapshotExpiredError("the LMDB map has grown, which ends all snapshots")
-            if self._expired
-            else self._engine._failed(error)
-        )
+        return SnapshotExpiredError(_EXPIRED) if self._expired else self._engine._failed(error)
 
 
 class _Registry:
@@ -157,21 +159,29 @@ class LmdbEngine(LmdbReads):
     __slots__ = (
         "_bound",
         "_checkpoints",
+        "_closing",
+        "_compaction_thread",
+        "_copy",
         "_data_fd",
         "_env",
         "_file_bytes",
+        "_freeing",
         "_last_page",
         "_long_read_bytes",
         "_map_bytes",
         "_mapped_bytes",
         "_margin_bytes",
+        "_old_file",
+        "_old_snapshots",
         "_page_bytes",
         "_path",
         "_preallocate_bytes",
+        "_readers_max",
         "_reserve_bytes",
         "_running",
         "_snapshots",
         "_step_bytes",
+        "_switching",
         "_synced",
         "_tallies",
         "_thread",
@@ -200,6 +210,7 @@ class LmdbEngine(LmdbReads):
         self._margin_bytes = map_margin_bytes
         self._reserve_bytes = map_reserve_bytes
         self._preallocate_bytes = preallocate_bytes
+        self._readers_max = readers_max
         self._data_fd = -1
         # Volatile.
         self._synced = False
@@ -213,11 +224,21 @@ class LmdbEngine(LmdbReads):
         self._watcher: Watcher | None = None
         self._tallies: list[Tally | None] = [None for _ in ColumnFamily]
         self._long_read_bytes = 0
+        # Compaction.
+        self._copy: FileCopy | None = None
+        self._switching = False
+        """Whether the checkpoint that is being prepared goes to the copy."""
+        self._old_file: tuple[Any, int] | None = None
+        """Environment and descriptor of the replaced file, until its snapshots have ended."""
+        self._old_snapshots: list[LmdbSnapshot] = []
+        self._freeing: Future[None] | None = None
+        self._closing = Event()
         _REGISTRY.add(self._path, self)
+        self._compaction_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compaction")
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="checkpoint")
         self._env: Any = None
         try:
-            self._use(self._thread.submit(self._open, map_bytes_initial, readers_max).result())
+            self._use(self._thread.submit(self._open, map_bytes_initial).result())
         except BaseException as error:
             if isinstance(error, CorruptionError):
                 record_damage(self._path, str(error))
@@ -255,6 +276,8 @@ class LmdbEngine(LmdbReads):
         except lmdb.Error as error:
             raise translate(error, "writing") from error
         self._bound.note(cf, size_bytes)
+        if self._copy is not None:
+            self._copy.put(cf, key, stored)
         if cf is self._watched and self._watcher is not None:
             self._watcher.written(key, value)
 
@@ -270,6 +293,8 @@ class LmdbEngine(LmdbReads):
             raise translate(error, "deleting") from error
         if found:
             self._bound.note(cf, 0)
+            if self._copy is not None:
+                self._copy.delete(cf, key)
             if cf is self._watched and self._watcher is not None:
                 self._watcher.removed(key)
         return found
@@ -306,11 +331,15 @@ class LmdbEngine(LmdbReads):
         if (tally := self._tallies[cf]) is not None:
             tally.added_run(keys, sizes, self._only_versions(cf, keys))
         self._empty[cf] = False
+        pairs = seal_all(cf, keys, values)
         try:
-            self._cursors[cf].putmulti(seal_all(cf, keys, values))
+            self._cursors[cf].putmulti(pairs)
         except lmdb.Error as error:
             raise translate(error, "writing") from error
         self._bound.note_new_run(cf, sizes)
+        if self._copy is not None:
+            for key, stored in pairs:
+                self._copy.put(cf, key, stored)
         if cf is self._watched and self._watcher is not None:
             written = self._watcher.written
             for key, value in zip(keys, values, strict=True):
@@ -336,6 +365,9 @@ class LmdbEngine(LmdbReads):
         if not keys:
             return 0
         self._bound.note_deleted_run(cf, freed["leaf_pages"] + freed["branch_pages"])
+        if self._copy is not None:
+            for key in keys:
+                self._copy.delete(cf, key)
         if (tally := self._tallies[cf]) is not None:
             if not has_short_values:
                 freed_bytes = int((freed["leaf_pages"] * PAGE_FILL + freed["overflow_pages"]) * self._page_bytes)
@@ -370,6 +402,8 @@ class LmdbEngine(LmdbReads):
 
     def transaction(self) -> int:
         """Number of the open transaction."""
+        if self._switching and self._copy is not None:
+            return self._copy.transaction()
         number: int = self._txn.id()
         return number
 
@@ -429,11 +463,24 @@ class LmdbEngine(LmdbReads):
         """Start a checkpoint on the engine's thread, which calls `on_written` and `on_done`."""
         self._assert_open()
         assert self._running is None, "the last checkpoint is still being synced"
+        copy = self._copy
+        written: Future[Any] = Future()
+        if copy is not None and copy.is_ready and self._finish_copy(copy):
+            self._running = self._begin_switch(copy, written, on_written)
+        else:
+            self._running = self._begin_commit(written, on_written)
+        self._written = written
+        self._running.add_done_callback(lambda _: on_done())
+
+    def _store_derived_data(self) -> None:
         if self._watcher is not None:
             self._watcher.before_checkpoint()
         if (tally := self.tally()) is not None:
             tally.before_checkpoint()
         self._long_read_bytes = 0
+
+    def _begin_commit(self, written: "Future[Any]", on_written: Callable[[], None] | None) -> "Future[None]":
+        self._store_derived_data()
         bytes_after = (self._last_page + 1 + self._bound.limit()) * self._page_bytes
         map_bytes = self._map_bytes
         if bytes_after + self._margin(bytes_after) > map_bytes:
@@ -445,9 +492,7 @@ class LmdbEngine(LmdbReads):
         remap = map_bytes != self._mapped_bytes and not self._snapshots
         # The owner's thread cannot use the transaction while the other thread has it.
         txn = self._take(AssertionError("a checkpoint is running"))
-        self._written = Future()
-        self._running = self._thread.submit(self._run, txn, bytes_after, map_bytes, remap, self._written, on_written)
-        self._running.add_done_callback(lambda _: on_done())
+        return self._thread.submit(self._run, txn, bytes_after, map_bytes, remap, written, on_written)
 
     def resume(self) -> None:
         """Use the next transaction while the last one is being synced."""
@@ -471,6 +516,7 @@ class LmdbEngine(LmdbReads):
             if not isinstance(txn, Closed):
                 self._thread.submit(txn.abort).result()
             raise failure
+        self._free_old_file()
 
     def _margin(self, used_bytes: int) -> int:
         """Free space in the map that a transaction needs at its start: the margin, and space for the list of free
@@ -481,20 +527,130 @@ class LmdbEngine(LmdbReads):
         """The next size of the map."""
         return self._rounded(max(needed_bytes, self._map_bytes + max(self._step_bytes, self._map_bytes // 4)))
 
+    # ---- compaction (compaction.py) ----
+
+    def file_use(self) -> FileUse:
+        """What the file is used for, including the open transaction."""
+        tree_pages = long_value_pages = other_pages = records = 0
+        for cf in ColumnFamily:
+            stat = self._txn.stat(self._dbs[cf])
+            if cf in COUNTED_FAMILIES:
+                tree_pages += stat["branch_pages"] + stat["leaf_pages"]
+                long_value_pages += stat["overflow_pages"]
+                records += stat["entries"]
+            else:
+                other_pages += stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]
+        # The pages that a checkpoint has replaced are reused two checkpoints later.
+        work_pages, size = self._bound.limit() + 2 * self._bound.estimate(), self._page_bytes
+        return FileUse(
+            self._file_bytes, tree_pages * size, long_value_pages * size, other_pages * size, records, work_pages * size
+        )
+
+    def begin_compaction(self, *, keep_free_bytes: int) -> FileCopy:
+        """Create the new file. Call `continue_compaction` until it is ready; the next checkpoint then switches to it.
+        After its failure, call `cancel_compaction`. Raises StorageError, which leaves the engine usable."""
+        assert not self.is_compacting and self._running is None
+        map_bytes = self._map_bytes
+        copy = self._copy = FileCopy(
+            self._path,
+            lambda file: self._environment(file, map_bytes, sync=False),
+            self._compaction_thread,
+            preallocate_bytes=self._preallocate_bytes,
+            keep_free_bytes=keep_free_bytes,
+        )
+        if copy.page_bytes != self._page_bytes:
+            self.cancel_compaction()
+            raise StorageError(f"the file has pages of {self._page_bytes} bytes, and this machine {copy.page_bytes}")
+        site("compaction.begun")
+        return copy
+
+    def continue_compaction(self) -> None:
+        """Take one short step."""
+        self._assert_open()
+        assert self._copy is not None
+        self._copy.step(self._cursors)
+
+    def cancel_compaction(self) -> None:
+        """Discard the new file. After the switch to it, end the snapshots that keep the old file."""
+        copy, self._copy = self._copy, None
+        if copy is not None:
+            copy.discard()
+            self._freeing = self._compaction_thread.submit(free_file, copy.env, copy.fd, self._closing)
+        for snapshot in self._old_snapshots:
+            snapshot._expire()
+        self._old_snapshots.clear()
+        self._free_old_file()
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether a compaction has begun, and no checkpoint has switched to its file yet."""
+        return self._copy is not None
+
+    @property
+    def is_compacting(self) -> bool:
+        """Whether the engine has two files: a compaction has begun, and the file that it leaves is not freed yet."""
+        frees = self._freeing is not None and not self._freeing.done()
+        return frees or self._copy is not None or self._old_file is not None
+
+    def _finish_copy(self, copy: FileCopy) -> bool:
+        """Commit the state of this checkpoint in the copy. False: it has failed, and the old file stays in use."""
+        self._switching = True
+        for key in STAMP_KEYS:
+            self.delete(ColumnFamily.META, key)
+        self._store_derived_data()
+        self._switching = False
+        return copy.finish([self._txn.stat(db)["entries"] for db in self._dbs])
+
+    def _begin_switch(
+        self, copy: FileCopy, written: "Future[Any]", on_written: Callable[[], None] | None
+    ) -> "Future[None]":
+        txn = self._take(AssertionError("a checkpoint is running"))
+        self._old_file, self._old_snapshots, self._snapshots = (self._env, self._data_fd), self._snapshots, []
+        self._copy, self._synced = None, False
+        self._env, self._dbs, self._data_fd, self._file_bytes = copy.env, copy.dbs, copy.fd, copy.file_bytes
+        self._map_bytes = self._mapped_bytes = copy.env.info()["map_size"] - MAP_BYTES_SPARE - self._reserve_bytes
+        return self._thread.submit(self._switch, txn, copy, written, on_written)
+
+    def _switch(self, txn: Any, copy: FileCopy, written: "Future[Any]", on_written: Callable[[], None] | None) -> None:
+        """Run the checkpoint that replaces the file, in the engine's thread. `txn` belongs to the old file."""
+        txn.abort()
+        written.set_result(self._begin())
+        if on_written is not None:
+            on_written()
+        site("compaction.written")
+        try:
+            os.fdatasync(self._data_fd)
+            site("compaction.synced")
+            forget_head(self._path, self._page_bytes)
+        except (OSError, OutOfSpaceError) as error:
+            raise StorageError(f"syncing {copy.path}: {error}") from error
+        site("compaction.headless")
+        copy.install(self._path / DATA_FILE)
+        self._sync()
+        site("compaction.switched")
+        self._checkpoints += 1
+
+    def _free_old_file(self) -> None:
+        """Begin to free the replaced file, if the switch is durable and no snapshot reads the file."""
+        if self._old_file is not None and self._running is None and not self._old_snapshots:
+            (env, fd), self._old_file = self._old_file, None
+            self._freeing = self._compaction_thread.submit(free_file, env, fd, self._closing)
+
     # ---- checkpoints: in the engine's thread ----
 
-    def _open(self, map_bytes_initial: int, readers_max: int) -> Any:
+    def _open(self, map_bytes_initial: int) -> Any:
         """Open the environment and begin the first transaction."""
         try:
             self._path.mkdir(exist_ok=True)
             existing = self._path / DATA_FILE
             restore_head(self._path, existing)
+            remove_copies(self._path)
             file_bytes = existing.stat().st_size if existing.exists() else 0
             map_bytes = max(map_bytes_initial, self._rounded(file_bytes + self._margin(file_bytes)))
             # Open with sync first. Opening may create the databases, and there may be no kept head yet with which to
             # undo that commit after a crash.
-            self._environment(map_bytes, readers_max, sync=True).close()
-            self._env = self._environment(map_bytes, readers_max, sync=False)
+            self._environment(self._path, map_bytes, sync=True)[0].close()
+            self._env, self._dbs = self._environment(self._path, map_bytes, sync=False)
             self._env.reader_check()
             self._data_fd = os.open(existing, os.O_RDWR)
         except OSError as error:
@@ -511,18 +667,19 @@ class LmdbEngine(LmdbReads):
         self._sync()
         return self._begin()
 
-    def _environment(self, map_bytes: int, readers_max: int, *, sync: bool) -> Any:
-        """Open LMDB's environment and its databases, which are created if they are missing."""
+    def _environment(self, path: Path, map_bytes: int, *, sync: bool) -> tuple[Any, tuple[Any, ...]]:
+        """Open an environment and its databases, which are created if they are missing. `path`: the engine's directory,
+        or the file of a compaction."""
         # py-lmdb 3 also has LMDB 1.0, which an environment variable or a later release can make the default. New files
         # get the format of LMDB 0.9, which every allowed py-lmdb opens. Existing files keep their format.
-        is_new = not (self._path / DATA_FILE).exists()
+        is_new = not (path / DATA_FILE).exists()
         engine: dict[str, Any] = {"lib_version": 0} if is_new and hasattr(lmdb.Environment, "lib_version") else {}
         env = lmdb.open(
-            str(self._path),
+            str(path),
             map_size=map_bytes + MAP_BYTES_SPARE + self._reserve_bytes,
             max_dbs=len(ColumnFamily),
-            max_readers=readers_max,
-            subdir=True,
+            max_readers=self._readers_max,
+            subdir=path == self._path,
             sync=sync,
             metasync=sync,
             writemap=False,
@@ -530,8 +687,11 @@ class LmdbEngine(LmdbReads):
             lock=True,
             **engine,
         )
-        self._dbs = tuple(env.open_db(_database_name(cf)) for cf in ColumnFamily)
-        return env
+        try:
+            return env, tuple(env.open_db(_database_name(cf)) for cf in ColumnFamily)
+        except lmdb.Error:
+            env.close()
+            raise
 
     def _run(
         self,
@@ -586,11 +746,9 @@ class LmdbEngine(LmdbReads):
         try:
             txn = self._env.begin(write=True, buffers=False)
             self._last_page = self._env.info()["last_pgno"]
-            stats = [txn.stat(db) for db in self._dbs]
+            self._bound: PageBound = bound_of(self._env, txn, self._dbs)
         except lmdb.Error as error:
             raise translate(error, "beginning a transaction") from error
-        shapes = [TreeShape(stat["depth"], stat["branch_pages"], stat["leaf_pages"]) for stat in stats]
-        self._bound = PageBound(shapes, page_bytes=self._page_bytes, file_pages=self._last_page + 1)
         return txn
 
     def _allocate(self, needed_bytes: int) -> None:
@@ -626,7 +784,11 @@ class LmdbEngine(LmdbReads):
         return snapshot
 
     def _forget(self, snapshot: LmdbSnapshot) -> None:
-        self._snapshots.remove(snapshot)
+        if snapshot in self._old_snapshots:
+            self._old_snapshots.remove(snapshot)
+            self._free_old_file()
+        else:
+            self._snapshots.remove(snapshot)
 
     def statistics(self) -> EngineStatistics:
         """Sizes of the file at the last checkpoint, and the current number of entries."""
@@ -638,7 +800,7 @@ class LmdbEngine(LmdbReads):
             checkpoints=self._checkpoints,
             entries=sum(self._txn.stat(db)["entries"] for db in self._dbs),
             locks=self._txn.stat(self._dbs[ColumnFamily.LOCK])["entries"],
-            readers=len(self._snapshots),
+            readers=len(self._snapshots) + len(self._old_snapshots),
         )
 
     def close(self) -> None:
@@ -646,6 +808,8 @@ class LmdbEngine(LmdbReads):
         if _REGISTRY.holds(self._path, self):
             if self._running is not None:
                 self._await_and_forget_checkpoint()
+            self._closing.set()
+            self.cancel_compaction()
             for snapshot in self._snapshots:
                 snapshot._end(AssertionError("the engine is closed"))
             self._snapshots.clear()
@@ -665,6 +829,7 @@ class LmdbEngine(LmdbReads):
 
     def _release(self) -> None:
         self._thread.shutdown(wait=True)
+        self._compaction_thread.shutdown(wait=True)
         if self._env is not None:
             self._env.close()
             self._env = None

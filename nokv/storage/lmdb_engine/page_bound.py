@@ -20,7 +20,7 @@ Reasoning, for each tree of depth d with P pages before the transaction and n ch
 """
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 NODE_OVERHEAD_BYTES: Final = 8 + 2 + 4 + 2
 """Node header, slot in the page's index, our checksum, padding to an even size."""
@@ -104,3 +104,10 @@ class PageBound:
                 pages += 3 * changed_bytes // (2 * self._page_bytes) + 1
         self._estimate = pages
         return pages
+
+
+def bound_of(env: Any, txn: Any, dbs: Sequence[Any]) -> PageBound:
+    """The bound of an LMDB write transaction that has just begun."""
+    stats = [txn.stat(db) for db in dbs]
+    shapes = [TreeShape(stat["depth"], stat["branch_pages"], stat["leaf_pages"]) for stat in stats]
+    return PageBound(shapes, page_bytes=stats[0]["psize"], file_pages=env.info()["last_pgno"] + 1)

@@ -76,7 +76,7 @@ def power_off_action(cluster: "Cluster", store_id: int, dark_us: int) -> Act:
 
 
 def _arm(cluster: "Cluster", rng: Random, store_id: int, act: Act) -> None:
-    name, count = rng.choice(tuple(SITES)), 1 + int(rng.expovariate(1.0))
+    name, count = rng.choice(SIMULATED_SITES), 1 + int(rng.expovariate(1.0))
     cluster.trace.event(f"n{store_id} armed: {name} at passing {count}")
 
     def noted(process: LoopProcess) -> None:

@@ -1,0 +1,33 @@
+"""Passes an operator's requests for compactions to the workers of this node, and their reports back. Routers find
+workers only by their regions, and a worker without regions may have the largest file."""
+
+from typing import Final
+
+from nokv.proto.frame import Kind, encode, encode_body
+from nokv.proto.ids import WorkerId
+from nokv.proto.link import worker_address
+from nokv.proto.placement.compaction import COMMANDS_MAX, CompactionReport, CompactReply, CompactRequest
+from nokv.workers.effects import Effects
+
+
+class CompactionRelay:
+    """The reports that wait for the next request of their command."""
+
+    def __init__(self, workers: int) -> None:
+        self._workers: Final = workers
+        self._reports: Final[dict[int, dict[WorkerId, CompactionReport]]] = {}
+
+    def request(self, request: CompactRequest, effects: Effects) -> CompactReply:
+        """Send the request to all workers, and return what they have reported since the last one."""
+        frame = encode(Kind.COMPACTION, 0, 0, encode_body(request))
+        effects.local.extend((worker_address(worker), frame) for worker in range(self._workers))
+        reports = self._reports.pop(request.id, {})
+        self._reports[request.id] = {}
+        if len(self._reports) > COMMANDS_MAX:
+            del self._reports[next(iter(self._reports))]
+        return CompactReply(self._workers, tuple(reports.values()))
+
+    def report(self, report: CompactionReport) -> None:
+        """Keep the newest report of a worker."""
+        if report.id in self._reports:
+            self._reports[report.id][report.worker_id] = report

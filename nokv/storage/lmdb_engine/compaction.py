@@ -1,0 +1,312 @@
+"""Copies an engine into a new, densely packed file while the engine is in use. LMDB never returns free pages to the
+file system and leaves pages up to three quarters empty, so only a new file can be smaller.
+
+The records are copied in key order, a few at a time, from the engine's open transaction. The engine repeats each change
+of a record that is already copied in the new file. So the copy needs no snapshot, which would make the old file grow,
+and nothing is left to catch up with. When the copy is complete, the next checkpoint commits it instead of the old file:
+
+    1. sync the copy
+    2. forget the kept head (head.py), which belongs to the old file
+    3. rename the copy to data.mdb, and sync the directory       <- the commit point
+    4. rename its lock file, and keep its head
+
+- Until the commit point, the old file has the previous checkpoint, and the next start deletes the copy.
+- A failure before this checkpoint concerns only the copy: it is recorded in `failure`, and nothing is raised.
+- Values are copied with their checksums, so damage stays detectable.
+- The new file is an ordinary LMDB file. Its transactions have new numbers.
+"""
+
+import os
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor, Future
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from threading import Event
+from time import monotonic
+from typing import Any, Final
+
+import lmdb
+
+from nokv.runtime.fault_sites import site
+from nokv.storage.disk import free_bytes, raise_os_error, sync_directory
+from nokv.storage.engine import ColumnFamily, OutOfSpaceError, StorageError
+from nokv.storage.keys import ENGINE_KEY_BYTES_MAX
+from nokv.storage.lmdb_engine.head import LOCK_FILE
+from nokv.storage.lmdb_engine.page_bound import PageBound, bound_of
+
+MIB: Final = 1 << 20
+COPY_PREFIX: Final = "compaction-"
+STEP_BYTES: Final = 256 << 10
+"""Data that one step copies, in about a millisecond."""
+RECORD_COST_BYTES: Final = 256
+"""Each record counts as this many bytes more, so that a step with small records takes no longer."""
+CATCH_UP_BYTES_MAX: Final = 8 * MIB
+"""A step also copies twice as much as was written to the uncopied keys since the last step, up to this size. Otherwise
+clients could write faster than the copy advances."""
+COMMIT_BYTES: Final = 2 * MIB
+"""Changed pages after which the copy's transaction is committed. They are in memory until then."""
+SYNC_BYTES: Final = 4 * MIB
+"""Written pages after which the copy is synced. Log syncs on the same disk wait for such a sync, so it is small."""
+FREE_STEP_BYTES: Final = 16 * MIB
+"""A file is freed in steps of this size, because other syncs wait while a file system frees blocks."""
+
+_ALL_KEYS: Final = b"\xff" * (ENGINE_KEY_BYTES_MAX + 1)
+_LOCK_SUFFIX: Final = "-lock"
+_numbers: Final = count(1)
+
+OpenEnvironment = Callable[[Path], tuple[Any, tuple[Any, ...]]]
+
+
+class FileCopy:
+    """The new file of one compaction. All calls come from the engine's owner.
+
+    Args:
+        open_environment: opens a file as an environment, and returns it with its databases.
+        thread: syncs the file.
+        keep_free_bytes: the copy fails rather than leave less space on the file system.
+
+    Raises:
+        StorageError: the file cannot be created.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        open_environment: OpenEnvironment,
+        thread: Executor,
+        *,
+        preallocate_bytes: int,
+        keep_free_bytes: int,
+    ) -> None:
+        # Some versions of py-lmdb refuse a path under which an environment was opened that is still open.
+        self.path: Final = directory / f"{COPY_PREFIX}{next(_numbers)}.mdb"
+        self._thread: Final = thread
+        self._preallocate_bytes: Final = preallocate_bytes
+        self._keep_free_bytes: Final = keep_free_bytes
+        try:
+            env, dbs = open_environment(self.path)
+            self.fd: Final = os.open(self.path, os.O_RDWR)
+        except (OSError, lmdb.Error) as error:
+            self.unlink()
+            raise StorageError(f"creating {self.path}: {error}") from error
+        self.env: Final = env
+        self.dbs: Final = dbs
+        self.page_bytes: Final = int(env.stat()["psize"])
+
+        self._uncopied: Final = [b"" for _ in ColumnFamily]
+        """For each column family, the key below which the copy equals the engine."""
+        self._txn: Any = env.begin(write=True, buffers=False)
+        self._bound: PageBound = bound_of(env, self._txn, dbs)
+        self._owed_bytes = 0
+        self._unsynced_bytes = 0
+        self._sync: Future[None] | None = None
+        self._is_last_sync = False
+        self.file_bytes = 0
+        self.records = 0
+        """Number of records that the steps have copied."""
+        self.failure: StorageError | None = None
+
+    # ---- changes of the engine ----
+
+    def put(self, cf: ColumnFamily, key: bytes, stored: bytes) -> None:
+        """Repeat a write of the engine."""
+        if key >= self._uncopied[cf]:
+            self._owed_bytes += 2 * (len(key) + len(stored) + RECORD_COST_BYTES)
+            return
+        try:
+            self._txn.put(key, stored, db=self.dbs[cf])
+        except lmdb.Error as error:
+            self._fail(error)
+        self._bound.note(cf, len(key) + len(stored))
+
+    def delete(self, cf: ColumnFamily, key: bytes) -> None:
+        """Repeat a deletion of the engine."""
+        if key >= self._uncopied[cf]:
+            return
+        try:
+            self._txn.delete(key, db=self.dbs[cf])
+        except lmdb.Error as error:
+            self._fail(error)
+        self._bound.note(cf, 0)
+
+    # ---- steps ----
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the next step must not wait, because the engine has changed so much."""
+        if self._bound.estimate() * self.page_bytes >= COMMIT_BYTES:
+            return True
+        return self._owed_bytes >= COMMIT_BYTES and not self.is_waiting
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the copy cannot advance until the disk has finished a sync."""
+        syncs = self._sync is not None and not self._sync.done()
+        return syncs and (self._unsynced_bytes >= SYNC_BYTES or self._uncopied[-1] == _ALL_KEYS)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether all records are copied, and all but the latest changes are synced."""
+        return self._is_last_sync and self._sync is None and self.failure is None
+
+    def step(self, cursors: Sequence[Any]) -> None:
+        """Copy the next records from the engine's cursors, and write and sync what has accumulated."""
+        if self.failure is not None:
+            return
+        try:
+            if self._sync is not None and self._sync.done():
+                self._sync.result()
+                self._sync = None
+            if not self.is_waiting:
+                self._copy_next(cursors)
+            begins_last_sync = self._uncopied[-1] == _ALL_KEYS and not self._is_last_sync and self._sync is None
+            if begins_last_sync or self._bound.estimate() * self.page_bytes >= COMMIT_BYTES:
+                self._commit()
+                self._txn = self.env.begin(write=True, buffers=False)
+                self._bound = bound_of(self.env, self._txn, self.dbs)
+                site("compaction.copying")
+            wants_sync = begins_last_sync or (self._unsynced_bytes >= SYNC_BYTES and not self._is_last_sync)
+            if wants_sync and self._sync is None:
+                self._sync = self._thread.submit(os.fdatasync, self.fd)
+                self._unsynced_bytes, self._is_last_sync = 0, begins_last_sync
+        except (OSError, lmdb.Error, StorageError) as error:
+            self._fail(error)
+
+    def _copy_next(self, cursors: Sequence[Any]) -> None:
+        left_bytes = STEP_BYTES + min(self._owed_bytes, CATCH_UP_BYTES_MAX)
+        self._owed_bytes = 0
+        for cf in ColumnFamily:
+            if self._uncopied[cf] == _ALL_KEYS:
+                continue
+            cursor, following = cursors[cf], _ALL_KEYS
+            pairs: list[tuple[bytes, bytes]] = []
+            sizes: list[int] = []
+            for pair in cursor.iternext() if cursor.set_range(self._uncopied[cf]) else ():
+                pairs.append(pair)
+                sizes.append(len(pair[0]) + len(pair[1]))
+                left_bytes -= sizes[-1] + RECORD_COST_BYTES
+                if left_bytes <= 0:
+                    following = cursor.key() if cursor.next() else _ALL_KEYS
+                    break
+            if pairs:
+                _consumed, added = self._txn.cursor(self.dbs[cf]).putmulti(pairs, append=True)
+                if added != len(pairs):
+                    raise StorageError(f"the keys of {cf.name} are out of order: the data file is damaged")
+                self._bound.note_new_run(cf, sizes)
+                self.records += added
+            self._uncopied[cf] = following
+            if left_bytes <= 0:
+                return
+
+    def _commit(self) -> None:
+        """Write the open transaction. Its space is allocated first, so that it cannot fill the disk."""
+        needed_bytes = self._rounded(self._used_bytes() + self._bound.limit() * self.page_bytes)
+        if needed_bytes > self.file_bytes:
+            if free_bytes(self.path.parent) - (needed_bytes - self.file_bytes) < self._keep_free_bytes:
+                raise OutOfSpaceError(f"no space left for {needed_bytes // MIB:,} MiB of the new file")
+            try:
+                os.posix_fallocate(self.fd, self.file_bytes, needed_bytes - self.file_bytes)
+            except OSError as error:
+                raise_os_error(error, f"allocating {needed_bytes // MIB:,} MiB for the new file")
+            self.file_bytes = needed_bytes
+        self._unsynced_bytes += self._bound.estimate() * self.page_bytes
+        self._txn.commit()
+
+    def _used_bytes(self) -> int:
+        return (int(self.env.info()["last_pgno"]) + 1) * self.page_bytes
+
+    def _rounded(self, size_bytes: int) -> int:
+        return -(-size_bytes // self._preallocate_bytes) * self._preallocate_bytes
+
+    def _fail(self, error: Exception) -> None:
+        if self.failure is None:
+            self.failure = error if isinstance(error, StorageError) else StorageError(f"writing {self.path}: {error}")
+        self._uncopied[:] = [b"" for _ in ColumnFamily]
+
+    # ---- the end ----
+
+    def transaction(self) -> int:
+        """Number of the copy's open transaction."""
+        number: int = self._txn.id()
+        return number
+
+    def finish(self, records: Sequence[int]) -> bool:
+        """Commit the last changes. `records`: the engine's number for each column family. False: the copy failed."""
+        try:
+            if self.failure is None:
+                copied = [self._txn.stat(db)["entries"] for db in self.dbs]
+                if copied != records:
+                    raise StorageError(f"the new file has {copied} records instead of {records}")
+                self._commit()
+                self.file_bytes = self._rounded(self._used_bytes())
+                os.ftruncate(self.fd, self.file_bytes)
+        except (OSError, lmdb.Error, StorageError) as error:
+            self._fail(error)
+        return self.failure is None
+
+    def install(self, data_file: Path) -> None:
+        """Replace the data file durably. This call comes from the engine's thread. Raises StorageError."""
+        try:
+            os.replace(self.path, data_file)
+            site("compaction.renamed")
+            sync_directory(data_file.parent)
+            site("compaction.durable")
+            os.replace(f"{self.path}{_LOCK_SUFFIX}", data_file.with_name(LOCK_FILE))
+        except (OSError, OutOfSpaceError) as error:
+            raise StorageError(f"replacing {data_file}: {error}") from error
+
+    def discard(self) -> None:
+        """End the transaction and remove the names. The caller frees the file with `free_file`."""
+        self._txn.abort()
+        self.unlink()
+
+    def unlink(self) -> None:
+        """Remove the names of the file and its lock file. If that fails, the next start removes them."""
+        with suppress(OSError):
+            self.path.unlink(missing_ok=True)
+            Path(f"{self.path}{_LOCK_SUFFIX}").unlink(missing_ok=True)
+
+
+def free_file(env: Any, fd: int, hurry: Event) -> None:
+    """Free the space of an environment whose file has no name any more, in steps until `hurry` is set, and close it."""
+    try:
+        # Truncating a file kills other processes that read it, and would destroy a hard link.
+        with suppress(OSError, lmdb.Error):
+            env.reader_check()
+            if not os.fstat(fd).st_nlink and not _has_other_readers(env):
+                _shrink(fd, hurry)
+    finally:
+        env.close()
+        os.close(fd)
+
+
+def _has_other_readers(env: Any) -> bool:
+    pids = {line.split()[0] for line in env.readers().splitlines()}
+    return any(pid.isdecimal() and int(pid) != os.getpid() for pid in pids)
+
+
+def _shrink(fd: int, hurry: Event) -> None:
+    """Truncate a file step by step, in half of the time. Its head stays, which a tool may be reading."""
+    for size_bytes in range(os.fstat(fd).st_size - FREE_STEP_BYTES, MIB, -FREE_STEP_BYTES):
+        began = monotonic()
+        os.ftruncate(fd, size_bytes)
+        os.fsync(fd)
+        site("compaction.freeing")
+        if hurry.wait(monotonic() - began):
+            return
+
+
+def remove_copies(directory: Path) -> None:
+    """Clean up after a compaction that a crash has interrupted. REQUIRES: no process writes to the environment.
+
+    Raises:
+        OSError, StorageError: the disk failed.
+    """
+    leftovers = sorted(directory.glob(f"{COPY_PREFIX}*"))
+    if leftovers:
+        # The data file may have been replaced. Its name may not be durable yet, and the lock file may be the old one.
+        (directory / LOCK_FILE).unlink(missing_ok=True)
+        sync_directory(directory)
+        for path in leftovers:
+            path.unlink()

@@ -1,0 +1,139 @@
+"""Decides when a worker compacts its file by itself. A compaction costs a copy of all data, so it must return much
+space, and the file must not simply grow again.
+
+All rules need a gain of `gc.compact_bytes_min`. Space that checkpoints of the current size need does not count as gain.
+
+    rule          the file is compacted if
+    free pages    `gc.compact_free_share` of it is not used by any record, as after a move or the deletion of a range
+    sparse pages  the same share would be returned, and the data has shrunk since it was last packed. Updates alone
+                  also leave pages half empty, and would do so again after each compaction.
+    follow-up     the data has shrunk further after a compaction, so that a long deletion ends with a small file
+    full disk     a fifth of the file would be returned
+
+Unless the disk is full, a compaction waits until the data has stopped shrinking, so that it is copied only once.
+"""
+
+from collections import deque
+from typing import Final, NamedTuple
+
+from nokv.config import GcSection
+from nokv.storage.engine import FileUse
+
+RECORD_OVERHEAD_BYTES: Final = 16
+"""Space of a record in a page beyond its key and value."""
+RECORD_BYTES_MIN: Final = 32
+"""Assumed size of the key of a long value, which is in a leaf."""
+WINDOW_MS: Final = 10_000
+"""Period over which the shrinking of the data and the size of checkpoints are observed."""
+SETTLED_SHARE: Final = 0.999
+"""The data has stopped shrinking if this share of it is left after WINDOW_MS."""
+SHRUNK_SHARE: Final = 0.8
+"""The data counts as shrunk if at most this share is left."""
+SMALL_GAIN_SHARE: Final = 0.2
+"""Share of the file that a follow-up, or a compaction on a full disk, must return."""
+REST_FACTOR: Final = 4
+"""A compaction is followed by a pause of this many times its duration, and at least WINDOW_MS."""
+RETRY_MS: Final = 30_000
+RETRY_MS_MAX: Final = 600_000
+"""The pause after a failure begins at RETRY_MS, and doubles up to this time."""
+
+
+class _Sample(NamedTuple):
+    at_ms: int
+    data_bytes: int
+    work_bytes: int
+
+
+class _Packed(NamedTuple):
+    """The result of the last compaction. `error_bytes`: by how much its pages exceeded their estimate."""
+
+    data_bytes: int
+    estimate_bytes: int
+    error_bytes: int
+
+
+class CompactionPolicy:
+    """The recent sizes of one file. Times are monotonic milliseconds."""
+
+    def __init__(self, preallocate_bytes: int) -> None:
+        self._preallocate_bytes: Final = preallocate_bytes
+        self._samples: Final[deque[_Sample]] = deque()
+        self._packed: _Packed | None = None
+        self._peak_data_bytes = 0
+        """Since the last compaction."""
+        self._rest_until_ms = 0
+        self._retry_ms = RETRY_MS
+        self.use = FileUse(0, 0, 0, 0, 0, 0)
+
+    def observe(self, use: FileUse, data_bytes: int, now_ms: int) -> None:
+        """Record the sizes, about once a second. `data_bytes`: the keys and values of COUNTED_FAMILIES."""
+        self.use, samples = use, self._samples
+        samples.append(_Sample(now_ms, data_bytes, use.work_bytes))
+        while len(samples) > 1 and now_ms - samples[1].at_ms >= WINDOW_MS:
+            samples.popleft()
+        self._peak_data_bytes = max(self._peak_data_bytes, data_bytes)
+
+    def compacted(self, took_ms: int, now_ms: int) -> None:
+        """Record a compaction. REQUIRES: the new file was observed."""
+        estimate_bytes = self._estimate_bytes()
+        self._peak_data_bytes = self._samples[-1].data_bytes
+        self._packed = _Packed(self._peak_data_bytes, estimate_bytes, max(self._used_bytes() - estimate_bytes, 0))
+        self._rest_until_ms, self._retry_ms = now_ms + max(REST_FACTOR * took_ms, WINDOW_MS), RETRY_MS
+
+    def failed(self, now_ms: int) -> None:
+        """Record a compaction that was given up."""
+        self._rest_until_ms, self._retry_ms = now_ms + self._retry_ms, min(2 * self._retry_ms, RETRY_MS_MAX)
+
+    @property
+    def copy_bytes(self) -> int:
+        """Expected size of a new file."""
+        return self._rounded(self._packed_bytes())
+
+    @property
+    def reclaimable_bytes(self) -> int:
+        """Space that a compaction would return for good."""
+        return self._gain_bytes(self._packed_bytes())
+
+    def is_due(self, settings: GcSection, now_ms: int, *, disk_full: bool) -> bool:
+        """Whether one of the rules applies."""
+        gain_bytes, file_bytes = self.reclaimable_bytes, self.use.file_bytes
+        if not settings.compact_free_share or now_ms < self._rest_until_ms or gain_bytes < settings.compact_bytes_min:
+            return False
+        gains_some = gain_bytes >= SMALL_GAIN_SHARE * file_bytes
+        if disk_full and gains_some:
+            return True
+        oldest, data_bytes = self._samples[0], self._samples[-1].data_bytes
+        if now_ms - oldest.at_ms < WINDOW_MS or data_bytes < SETTLED_SHARE * oldest.data_bytes:
+            return False
+        much_bytes = settings.compact_free_share * file_bytes
+        if self._packed is None:
+            return gain_bytes >= much_bytes
+        return (
+            self._gain_bytes(self._used_bytes()) >= much_bytes
+            or (gain_bytes >= much_bytes and data_bytes <= SHRUNK_SHARE * self._peak_data_bytes)
+            or (gains_some and data_bytes < SHRUNK_SHARE * self._packed.data_bytes)
+        )
+
+    def _gain_bytes(self, page_bytes: int) -> int:
+        work_bytes = max(sample.work_bytes for sample in self._samples)
+        return max(self.use.file_bytes - self._rounded(page_bytes + work_bytes), 0)
+
+    def _used_bytes(self) -> int:
+        return self.use.tree_bytes + self.use.long_value_bytes + self.use.other_bytes
+
+    def _estimate_bytes(self) -> int:
+        """The pages of the records if all leaves were full."""
+        use = self.use
+        leaf_bytes = max(self._samples[-1].data_bytes - use.long_value_bytes, RECORD_BYTES_MIN * use.records)
+        return leaf_bytes + RECORD_OVERHEAD_BYTES * use.records + use.long_value_bytes + use.other_bytes
+
+    def _packed_bytes(self) -> int:
+        """The pages of the records after a compaction. Records of some sizes cannot fill a page, which the last
+        compaction has shown."""
+        size_bytes, packed = self._estimate_bytes(), self._packed
+        if packed is not None and packed.estimate_bytes:
+            size_bytes += packed.error_bytes * min(size_bytes, packed.estimate_bytes) // packed.estimate_bytes
+        return min(size_bytes, self._used_bytes())
+
+    def _rounded(self, size_bytes: int) -> int:
+        return max(-(-size_bytes // self._preallocate_bytes), 1) * self._preallocate_bytes

@@ -1,0 +1,71 @@
+"""Lets one worker of a node compact at a time, so that a node needs the disk space for only one copy. The turn is a
+lock on a file in the run directory, so it ends with the process that holds it.
+
+The file contains the disk space that the compaction has borrowed, in decimal digits. All workers count this space as
+free, because the compaction returns it before the disk is full. So a compaction never makes a node refuse writes.
+"""
+
+import fcntl
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from nokv.config import COMPACTION_TURN_NAME
+
+_DIGITS: Final = 20
+
+
+class Turn:
+    """One worker's access to the lock.
+
+    Raises:
+        OSError: the file cannot be created.
+    """
+
+    def __init__(self, run_dir: Path) -> None:
+        self._fd: Final = os.open(run_dir / COMPACTION_TURN_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._held = False
+        self._borrowed_bytes = 0
+
+    def take(self) -> bool:
+        """Take the turn. False: another worker has it."""
+        self._held = self._lock(fcntl.LOCK_EX)
+        if self._held:
+            self._write()
+        return self._held
+
+    def release(self) -> None:
+        """End the turn, if this worker has it."""
+        self.borrow(0)
+        self._held = False
+        fcntl.flock(self._fd, fcntl.LOCK_UN)
+
+    def borrow(self, size_bytes: int) -> None:
+        """Tell the other workers the size of the second file. REQUIRES: this worker has the turn, or the size is 0."""
+        if size_bytes != self._borrowed_bytes:
+            self._borrowed_bytes = size_bytes
+            self._write()
+
+    def borrowed_bytes(self) -> int:
+        """The space that a running compaction of any worker has borrowed."""
+        if self._held:
+            return self._borrowed_bytes
+        digits = os.pread(self._fd, _DIGITS, 0)
+        if not digits.isdigit() or not int(digits):
+            return 0
+        if self._lock(fcntl.LOCK_SH):  # the worker that wrote the number has died
+            fcntl.flock(self._fd, fcntl.LOCK_UN)
+            return 0
+        return int(digits)
+
+    def _lock(self, mode: int) -> bool:
+        try:
+            fcntl.flock(self._fd, mode | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
+
+    def _write(self) -> None:
+        with suppress(OSError):  # without the number, the other workers only refuse writes earlier
+            os.pwrite(self._fd, b"%0*d" % (_DIGITS, self._borrowed_bytes), 0)

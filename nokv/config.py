@@ -40,6 +40,8 @@ REPLICAS_MAX: Final = 7
 is replaced."""
 LINK_NAME: Final = "link.ipc"
 """Name of the first router's Unix socket in the run directory. The names of the other routers are not longer."""
+COMPACTION_TURN_NAME: Final = "compaction.lock"
+"""Name of the file in the run directory that the compacting worker locks."""
 IPC_PATH_BYTES_MAX: Final = 107
 """The field sun_path has 108 bytes, of which libzmq uses one for the terminating zero."""
 PORT_MAX: Final = 65_535
@@ -188,10 +190,10 @@ class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Proposed data of one region that is not committed yet. As much again may wait to be proposed; then writes are
     refused as busy."""
     log_retain_entries: int = 4096
-    """Applied entries that the log of a region always keeps, so that a follower that is slightly behind needs no
+    """Applied entries that the log of a busy region keeps, so that a follower that is slightly behind needs no
     snapshot. Logs are cut in steps of this size, so they have up to twice as many."""
     log_retain_bytes: int = 32 * MIB
-    """Maximum bytes of the applied entries that the log of a region always keeps. It matters if entries are large."""
+    """Maximum bytes of the applied entries that the log of a busy region keeps. It matters if entries are large."""
     log_lag_entries_max: int = 100_000
     """Entries that the log of a region keeps for a follower that is behind or down. Then the log is cut, and the
     follower gets a snapshot. Eight times as many are kept while a follower gets a snapshot and catches up."""
@@ -419,6 +421,11 @@ class GcSection(Struct, frozen=True, forbid_unknown_fields=True):
     by_clients: bool = False
     """Obey clients that ask for the removal of old versions at any timestamp. For tests: open snapshots may lose what
     they read."""
+    compact_free_share: float = 0.5
+    """Share of a worker's data file that must be free before the worker compacts the file by itself, from 0.2 to 0.99.
+    0: only `nokv-node compact` compacts files."""
+    compact_bytes_min: int = 32 * MIB
+    """Least disk space that an automatic compaction must return."""
 
 
 class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
@@ -710,6 +717,7 @@ _ZERO_ALLOWED: Final = frozenset(
         "router.linger_ms",
         "limits.key_writes_per_s_max",
         "gc.interval_ms",
+        "gc.compact_free_share",
         "schedule.max_leaders",
         "schedule.queue_max",
         "schedule.replicas",
@@ -734,6 +742,7 @@ def check(config: NodeConfig) -> None:
     _check_limits(config)
     _check_router(config.router)
     _check_manifest(config.manifest)
+    _check_gc(config.gc)
     _check_schedule(config.schedule)
     _check_log(config.log)
 
@@ -815,6 +824,11 @@ def _check_lease(raft: RaftSection) -> None:
         "set less, or raise raft.election_ticks",
     )
     _require(lease_ms(raft) > 0, "raft.lease_drift_ms", f"{raft.lease_drift_ms} leaves no lease: set less")
+
+
+def _check_gc(gc: GcSection) -> None:
+    share = gc.compact_free_share
+    _require(not share or 0.2 <= share <= 0.99, "gc.compact_free_share", f"{share} is outside 0.2 to 0.99, and not 0")
 
 
 def _check_storage(storage: StorageSection) -> None:

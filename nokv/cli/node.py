@@ -39,6 +39,7 @@ COMMANDS = {
         "nokv.cli.cluster.stores:decommission",
         "Remove a node permanently: its replicas move to other nodes, then the node stops.",
     ),
+    "compact": ("nokv.cli.cluster.compact:compact", "Return free disk space of nodes now, while they serve."),
     "regions": (
         "nokv.cli.cluster.regions:regions",
         "List, split, merge and move regions. With --data-dir: list those of a stopped node.",

@@ -23,6 +23,7 @@ from nokv.config import NodeConfig, labels_of
 from nokv.control.change_detector import ChangeDetector
 from nokv.control.heartbeats import HeartbeatDelta, Heartbeats, RoundTrips
 from nokv.manifest.bootstrap import Started
+from nokv.manifest.compaction import CompactionRelay
 from nokv.manifest.group_zero.access import AccessDriver
 from nokv.manifest.group_zero.data_format import FormatDriver, RaiseDirectory
 from nokv.manifest.group_zero.grants import ANSWERS, Grants, Relays
@@ -53,7 +54,7 @@ from nokv.proto.link import (
     FROM_STORE,
     FROM_WORKER,
 )
-from nokv.proto.placement import moves, scheduling
+from nokv.proto.placement import compaction, moves, scheduling
 from nokv.proto.settings import ChangeSettingsRequest, SettingsRequest
 from nokv.proto.stats import NodeStatus
 from nokv.proto.stores import StoreLocation
@@ -78,6 +79,7 @@ _client_decoders: Final[dict[int, "msgspec.msgpack.Decoder[object]"]] = {
     Kind.TRANSFER_LEADER: msgspec.msgpack.Decoder(control.TransferLeaderRequest),
     Kind.HOLD_SAFE_POINT: msgspec.msgpack.Decoder(control.HoldSafePointRequest),
     Kind.MOVE_WORKER: msgspec.msgpack.Decoder(moves.MoveWorkerRequest),
+    Kind.COMPACT: msgspec.msgpack.Decoder(compaction.CompactRequest),
     Kind.OPERATIONS: msgspec.msgpack.Decoder(scheduling.OperationsRequest),
     Kind.SCHEDULERS: msgspec.msgpack.Decoder(scheduling.SchedulersRequest),
     Kind.PREPARE_LOAD: msgspec.msgpack.Decoder(scheduling.PrepareLoadRequest),
@@ -167,6 +169,7 @@ class ManifestCore:
             self._settings.current, identity, catalog, started.stores, self._status, started.start, state.records
         )
         self.moves: Final = WorkerMoves(catalog, incarnation, workers, moved=self.processes.push_routing)
+        self._compactions: Final = CompactionRelay(workers)
 
         # Other stores
         self.heartbeats: Final = Heartbeats()
@@ -459,6 +462,8 @@ class ManifestCore:
                 self._answer(address, frame, self._settings.reply())
             case ChangeSettingsRequest():
                 self._change_records(address, frame, self._settings.changes(request, self._labels.zones()), now_ms)
+            case compaction.CompactRequest():
+                self._answer(address, frame, self._compactions.request(request, self.host.effects))
             case moves.MoveWorkerRequest():
                 self._answer(address, frame, self.moves.request(request, now_ms))
             case scheduling.OperationsRequest() | scheduling.SchedulersRequest() | scheduling.PrepareLoadRequest():
@@ -783,6 +788,8 @@ class ManifestCore:
             self._safe_point.forward_txn_status(_peer_txn_status.decode(frame.body), self.host.effects)
         elif frame.kind == Kind.MOVE_WORKER:
             self.moves.request(moves.decode_request(frame.body), now_ms, by_worker=True)
+        elif frame.kind == Kind.COMPACTION:
+            self._compactions.report(compaction.decode_report(frame.body))
         elif frame.kind == Kind.DRAINED:
             self.processes.drained(_drained.decode(frame.body).worker_id)
 

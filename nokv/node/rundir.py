@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from nokv.config import IPC_PATH_BYTES_MAX, LINK_NAME, ROUTERS_MAX, ConfigError, link_name
+from nokv.config import COMPACTION_TURN_NAME, IPC_PATH_BYTES_MAX, LINK_NAME, ROUTERS_MAX, ConfigError, link_name
 from nokv.node import runtime_settings
 from nokv.runtime.process import ORIGINS_NAME
 from nokv.runtime.text_files import is_utf8
@@ -80,7 +80,8 @@ def make(path: Path) -> int:
 def clear(path: Path) -> None:
     """Remove the node's files from the run directory, and the directory if it is then empty."""
     links = map(link_name, range(ROUTERS_MAX))
-    for name in (EFFECTIVE_NAME, ORIGINS_NAME, PID_NAME, *links, runtime_settings.FILE_NAME, FOUND_FILE, JOIN_FILE):
+    own = EFFECTIVE_NAME, ORIGINS_NAME, PID_NAME, COMPACTION_TURN_NAME, FOUND_FILE, JOIN_FILE
+    for name in (*own, *links, runtime_settings.FILE_NAME):
         (path / name).unlink(missing_ok=True)
     status_file.clear(path)
     try:

@@ -19,6 +19,8 @@ from nokv.settings.cluster import is_cluster_wide
 FILE_NAME: Final = "run-time.json"
 CHANGEABLE: Final = frozenset(
     {
+        "gc.compact_bytes_min",
+        "gc.compact_free_share",
         "gc.interval_ms",
         "gc.keys_per_turn",
         "gc.lifetime_ms",

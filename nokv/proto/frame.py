@@ -101,6 +101,8 @@ class Kind(IntEnum):
     """Sent to the region's leader: adds, promotes or removes replicas."""
     MERGE_REGION = 58
     """Sent to the leader of the region that is merged into its neighbour."""
+    COMPACT = 63
+    """Sent to a store's manifest: makes the workers of the node return free disk space."""
 
     JOIN = 64
     """A node without data asks to become a store. Group 0's leader answers JOIN, STORE_LIST and DECOMMISSION."""
@@ -176,6 +178,8 @@ class Kind(IntEnum):
     """Moves a replica between workers of the node (moves.py)."""
     LOCK_MET = 125
     """A router tells a region's leader that a lock blocks a user who may not resolve it. It has no body."""
+    COMPACTION = 126
+    """A request for a compaction to a worker, or its report to the manifest (compaction.py)."""
 
 
 class Plane(IntEnum):

@@ -73,6 +73,10 @@ class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
     """The largest lag of a watch in the last 30 to 60 s: the time from `after_ts` to `ts` of a ChangesRequest."""
     lossy_network: bool = False
     """Whether the connections to most other stores have lately stalled, as they do when packets are lost."""
+    file_bytes: int = 0
+    """Size of the data file."""
+    reclaimable_bytes: int = 0
+    """Disk space that a compaction of the data file would return."""
 
 
 class Histogram(Struct, array_like=True, frozen=True, gc=False):

@@ -50,9 +50,10 @@ The sub-packages:
     region_changes/  splits, merges, changes of members, and moves of replicas between the workers of a store
     snapshots/       snapshots for replicas whose log entries are already truncated
     gc/              garbage collection of old versions and abandoned locks
+    compaction/      returns the free space of the data file and of idle logs to the file system
     metrics/         counters, loads, sizes and reports
 
-Snapshots, moves and deletions of replicas yield to requests (pacing.py).
+Snapshots, moves, compactions and deletions of replicas yield to requests (pacing.py).
 
 All modules of this package follow these rules:
 

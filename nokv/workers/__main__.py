@@ -19,6 +19,8 @@ from nokv.storage.damage import record_damage
 from nokv.storage.datadir import DataDirRefusedError, DirectoryKind, worker_directory
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
 from nokv.workers.admission import mvcc_limits
+from nokv.workers.compaction.compactor import Compactor
+from nokv.workers.compaction.turn import Turn
 from nokv.workers.loop import Loop
 from nokv.workers.process_setup import open_part, publisher
 from nokv.workers.transport.connection_monitor import ConnectionMonitor
@@ -81,7 +83,8 @@ def run(config: NodeConfig, worker_id: WorkerId) -> None:
     publish = publisher(
         config, worker_name(worker_id), core.host.meter, core.metrics.report, serves=lambda: core.assigned
     )
-    loop = Loop(core, config, link, transport, opened.free_bytes, publish=publish)
+    compactor = Compactor(core, opened.engine, Turn(Path(config.node.run_dir)), opened.free_bytes)
+    loop = Loop(core, config, link, transport, compactor.free_bytes, publish=publish, compactor=compactor)
     loop.install_signals()
     process.on_reload(loop.apply_settings)
     loop.run()

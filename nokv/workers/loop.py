@@ -28,6 +28,7 @@ from nokv.storage.engine import Engine, OutOfSpaceError
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.reclaimer import LogReclaimer
 from nokv.workers.checkpoint import TRANSACTION_BYTES_MAX, Phase
+from nokv.workers.compaction.compactor import Compactor
 from nokv.workers.effects import NO_EFFECTS, Effects
 from nokv.workers.environment import Environment, Link, RealEnvironment
 from nokv.workers.metrics.meter import SlowRequest
@@ -178,12 +179,14 @@ class Loop:
         free_bytes: Callable[[], int],
         environment: Environment | None = None,
         publish: Callable[[], None] | None = None,
+        compactor: Compactor | None = None,
     ) -> None:
         """Connect a core to its machine.
 
         Args:
             environment: clocks, threads and wake-ups. Simulators provide their own environment.
             publish: called once a second, to write the status file.
+            compactor: returns disk space. The manifest's files stay small, and a simulator has no files.
         """
         self._core: Final = core
         self._config = self._reloaded = config
@@ -194,6 +197,7 @@ class Loop:
         environment = RealEnvironment() if environment is None else environment
         self._environment: Final = environment
         self._publish: Final = publish
+        self._compactor: Final = compactor
         self._boot_ms: Final = environment.boot_ms
         self._stopwatch_ns: Final = environment.stopwatch_ns
         self._syncer: Final = environment.syncer(core.wal, sync=config.storage.sync)
@@ -255,7 +259,10 @@ class Loop:
 
     def wait_ms(self) -> int:
         """How long the loop may sleep if nothing arrives."""
-        return max(0, min(self._core.host.due_ms, self._tick_timer.due_ms) - self._boot_ms())
+        due_ms = min(self._core.host.due_ms, self._tick_timer.due_ms)
+        if self._compactor is not None:
+            due_ms = min(due_ms, self._compactor.due_ms)
+        return max(0, due_ms - self._boot_ms())
 
     # ---- one pass ----------------------------------------------------------------------------------------------------
 
@@ -299,6 +306,8 @@ class Loop:
                 self._flush()
             if effects is not NO_EFFECTS:
                 self._send(effects)
+        if self._compactor is not None and self._compactor.step(now_ms):
+            self._collect()
         if not core.host.checkpoint.is_running:
             self._maybe_checkpoint(now_ms)
         meter.loop_busy_us_total += (self._stopwatch_ns() - began_ns) // 1000
@@ -387,6 +396,7 @@ class Loop:
         limit_bytes = min(storage.checkpoint_bytes, TRANSACTION_BYTES_MAX)
         is_large = dirty_bytes >= (limit_bytes // SMALL_CHECKPOINT_DIVISOR if self._disk_full else limit_bytes)
         is_wanted = is_large or core.wants_checkpoint or now_ms >= core.host.pacer.checkpoint_due_ms
+        is_wanted = is_wanted or (self._compactor is not None and self._compactor.wants_checkpoint)
         if now_ms >= self._next_checkpoint_ms:
             is_due = is_wanted or dirty_bytes > 0
         else:

@@ -35,6 +35,7 @@ from nokv.proto.frame import VERSION, Frame, FrameError, Kind, encode, encode_bo
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
 from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS
 from nokv.proto.link import FROM_CLIENT, FROM_MANIFEST, FROM_ROUTER, FROM_STORE, FROM_WORKER, TO_MANIFEST
+from nokv.proto.placement.compaction import decode_request
 from nokv.proto.stores import StoreStart
 from nokv.runtime.fault_sites import site
 from nokv.settings.values import with_overrides
@@ -42,6 +43,7 @@ from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.admission import Admission, mvcc_limits
+from nokv.workers.compaction.commands import CompactionCommands
 from nokv.workers.effects import Effects
 from nokv.workers.gc.collector import GarbageCollector
 from nokv.workers.metrics.load_watch import LoadWatch
@@ -116,6 +118,7 @@ class Worker:
             host.changes.refusal_for_missing,
         )
         self.gc: Final = GarbageCollector(config.gc, self.store_id, engine, host)
+        self.compactions: Final = CompactionCommands(worker_id)
         self._reports: Final = RegionReports(host)
         self.sizes: Final = SizeWatch(host, engine, clock_ms)
         self._loads: Final = LoadWatch(worker_id, host, self.sizes, Random(incarnation))
@@ -373,6 +376,9 @@ class Worker:
             self._reports.manifest_heard(self.gc.safe_points.incarnation)
         elif frame.kind == Kind.PEER_REMOVED:
             self._changes.removals.receive(frame)
+        elif frame.kind == Kind.COMPACTION:
+            report = self.compactions.receive(decode_request(frame.body))
+            self.host.effects.local.append((TO_MANIFEST, encode(Kind.COMPACTION, 0, 0, encode_body(report))))
         elif frame.kind == Kind.DRAIN and not self._drain_until_ms:
             self._drain_until_ms = now_ms + _drain_decoder.decode(frame.body).budget_ms
             self.admission.draining = self._changes.moves.draining = True

@@ -19,6 +19,7 @@ PROGRAMS: Final = {
     "idle-cost": "CPU time and memory of an idle cluster stay within their limits",
     "hot-region": "one region gets nearly all requests, and the schedulers distribute them",
     "growth": "one node with much data grows to four nodes under load, and the schedulers distribute the data",
+    "disk-space": "the data directory shrinks after most keys are deleted, and crashes of a compaction lose nothing",
     "worker-counts": "a node keeps its data when it restarts with other numbers of workers",
     "upgrade": "a rolling upgrade from the last release under load, with old and new clients",
     "watches": "watchers get every change once and in order, while regions change and leaders are killed",

@@ -289,12 +289,13 @@ def _has_other_readers(env: Any) -> bool:
 def _shrink(fd: int, hurry: Event) -> None:
     """Truncate a file step by step, in half of the time. Its head stays, which a tool may be reading."""
     for size_bytes in range(os.fstat(fd).st_size - FREE_STEP_BYTES, MIB, -FREE_STEP_BYTES):
+        if hurry.is_set():
+            return
         began = monotonic()
         os.ftruncate(fd, size_bytes)
         os.fsync(fd)
         site("compaction.freeing")
-        if hurry.wait(monotonic() - began):
-            return
+        hurry.wait(monotonic() - began)
 
 
 def remove_copies(directory: Path) -> None:

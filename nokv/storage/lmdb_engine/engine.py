@@ -233,6 +233,7 @@ class LmdbEngine(LmdbReads):
         self._old_snapshots: list[LmdbSnapshot] = []
         self._freeing: Future[None] | None = None
         self._closing = Event()
+        """From now on, files are closed without being truncated. After a failed switch the old file may still count."""
         _REGISTRY.add(self._path, self)
         self._compaction_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compaction")
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="checkpoint")
@@ -512,6 +513,7 @@ class LmdbEngine(LmdbReads):
             self.resume()
         if failure is not None:
             # The state of the disk is unknown, and a later sync might succeed although data are lost.
+            self._closing.set()
             txn = self._take(AssertionError("a checkpoint has failed"))
             if not isinstance(txn, Closed):
                 self._thread.submit(txn.abort).result()
@@ -549,7 +551,8 @@ class LmdbEngine(LmdbReads):
     def begin_compaction(self, *, keep_free_bytes: int) -> FileCopy:
         """Create the new file. Call `continue_compaction` until it is ready; the next checkpoint then switches to it.
         After its failure, call `cancel_compaction`. Raises StorageError, which leaves the engine usable."""
-        assert not self.is_compacting and self._running is None
+        self._assert_open()
+        assert not self.is_compacting
         map_bytes = self._map_bytes
         copy = self._copy = FileCopy(
             self._path,

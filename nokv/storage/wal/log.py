@@ -168,6 +168,13 @@ class Wal:
         self.table.add(segment)
         return waiting
 
+    def end_obsolete_segment(self, bytes_min: int) -> None:
+        """Continue in a new segment if the current one has at least `bytes_min` and few live records. Reclamation frees
+        only segments that have ended."""
+        use = self.table.uses[self.file_segment]
+        if len(self._unflushed) == 1 and use.size_bytes >= max(bytes_min, 4 * use.live_bytes):
+            self._begin_segment(self.file_segment + 1)
+
     @property
     def position(self) -> int:
         """Sequence number of the last record appended."""

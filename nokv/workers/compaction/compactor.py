@@ -1,20 +1,21 @@
 """Compactor runs the compactions of one worker, in short steps between its requests. It uses files, so it belongs to
 the loop and not to the core.
 
-    stage     work                                                      ends when
-    WAITING   measures the file once a second, and truncates idle logs   a compaction is due or requested, the worker has
-                                                                        the node's turn, and the copy fits on the disk
-    COPYING   copies records, at the pace of nokv.workers.pacing        a checkpoint has switched to the new file
-    FREEING   waits for the engine and for log reclamation              the old file and the old segments are freed
+    stage     work                                             ends when
+    WAITING   measures the file once a second                  a compaction is due or requested, the worker has the
+                                                               node's turn, and the copy fits on the disk
+    COPYING   copies records, at the pace of workers.pacing    a checkpoint has switched to the new file
+    FREEING   waits for the engine and for log reclamation     the old file and the old segments are freed
 
-A compaction that fails or runs out of space is given up, and the worker continues with its old file.
+Idle logs are truncated in all stages. A compaction that fails or runs out of space is given up, and the worker
+continues with its old file.
 """
 
 import logging
 from collections.abc import Callable
 from typing import Final
 
-from nokv.config import MIB, NodeConfig
+from nokv.config import MIB
 from nokv.proto.placement.compaction import CompactionStage
 from nokv.storage.engine import StorageError
 from nokv.storage.lmdb_engine.compaction import FileCopy
@@ -51,16 +52,15 @@ class Compactor:
     """The compactions of one worker. Times are monotonic milliseconds."""
 
     def __init__(
-        self, config: NodeConfig, worker: Worker, engine: LmdbEngine, turn: Turn, free_bytes: Callable[[], int]
+        self, worker: Worker, engine: LmdbEngine, turn: Turn, free_bytes: Callable[[], int]
     ) -> None:
-        self._config = config
         self._worker: Final = worker
         self._host: Final = worker.host
         self._commands: Final = worker.compactions
         self._engine: Final = engine
         self._turn: Final = turn
         self._free_bytes: Final = free_bytes
-        self._policy: Final = CompactionPolicy(config.storage.preallocate_bytes)
+        self._policy: Final = CompactionPolicy(worker.host.config.storage.preallocate_bytes)
         self._logs: Final = IdleLogs(worker.host, worker.wal)
         self._pace: Final = Pace(worker.host.pacer, worker.host.pacer.copy_share)
 
@@ -69,10 +69,6 @@ class Compactor:
         self._data_bytes, self._data_version = 0, (0, 0)
         self._lacks_space_since_ms: int | None = None
         self._reported_lack = False
-
-    def apply_settings(self, now: NodeConfig) -> None:
-        """Use changed settings of the running node."""
-        self._config = now
 
     # ---- for the loop ------------------------------------------------------------------------------------------------
 
@@ -89,7 +85,11 @@ class Compactor:
     def due_ms(self) -> int:
         """Time at which the next pass has work."""
         run = self._run
-        if self._host.checkpoint.blocks_engine or not self._worker.assigned or (run is None and not self._commands.open):
+        if (
+            self._host.checkpoint.blocks_engine
+            or not self._worker.assigned
+            or (run is None and not self._commands.open)
+        ):
             return NOTHING_DUE_MS
         if run is not None and self._engine.is_copying and not run.copy.is_ready:
             return min(self._next_check_ms, self._pace.due_ms)
@@ -140,7 +140,7 @@ class Compactor:
 
     def _begin_if_wanted(self, now_ms: int) -> None:
         commands, disk_full = self._commands, self._worker.admission.disk_full
-        is_due = self._policy.is_due(self._config.gc, now_ms, disk_full=disk_full)
+        is_due = self._policy.is_due(self._host.config.gc, now_ms, disk_full=disk_full)
         is_due &= disk_full or not self._host.copies_data  # a replica that arrives or leaves changes the size
         if not (is_due or commands.open) or self._worker.admission.draining:
             self._lacks_space_since_ms, self._reported_lack = None, False
@@ -169,7 +169,7 @@ class Compactor:
     def _keep_free_bytes(self) -> int:
         """The space that a copy must leave. A node that refuses writes needs little, and only a compaction helps it."""
         divisor = 8 if self._worker.admission.disk_full else 2
-        return max(self._config.storage.free_bytes_min // divisor, KEEP_FREE_BYTES_MIN)
+        return max(self._host.config.storage.free_bytes_min // divisor, KEEP_FREE_BYTES_MIN)
 
     def _lacks_space(self) -> bool:
         return self._host.log_full or self._host.checkpoint.lacks_space
@@ -202,7 +202,9 @@ class Compactor:
     def _follow(self, run: "_Run", now_ms: int) -> None:
         """Report the progress, and end the compaction when it is complete or must not continue."""
         commands, engine = self._commands, self._engine
-        needs_space = self._free_bytes() < self._keep_free_bytes() // 2 or (self._lacks_space() and not run.lacked_space)
+        needs_space = self._free_bytes() < self._keep_free_bytes() // 2 or (
+            self._lacks_space() and not run.lacked_space
+        )
         if engine.is_copying:
             run.commands |= commands.open
             if needs_space:

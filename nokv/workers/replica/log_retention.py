@@ -10,6 +10,7 @@ the disks of other stores.
 - The newest `log_retain_entries` applied entries are kept, up to `log_retain_bytes`. With many regions, each
   region keeps a share of RETAINED_ENTRIES and RETAINED_BYTES, because all logs are read when the process
   starts.
+- An idle log keeps only BYTES_MIN of the entries that all replicas have (compaction/idle_logs.py).
 - A replica that gets a snapshot needs all later entries, or it needs another snapshot. Until it has caught up, the
   leader keeps CATCH_UP_FACTOR times as much for it as for other lagging replicas.
 """
@@ -69,13 +70,30 @@ class LogRetention:
         `wanted_floor`. A snapshot is read from a checkpoint, so it may be older than the floor."""
         if self.paused:
             return
-        places = (*snapshots.values(), *self._catching_up.values())
-        end = min(checkpointed, self.floor, *(place for place in places if self._can_catch_up(place)))
+        end = self._last_unneeded(checkpointed, snapshots)
         entries, size_bytes = self._retained
         by_bytes = self._log.first_within(end, size_bytes) - 1
         keep_from = max(end - entries, by_bytes)
         if keep_from >= self._log.first_index():
             self._log.compact(LogIndex(keep_from))
+
+    def release(self, checkpointed: LogIndex, snapshots: Mapping[PeerId, LogIndex]) -> None:
+        """Like `compact`, for an idle log."""
+        if self.paused or self.floor < self._log.first_index():
+            return
+        keep_from = LogIndex(self._log.first_within(self._last_unneeded(checkpointed, snapshots), BYTES_MIN) - 1)
+        if self._log.log_bytes() - self._log.bytes_behind(keep_from) >= BYTES_MIN:
+            self._log.compact(keep_from)
+
+    def _last_unneeded(self, checkpointed: LogIndex, snapshots: Mapping[PeerId, LogIndex]) -> LogIndex:
+        places = (*snapshots.values(), *self._catching_up.values())
+        return min(checkpointed, self.floor, *(place for place in places if self._can_catch_up(place)))
+
+    def common_floor(self, matches: Mapping[PeerId, LogIndex]) -> LogIndex | None:
+        """Like `wanted_floor`, for an idle log: the last entry that all replicas have."""
+        floor = min(matches.values(), default=LogIndex(0))
+        saved_bytes = self._log.bytes_behind(self.floor) - self._log.bytes_behind(floor)
+        return floor if saved_bytes >= 2 * BYTES_MIN else None
 
     def wanted_floor(self, matches: Mapping[PeerId, LogIndex], snapshots: Mapping[PeerId, LogIndex]) -> LogIndex | None:
         """The index that the leader should propose in a COMPACT entry, or None if compacting would not free enough.

@@ -17,6 +17,9 @@ from tests.sim.options import MS, log_uniform
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
 
+SIMULATED_SITES = tuple(name for name in SITES if not name.startswith("compaction."))
+"""The engine of the simulator has no file to compact."""
+
 
 @fault("site")
 def kill_at_site(cluster: "Cluster", rng: Random) -> None:

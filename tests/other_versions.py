@@ -29,6 +29,7 @@ TESTS = (
     "tests/client/conformance",
     "tests/client/test_cli.py",
     "tests/cli/top",
+    "tests/server/storage/test_compaction.py",
     "tests/server/storage/test_engine_contract.py",
     "tests/server/storage/test_lmdb_engine.py",
     "tests/server/status/server/test_api.py",

@@ -43,6 +43,8 @@ SHORT_LOGS = ("raft.log_lag_bytes_max=2097152", "raft.log_retain_bytes=1048576",
 """Settings with which a store needs a snapshot after it has missed a few megabytes."""
 SMALL_GROWTH = ("--megabytes=24", "--split-mib=2", "--rate=50", "--quiet-s=10", "--watch-s=0")
 """Enough regions to fill four nodes evenly."""
+NO_LIMIT = ("--limit-ms", "30000")
+"""Latencies have no limit on a busy machine."""
 
 Command = tuple[str, ...]
 Kind = Callable[[Random], Iterator[Command]]
@@ -131,6 +133,7 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("idle-cost", "--regions", "200", "--settle", "5", "--seconds", "15"),
             ("hot-region", "--seconds", "200"),
             ("growth", *SMALL_GROWTH, "--timeout-s=30", "--p99-ratio=0"),
+            ("disk-space", "--megabytes", "200", "--deletion", rng.choice(("random", "range", "expiry")), *NO_LIMIT),
             ("worker-counts", "--keys", "20000", "--regions", "16", "--counts", "4,2,4"),
         ]
         rng.shuffle(programs)

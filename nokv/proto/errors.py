@@ -77,7 +77,7 @@ class DeadlineExceeded(Struct, array_like=True, frozen=True, tag=5):
 
 class DiskFull(Struct, array_like=True, frozen=True, tag=6):
     """The store's disk is (nearly) full. Writes are refused, and reads and deletes are served. Writes are accepted
-    again when `needed_bytes` are free. Deleting data does not free disk space, because data files keep their size."""
+    again when `needed_bytes` are free. Deleted data frees disk space only after garbage collection and a compaction."""
 
     store_id: StoreId
     free_bytes: int

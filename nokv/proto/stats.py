@@ -16,6 +16,10 @@ SERVING: Final = frozenset({"up", "disk_full"})
 """States in which a worker serves at least reads and deletes."""
 
 
+RECLAIMABLE_BYTES_NOTED: Final = 128 << 20
+"""Status and doctor mention disk space that a compaction would return from this size on."""
+
+
 class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
     """Counters and gauges of one worker. Fields with a unit are gauges or sums in this unit. All other fields are
     counts."""

@@ -71,6 +71,8 @@ class NodeRow(Struct, frozen=True):
     damaged: tuple[str, ...] = ()
     """Processes that have ended because their data are damaged."""
     labels: dict[str, str] = {}
+    reclaimable_bytes: int = 0
+    """Disk space that compactions of its data files would return."""
 
 
 class ProblemRow(Struct, frozen=True):
@@ -347,7 +349,7 @@ def _degraded_node(row: NodeRow) -> ProblemRow:
 
 
 def _disk_full(store_id: int) -> ProblemRow:
-    remedy = "enlarge the disk or remove other files from it; deleting keys frees no disk space"
+    remedy = f"enlarge the disk, or delete keys and wait for garbage collection and nokv-node compact {store_id}"
     return ProblemRow("disk-full", f"the disk of node {store_id} is full", remedy, store_id)
 
 
@@ -405,6 +407,7 @@ def _row(store: StoreInfo, answer: StatusReply | str) -> NodeRow:
         control_leader=node.control_leader,
         worker_states=states,
         damaged=_damaged_processes(answer),
+        reclaimable_bytes=sum(worker.stats.reclaimable_bytes for worker in node.workers),
     )
 
 

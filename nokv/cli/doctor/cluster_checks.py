@@ -8,7 +8,7 @@ from nokv.cli.doctor.facts import ClusterFacts, ReplicaFacts
 from nokv.cli.doctor.finding import Finding, fail, ok, unknown, warn
 from nokv.proto.control import RegionStatus, StatusReply, StoreInfo
 from nokv.proto.region import PeerRole, Region, printable
-from nokv.proto.stats import ORACLE_CLOCK, SERVING, NodeStatus, wall_fault
+from nokv.proto.stats import ORACLE_CLOCK, RECLAIMABLE_BYTES_NOTED, SERVING, NodeStatus, wall_fault
 from nokv.status.health import assess_health
 from nokv.storage.engine import REJOIN_REMEDY
 
@@ -16,6 +16,8 @@ SAME_START_MS: Final = 1_000
 """Two replies of the same node can report start times that differ by this."""
 CLOCK_SLACK_MS: Final = 1_000
 """Allowed clock difference in addition to the oracle's window. It includes the time that the reply travels."""
+FREE_SHARE_MAX: Final = 0.7
+"""Share of a data file that may be free. Updates alone leave up to two thirds of the pages' space unused."""
 LOG_BYTES_MAX: Final = 1 << 30
 """Log size of one worker above which the doctor warns: 64 segments of the default size. The log is usually cut to a few
 segments, unless a replica is behind."""
@@ -221,10 +223,14 @@ def _workers(facts: ClusterFacts) -> list[Finding]:
                 text = f"{name} has not reported for {worker.age_ms / 1000:.1f} s"
                 found.append(fail("workers", text, f"kill -USR1 {worker.pid}   # prints its stacks to the log"))
             if worker.state == "disk_full":
-                text = f"{name} refuses writes: {stats.free_bytes >> 20:,} MiB free; deleting keys frees no space"
+                text = f"{name} refuses writes: {stats.free_bytes >> 20:,} MiB free"
                 larger = "df -h   # enlarge its data disk, or remove other files"
                 instead = f"nokv-node decommission {answer.node.store_id}   # or: once a larger node has joined"
-                found.append(fail("disk-space", text, larger, instead))
+                delete = f"nokv-node compact {answer.node.store_id}   # or: once deleted keys are collected"
+                found.append(fail("disk-space", text, larger, instead, delete))
+            if stats.reclaimable_bytes >= max(RECLAIMABLE_BYTES_NOTED, stats.file_bytes * FREE_SHARE_MAX):
+                text = f"{name}: {stats.reclaimable_bytes >> 20:,} MiB of its {stats.file_bytes >> 20:,} MiB are free"
+                found.append(warn("free-pages", text, f"nokv-node compact {answer.node.store_id}"))
             if stats.map_bytes and stats.map_used_bytes > MAP_FULL_SHARE * stats.map_bytes:
                 text = (
                     f"{name}: LMDB map {stats.map_used_bytes / stats.map_bytes:.0%} full; writes pause while it grows"

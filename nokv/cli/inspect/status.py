@@ -11,8 +11,9 @@ from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import duration, emit_json, table
 from nokv.cli.common.reach import Reach
 from nokv.proto.labels import labels_text
+from nokv.proto.stats import RECLAIMABLE_BYTES_NOTED
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
-from nokv.status.health import ClusterHealth, HealthState, assess_health, problem_lines
+from nokv.status.health import ClusterHealth, HealthState, NodeRow, assess_health, problem_lines
 
 EXIT_OF = {
     HealthState.HEALTHY: EXIT_FINE,
@@ -72,6 +73,13 @@ def ask_health(reach: Reach, *, cluster: bool, timeout_ms: int) -> ClusterHealth
     return assess_health(stores, answers, found.routes if whole else ())
 
 
+def _note(node: NodeRow) -> str:
+    notes = [f"group 0 {node.control_role}"] if node.control_role else []
+    if node.reclaimable_bytes >= RECLAIMABLE_BYTES_NOTED:
+        notes.append(f"a compaction would return {node.reclaimable_bytes >> 20:,} MiB")
+    return "; ".join(notes)
+
+
 def show(health: ClusterHealth, *, as_json: bool) -> None:
     """Print the health as JSON, or as a sentence, a table, the failures that are survived, and the problems."""
     if as_json:
@@ -94,7 +102,7 @@ def show(health: ClusterHealth, *, as_json: bool) -> None:
                 "-" if down else str(node.regions),
                 "-" if down else str(node.leaders),
                 "-" if down else str(node.requests),
-                node.error or (f"group 0 {node.control_role}" if node.control_role else ""),
+                node.error or _note(node),
             ]
         )
     header = ["NODE", "ADDRESS", "STATE", "UP", "WORKERS", "REGIONS", "LEADERS", "REQUESTS", "NOTE"]

@@ -142,7 +142,7 @@ def spread_of(view: ClusterView, settings: ScheduleSection) -> Spread:
 
 
 def may_change_worker(region: RegionView, store: StoreView) -> bool:
-    """Whether a store has space to move a replica between its workers. The file of the source does not shrink."""
+    """Whether a store has space to move a replica between its workers. The source's file shrinks only later."""
     return not store.disk_full and has_room(store, region)
 
 

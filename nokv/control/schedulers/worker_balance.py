@@ -92,7 +92,8 @@ def _by_bytes(store: StoreView, view: ClusterView, loads: WorkerLoads, taken: se
     """Move the largest replica that helps from the fullest worker of a node to the emptiest. A node moves one replica
     at a time, and none while it sends or receives one.
 
-    The file of the source does not shrink. So these moves end when less space is free than the node has data.
+    The file of the source shrinks only when most of it is free. So these moves end when less space is free than the
+    node has data.
     """
     if store.workers < 2 or not is_fresh(store) or store.disk_full:
         return None

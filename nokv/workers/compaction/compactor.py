@@ -51,9 +51,7 @@ KEEP_FREE_BYTES_MIN: Final = 8 * MIB
 class Compactor:
     """The compactions of one worker. Times are monotonic milliseconds."""
 
-    def __init__(
-        self, worker: Worker, engine: LmdbEngine, turn: Turn, free_bytes: Callable[[], int]
-    ) -> None:
+    def __init__(self, worker: Worker, engine: LmdbEngine, turn: Turn, free_bytes: Callable[[], int]) -> None:
         self._worker: Final = worker
         self._host: Final = worker.host
         self._commands: Final = worker.compactions
@@ -162,6 +160,7 @@ class Compactor:
             self._note_failure(commands.open, str(error), now_ms)
             return
         self._run = _Run(copy, self._policy, now_ms, is_automatic=is_due, lacked_space=self._lacks_space())
+        self._run.commands |= commands.open
         self._host.meter.compacting = 1
         file_mib, copy_mib = self._policy.use.file_bytes // MIB, self._policy.copy_bytes // MIB
         log.info("compacting the data file of %d MiB; its records need about %d MiB", file_mib, copy_mib)

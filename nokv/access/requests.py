@@ -226,6 +226,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.MERGE_REGION: ADMIN,
     Kind.CHANGE_PEERS: ADMIN,
     Kind.MOVE_WORKER: ADMIN,
+    Kind.COMPACT: ADMIN,
     Kind.DECOMMISSION: ADMIN,
     Kind.CHANGE_ACCESS: ADMIN,
     Kind.CHANGE_SETTINGS: ADMIN,

@@ -47,6 +47,8 @@ _USERS: Final = "access/user/"
 
 PASSWORD_HASH_CHARS_MAX: Final = 256
 
+_FLAGS: Final = ("monitor", "admin", "gateway")
+"""The rights of a role that do not concern keys."""
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,63}")
 _decode_role: Final = msgspec.msgpack.Decoder(Role).decode
 _decode_user: Final = msgspec.msgpack.Decoder(User).decode
@@ -136,7 +138,7 @@ def _granted(role: Role, more: Role) -> Role:
     if (longest := max(map(len, more.read + more.write), default=0)) > KEY_BYTES_MAX:
         raise PolicyError("prefix", f"a prefix has {longest} bytes, and keys have at most {KEY_BYTES_MAX}")
     read, write = _edited(role.read, more.read, ()), _edited(role.write, more.write, ())
-    return Role(role.name, read, write, role.monitor or more.monitor, role.admin or more.admin)
+    return Role(role.name, read, write, **{flag: getattr(role, flag) or getattr(more, flag) for flag in _FLAGS})
 
 
 def _revoked(role: Role, less: Role) -> Role:
@@ -144,13 +146,16 @@ def _revoked(role: Role, less: Role) -> Role:
         role.name,
         _edited(less.read, (), role.read),
         _edited(less.write, (), role.write),
-        less.monitor and not role.monitor,
-        less.admin and not role.admin,
+        **_flags_without(less, role),
     )
     if lacking != Role(role.name):
         raise PolicyError("role", f"role {role.name} does not have {rights_text(lacking)}; it has {rights_text(role)}")
     read, write = _edited(role.read, (), less.read), _edited(role.write, (), less.write)
-    return Role(role.name, read, write, role.monitor and not less.monitor, role.admin and not less.admin)
+    return Role(role.name, read, write, **_flags_without(role, less))
+
+
+def _flags_without(role: Role, other: Role) -> dict[str, bool]:
+    return {flag: getattr(role, flag) and not getattr(other, flag) for flag in _FLAGS}
 
 
 # ---- users ----------------------------------------------------------------------------------------------------------
@@ -210,7 +215,7 @@ def rights_text(role: Role) -> str:
     """The rights of a role in one line, such as `read "a/", monitor`."""
     parts = [f"read {_prefix_text(prefix)}" for prefix in role.read]
     parts += [f"write {_prefix_text(prefix)}" for prefix in role.write]
-    parts += ["monitor"] * role.monitor + ["admin"] * role.admin
+    parts += [flag for flag in _FLAGS if getattr(role, flag)]
     return ", ".join(parts) or "no rights"
 
 

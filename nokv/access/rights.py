@@ -1,7 +1,8 @@
 """The rights of a user, in a form that is quick to check. Routers check every request against them."""
 
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import zip_longest
 from typing import Final
 
 from nokv.proto.access import AccessPolicy, Role, User
@@ -47,6 +48,13 @@ class KeySet:
                 return key
         return None
 
+    def parts_of(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
+        """The parts (start, end) of a range that are in the set, ascending. `end` None: no bound."""
+        for low, high in zip_longest(self._bounds[::2], self._bounds[1::2]):
+            first, last = max(start, low), min((bound for bound in (end, high) if bound is not None), default=None)
+            if last is None or first < last:
+                yield first, last
+
     def gap_around(self, key: bytes) -> tuple[bytes, bytes]:
         """(start, end) of the widest range without keys of the set that contains `key`. `end` b"": no bound.
 
@@ -61,16 +69,17 @@ class Rights:
     """What the holder of several roles may do. Administration includes all other rights, and writing includes
     reading."""
 
-    __slots__ = ("admin", "is_empty", "monitor", "read", "write")
+    __slots__ = ("admin", "gateway", "is_empty", "monitor", "read", "write")
 
     def __init__(self, roles: Sequence[Role] = ()) -> None:
         admin = any(role.admin for role in roles)
         written = [b""] if admin else [prefix for role in roles for prefix in role.write]
         self.admin: Final = admin
         self.monitor: Final = admin or any(role.monitor for role in roles)
+        self.gateway: Final = admin or any(role.gateway for role in roles)
         self.write: Final = KeySet(written)
         self.read: Final = KeySet([*written, *(prefix for role in roles for prefix in role.read)])
-        self.is_empty: Final = self.read.is_empty and not self.monitor
+        self.is_empty: Final = self.read.is_empty and not self.monitor and not self.gateway
 
 
 NO_RIGHTS: Final = Rights()

@@ -24,6 +24,7 @@ Guarantees
   consecutive SETs without a condition and consecutive increments, which take effect at the same time.
 - The commands between MULTI and EXEC take effect together or not at all. As in Redis, a command on a value of the wrong
   type fails without affecting the others.
+- A connection can do no more than its user may, and a withdrawn right ends within 5 s (security/).
 - A request starts within 3 s after its arrival, or it is refused. Each reply restarts these 3 s. No request starts
   after its client has disconnected. So clients can repeat requests after a timeout.
 

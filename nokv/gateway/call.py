@@ -8,6 +8,7 @@ from nokv import AsyncClient
 from nokv.gateway.databases import DEFAULT, Cursors, Database
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
+from nokv.gateway.security.login import Login
 from nokv.gateway.transaction import KeyState, RedisTransaction
 
 Request: TypeAlias = Sequence[bytes]
@@ -15,7 +16,7 @@ Request: TypeAlias = Sequence[bytes]
 
 
 class SessionState:
-    """The state of one connection: its database, name, protocol version and transaction.
+    """The state of one connection: its user, database, name, protocol version and transaction.
 
     Args:
         timer: limits the time of requests.
@@ -26,6 +27,7 @@ class SessionState:
         self,
         metrics: GatewayMetrics,
         timer: RequestTimer,
+        login: Login,
         session_id: int,
         addresses: tuple[str, str],
         sessions: "Mapping[int, SessionState] | None",
@@ -35,6 +37,7 @@ class SessionState:
         # These attributes never change
         self.metrics: Final = metrics
         self.timer: Final = timer
+        self.login: Final = login
         self.id: Final = session_id
         self.sessions: Final = {session_id: self} if sessions is None else sessions
         self._addresses: Final = addresses
@@ -77,7 +80,7 @@ class SessionState:
             "db": self.database.number,
             "multi": queued,
             "watch": len(self._watched),
-            "user": "default",
+            "user": self.login.name,
             "resp": self.protocol,
             "lib-name": self.library.decode(),
             "lib-ver": self.library_version.decode(),

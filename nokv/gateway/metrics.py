@@ -27,6 +27,9 @@ class GatewayMetrics(Collector):
         self.refused = 0
         """Number of connections that were refused because of the limit."""
         self.handshake_failures = 0
+        self.login_failures = 0
+        self.denials = 0
+        """Number of commands that were refused for lack of a login or a right."""
 
     def document(self) -> dict[str, object]:
         """The counters as JSON for /debug/vars."""
@@ -37,6 +40,8 @@ class GatewayMetrics(Collector):
             "connections_accepted": self.accepted,
             "connections_refused": self.refused,
             "tls_handshake_failures": self.handshake_failures,
+            "login_failures": self.login_failures,
+            "denials": self.denials,
             "commands": dict(sorted(self.commands.items())),
         }
 
@@ -50,6 +55,8 @@ class GatewayMetrics(Collector):
         yield CounterMetricFamily("nokv_redis_connections_accepted", "Connections taken.", self.accepted)
         yield CounterMetricFamily("nokv_redis_connections_refused", "Connections above the limit.", self.refused)
         yield CounterMetricFamily("nokv_redis_tls_handshake_failures", "Failed handshakes.", self.handshake_failures)
+        yield CounterMetricFamily("nokv_redis_login_failures", "Wrong names or passwords.", self.login_failures)
+        yield CounterMetricFamily("nokv_redis_denials", "Commands refused for lack of a right.", self.denials)
         yield GaugeMetricFamily("nokv_redis_connections", "Open connections.", self.active)
 
     def page(self, path: str, _query: str) -> Response:

@@ -20,6 +20,9 @@ REQUEST_BYTES_MAX: Final = 32 << 20
 """Maximum size of one request with all its arguments, and of the data that was received with it."""
 LINE_BYTES_MAX: Final = 64 << 10
 """Maximum length of an inline command, and of the header of an array or argument."""
+ARGUMENTS_BEFORE_LOGIN_MAX: Final = 10
+ARGUMENT_BYTES_BEFORE_LOGIN_MAX: Final = 16 << 10
+"""The limits for a connection that has to log in, as in Redis."""
 OBJECT_BYTES: Final = 64
 """Memory that each word of a request or reply needs in addition to its own bytes."""
 
@@ -55,11 +58,11 @@ class Requests:
             self._at = 0
         self._buffer += data
 
-    def next(self) -> list[bytes] | None:
+    def next(self, *, before_login: bool = False) -> list[bytes] | None:
         """The next request, as the name of the command and its arguments. None if the request is incomplete.
 
         Raises:
-            ProtocolError: the bytes are invalid.
+            ProtocolError: the bytes are invalid, or exceed a limit. The limits `before_login` are small.
         """
         while not self._left:
             line = self._line()
@@ -72,8 +75,10 @@ class Requests:
                 continue  # ignore empty lines
             self._left = max(0, _number(line, ARGUMENTS_MAX, "invalid multibulk length"))
             self._arguments, self._arguments_bytes = [], 0
+        if before_login and len(self._arguments) + self._left > ARGUMENTS_BEFORE_LOGIN_MAX:
+            raise ProtocolError("unauthenticated multibulk length")
         while self._left:
-            argument = self._argument()
+            argument = self._argument(before_login)
             if argument is None:
                 return None
             self._arguments.append(argument)
@@ -81,7 +86,7 @@ class Requests:
             self._left -= 1
         return self._arguments
 
-    def _argument(self) -> bytes | None:
+    def _argument(self, before_login: bool) -> bytes | None:
         if self._length < 0:
             line = self._line()
             if line is None:
@@ -91,6 +96,8 @@ class Requests:
             self._length = _number(line, ARGUMENT_BYTES_MAX, "invalid bulk length")
             if self._length < 0:
                 raise ProtocolError("invalid bulk length")
+        if before_login and self._length > ARGUMENT_BYTES_BEFORE_LOGIN_MAX:
+            raise ProtocolError("unauthenticated bulk length")
         end = self._at + self._length
         if len(self._buffer) < end + 2:
             self._check_size()
@@ -194,6 +201,8 @@ Reply = Status | ErrorReply | NoList | int | bytes | None | Sequence["Reply"] | 
 
 OK: Final = Status("OK")
 NO_LIST: Final = NoList()
+MAY_BE_APPLIED: Final = " (it may have been applied)"
+"""The end of the error for a write whose outcome is unknown."""
 
 
 def encode(reply: Reply, protocol: int) -> bytes:

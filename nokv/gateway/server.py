@@ -5,11 +5,13 @@
 - While the requests of a connection are executed and its replies wait, the server continues to read up to
   READ_AHEAD_BYTES. Most clients send a whole pipeline before they read a reply.
 - A client that reads no replies for WRITE_S is disconnected. A silent client stays connected, as in Redis.
+- A connection that has to log in gets small limits, and is closed if it has not logged in after LOGIN_S.
 - An error ends only its own connection.
 """
 
 import asyncio
 import resource
+import time
 from collections.abc import Sequence
 from itertools import count
 from typing import Final, cast
@@ -20,8 +22,19 @@ from nokv.gateway.listener import Listener
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.outcomes import OUTCOME_S
 from nokv.gateway.request_timer import REQUEST_S, RequestTimer
-from nokv.gateway.resp import REQUEST_BYTES_MAX, ErrorReply, ProtocolError, Reply, Requests, encode, encode_parts
+from nokv.gateway.resp import (
+    LINE_BYTES_MAX,
+    REQUEST_BYTES_MAX,
+    ErrorReply,
+    ProtocolError,
+    Reply,
+    Requests,
+    encode,
+    encode_parts,
+)
+from nokv.gateway.security.login import Login, Logins
 from nokv.gateway.security.tls import Tls
+from nokv.gateway.security.users import Users
 from nokv.gateway.session import Session
 from nokv.gateway.time_slice import TimeSlice
 
@@ -34,6 +47,9 @@ PIPELINE_MAX: Final = 256
 """Maximum number of pipelined requests that are executed together."""
 READ_AHEAD_BYTES: Final = REQUEST_BYTES_MAX
 """Maximum size of received data of one connection that waits for execution."""
+READ_AHEAD_BYTES_BEFORE_LOGIN: Final = 2 * LINE_BYTES_MAX
+LOGIN_S: Final = 60.0
+"""Time for a login. Without a limit, clients without a password could keep all connections."""
 CHUNK_BYTES: Final = 64 << 10
 """Replies are sent in chunks of this size, or of one value. The next chunk is built when the client reads."""
 HTTP: Final = frozenset({b"POST", b"HOST:"})
@@ -50,6 +66,7 @@ class Server:
     Args:
         idle_s: close connections that are silent for this long. None: never.
         tls: None: connections are not encrypted.
+        users: None: there are no users.
     """
 
     def __init__(
@@ -61,10 +78,12 @@ class Server:
         *,
         idle_s: float | None = None,
         tls: Tls | None = None,
+        users: Users | None = None,
     ) -> None:
         self._host: Final = host
         self._port: Final = port
         self._commands: Final = commands
+        self._logins: Final = Logins(users or Users(time.monotonic), metrics)
         self._ids: Final = count(1)
         self.metrics: Final = metrics
         self.connections: Final[dict[int, Connection]] = {}
@@ -93,7 +112,13 @@ class Server:
         """The session of a new connection."""
         session_id = next(self._ids)
         session = Session(
-            self._commands, self.metrics, timer, session_id=session_id, addresses=addresses, sessions=self.sessions
+            self._commands,
+            self.metrics,
+            timer,
+            login=Login(self._logins, addresses[0]),
+            session_id=session_id,
+            addresses=addresses,
+            sessions=self.sessions,
         )
         self.sessions[session_id] = session
         return session
@@ -121,6 +146,8 @@ class Connection(asyncio.Protocol):
         self._is_lost = False
         self._is_reading = True
         self._can_write = True
+        self._login_due_s: float | None = None
+        """When the connection is closed unless it logs in. None: it does not have to."""
 
     # ---- events -----------------------------------------------------------------------------------------------------
 
@@ -140,7 +167,7 @@ class Connection(asyncio.Protocol):
         self._requests.feed(data)
         self._timer.received()
         self._changed.set()
-        if self._requests.pending_bytes > READ_AHEAD_BYTES:
+        if self._requests.pending_bytes > self._read_ahead_bytes():
             self._is_reading = False
             self._transport.pause_reading()
 
@@ -195,11 +222,30 @@ class Connection(asyncio.Protocol):
                 self._server.metrics.errors += 1
                 self._transport.write(encode(ErrorReply(f"ERR Protocol error: {fault}"), session.protocol))
                 return
+            patience_s = self._patience_s()
             if not batch:
                 if self._is_closed:
                     return
-                await asyncio.wait_for(self._changed.wait(), self._idle_s)
+                await asyncio.wait_for(self._changed.wait(), patience_s)
                 time_slice = TimeSlice()
+
+    def _patience_s(self) -> float | None:
+        """How long the client may stay silent. None: for ever.
+
+        Raises:
+            TimeoutError: the time for its login has passed.
+        """
+        if not self._session.login.is_missing:
+            self._login_due_s = None
+            return self._idle_s
+        now_s = asyncio.get_running_loop().time()
+        self._login_due_s = self._login_due_s or now_s + LOGIN_S
+        if now_s >= self._login_due_s:
+            raise TimeoutError
+        return self._login_due_s - now_s
+
+    def _read_ahead_bytes(self) -> int:
+        return READ_AHEAD_BYTES_BEFORE_LOGIN if self._session.login.is_missing else READ_AHEAD_BYTES
 
     async def _send(self, replies: Sequence[Reply]) -> None:
         """Send replies in chunks.
@@ -231,15 +277,17 @@ class Connection(asyncio.Protocol):
         """The next complete requests, and the error in the data that follows them."""
         batch: list[Request] = []
         fault = ""
+        before_login = self._session.login.is_missing
+        count_max = 1 if before_login else PIPELINE_MAX  # the request after AUTH has the usual limits
         try:
-            while len(batch) < PIPELINE_MAX and (request := self._requests.next()) is not None:
+            while len(batch) < count_max and (request := self._requests.next(before_login=before_login)) is not None:
                 if request[0].upper() in HTTP:
                     fault = "this is not an HTTP server"
                     break
                 batch.append(request)
         except ProtocolError as error:
             fault = str(error)
-        if not self._is_reading and self._requests.pending_bytes <= READ_AHEAD_BYTES:
+        if not self._is_reading and self._requests.pending_bytes <= self._read_ahead_bytes():
             self._is_reading = True
             self._transport.resume_reading()
         return batch, fault

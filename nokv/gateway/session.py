@@ -1,9 +1,13 @@
-"""Executes the requests of one connection, and the commands that change its protocol version or its transaction.
+"""Executes the requests of one connection, and the commands that change its user, protocol version or transaction.
 
 Requests are executed at once, or collected between MULTI and EXEC. Collected requests are checked when they arrive, and
 need at most QUEUE_BYTES_MAX of memory. If one collected request is refused, EXEC executes none of them.
+
+Every request is checked against the user's rights just before it is executed, and a collected request also when it
+arrives.
 """
 
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -11,7 +15,8 @@ from math import inf
 from typing import Final
 
 import nokv
-from nokv.gateway.arguments import CommandError
+from nokv.client.transactions.contention import tenant
+from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
 from nokv.gateway.call import Request, SessionState
 from nokv.gateway.commands.connection import checked_name
 from nokv.gateway.commands.table import (
@@ -23,19 +28,31 @@ from nokv.gateway.commands.table import (
     error_reply,
     with_prefix,
 )
-from nokv.gateway.databases import DEFAULT, database_of
+from nokv.gateway.databases import DEFAULT, Database, database_of
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.resp import OBJECT_BYTES, OK, REQUEST_BYTES_MAX, ClusterError, ErrorReply, Reply, Status
+from nokv.gateway.security.commands import PermissionRefusedError, check_keys
+from nokv.gateway.security.login import DEFAULT_USER, OUTDATED, Login, Logins
+from nokv.gateway.security.users import Users
 from nokv.gateway.time_slice import TimeSlice
 
 QUEUE_BYTES_MAX: Final = REQUEST_BYTES_MAX
 QUEUED: Final = Status("QUEUED")
 TOO_LATE: Final = ClusterError("TRYAGAIN earlier requests of this connection took too long: this one was not executed")
+NO_PASSWORD: Final = (
+    "ERR AUTH <password> called without any password configured for the default user. "
+    "Are you sure your configuration is correct?"
+)
+NO_USERS: Final = "ERR unknown command 'AUTH' with a user name: no user of the cluster has a password"
+HELLO_WITHOUT_LOGIN: Final = (
+    "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO AUTH <user> <pass> "
+    "option can be used to authenticate the client and select the RESP protocol version at the same time"
+)
 
 
 class Session(SessionState):
-    """The requests of one connection. See SessionState for the arguments."""
+    """The requests of one connection. See SessionState for the arguments. Without `login`, there are no users."""
 
     def __init__(
         self,
@@ -43,11 +60,13 @@ class Session(SessionState):
         metrics: GatewayMetrics,
         timer: RequestTimer,
         *,
+        login: Login | None = None,
         session_id: int = 1,
         addresses: tuple[str, str] = ("", ""),
         sessions: Mapping[int, SessionState] | None = None,
     ) -> None:
-        super().__init__(metrics, timer, session_id, addresses, sessions, commands.now_ms(), commands.started_ms)
+        login = login or Login(Logins(Users(time.monotonic), metrics), addresses[0])
+        super().__init__(metrics, timer, login, session_id, addresses, sessions, commands.now_ms(), commands.started_ms)
         self.commands: Final = commands
 
     # ---- requests ---------------------------------------------------------------------------------------------------
@@ -86,57 +105,82 @@ class Session(SessionState):
 
     async def _execute_group(self, name: bytes, group: Sequence[Request], batching: Batching) -> Sequence[Reply] | None:
         """Execute requests within the time that is left; see `Commands.execute`. `name` is the first command."""
+        requests = [with_prefix(request, self.database) for request in group]
+        if self.login.users.login_required:
+            try:
+                for request in requests:
+                    self._check(request, self.database)
+            except CommandError as error:
+                if len(group) > 1:
+                    return None
+                self.commands.count(name)
+                return [self._refused(name, error)]
+            if self.login.users.is_outdated and batching is not Batching.LOCAL:
+                return [OUTDATED] * len(group)
         left_s = self.timer.left_s()
         if not left_s and batching is not Batching.LOCAL:
             return [TOO_LATE] * len(group)
         has_pages = name in COMMANDS and COMMANDS[name].has_pages
         with nokv.deadline(inf if has_pages else left_s):
-            return await self.commands.execute(self, [with_prefix(request, self.database) for request in group])
+            replies = await self.commands.execute(self, requests)
+        if replies is None or not self.login.users.login_required:
+            return replies
+        return list(map(self.login.shown, replies))
 
     async def _execute(self, name: bytes, request: Request) -> Reply:
         """Execute a command that concerns the state of the connection."""
         self.commands.count(name)
         try:
-            self._check_words(name, request)
-            return await _SESSION_COMMANDS[name](self, request)
+            self._check(with_prefix(request, self.database), self.database)
+            if name == b"AUTH" and self._queue is not None:
+                raise CommandError("ERR Command not allowed inside a transaction")
         except CommandError as error:
-            self.metrics.errors += 1
-            return ErrorReply(error)
-
-    def _check_words(self, name: bytes, request: Request) -> None:
-        """Check the number of arguments. After an error, no request of the transaction is executed.
-
-        Raises:
-            CommandError: the number is wrong.
-        """
-        try:
-            check_words(request)
-        except CommandError as error:
+            reply = self._refused(name, error)
             if name == b"EXEC":
                 self._queue, self._watched = None, {}
-                reason = str(error).removeprefix("ERR ")
-                raise CommandError(f"EXECABORT Transaction discarded because of: {reason}") from error
+                return ErrorReply(f"EXECABORT Transaction discarded because of: {reply.removeprefix('ERR ')}")
             if self._queue is not None:
                 self._queue, self._is_aborted = [], True
-            raise
+            return reply
+        try:
+            return await _SESSION_COMMANDS[name](self, request)
+        except CommandError as error:
+            return self._refused(name, error)
+
+    def _check(self, request: Request, database: Database) -> None:
+        """Check the name, the number of arguments and the rights for a request that `with_prefix` has returned.
+
+        Raises:
+            CommandError: the request must not be executed.
+        """
+        check_words(request)
+        if self.login.users.login_required:
+            self.login.check(request, database)
+
+    def _refused(self, name: bytes, error: CommandError) -> ErrorReply:
+        """Count the error of a command, log it if a right is missing, and return its reply."""
+        self.metrics.errors += 1
+        if isinstance(error, PermissionRefusedError):
+            self.login.log(name, error)
+        return ErrorReply(error)
 
     def _enqueue(self, request: Request) -> Reply:
         """Keep a request until EXEC."""
         assert self._queue is not None
+        prefixed = with_prefix(request, self._queue_database)
         try:
-            check_words(request)
+            self._check(prefixed, self._queue_database)
             self._queue_bytes += sum(len(word) + OBJECT_BYTES for word in request)
             if self._queue_bytes > QUEUE_BYTES_MAX:
                 raise CommandError(f"ERR the transaction has more than {QUEUE_BYTES_MAX >> 20} MiB")
         except CommandError as error:
             self._queue, self._is_aborted = [], True
-            self.metrics.errors += 1
-            return ErrorReply(error)
+            return self._refused(request[0], error)
         if request[0].upper() == b"SELECT":
             with suppress(CommandError):  # EXEC reports it
                 self._queue_database = database_of(request[1])
         if not self._is_aborted:
-            self._queue.append((with_prefix(request, self._queue_database), self._queue_database))
+            self._queue.append((prefixed, self._queue_database))
         return QUEUED
 
     # ---- commands ---------------------------------------------------------------------------------------------------
@@ -155,6 +199,12 @@ class Session(SessionState):
         self._queue, self._watched = None, {}
         if self._is_aborted:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
+        if self.login.users.login_required:  # the rights or the user may have changed since WATCH or MULTI
+            check_keys(self.login.rights.read, watched)
+            for request, database in queue:
+                self.login.check(request, database)
+            if self.login.users.is_outdated:
+                return OUTDATED
         reply: Reply = TOO_LATE
         if left_s := self.timer.left_s():
             database = self.database
@@ -162,6 +212,7 @@ class Session(SessionState):
                 reply = await self.commands.transaction(self, queue, watched)
             if not isinstance(reply, list):  # a SELECT in a failed transaction has no effect
                 self.database = database
+            reply = list(map(self.login.shown, reply)) if isinstance(reply, list) else self.login.shown(reply)
         self.timer.answered([reply])
         return reply
 
@@ -175,13 +226,15 @@ class Session(SessionState):
         """Remember the values of keys, which EXEC compares with the current ones."""
         if self._queue is not None:
             raise CommandError("ERR WATCH inside MULTI is not allowed")
+        if self.login.users.is_outdated:
+            return OUTDATED
         keys = [self.database.prefix + key for key in request[1:]]
         try:
             with nokv.deadline(self.timer.left_s()):
                 found = await self.commands.read_state(keys)
         except nokv.NokvError as error:
             self.metrics.errors += 1
-            return error_reply(error)
+            return self.login.shown(error_reply(error))
         for key, state in found.items():
             self._watched.setdefault(key, state)
         return OK
@@ -190,8 +243,21 @@ class Session(SessionState):
         self._watched = {}
         return OK
 
+    async def _auth(self, request: Request) -> Reply:
+        if len(request) > 3:
+            raise CommandError(SYNTAX_ERROR)
+        if not self.login.users.has_logins:
+            raise CommandError(NO_PASSWORD if len(request) == 2 else NO_USERS)
+        await self._log_in(request[1] if len(request) == 3 else DEFAULT_USER.encode(), request[-1])
+        return OK
+
+    async def _log_in(self, user: bytes, password: bytes) -> None:
+        await self.login.log_in(user, password, self.timer.left_s())
+        self.timer.resumed()
+        tenant.set(self.login.name)  # for the task of this connection
+
     async def _hello(self, request: Request) -> Reply:
-        """Choose the protocol version. The new protocol version also applies to the reply to this request."""
+        """Log in and choose the protocol version. The new version also applies to the reply to this request."""
         protocol = self.protocol
         options = deque(request[2:])
         if len(request) > 1:
@@ -200,15 +266,21 @@ class Session(SessionState):
             if request[1] not in (b"2", b"3"):
                 raise CommandError("NOPROTO unsupported protocol version")
             protocol = int(request[1])
-        name = self.name
+        name, credentials = self.name, None
         while options:
             option = options.popleft()
             if option.upper() == b"SETNAME" and options:
                 name = checked_name(options.popleft(), "Client names")
             elif option.upper() == b"AUTH" and len(options) > 1:
-                raise CommandError("ERR AUTH called without any password configured")
+                if not self.login.users.has_logins:
+                    raise CommandError("ERR AUTH called without any password configured")
+                credentials = options.popleft(), options.popleft()
             else:
                 raise CommandError(f"ERR Syntax error in HELLO option '{option.decode('utf-8', 'replace')}'")
+        if credentials is not None:
+            await self._log_in(*credentials)
+        if self.login.is_missing:
+            raise CommandError(HELLO_WITHOUT_LOGIN)
         self.protocol, self.name = protocol, name
         return {
             b"server": b"nokv",
@@ -223,6 +295,7 @@ class Session(SessionState):
     async def _reset(self, _request: Request) -> Reply:
         self._queue, self._watched = None, {}
         self.protocol, self.database, self.name = 2, DEFAULT, b""
+        self.login.log_out()
         return Status("RESET")
 
     async def _quit(self, _request: Request) -> Reply:
@@ -236,6 +309,7 @@ _SESSION_COMMANDS: Final[Mapping[bytes, Callable[[Session, Request], Awaitable[R
     b"DISCARD": Session._discard,
     b"WATCH": Session._watch,
     b"UNWATCH": Session._unwatch,
+    b"AUTH": Session._auth,
     b"HELLO": Session._hello,
     b"RESET": Session._reset,
     b"QUIT": Session._quit,

@@ -11,6 +11,7 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 from nokv import AsyncClient, AsyncSnapshot, AsyncTxn
+from nokv.access.rights import KeySet
 from nokv.client.errors import LimitError
 from nokv.client.limits import Limits
 from nokv.client.results import KV, CasResult
@@ -68,11 +69,13 @@ class RedisTransaction:
         self._changed_bytes = 0
         """Size of the values of the changed keys."""
 
-    async def write(self, tx: AsyncTxn, delay_ms: int) -> None:
+    async def write(self, tx: AsyncTxn, delay_ms: int, writable: KeySet) -> None:
         """Pass the changes to the NoKV client's transaction.
 
         `delay_ms`: the expected `expiry_delay_ms`. It is subtracted from expiry times that are kept, so that the delays
         of many transactions on one key do not add up.
+
+        `writable`: the keys that the user may write. Other keys are not locked, because a lock delays their writers.
 
         Raises:
             LimitError: the transaction is too large.
@@ -87,8 +90,10 @@ class RedisTransaction:
                 await tx.put(key, value, ttl=(expire_ms - self.now_ms - 0.5) / 1000)  # put rounds up
             else:
                 await tx.put_until(key, value, expire_ms - (delay_ms if origin is _Expiry.KEPT else 0))
-        if self._changed:  # also lock keys that were only read, because Redis clients cannot request locks
-            await tx.lock(*self._keys)
+        if self._changed:  # also protect keys that were only read, because Redis clients cannot request locks
+            await tx.lock(*filter(writable.has, self._keys))
+            if read_only := [key for key in self._keys if not writable.has(key)]:
+                await tx.get_many(read_only, isolation="serializable")
 
     def state(self, keys: Iterable[bytes]) -> "dict[bytes, KeyState]":
         """The stored state of keys, for a comparison with their later state."""

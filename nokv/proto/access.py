@@ -31,7 +31,8 @@ class Role(Struct, array_like=True, frozen=True):
     """A named set of rights.
 
     `read` and `write` are prefixes of keys; b"" stands for all keys. The right to write includes the right to read.
-    `monitor`: see the state of the cluster. `admin`: everything.
+    `monitor`: see the state of the cluster. `admin`: everything. `gateway`: read all users and roles with the
+    hashes of the passwords, as the Redis gateway does.
     """
 
     name: str
@@ -39,6 +40,7 @@ class Role(Struct, array_like=True, frozen=True):
     write: tuple[bytes, ...] = ()
     monitor: bool = False
     admin: bool = False
+    gateway: bool = False
 
 
 class User(Struct, array_like=True, frozen=True):
@@ -92,8 +94,8 @@ class AccessRequest(Struct, array_like=True, frozen=True):
 
 
 class AccessReply(Struct, array_like=True, frozen=True):
-    """`user`: the owner of the sender's key; "" if there is none. A sender who is no administrator gets a policy with
-    only that user and its roles."""
+    """`user`: the owner of the sender's key; "" if there is none. A sender without the right `gateway` gets a policy
+    with only that user and its roles."""
 
     policy: AccessPolicy
     user: str = ""

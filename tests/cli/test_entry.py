@@ -118,6 +118,7 @@ NO_REPORTS = {
     "start",
     "access enable",
     "access disable",
+    "access user password",
     *(f"access {what} {verb}" for what in ("role", "user") for verb in ("add", "grant", "revoke", "remove")),
     "completion",
     "config check",

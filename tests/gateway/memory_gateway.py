@@ -9,7 +9,9 @@ from nokv.gateway.commands.table import Commands
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.resp import Reply, Requests
+from nokv.gateway.security.login import Login, Logins
 from nokv.gateway.security.tls import Tls
+from nokv.gateway.security.users import Users
 from nokv.gateway.server import Server
 from nokv.gateway.session import Session
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryStore
@@ -23,12 +25,19 @@ class MemoryGateway:
         self.store = MemoryStore(regions=3, clock=self.clock)
         self.db = AsyncMemoryClient(self.store, hooks=hooks)
         self.metrics = GatewayMetrics()
+        self.sessions: dict[int, Session] = {}
         self.commands = Commands(self.db, self.metrics, lambda: int(self.clock() * 1000), Random(1))
+        self.users = Users(self.clock)
+        self.logins = Logins(self.users, self.metrics)
         self.session = self.connect()
 
     def connect(self) -> Session:
         """A new connection."""
-        return Session(self.commands, self.metrics, RequestTimer(lambda: 0.0))
+        number, login = len(self.sessions) + 1, Login(self.logins, "192.0.2.1:5000")
+        timer = RequestTimer(lambda: 0.0)
+        session = Session(self.commands, self.metrics, timer, login=login, session_id=number, sessions=self.sessions)
+        self.sessions[number] = session
+        return session
 
     async def __call__(self, *lines: str, session: Session | None = None) -> list[Reply]:
         """The replies to commands that arrive together."""
@@ -50,11 +59,15 @@ def words_of(line: str) -> list[bytes]:
 
 
 @asynccontextmanager
-async def serving(*, idle_s: float | None = None, tls: Tls | None = None) -> AsyncIterator[tuple[int, GatewayMetrics]]:
+async def serving(
+    *, idle_s: float | None = None, tls: Tls | None = None, users: Users | None = None
+) -> AsyncIterator[tuple[int, GatewayMetrics]]:
     """A server for a store in memory: its port and its counters."""
     metrics = GatewayMetrics()
     async with AsyncMemoryClient(MemoryStore(regions=3)) as db:
-        server = Server("127.0.0.1", 0, Commands(db, metrics, lambda: 1_000_000), metrics, idle_s=idle_s, tls=tls)
+        server = Server(
+            "127.0.0.1", 0, Commands(db, metrics, lambda: 1_000_000), metrics, idle_s=idle_s, tls=tls, users=users
+        )
         yield await server.start(), metrics
         await server.close()
         assert metrics.active == 0

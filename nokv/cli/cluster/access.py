@@ -4,6 +4,8 @@ Exit code 2: the change is invalid. Exit code 3: a node has an older version. Ex
 changes nothing.
 """
 
+import os
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -14,8 +16,9 @@ from nokv.access.policy import rights_text
 from nokv.cli.common.entry import CommandError, client_failure
 from nokv.cli.common.options import Command, json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, in_json, key_from_argument, table
+from nokv.gateway.security.passwords import PASSWORD_BYTES_MAX, hash_password
 from nokv.proto.access import Role, User
-from nokv.runtime.exit_codes import EXIT_DEGRADED
+from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_USAGE
 
 if TYPE_CHECKING:
     from nokv.client._sync.access import Access
@@ -122,6 +125,7 @@ def _rights_options(command: Command) -> Command:
         click.option("--write-all", is_flag=True, help="Read and write all keys."),
         click.option("--monitor", is_flag=True, help="See the state of the cluster."),
         click.option("--admin", is_flag=True, help="Do everything, including changes of users and of the cluster."),
+        click.option("--gateway", is_flag=True, help="Read all users and password hashes, as nokv-node redis does."),
     ]
     for option in reversed(options):
         command = option(command)
@@ -130,11 +134,11 @@ def _rights_options(command: Command) -> Command:
 
 def _take_rights(given: dict[str, Any], *, required: bool) -> dict[str, Any]:
     """Remove the options of `_rights_options` from `given`, and return them as arguments for the client."""
-    rights = {name: given.pop(name) for name in ("read", "write", "monitor", "admin")}
+    rights = {name: given.pop(name) for name in ("read", "write", "monitor", "admin", "gateway")}
     for name in ("read", "write"):
         rights[name] += [b""] * given.pop(f"{name}_all")
     if required and not any(rights.values()):
-        raise click.UsageError("no right was given: use --read, --write, --monitor or --admin")
+        raise click.UsageError("no right was given: use --read, --write, --monitor, --gateway or --admin")
     return rights
 
 
@@ -239,6 +243,34 @@ def revoke_from_user(name: str, keys: tuple[str, ...], roles: tuple[str, ...], *
     click.echo(f"changed user {name}")
 
 
+@user.command("password")
+@click.argument("name")
+@click.option("--remove", is_flag=True, help="Delete the password, so that the user cannot log in.")
+@cluster_options
+def set_password(name: str, remove: bool, **place: Any) -> None:
+    """Set the password with which the user NAME logs in at Redis gateways. Earlier logins end.
+
+    The command asks for the password on a terminal. Otherwise it reads one line from its standard input.
+    """
+    try:
+        password_hash = "" if remove else hash_password(_read_password())
+    except ValueError as error:
+        raise CommandError(str(error), EXIT_USAGE) from error
+    with connected(**place) as cluster:
+        cluster.set_password_hash(name, password_hash)
+    click.echo(f"{'removed' if remove else 'set'} the password of user {name}")
+
+
+def _read_password() -> bytes:
+    """Raises ValueError if the input has several lines."""
+    if sys.stdin.isatty():
+        return os.fsencode(click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True))
+    password = sys.stdin.buffer.read(PASSWORD_BYTES_MAX + len(b"\r\n") + 1).removesuffix(b"\n").removesuffix(b"\r")
+    if b"\n" in password:
+        raise ValueError("the input has several lines: give the password as one line")
+    return password
+
+
 @user.command("remove")
 @click.argument("name")
 @cluster_options
@@ -251,7 +283,8 @@ def remove_user(name: str, **place: Any) -> None:
 
 def _role_row(one: Role) -> dict[str, object]:
     read, write = ([in_json(prefix, as_hex=False) for prefix in prefixes] for prefixes in (one.read, one.write))
-    return {"name": one.name, "read": read, "write": write, "monitor": one.monitor, "admin": one.admin}
+    flags = {"monitor": one.monitor, "admin": one.admin, "gateway": one.gateway}
+    return {"name": one.name, "read": read, "write": write, **flags}
 
 
 def _user_row(one: User) -> dict[str, object]:

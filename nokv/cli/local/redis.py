@@ -5,7 +5,7 @@ An address outside loopback needs protection, or --insecure-bind. Ctrl-C and SIG
 
 import asyncio
 import signal
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import click
 import uvloop
@@ -17,6 +17,7 @@ from nokv.config import PORT_MAX, LogSection, is_loopback
 from nokv.gateway.commands.table import Commands
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.security.tls import Tls, TlsFileError, TlsFiles
+from nokv.gateway.security.users import Users
 from nokv.gateway.server import Server
 from nokv.runtime import clocks
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_FINE, EXIT_PORT, EXIT_UNREACHABLE, EXIT_USAGE
@@ -26,6 +27,8 @@ from nokv.status.server.tokens import TokenFileError, Tokens, read_tokens
 
 OPERATION_S = 3.0
 """Timeout of one command including its retries."""
+START_ATTEMPTS = 3
+"""Number of requests for the users at the start, when the control plane may be electing a leader."""
 
 
 @click.command("redis")
@@ -38,6 +41,7 @@ OPERATION_S = 3.0
 @click.option(
     "--tls-client-ca", metavar="FILE", default="", help="Clients need a certificate of one of these authorities (PEM)."
 )
+@click.option("--require-auth", is_flag=True, help="Require AUTH even while the cluster's access rights are disabled.")
 @click.option(
     "--metrics-addr",
     default="127.0.0.1:6381",
@@ -54,6 +58,7 @@ def redis(
     tls_cert: str,
     tls_key: str,
     tls_client_ca: str,
+    require_auth: bool,
     metrics_addr: str,
     metrics_hosts: str,
     metrics_token_file: str,
@@ -63,8 +68,9 @@ def redis(
     host, port = _place(addr)
     tls = _tls(TlsFiles(tls_cert, tls_key, tls_client_ca))
     is_exposed = not is_loopback(host) and not insecure_bind
-    if is_exposed and not tls_client_ca:
-        raise CommandError(f"{host} is not loopback: give --tls-client-ca, or --insecure-bind", EXIT_CONFIG)
+    if is_exposed and tls is None:
+        raise CommandError(f"{host} is not loopback: give --tls-cert and --tls-key, or --insecure-bind", EXIT_CONFIG)
+    users = Users(lambda: clocks.boot_ms() / 1000, always_required=require_auth or (is_exposed and not tls_client_ca))
     metrics, page = GatewayMetrics(), None
     if metrics_addr:
         tokens = _tokens(_place(metrics_addr)[0], metrics_token_file, insecure_bind=insecure_bind)
@@ -74,19 +80,22 @@ def redis(
     except nokv.UsageError as error:
         raise CommandError(str(error), EXIT_USAGE) from error
     raise_descriptor_limit()  # each client needs one
-    server = Server(host, port, Commands(db, metrics, clocks.wall_ms), metrics, tls=tls)
+    server = Server(host, port, Commands(db, metrics, clocks.wall_ms), metrics, tls=tls, users=users)
 
     async def serve() -> None:
         stopped = asyncio.Event()
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, stopped.set)
         async with db, AsyncExitStack() as stack:
-            await _connect(db)
+            await _connect(db, users)
             bound_port = await _listen(stack, server, page)
             shown = " with TLS" if tls else ""
             shown += f"; counters on http://{metrics_addr}/metrics" if page else ""
             click.echo(f"redis protocol on {host}:{bound_port}{shown}; Ctrl-C stops it")
-            await stopped.wait()
+            async with asyncio.TaskGroup() as tasks:  # a bug in the task must end the gateway
+                following = tasks.create_task(users.follow(db.access.read))
+                await stopped.wait()
+                following.cancel()
 
     log_to_stderr(LogSection(), "redis")
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -125,9 +134,16 @@ def _tokens(host: str, path: str, *, insecure_bind: bool) -> Tokens | None:
     return Tokens(path, clocks.boot_ms)
 
 
-async def _connect(db: "nokv.AsyncClient") -> None:
+async def _connect(db: "nokv.AsyncClient", users: Users) -> None:
+    """Connect, and read the users: before that, the gateway does not know whether clients have to log in."""
     try:
         await db.connect()
+        for _ in range(START_ATTEMPTS - 1):
+            with suppress(nokv.UnreachableError):
+                return await users.refresh(db.access.read)
+        await users.refresh(db.access.read)
+    except nokv.PermissionDeniedError as error:
+        raise CommandError(str(error), EXIT_CONFIG) from error
     except nokv.NokvError as error:
         raise CommandError(str(error), EXIT_UNREACHABLE) from error
 

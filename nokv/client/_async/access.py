@@ -67,7 +67,7 @@ class AsyncAccess:
         Raises:
             NokvError: as for a write.
         """
-        return (await self._read()).policy
+        return (await self.read()).policy
 
     async def whoami(self) -> User | None:
         """The user who has the client's key, or None.
@@ -75,8 +75,22 @@ class AsyncAccess:
         Raises:
             NokvError: as for a write.
         """
-        reply = await self._read()
+        reply = await self.read()
         return reply.policy.user(reply.user)
+
+    async def read(self) -> AccessReply:
+        """The results of `policy` and the name of `whoami`, with one request.
+
+        Raises:
+            NokvError: as for a write.
+        """
+        with self._begin("access") as ctx:
+            try:
+                return await self._sender.call_control(ctx, Kind.ACCESS, encode_body(AccessRequest()), _decode_access)
+            except ProtocolError as error:
+                if error.code != "unknown_kind":
+                    raise
+                return AccessReply(AccessPolicy())  # a cluster with an older node has no users
 
     async def enable(self) -> None:
         """Apply users and roles from now on. The client's key must belong to an administrator or to a node."""
@@ -96,6 +110,7 @@ class AsyncAccess:
         write: Iterable[BytesLike] = (),
         monitor: bool = False,
         admin: bool = False,
+        gateway: bool = False,
     ) -> None:
         """Create a role. It is no error if the role exists with the same rights.
 
@@ -104,8 +119,9 @@ class AsyncAccess:
             write: prefixes of the keys that the role may read and write.
             monitor: the role may see the state of the cluster, without keys that it may not read.
             admin: the role may do everything.
+            gateway: the role may read all users with the hashes of their passwords, as the Redis gateway does.
         """
-        await self._change("add_role", AddRole(_role(name, read, write, monitor=monitor, admin=admin)))
+        await self._change("add_role", AddRole(_role(name, read, write, monitor=monitor, admin=admin, gateway=gateway)))
 
     async def grant(
         self,
@@ -115,9 +131,12 @@ class AsyncAccess:
         write: Iterable[BytesLike] = (),
         monitor: bool = False,
         admin: bool = False,
+        gateway: bool = False,
     ) -> None:
         """Add rights to a role. See `add_role`."""
-        await self._change("grant", GrantRights(_role(role, read, write, monitor=monitor, admin=admin)))
+        await self._change(
+            "grant", GrantRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
+        )
 
     async def revoke(
         self,
@@ -127,9 +146,12 @@ class AsyncAccess:
         write: Iterable[BytesLike] = (),
         monitor: bool = False,
         admin: bool = False,
+        gateway: bool = False,
     ) -> None:
         """Take rights from a role. Prefixes must be given exactly as they were granted."""
-        await self._change("revoke", RevokeRights(_role(role, read, write, monitor=monitor, admin=admin)))
+        await self._change(
+            "revoke", RevokeRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
+        )
 
     async def remove_role(self, name: str) -> None:
         """Delete a role that no user has."""
@@ -155,20 +177,17 @@ class AsyncAccess:
         roles = _texts("add_roles", add_roles), _texts("remove_roles", remove_roles)
         await self._change("change_user", ChangeUser(_text("name", name), *keys, *roles))
 
+    async def set_password_hash(self, name: str, password_hash: str) -> None:
+        """Set a user's password for the Redis gateway to the result of
+        `nokv.gateway.security.passwords.hash_password`. "" removes the password."""
+        change = ChangeUser(_text("name", name), password_hash=_text("password_hash", password_hash))
+        await self._change("set_password_hash", change)
+
     async def remove_user(self, name: str) -> None:
         """Delete a user. Its open connections lose their access."""
         await self._change("remove_user", RemoveUser(_text("name", name)))
 
     # ---- requests ---------------------------------------------------------------------------------------------------
-
-    async def _read(self) -> AccessReply:
-        with self._begin("access") as ctx:
-            try:
-                return await self._sender.call_control(ctx, Kind.ACCESS, encode_body(AccessRequest()), _decode_access)
-            except ProtocolError as error:
-                if error.code != "unknown_kind":
-                    raise
-                return AccessReply(AccessPolicy())  # a cluster with an older node has no users
 
     async def _change(self, operation: str, change: AccessChange) -> None:
         body = encode_body(ChangeAccessRequest(change))
@@ -200,8 +219,11 @@ class AsyncAccess:
                 await self._net.sleep(POLL_S)
 
 
-def _role(name: str, read: Iterable[BytesLike], write: Iterable[BytesLike], *, monitor: bool, admin: bool) -> Role:
-    return Role(_text("the role", name), _prefixes("read", read), _prefixes("write", write), bool(monitor), bool(admin))
+def _role(
+    name: str, read: Iterable[BytesLike], write: Iterable[BytesLike], *, monitor: bool, admin: bool, gateway: bool
+) -> Role:
+    flags = bool(monitor), bool(admin), bool(gateway)
+    return Role(_text("the role", name), _prefixes("read", read), _prefixes("write", write), *flags)
 
 
 def _prefixes(argument: str, prefixes: Iterable[BytesLike]) -> tuple[bytes, ...]:

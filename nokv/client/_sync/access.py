@@ -70,7 +70,7 @@ class Access:
         Raises:
             NokvError: as for a write.
         """
-        return (self._read()).policy
+        return (self.read()).policy
 
     def whoami(self) -> User | None:
         """The user who has the client's key, or None.
@@ -78,8 +78,22 @@ class Access:
         Raises:
             NokvError: as for a write.
         """
-        reply = self._read()
+        reply = self.read()
         return reply.policy.user(reply.user)
+
+    def read(self) -> AccessReply:
+        """The results of `policy` and the name of `whoami`, with one request.
+
+        Raises:
+            NokvError: as for a write.
+        """
+        with self._begin("access") as ctx:
+            try:
+                return self._sender.call_control(ctx, Kind.ACCESS, encode_body(AccessRequest()), _decode_access)
+            except ProtocolError as error:
+                if error.code != "unknown_kind":
+                    raise
+                return AccessReply(AccessPolicy())  # a cluster with an older node has no users
 
     def enable(self) -> None:
         """Apply users and roles from now on. The client's key must belong to an administrator or to a node."""
@@ -99,6 +113,7 @@ class Access:
         write: Iterable[BytesLike] = (),
         monitor: bool = False,
         admin: bool = False,
+        gateway: bool = False,
     ) -> None:
         """Create a role. It is no error if the role exists with the same rights.
 
@@ -107,8 +122,9 @@ class Access:
             write: prefixes of the keys that the role may read and write.
             monitor: the role may see the state of the cluster, without keys that it may not read.
             admin: the role may do everything.
+            gateway: the role may read all users with the hashes of their passwords, as the Redis gateway does.
         """
-        self._change("add_role", AddRole(_role(name, read, write, monitor=monitor, admin=admin)))
+        self._change("add_role", AddRole(_role(name, read, write, monitor=monitor, admin=admin, gateway=gateway)))
 
     def grant(
         self,
@@ -118,9 +134,12 @@ class Access:
         write: Iterable[BytesLike] = (),
         monitor: bool = False,
         admin: bool = False,
+        gateway: bool = False,
     ) -> None:
         """Add rights to a role. See `add_role`."""
-        self._change("grant", GrantRights(_role(role, read, write, monitor=monitor, admin=admin)))
+        self._change(
+            "grant", GrantRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
+        )
 
     def revoke(
         self,
@@ -130,9 +149,12 @@ class Access:
         write: Iterable[BytesLike] = (),
         monitor: bool = False,
         admin: bool = False,
+        gateway: bool = False,
     ) -> None:
         """Take rights from a role. Prefixes must be given exactly as they were granted."""
-        self._change("revoke", RevokeRights(_role(role, read, write, monitor=monitor, admin=admin)))
+        self._change(
+            "revoke", RevokeRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
+        )
 
     def remove_role(self, name: str) -> None:
         """Delete a role that no user has."""
@@ -158,20 +180,17 @@ class Access:
         roles = _texts("add_roles", add_roles), _texts("remove_roles", remove_roles)
         self._change("change_user", ChangeUser(_text("name", name), *keys, *roles))
 
+    def set_password_hash(self, name: str, password_hash: str) -> None:
+        """Set a user's password for the Redis gateway to the result of
+        `nokv.gateway.security.passwords.hash_password`. "" removes the password."""
+        change = ChangeUser(_text("name", name), password_hash=_text("password_hash", password_hash))
+        self._change("set_password_hash", change)
+
     def remove_user(self, name: str) -> None:
         """Delete a user. Its open connections lose their access."""
         self._change("remove_user", RemoveUser(_text("name", name)))
 
     # ---- requests ---------------------------------------------------------------------------------------------------
-
-    def _read(self) -> AccessReply:
-        with self._begin("access") as ctx:
-            try:
-                return self._sender.call_control(ctx, Kind.ACCESS, encode_body(AccessRequest()), _decode_access)
-            except ProtocolError as error:
-                if error.code != "unknown_kind":
-                    raise
-                return AccessReply(AccessPolicy())  # a cluster with an older node has no users
 
     def _change(self, operation: str, change: AccessChange) -> None:
         body = encode_body(ChangeAccessRequest(change))
@@ -203,8 +222,11 @@ class Access:
                 self._net.sleep(POLL_S)
 
 
-def _role(name: str, read: Iterable[BytesLike], write: Iterable[BytesLike], *, monitor: bool, admin: bool) -> Role:
-    return Role(_text("the role", name), _prefixes("read", read), _prefixes("write", write), bool(monitor), bool(admin))
+def _role(
+    name: str, read: Iterable[BytesLike], write: Iterable[BytesLike], *, monitor: bool, admin: bool, gateway: bool
+) -> Role:
+    flags = bool(monitor), bool(admin), bool(gateway)
+    return Role(_text("the role", name), _prefixes("read", read), _prefixes("write", write), *flags)
 
 
 def _prefixes(argument: str, prefixes: Iterable[BytesLike]) -> tuple[bytes, ...]:

@@ -179,8 +179,13 @@ class HotKeys:
             self._by_function[function] = history._replace(attempt_s=history.attempt_s / 2)
 
 
+tenant: Final[ContextVar[str]] = ContextVar("nokv_tenant", default="")
+"""Set by a program that runs the same functions for several users. The hot keys of one user are then not reserved for
+the calls of another."""
+
+
 def identity_of(function: Callable[..., object]) -> Hashable:
     """A value that is equal for all calls of a function, also if each call makes a new closure or bound method."""
     inner = getattr(function, "__wrapped__", None) or getattr(function, "func", function)
     code: Hashable = getattr(inner, "__code__", None)
-    return id(type(inner) if code is None else code)
+    return id(type(inner) if code is None else code), tenant.get()

@@ -78,6 +78,18 @@ async def config(_call: Call, request: Request) -> Reply:
     return {name: value for name, value in SETTINGS.items() if name in found}
 
 
+async def acl(call: Call, request: Request) -> Reply:
+    """ACL WHOAMI. Users and rights are managed in the cluster."""
+    match request[1].upper(), request[2:]:
+        case b"WHOAMI", []:
+            return call.session.login.name.encode()
+        case b"HELP", []:
+            return _help(request)
+        case b"WHOAMI" | b"HELP", _:
+            raise _wrong_number(request)
+    raise CommandError("ERR unknown command 'ACL' with these arguments: manage users with `nokv-node access`")
+
+
 # ---- CLIENT ---------------------------------------------------------------------------------------------------------
 
 
@@ -101,7 +113,7 @@ async def client(call: Call, request: Request) -> Reply:
         case b"INFO", []:
             return Text(session.description(call.now_ms))
         case b"LIST", options:
-            found = _listed(session.sessions, [word.upper() for word in options])
+            found = _listed(_visible_to(session), [word.upper() for word in options])
             return Text(b"".join(other.description(call.now_ms) for other in found))
         case b"NO-EVICT" | b"NO-TOUCH", [switch]:  # the store never evicts keys
             if switch.upper() not in (b"ON", b"OFF"):
@@ -115,6 +127,13 @@ async def client(call: Call, request: Request) -> Reply:
         case _:
             raise _unknown_subcommand(request)
     return OK
+
+
+def _visible_to(session: SessionState) -> Mapping[int, SessionState]:
+    """All connections for a user who may monitor, otherwise those of the same user."""
+    if session.login.rights.monitor:
+        return session.sessions
+    return {number: other for number, other in session.sessions.items() if session.login.is_same_user(other.login)}
 
 
 def _listed(sessions: Mapping[int, SessionState], options: Request) -> Collection[SessionState]:
@@ -193,7 +212,7 @@ def _filtered(kind: bytes, word: bytes) -> Iterable[bytes]:
 
 
 async def info(call: Call, request: Request) -> Reply:
-    """INFO: all sections, or the requested ones."""
+    """INFO: all sections, or the requested ones. The counters of all connections need the right to monitor."""
     session = call.session
     metrics = session.metrics
     uptime_s = (call.now_ms - session.server_started_ms) // 1000
@@ -220,6 +239,8 @@ async def info(call: Call, request: Request) -> Reply:
         "Replication": {"role": "master", "connected_slaves": 0},
         "Cluster": {"cluster_enabled": 0},
     }
+    if not session.login.rights.monitor:
+        del sections["Clients"], sections["Stats"]
     wanted = {word.decode("latin-1").lower() for word in request[1:]}
     if wanted and wanted.isdisjoint(("all", "default", "everything")):
         sections = {name: fields for name, fields in sections.items() if name.lower() in wanted}
@@ -232,6 +253,7 @@ async def info(call: Call, request: Request) -> Reply:
 
 
 SUBCOMMANDS: Final = {
+    b"ACL": ("WHOAMI",),
     b"CLIENT": ("GETNAME", "ID", "INFO", "LIST [ID id ... | TYPE type]", "SETINFO option value", "SETNAME name"),
     b"COMMAND": ("COUNT", "GETKEYS command ...", "INFO [command ...]", "LIST [FILTERBY ACLCAT | PATTERN word]"),
     b"CONFIG": ("GET pattern ...",),

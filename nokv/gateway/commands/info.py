@@ -211,6 +211,8 @@ COMMAND_INFO: Final[Mapping[bytes, Info]] = {
     b"COMMAND": Info(-1, "loading stale", "slow connection", tips="nondeterministic_output_order"),
     b"CONFIG": Info(-2, "", "slow"),
     b"TIME": Info(1, "loading stale fast", "fast", tips="nondeterministic_output"),
+    b"ACL": Info(-2, "", "slow"),
+    b"AUTH": Info(-2, "noscript loading stale fast no_auth allow_busy", "fast connection"),
     b"HELLO": Info(-1, "noscript loading stale fast no_auth allow_busy", "fast connection"),
     b"RESET": Info(1, "noscript loading stale fast no_auth allow_busy", "fast connection"),
     b"QUIT": Info(-1, "noscript loading stale fast no_auth allow_busy", "fast connection"),

@@ -193,12 +193,14 @@ async def flushdb(call: Call, request: Request) -> Reply:
 async def _keys_of(
     call: Call, prefix: bytes = b"", *, start: bytes = b"", limit: int | None = None
 ) -> AsyncIterator[bytes]:
-    """The keys of the database with this prefix, from `start` on. Other connections run in between."""
+    """The keys of the database with this prefix that the user may read, from `start` on. Other connections run in
+    between."""
     if len(call.database.prefix + prefix) > KEY_BYTES_MAX:
         return
     count = 0
     time_slice = TimeSlice()
-    for first, end in call.database.ranges(prefix):
+    readable = call.session.login.rights.read
+    for first, end in (part for whole in call.database.ranges(prefix) for part in readable.parts_of(*whole)):
         first = max(first, start)
         if count == limit or (end is not None and first >= end):
             continue

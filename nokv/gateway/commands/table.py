@@ -4,6 +4,7 @@ Each command is one call of the NoKV client, or one transaction. The store evalu
 NX. So these commands take one round trip and never lose an update. A refused command has no effect.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
@@ -13,6 +14,7 @@ from typing import Final, NamedTuple
 
 import nokv
 from nokv import AsyncClient, AsyncTxn
+from nokv.client.routing.backoff import Backoff
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.call import Call, Request, SessionState
 from nokv.gateway.commands import connection, keys, scripts, strings
@@ -22,7 +24,8 @@ from nokv.gateway.databases import Cursors, Database, copy_options
 from nokv.gateway.key_queues import KeyQueues
 from nokv.gateway.metrics import OTHER, GatewayMetrics
 from nokv.gateway.outcomes import commit_ts_of, reply_to_write
-from nokv.gateway.resp import NO_LIST, OK, ClusterError, ErrorReply, Reply, size_of
+from nokv.gateway.request_timer import RequestTimer
+from nokv.gateway.resp import MAY_BE_APPLIED, NO_LIST, OK, ClusterError, ErrorReply, Reply, size_of
 from nokv.gateway.time_slice import TimeSlice
 from nokv.gateway.transaction import KeyState, RedisTransaction, read_keys
 
@@ -140,6 +143,7 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"ECHO": Command(connection.echo, batching=Batching.LOCAL),
     b"SELECT": Command(connection.select, batching=Batching.LOCAL),
     b"CLIENT": Command(connection.client, batching=Batching.LOCAL),
+    b"ACL": Command(connection.acl, batching=Batching.LOCAL),
     b"INFO": Command(connection.info, batching=Batching.LOCAL),
     b"COMMAND": Command(connection.command, batching=Batching.LOCAL),
     b"CONFIG": Command(connection.config, batching=Batching.LOCAL),
@@ -235,6 +239,7 @@ class Commands:
         keys |= dict.fromkeys(watched)
         with_expiry |= dict.fromkeys(watched)
 
+        writable = session.login.rights.write
         reply: Reply = None
         metrics = GatewayMetrics()
 
@@ -247,14 +252,17 @@ class Commands:
                 reply = NO_LIST
                 return tx
             reply = await self._run_all(session, store, requests, metrics)
-            await store.write(tx, self._expiry_delay_ms)
+            await store.write(tx, self._expiry_delay_ms, writable)
             return tx
 
         only_reads = all(batching_of(request) is Batching.READS for request, _database in requests)
         wait_s = session.timer.left_s() if patience_s is None else patience_s
+        own_keys = list(filter(writable.has, keys))
         try:
-            async with self._queues.at(() if only_reads else keys, wait_s) as is_reserved:
-                if patience_s is None:
+            async with self._queues.at(() if only_reads else own_keys, wait_s) as is_reserved:
+                if len(own_keys) < len(keys):
+                    tx = await self._run_without_reserving(attempt, session.timer)
+                elif patience_s is None:
                     tx = await self._db.run(attempt)
                 elif is_reserved:
                     tx = await self._db.attempts(max_attempts=2).run(attempt)
@@ -268,6 +276,21 @@ class Commands:
         self._metrics.commands += metrics.commands
         self._metrics.errors += metrics.errors
         return reply
+
+    async def _run_without_reserving(
+        self, attempt: Callable[[AsyncTxn], Awaitable[AsyncTxn]], timer: RequestTimer
+    ) -> AsyncTxn:
+        """Like `AsyncClient.run`, for a transaction with keys that its user may only read. After a conflict `run` would
+        reserve these keys, which delays their writers."""
+        backoff = Backoff(self._cursors.random)
+        while True:
+            try:
+                return await self._db.attempts(max_attempts=1).run(attempt)
+            except nokv.TransientError as error:
+                delay_s = backoff.next(getattr(error, "retry_after", 0.0))
+                if error.outcome != "not_applied" or delay_s >= timer.left_s():
+                    raise
+            await asyncio.sleep(delay_s)
 
     async def _run_all(
         self,
@@ -492,7 +515,9 @@ def error_reply(error: nokv.NokvError, *, can_repeat: bool = False) -> ErrorRepl
     if isinstance(error, nokv.WrongTypeError):
         return ErrorReply(f"ERR {str(error).rpartition(': ')[2]}")
     unknown = error.outcome == "unknown"
-    text = f"{error}{' (it may have been applied)' if unknown else ''}"
+    text = f"{error}{MAY_BE_APPLIED if unknown else ''}"
+    if isinstance(error, nokv.PermissionDeniedError) and not unknown:  # the gateway has just lost a right
+        return ErrorReply("NOPERM the gateway's own user has no permissions for this command")
     if not error.retryable:
         return ErrorReply(f"ERR {text}")
     cause = error if error.__cause__ is None else error.__cause__

@@ -117,7 +117,7 @@ class AccessDriver:
             is_new = self._replica.leads
             return errors.ServerIsBusy("the control plane has a new leader") if is_new else self._replica.not_leader()
         caller, policy = self._caller(address), self._callers.policy
-        if not caller.rights.admin:
+        if not caller.rights.gateway:
             users = tuple(replace(user, password_hash="") for user in policy.users if user.name == caller.user)
             roles = tuple(role for role in policy.roles if any(role.name in user.roles for user in users))
             policy = AccessPolicy(policy.enabled, users, roles, policy.revision)

@@ -50,6 +50,14 @@ def test_rights_keys_and_roles_are_added_and_removed() -> None:
     assert policy.users == (User("ada", (OTHER_KEY,), ("ops", "shop"), "h"),)
 
 
+def test_the_right_gateway_is_granted_and_revoked() -> None:
+    right = Role("shop", gateway=True)
+    granted = policy_of(records_after(*SETUP, GrantRights(right))).role("shop")
+    assert granted is not None and granted.gateway and not granted.admin
+    revoked = records_after(*SETUP, GrantRights(right), RevokeRights(right))
+    assert revoked.values == records_after(*SETUP).values
+
+
 @pytest.mark.parametrize("change", SETUP)
 def test_a_repeated_addition_changes_nothing(change: AccessChange) -> None:
     assert record_changes(records_after(*SETUP), change) == {}

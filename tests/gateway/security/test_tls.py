@@ -19,8 +19,8 @@ from nokv.gateway import listener, server
 from nokv.gateway.security import tls as tls_module
 from nokv.gateway.security.tls import Tls, TlsFileError, TlsFiles
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_USAGE
-from tests.gateway.certificates import Authority
 from tests.gateway.memory_gateway import serving
+from tests.gateway.security.certificates import Authority
 
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
 

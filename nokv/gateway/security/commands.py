@@ -1,0 +1,67 @@
+"""The rights that a command needs. They follow from its entry in COMMAND_INFO, so a new command is checked too.
+
+- A key needs the right to write, unless the entry marks it as read-only.
+- A command that writes without naming keys needs the right to write all keys of its databases.
+- Commands that list keys need no right: they read only the ranges that the user may read (commands/keys.py).
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from nokv.access.rights import KeySet, Rights
+from nokv.gateway.arguments import CommandError
+from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.databases import Database
+from nokv.proto.region import printable
+
+_WITHOUT_LOGIN: Final = frozenset(name for name, entry in COMMAND_INFO.items() if "no_auth" in entry.flags.split())
+_WRITES_ALL: Final = frozenset(
+    name for name, entry in COMMAND_INFO.items() if "write" in entry.flags.split() and not entry.keys[0]
+)
+
+
+class PermissionRefusedError(CommandError):
+    """The connection may not execute a command. `fields` are for the log."""
+
+    def __init__(self, reply: str, **fields: str) -> None:
+        super().__init__(reply)
+        self.fields: Final = fields
+
+
+def needs_login(request: Sequence[bytes]) -> bool:
+    """Whether only connections that have logged in may send the request."""
+    return request[0].upper() not in _WITHOUT_LOGIN
+
+
+def check_rights(rights: Rights, request: Sequence[bytes], database: Database) -> None:
+    """Check that these rights allow a request.
+
+    REQUIRES: the command exists, has a valid number of words, and its keys contain the prefix of their database.
+
+    Raises:
+        PermissionRefusedError: they do not.
+    """
+    name = request[0].upper()
+    entry = COMMAND_INFO[name]
+    if keys := request[entry.key_words(request)]:
+        check_keys(rights.read if entry.key_flags.startswith("RO") else rights.write, keys)
+        if entry.destination_flags:
+            check_keys(rights.write, keys[-1:])
+    elif name in _WRITES_ALL:
+        ranges = database.ranges() if name == b"FLUSHDB" else [(b"", None)]
+        if not all(rights.write.has_range(start, end or b"") for start, end in ranges):
+            command = name.decode().lower()
+            raise PermissionRefusedError(f"NOPERM this user has no permissions to run the '{command}' command")
+
+
+def check_keys(allowed: KeySet, keys: Iterable[bytes]) -> None:
+    """Check that all keys are allowed.
+
+    Raises:
+        PermissionRefusedError: a key is not.
+    """
+    for key in keys:
+        if not allowed.has(key):
+            raise PermissionRefusedError(
+                "NOPERM this user has no permissions to access one of the keys used as arguments", key=printable(key)
+            )

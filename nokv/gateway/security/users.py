@@ -1,0 +1,130 @@
+"""The gateway's copy of the cluster's users. It is read from the control plane every second, so that checking a command
+needs no request.
+
+- A user has at most the rights of the gateway's own key. Otherwise a node would refuse a request that also contains
+  the calls of other users.
+- A copy that could not be confirmed for OUTDATED_S allows nothing. So a withdrawn right ends in time even if the
+  gateway reaches the regions but not the control plane.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final, NamedTuple, NoReturn
+
+import nokv
+from nokv.access.rights import Rights, rights_of
+from nokv.proto.access import AccessPolicy, AccessReply, Role, User
+
+log = logging.getLogger("nokv.gateway")
+
+REFRESH_S: Final = 1.0
+RETRY_S: Final = 0.2
+"""Pause after a failed request."""
+OUTDATED_S: Final = 5.0
+"""Age at which the copy is no longer used. It is longer than an election in the control plane."""
+_ALL: Final = Role("", (b"",), (b"",), monitor=True)
+
+
+class Account(NamedTuple):
+    """A user who has a password, with the rights that the user has at this gateway."""
+
+    name: str
+    password_hash: str
+    rights: Rights
+
+
+class Users:
+    """The accounts, and whether connections must log in. At first the cluster has no users.
+
+    Args:
+        now: a clock that continues while the machine sleeps, in seconds.
+        always_required: connections must log in even while the cluster's access rights are disabled.
+    """
+
+    def __init__(self, now: Callable[[], float], *, always_required: bool = False) -> None:
+        self._now: Final = now
+        self._always_required: Final = always_required
+        self.login_required = always_required
+        self.accounts: dict[str, Account] = {}
+        self._reply: AccessReply | None = None
+        self._confirmed_s = now()
+
+    @property
+    def has_logins(self) -> bool:
+        """Whether AUTH checks passwords. It does so before it is required, so that programs can be changed first."""
+        return self.login_required or bool(self.accounts)
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether rights apply and may have been withdrawn without the gateway's knowledge."""
+        return self.login_required and self._now() - self._confirmed_s > OUTDATED_S
+
+    async def refresh(self, read: Callable[[], Awaitable[AccessReply]]) -> None:
+        """Replace the copy by the result of `read`.
+
+        Raises:
+            NokvError: `read` has failed.
+        """
+        asked_s = self._now()
+        reply = await read()
+        if reply != self._reply:
+            self._apply(reply)
+        self._confirmed_s = asked_s
+
+    async def follow(self, read: Callable[[], Awaitable[AccessReply]]) -> NoReturn:
+        """Keep the copy current until the task is cancelled."""
+        failed = False
+        while True:
+            await asyncio.sleep(RETRY_S if failed else REFRESH_S)
+            try:
+                await self.refresh(read)
+            except nokv.NokvError as error:
+                if not failed:
+                    log.warning("the users of the cluster cannot be read: %s", error)
+                failed = True
+            else:
+                if failed:
+                    log.info("the users of the cluster can be read again")
+                failed = False
+
+    def _apply(self, reply: AccessReply) -> None:
+        policy = reply.policy
+        own = policy.user(reply.user) if policy.enabled else None  # the key of a node has no user and all rights
+        limit = _ALL if own is None else _joined_role(policy, own)
+        self.accounts = {
+            user.name: Account(user.name, user.password_hash, _limited(_joined_role(policy, user), limit))
+            for user in policy.users
+            if user.password_hash
+        }
+        was_required, self.login_required = self.login_required, policy.enabled or self._always_required
+        if self.login_required != was_required:
+            log.info("connections %s AUTH", "need" if self.login_required else "no longer need")
+        if own is not None and not rights_of(policy, own).gateway:
+            log.warning("other users cannot log in: the gateway's user %s lacks the right gateway", own.name)
+        elif self.login_required and not self.accounts:
+            log.warning("no user has a password: set one with `nokv-node access user password`")
+        self._reply = reply
+
+
+def _joined_role(policy: AccessPolicy, user: User) -> Role:
+    """One role with the user's rights to read, write and monitor."""
+    roles = [role for role in policy.roles if role.name in user.roles]
+    if any(role.admin for role in roles):
+        return _ALL
+    write = tuple(prefix for role in roles for prefix in role.write)
+    read = tuple(prefix for role in roles for prefix in role.read)
+    return Role("", read + write, write, monitor=any(role.monitor for role in roles))
+
+
+def _limited(role: Role, limit: Role) -> Rights:
+    """The rights of a role for the keys that `limit` allows too. Monitoring concerns only the gateway itself."""
+    return Rights([Role("", _common(role.read, limit.read), _common(role.write, limit.write), monitor=role.monitor)])
+
+
+def _common(prefixes: Iterable[bytes], others: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    """The prefixes of the keys that begin with one of `prefixes` and with one of `others`."""
+    common: list[bytes] = []
+    for prefix in prefixes:
+        common += [prefix] if prefix.startswith(others) else [other for other in others if other.startswith(prefix)]
+    return tuple(common)

@@ -126,6 +126,8 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("orders", "--seconds", "20", *seed),
             ("index-build", "--records", "50000", "--lookup-ratio", "0", *seed),
             ("recovery-paths",),
+            ("access", "--seconds", "12"),
+            ("access-cost", "--rounds", "6", "--seconds", "0.5"),
             ("zone-loss", "--regions", "6", "--losses", "4", "--late-labels", rng.choice("01")),
             ("lost-majority", "--nodes", rng.choice(("3", "5")), *seed),
             ("lagging-store", "--megabytes", "16", "--before-s", "1", "--writers", "4", "--set", *SHORT_LOGS),

@@ -27,6 +27,8 @@ PROGRAMS: Final = {
     "orders": "the rules of the example order service hold with many processes, while a node is killed",
     "index-build": "an index is added to a large table under writes, and its builder is killed",
     "point-in-time": "restores to random moments equal snapshots, while the follower and nodes are killed",
+    "access": "two applications with access rights share a cluster while it changes and processes are killed",
+    "access-cost": "checking access rights takes at most 5 % of the CPU time of a request",
     "watch-cost": "only measures: how soon changes reach watchers, and what watchers cost",
 }
 """The programs and what each does. The module has the same name, unless it is in MODULES."""
@@ -34,6 +36,8 @@ MODULES: Final = {
     "watches": "watching.changes",
     "cached-space": "watching.cached_space",
     "watch-cost": "watching.cost",
+    "access": "access.applications",
+    "access-cost": "access.cost",
     "orders": "tables.orders",
     "index-build": "tables.index_build",
     "upgrade": "upgrade.rolling",

@@ -129,6 +129,28 @@ def test_an_application_exports_and_imports_its_prefix(users: Users, tmp_path: P
         assert db.get(b"a/exported") == b"1"
 
 
+def test_an_application_backs_up_and_restores_its_prefix(users: Users, tmp_path: Path) -> None:
+    def run(name: str, *arguments: object) -> int:
+        return entry.run(node_cli.node, "nokv-node", [*map(str, arguments), "--url", users.url(name)])
+
+    full, more = tmp_path / "full", tmp_path / "more"
+    with nokv.Client(users.url("a")) as db:
+        db.put(b"a/backup", b"1")
+        assert run("reader", "backup", tmp_path / "all") != 0
+        assert run("reader", "backup", full, "--prefix", "a/") == 0
+        db.put(b"a/z-backup", b"2")
+        assert run("reader", "backup", more, "--prefix", "a/z", "--since", full) != 0
+        assert run("reader", "backup", more, "--prefix", "a/", "--since", full) == 0
+        saved = list(db.scan(prefix=b"a/"))
+        db.put_many({b"a/backup": b"changed", b"a/new": b"3"})
+        assert run("a", "restore", more, "--prefix", "a/", "--replace") == 0
+        assert list(db.scan(prefix=b"a/")) == saved
+    users.admin.put(b"b/kept", b"4")
+    run("admin", "restore", more, "--replace")
+    assert users.admin.get(b"b/kept") == b"4"
+    users.admin.delete(b"b/kept")
+
+
 def test_a_refused_call_changes_nothing_and_leaves_no_lock(users: Users) -> None:
     with nokv.Client(users.url("a")) as db:
         calls = [
@@ -139,6 +161,7 @@ def test_a_refused_call_changes_nothing_and_leaves_no_lock(users: Users) -> None
             lambda: db.put_many({b"a/x": b"x", b"b/1": b"x"}),
             lambda: db.delete_range(prefix=b"b/"),
             lambda: db.cluster.split(b"a/x"),
+            db.cluster.status,
             lambda: db.access.grant("a", admin=True),
         ]
         for call in calls:

@@ -46,7 +46,10 @@ async def cluster_time(db: "nokv.AsyncClient") -> ClusterTime:
     """
     ts = Ts(await db.now())
     local_ms = clocks.wall_ms()
-    nodes = [view.status for view in (await db.cluster.status()).nodes if view.status is not None]
+    try:
+        nodes = [view.status for view in (await db.cluster.status()).nodes if view.status is not None]
+    except nokv.PermissionDeniedError:
+        nodes = []
     ahead_ms = max((node.oracle.ahead_ms for node in nodes if node.oracle.leading), default=None)
     return ClusterTime(ts, min(local_ms, physical_ms(ts)) if ahead_ms is None else physical_ms(ts) - ahead_ms)
 

@@ -27,7 +27,7 @@ from nokv.cli.backup.index import (
     Part,
     parts_of,
 )
-from nokv.client.routing.key_range import successor
+from nokv.client.routing.key_range import EVERYTHING, KeyRange, prefix_end, successor
 
 PAGE: Final = 1_000
 """Pairs in a scan page, and about the number in a block."""
@@ -48,6 +48,7 @@ async def back_up(
     *,
     since: Path | None = None,
     at: ClusterTime | None = None,
+    prefix: bytes = b"",
     jobs: int = 4,
     progress: Progress | None = None,
 ) -> BackupIndex:
@@ -56,6 +57,7 @@ async def back_up(
     Args:
         since: an earlier backup of this cluster; only the differences to it are stored.
         at: the moment of a new backup, by default now.
+        prefix: back up only the keys with this prefix.
         jobs: number of ranges read at once.
 
     Raises:
@@ -72,7 +74,7 @@ async def back_up(
     parents = chain(Directory(since.resolve())) if since is not None else []
     if len(parents) >= CHAIN_MAX:
         raise BackupRefusedError(f"--since ends a chain of {CHAIN_MAX} backups, the limit: make a full backup")
-    index = await _index(db, directory, parents, at)
+    index = await _index(db, directory, parents, at, KeyRange(prefix, prefix_end(prefix)))
     indexes = asyncio.Lock()
     queue = [part for part in index.parts if not part.done]
     queue.reverse()
@@ -97,14 +99,18 @@ async def back_up(
     return index
 
 
-async def _index(db: "nokv.AsyncClient", directory: Directory, parents: Chain, at: ClusterTime | None) -> BackupIndex:
+async def _index(
+    db: "nokv.AsyncClient", directory: Directory, parents: Chain, at: ClusterTime | None, keys: KeyRange
+) -> BackupIndex:
     """The index in the directory, or a new one."""
-    cluster_id = await cluster_id_of(db)
+    cluster_id = await db.cluster.id()
     parent = None
     if parents:
         base_dir, base = parents[-1]
         if base.cluster_id != cluster_id:
             raise BackupRefusedError(f"{base_dir.path} is a backup of cluster {base.cluster_id}, not {cluster_id}")
+        if keys != EVERYTHING and base.keys != keys:
+            raise BackupRefusedError(f"{base_dir.path} is not a backup of this prefix: give the same --prefix as then")
         parent = Parent(os.path.relpath(base_dir.path, directory.path.resolve()), base.ts)
     index = directory.read_index()
     if index is None:
@@ -113,7 +119,8 @@ async def _index(db: "nokv.AsyncClient", directory: Directory, parents: Chain, a
             raise BackupRefusedError(f"{directory.path} is not empty and holds no backup: choose an empty directory")
         regions = [route.region for route in await db.cluster.regions()]
         now = at or await cluster_time(db)
-        index = BackupIndex(FORMAT, cluster_id, now.ts, now.made, nokv.__version__, parts_of(regions), parent)
+        number = FORMAT if keys == EVERYTHING else STOPPED_FORMAT
+        index = BackupIndex(number, cluster_id, now.ts, now.made, nokv.__version__, parts_of(regions, keys), parent)
         directory.write_index(index)
     if index.format == CONTINUOUS_FORMAT:
         raise BackupRefusedError(f"{directory.path} has a continuous backup: give --follow, or another directory")
@@ -123,18 +130,11 @@ async def _index(db: "nokv.AsyncClient", directory: Directory, parents: Chain, a
         raise BackupRefusedError(
             f"{directory.path} was begun with another parent: give the same --since, or another directory"
         )
-    if index.complete or index.format == STOPPED_FORMAT:
+    if index.complete or (index.format == STOPPED_FORMAT and keys == EVERYTHING):
         raise BackupRefusedError(f"{directory.path} already has a backup of {index.made}: choose another directory")
+    if index.keys != keys:
+        raise BackupRefusedError(f"{directory.path} was begun with other keys: give the same --prefix as then")
     return msgspec.structs.replace(index, parent=parent)  # the parent's directory may have moved, or be a link
-
-
-async def cluster_id_of(db: "nokv.AsyncClient") -> int:
-    """The id of a cluster. Raises nokv.NokvError."""
-    status = await db.cluster.status()
-    known = next((view.status for view in status.nodes if view.status is not None), None)
-    if known is None:
-        raise nokv.UnavailableError("no node returned the id of the cluster: see nokv-node status")
-    return int(known.cluster_id)
 
 
 async def _dump_part(

@@ -14,12 +14,12 @@ import msgspec
 from msgspec import Struct
 
 from nokv.cli.backup.blocks import BackupDamagedError
-from nokv.client.routing.key_range import KeyRange
+from nokv.client.routing.key_range import EVERYTHING, KeyRange
 from nokv.proto.region import Region
 
 FORMAT: Final = 1
 STOPPED_FORMAT: Final = 2
-"""The backup was read from stopped nodes (stopped.py). It has no parts for ranges that none of them had."""
+"""The backup may lack ranges: it has only a prefix, or it was read from stopped nodes (stopped.py)."""
 CONTINUOUS_FORMAT: Final = 3
 """The directory has a continuous backup (continuous/). It has parts only if it continues an ordinary backup."""
 BOOK_NAME: Final = "backup.json"
@@ -81,20 +81,24 @@ class BackupIndex(Struct, frozen=True, forbid_unknown_fields=True):
             start = high
         return [*found, KeyRange(start, b"")] if start or not self.parts else found
 
+    @property
+    def keys(self) -> KeyRange | None:
+        """The range from the first part to the last. None if there are no parts."""
+        return KeyRange(self.parts[0].bounds()[0], self.parts[-1].bounds()[1]) if self.parts else None
+
     def with_part(self, part: Part) -> "BackupIndex":
         """A copy with one part replaced."""
         parts = tuple(part if known.file == part.file else known for known in self.parts)
         return msgspec.structs.replace(self, parts=parts)
 
 
-def parts_of(regions: Sequence[Region]) -> tuple[Part, ...]:
-    """One part for each region in key order, so that ranges can be read in parallel."""
+def parts_of(regions: Sequence[Region], keys: KeyRange = EVERYTHING) -> tuple[Part, ...]:
+    """One part for each region with some of the keys, in key order, so that ranges can be read in parallel."""
     assert regions
     ordered = sorted(regions, key=lambda region: region.start)
     assert all(left.end == right.start for left, right in pairwise(ordered)), "regions tile the key space"
-    return tuple(
-        Part(f"part-{at:05d}.nkb", region.start.hex(), region.end.hex()) for at, region in enumerate(ordered, start=1)
-    )
+    ranges = [inside for region in ordered if not (inside := keys.within(region.start, region.end)).is_empty]
+    return tuple(Part(f"part-{at:05d}.nkb", one.start.hex(), one.end.hex()) for at, one in enumerate(ranges, start=1))
 
 
 def encode(index: BackupIndex) -> bytes:

@@ -62,6 +62,7 @@ def _address(text: str) -> str:
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="Store only the differences from this earlier backup.",
 )
+@click.option("--prefix", metavar="TEXT", help="Only keys with this prefix; hex:... or b64:... for bytes.")
 @click.option(
     "--verify",
     "verify_only",
@@ -85,6 +86,7 @@ def backup(
     folder: Path,
     url: str | None,
     since: Path | None,
+    prefix: str | None,
     verify_only: bool,
     follow: bool,
     metrics_addr: str | None,
@@ -113,6 +115,11 @@ def backup(
         raise click.UsageError(f"{given[0]} cannot be combined with {given[1]}: run two commands")
     if (metrics_addr or metrics_hosts) and not follow:
         raise click.UsageError("--metrics-addr and --metrics-hosts need --follow")
+    if prefix is not None and given not in ([], ["--since"]):
+        raise click.UsageError(f"--prefix cannot be combined with {given[0]}")
+    wanted = key_from_argument(prefix or "", as_hex=False)
+    if prefix is not None and not wanted:  # perhaps a variable of a script is not set
+        raise click.UsageError("--prefix is empty: omit it to back up all keys")
     archive = Archive(folder)
 
     async def run_follower() -> None:
@@ -131,7 +138,7 @@ def backup(
         elif verify_only:
             _verify(folder, as_json=as_json)
         else:
-            _back_up(folder, url, since, jobs=jobs, timeout=timeout, as_json=as_json)
+            _back_up(folder, url, since, wanted, jobs=jobs, timeout=timeout, as_json=as_json)
     return EXIT_FINE
 
 
@@ -143,10 +150,12 @@ def _verify(folder: Path, *, as_json: bool) -> None:
         click.echo(f"{folder}: sound; {len(indexes)} backups, newest at timestamp {indexes[-1][1].ts}")
 
 
-def _back_up(folder: Path, url: str | None, since: Path | None, *, jobs: int, timeout: float, as_json: bool) -> None:
+def _back_up(
+    folder: Path, url: str | None, since: Path | None, prefix: bytes, *, jobs: int, timeout: float, as_json: bool
+) -> None:
     async def work(progress: "Bars") -> Any:
         async with nokv.AsyncClient(url, timeout=timeout, client_name="nokv-backup") as db:
-            return await back_up(db, folder, since=since, jobs=jobs, progress=progress)
+            return await back_up(db, folder, since=since, prefix=prefix, jobs=jobs, progress=progress)
 
     began = time.monotonic()
     with Bars("backup") as bars:

@@ -21,6 +21,7 @@ from nokv.client.connections.net import Request
 from nokv.client.errors import ProtocolError, TimeoutError, UsageError, error_of
 from nokv.client.limits import as_bytes
 from nokv.client.results import ClusterStatus, NodeView
+from nokv.proto.access import is_denial
 from nokv.proto.cluster_records import RECORDS_FORMAT, RecordsChanged
 from nokv.proto.control import RegionRoute, StatusReply, StatusRequest, StoreInfo, TsoReply, TsoRequest
 from nokv.proto.errors import FormatTooLow, decode_error
@@ -80,6 +81,15 @@ class Cluster:
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
+    def id(self) -> int:
+        """The id of the cluster.
+
+        Raises:
+            ConnectError: no node answers.
+        """
+        with self._begin("cluster_id") as ctx:
+            return int((self._routes.load(ctx)).cluster_id)
+
     def nodes(self) -> tuple[StoreInfo, ...]:
         """All nodes by id.
 
@@ -112,6 +122,7 @@ class Cluster:
 
         Raises:
             ConnectError: no node answers.
+            PermissionDeniedError: the client's user lacks the right to monitor.
         """
         with self._begin("status") as ctx:
             routes = self._routes.load(ctx)
@@ -428,7 +439,9 @@ def _node_view(store: StoreInfo, code: int, body: bytes) -> NodeView:
         if code == Kind.OK:
             return NodeView(store, status=_decode_status(body).node)
         if code == Kind.ERROR:
-            return NodeView(store, error=str(error_of(decode_error(body))))
+            if is_denial(detail := decode_error(body)):
+                raise error_of(detail)
+            return NodeView(store, error=str(error_of(detail)))
     except msgspec.MsgspecError as error:
         return NodeView(store, error=f"unreadable answer: {error}")
     return NodeView(store, error=body.decode(errors="replace"))

@@ -25,7 +25,7 @@ from nokv.cli.backup.clocks import ClusterTime, cluster_time
 from nokv.cli.backup.continuous.archive import FOLLOW_LOCK, READ_LOCK, Archive, Span, Witness, remove_tree
 from nokv.cli.backup.continuous.metrics import FollowerMetrics
 from nokv.cli.backup.continuous.moments import time_of
-from nokv.cli.backup.dump import BackupRefusedError, back_up, cluster_id_of
+from nokv.cli.backup.dump import BackupRefusedError, back_up
 from nokv.cli.backup.files import Directory, chain, verify_chain
 from nokv.cli.backup.index import CONTINUOUS_FORMAT, STOPPED_FORMAT, BackupIndex
 from nokv.client.watching.spool import size_of
@@ -89,7 +89,7 @@ async def follow(
     """
     index = _usable_index(archive)
     if index is None or index.format != CONTINUOUS_FORMAT:
-        _check_cluster(archive, index, await cluster_id_of(db))  # before any file is created
+        _check_cluster(archive, index, await db.cluster.id())  # before any file is created
     archive.path.mkdir(parents=True, exist_ok=True)
     # The executor ends first: no write may outlive the lock.
     with archive.following(), ThreadPoolExecutor(1, "nokv-backup") as disk:
@@ -169,7 +169,7 @@ class _Follower:
             behind_ms = clocks.wall_ms() - span.state.time_at(span.state.position).wall_ms
             self.metrics.complete_at = time.monotonic() - max(0, behind_ms) / 1000
         index = _usable_index(archive)  # again, now with the lock
-        cluster_id = await self.persist("reaching the cluster", partial(cluster_id_of, self.db))
+        cluster_id = await self.persist("reaching the cluster", self.db.cluster.id)
         _check_cluster(archive, index, cluster_id)
         if span is not None:
             await self._cut_damaged_end(span)

@@ -49,7 +49,7 @@ def test_the_commands_of_the_manual_undo_a_mistake(
         arguments = shlex.split(follow.replace("127.0.0.1:6390", address))[1:]
         with subprocess.Popen([sys.executable, "-m", "nokv.cli.node", *arguments]) as follower:
             try:
-                wait_until(lambda: "nokv_backup_restorable 1" in metrics(), "the first base")
+                wait_until(lambda: "\nnokv_backup_restorable 1" in metrics(), "the first base")
                 good = time_of(db.now())
                 wait_until(lambda: time_of(db.now()) > good, "the cluster's clock to advance")
                 db.put_many({b"user:ada": b"wrong", b"user:bob": b"wrong", b"other": b"new"})

@@ -4,6 +4,8 @@ With it a request usually goes directly to the leader. The entries are hints: an
 each refusal corrects it.
 
 - Group 0 is a route like others. Its members are all stores of the newest list.
+- If a store with labels falls silent, its whole failure domain is suspected. Otherwise a client would wait for a
+  timeout in each region that the domain has led. A wrong suspicion costs each of these regions one redirect.
 - Addresses are never removed, because a list of stores may be older than what the cache knows.
 - While the route table changes, an empty one takes its place. So a half-changed table is never visible to a signal
   handler, or to the child if another thread forks. Both see the empty table and load the routes again.
@@ -43,6 +45,7 @@ class RegionCache:
         # Learned
         self._stores: dict[StoreId, StoreInfo] = {}
         self._labels: Mapping[StoreId, Labels] = {}
+        self._suspected: frozenset[StoreId] = frozenset()
         self._control: RegionRoute | None = None
         self._use(RouteTable())
 
@@ -91,14 +94,14 @@ class RegionCache:
         return tuple(self._table)
 
     def pick(self, route: RegionRoute, tried: RegionAttempts) -> StoreId:
-        """The store to ask next: the leader, then each voter. NO_STORE if all of them have failed in this call."""
+        """The store to ask next: the leader, then each voter, the suspected ones last. NO_STORE if all of them have
+        failed in this call."""
         leader = route.leader_store
         if leader and leader not in tried.skipped:
             return leader
-        for peer in route.region.peers:
-            if peer.role is PeerRole.VOTER and peer.store_id not in tried.skipped:
-                return peer.store_id
-        return NO_STORE
+        voters = [peer.store_id for peer in route.region.peers if peer.role is PeerRole.VOTER]
+        left = [store_id for store_id in voters if store_id not in tried.skipped]
+        return min(left, key=self._suspected.__contains__, default=NO_STORE)
 
     def follower(self, route: RegionRoute, number: int) -> StoreId:
         """A store with a replica that does not lead, chosen by `number`. The leader if there is no such store."""
@@ -165,6 +168,7 @@ class RegionCache:
 
     def leader_answered(self, route: RegionRoute, store_id: StoreId) -> None:
         """Record that the store has answered as the leader."""
+        self._suspected -= {store_id}
         if route.region.id == GROUP_ZERO:
             self._set_control_leader(store_id)
             return
@@ -178,6 +182,24 @@ class RegionCache:
             return
         with self._changing() as table:
             table.forget_leader(route.region.id, store_id)
+
+    def timed_out(self, route: RegionRoute, store_id: StoreId) -> None:
+        """Record that a store has not answered in time. Call this before `leader_unreachable`."""
+        labels = self._labels.get(store_id, NO_LABELS)
+        if not labels:
+            return
+        widest = next(iter(labels.given().items()))
+        domain = {id_ for id_, other in self._labels.items() if widest in other.given().items()}
+        self._suspected |= domain
+        known = self.current(route)
+        if known is None or known.leader_store != store_id:
+            return  # of many requests that time out together, only the first visits all routes
+        if self._control is not None and self._control.leader_store in domain:
+            self._set_control_leader(NO_STORE)
+        with self._changing() as table:
+            for led in table:
+                if led.leader_store in domain:
+                    table.forget_leader(led.region.id, led.leader_store)
 
     def not_leader(self, route: RegionRoute, asked: StoreId, detail: NotLeader) -> None:
         """The store does not lead the region. `detail` may name the leader."""
@@ -277,6 +299,10 @@ class SharedRegionCache(RegionCache, Forkable):
     def leader_unreachable(self, route: RegionRoute, store_id: StoreId) -> None:
         with self._lock:
             super().leader_unreachable(route, store_id)
+
+    def timed_out(self, route: RegionRoute, store_id: StoreId) -> None:
+        with self._lock:
+            super().timed_out(route, store_id)
 
     def not_leader(self, route: RegionRoute, asked: StoreId, detail: NotLeader) -> None:
         with self._lock:

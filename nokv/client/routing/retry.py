@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from nokv.client.call_context import CallContext, RegionAttempts, SkipReason
-from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, UNSENT, Answer
+from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, NOT_YET, UNSENT, Answer
 from nokv.client.errors import ConnectError, NokvError, ProtocolError, error_of
 from nokv.client.routing.backoff import BACKOFF_S_MAX
 from nokv.client.routing.region_cache import RegionCache
@@ -120,11 +120,18 @@ def classify(
 def learn(cache: RegionCache, *, route: RegionRoute, store_id: StoreId, answer: Answer) -> None:
     """Update the routes after a failed attempt, without deciding the next step."""
     code, body = answer
+    if _is_timeout(answer):
+        cache.timed_out(route, store_id)
     if code in (UNSENT, NO_ANSWER, LOST_ANSWER):
         cache.leader_unreachable(route, store_id)
     elif code == Kind.ERROR:
         with suppress(msgspec.MsgspecError):
             _learn_refusal(cache, route, store_id, decode_error(body))
+
+
+def _is_timeout(answer: Answer) -> bool:
+    """Whether an attempt has waited in vain for the reply or for the handshake."""
+    return answer[0] == NO_ANSWER or answer == (UNSENT, NOT_YET)
 
 
 def _learn_refusal(cache: RegionCache, route: RegionRoute, store_id: StoreId, detail: ErrorDetail) -> None:
@@ -156,6 +163,8 @@ def _after_no_answer(
         ctx.met_leader = True  # the store received the request, so it may lead
     if code == NO_ANSWER:
         ctx.timeouts += 1
+    if _is_timeout(answer):
+        cache.timed_out(route, store_id)
     cache.leader_unreachable(route, store_id)
     tried.skipped[store_id] = SkipReason.NO_ANSWER
     return _next_store(ctx, cache, route, tried), cause

@@ -45,6 +45,7 @@ from nokv.proto.errors import (
 from nokv.proto.formats import NEWEST_FORMAT, NodeFormats, RaiseFormatReply
 from nokv.proto.frame import VERSION, Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import LATEST, TS_STEP, ClusterId, PeerId, RegionId, StoreId, Ts
+from nokv.proto.labels import Labels
 from nokv.proto.placement.moves import MoveWorkerReply
 from nokv.proto.region import Peer, Region, RegionEpoch
 from nokv.proto.region_changes import SplitReply, SplitRequest
@@ -93,6 +94,7 @@ class FakeCluster:
     cluster_id: ClusterId = CLUSTER_ID
     limits: dict[str, int] = field(default_factory=dict)
     first_ts: int = 1 << 40
+    labels: dict[StoreId, Labels] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.lock = threading.RLock()
@@ -326,7 +328,7 @@ class FakeCluster:
         after = [region for region in ordered if not region.end or region.end > request.start]
         page = tuple(RegionRoute(region, self.leaders[region.id]) for region in after[: request.limit])
         stores = tuple(store for store in self.stores.values() if store.id not in self.left)
-        return RoutesReply(self.cluster_id, stores, page, more=len(after) > request.limit)
+        return RoutesReply(self.cluster_id, stores, page, more=len(after) > request.limit, labels=self.labels)
 
     def _tso(self, request: TsoRequest) -> TsoReply:
         self.tso_batches.append(request.count)

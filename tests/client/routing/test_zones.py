@@ -1,13 +1,19 @@
-"""Follower reads go to a replica in the zone of the client."""
+"""Follower reads go to a replica in the zone of the client, and requests avoid a zone that has fallen silent."""
+
+import asyncio
 
 import pytest
 
 import nokv
+from nokv.client.call_context import ATTEMPT_S
 from nokv.client.config import config_of
 from nokv.client.routing.local_reads import AVOID_S, RELOAD_S, LocalReads
 from nokv.client.routing.region_cache import RegionCache
 from nokv.proto.control import RegionRoute
+from nokv.proto.frame import Kind
 from nokv.proto.ids import StoreId
+from tests.client.fakes.fake_cluster import FakeCluster, Fault
+from tests.client.fakes.simulation import Simulation
 from tests.server.control.builders import labelled, region
 
 ROUTE = RegionRoute(region(1, stores=(1, 2, 3, 4, 5), learners=(5,)), StoreId(1))
@@ -55,3 +61,27 @@ def test_the_zone_is_an_option_of_the_url_and_is_checked() -> None:
     assert config_of("nokv://host?zone=eu-1a", {}).zone == "eu-1a"
     with pytest.raises(nokv.UsageError, match="zone: 'a b' is not a label"):
         nokv.Client(zone="a b")
+
+
+@pytest.mark.parametrize("has_failed", [True, False])
+def test_one_timeout_turns_a_client_away_from_a_whole_zone_unless_it_still_leads(has_failed: bool) -> None:
+    keys = [bytes([letter]) for letter in b"abcdefghijkl"]
+    cluster = FakeCluster(store_count=6, cuts=tuple(keys[1:]), labels=labelled("a a b b c c"))
+    sim = Simulation(cluster)
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            await db.put(b"a", b"1")
+            if has_failed:
+                cluster.rule(lambda received: Fault.LOSE_REQUEST if received.store_id <= 2 else None)
+                for region_id in [id_ for id_, leader in cluster.leaders.items() if leader <= 2]:
+                    cluster.set_leader(region_id, 5)
+            else:
+                cluster.fail_next(Kind.KV_GET, Fault.LOSE_REQUEST)
+            began = asyncio.get_running_loop().time()
+            await db.get(b"a")
+            for key in keys:
+                await db.put(key, b"2")
+            assert asyncio.get_running_loop().time() - began < 2 * ATTEMPT_S
+
+    sim.run(scenario())

@@ -4,6 +4,7 @@ An address outside loopback needs protection, or --insecure-bind. Ctrl-C and SIG
 """
 
 import asyncio
+import logging
 import signal
 from contextlib import AsyncExitStack, suppress
 
@@ -98,6 +99,7 @@ def redis(
                 following.cancel()
 
     log_to_stderr(LogSection(), "redis")
+    logging.getLogger("nokv.net").setLevel(logging.WARNING)  # it reports every attempt to reach a node that is down
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(serve())
     return EXIT_FINE

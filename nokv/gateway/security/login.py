@@ -114,7 +114,7 @@ class Login:
     def log(self, command: bytes, error: PermissionRefusedError) -> None:
         """Log and count the refusal of a known command."""
         self._shared.metrics.denials += 1
-        fields = {"user": self._name or DEFAULT_USER, "command": command.decode().lower(), **error.fields}
+        fields = {"user": self._name, "command": command.decode().lower(), **error.fields}
         if not self.is_missing:
             message = f"command refused: user {self._name} lacks the right"
         elif self._name:

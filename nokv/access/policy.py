@@ -5,7 +5,7 @@ Records (values in msgpack)::
     access/enabled       true; missing while users and roles do not apply
     access/role/NAME     proto.access.Role
     access/user/NAME     proto.access.User
-    access/last-change   a text that says who made the last change, for the logs of the nodes
+    access/last-change   proto.access.LastChange
 
 - A key belongs to at most one user, and every role of a user exists.
 - While the policy is enabled, an administrator has a key.
@@ -29,6 +29,7 @@ from nokv.proto.access import (
     AddUser,
     ChangeUser,
     GrantRights,
+    LastChange,
     RemoveRole,
     RemoveUser,
     RevokeRights,
@@ -67,6 +68,12 @@ class PolicyError(ValueError):
 def is_enabled(records: ClusterRecords) -> bool:
     """Whether users and roles apply."""
     return ENABLED_RECORD in records.values
+
+
+def last_change_of(records: ClusterRecords) -> LastChange:
+    """The last change of the policy. Its revision is 0 if the cluster has never had users or roles."""
+    value = records.values.get(LAST_CHANGE_RECORD)
+    return LastChange() if value is None else msgspec.msgpack.decode(value, type=LastChange)
 
 
 def policy_of(records: ClusterRecords) -> AccessPolicy:

@@ -18,12 +18,17 @@ from nokv.access.rights import KeySet, Rights
 from nokv.proto import kv
 from nokv.proto.changes import AwaitChangeRequest
 from nokv.proto.cluster_records import RECORDS_FORMAT
-from nokv.proto.control import TsoRequest
+from nokv.proto.control import AllocIdsRequest, ChaosRequest, TransferLeaderRequest, TsoRequest
 from nokv.proto.formats import RaiseFormatRequest
 from nokv.proto.frame import Kind
+from nokv.proto.placement.compaction import CompactRequest
+from nokv.proto.placement.moves import MoveWorkerRequest
 from nokv.proto.placement.scheduling import PrepareLoadRequest, SchedulersRequest
 from nokv.proto.region import printable
+from nokv.proto.region_changes import ChangePeersRequest, MergeRequest, SplitRequest
 from nokv.proto.reservations import AwaitUnlockRequest, ReserveRequest
+from nokv.proto.settings import ChangeSettingsRequest
+from nokv.proto.stores import DecommissionRequest
 
 TIMESTAMPS_MAX: Final = 2048
 """Timestamps in one request of a user who is no administrator. Clients ask for about half as many at most. Each 16,384
@@ -39,13 +44,17 @@ class Rule:
 
     `check` gets the rights and the result of `decode` for the body. It returns what the rights do not allow, as a
     phrase that follows "may not", or "" if the request is allowed. `decode` raises one of DECODE_ERRORS.
+    `logged`: the type with which the log names the fields of a body that `decode` leaves as bytes.
     """
 
-    __slots__ = ("check", "decode")
+    __slots__ = ("check", "decode", "logged")
 
-    def __init__(self, check: Callable[[Rights, Any], str], decode: Callable[[bytes], object] = bytes) -> None:
+    def __init__(
+        self, check: Callable[[Rights, Any], str], decode: Callable[[bytes], object] = bytes, logged: Any = Any
+    ) -> None:
         self.check: Final = check
         self.decode: Final = decode
+        self.logged: Final = logged
 
 
 def _rule(body: type[T], check: Callable[[Rights, T], str]) -> Rule:
@@ -65,6 +74,11 @@ ADMIN_READ: Final = Rule(ADMIN.check)
 """Changes nothing, but reveals keys or secrets."""
 JOINING: Final = Rule(ADMIN.check)
 """Like ADMIN, but a node whose key is in `peers.allow` may send it before it is a member."""
+
+
+def _change(body: type) -> Rule:
+    """ADMIN, with the names of the request's fields in the log."""
+    return Rule(ADMIN.check, logged=body)
 
 
 # ---- keys -----------------------------------------------------------------------------------------------------------
@@ -204,7 +218,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.KV_CHECK_TXN_STATUS: _rule(kv.CheckTxnStatusRequest, _primary),
     Kind.KV_TXN_HEARTBEAT: _rule(kv.TxnHeartbeatRequest, _primary),
     Kind.KV_RESERVE: _rule(ReserveRequest, _reserve),
-    Kind.KV_GC: ADMIN,
+    Kind.KV_GC: _change(kv.GcRequest),
     Kind.TSO: _rule(TsoRequest, _timestamps),
     Kind.ROUTES: ANY_RIGHT,
     Kind.ACCESS: ANY_RIGHT,
@@ -219,16 +233,16 @@ RULES: Final[dict[int, Rule]] = {
     Kind.REPLICA_HASH: ADMIN_READ,
     Kind.JOIN: JOINING,
     Kind.READMIT_STORE: JOINING,
-    Kind.ALLOC_IDS: ADMIN,
-    Kind.CHAOS: ADMIN,
-    Kind.TRANSFER_LEADER: ADMIN,
-    Kind.SPLIT_REGION: ADMIN,
-    Kind.MERGE_REGION: ADMIN,
-    Kind.CHANGE_PEERS: ADMIN,
-    Kind.MOVE_WORKER: ADMIN,
-    Kind.COMPACT: ADMIN,
-    Kind.DECOMMISSION: ADMIN,
+    Kind.ALLOC_IDS: _change(AllocIdsRequest),
+    Kind.CHAOS: _change(ChaosRequest),
+    Kind.TRANSFER_LEADER: _change(TransferLeaderRequest),
+    Kind.SPLIT_REGION: _change(SplitRequest),
+    Kind.MERGE_REGION: _change(MergeRequest),
+    Kind.CHANGE_PEERS: _change(ChangePeersRequest),
+    Kind.MOVE_WORKER: _change(MoveWorkerRequest),
+    Kind.COMPACT: _change(CompactRequest),
+    Kind.DECOMMISSION: _change(DecommissionRequest),
     Kind.CHANGE_ACCESS: ADMIN,
-    Kind.CHANGE_SETTINGS: ADMIN,
+    Kind.CHANGE_SETTINGS: _change(ChangeSettingsRequest),
 }
 """Kind -> rule, for all kinds of the client plane except HELLO and PING, which every accepted key may send."""

@@ -109,6 +109,8 @@ class Callers:
     def __init__(self, policy: AccessPolicy) -> None:
         self.policy: Final = policy
         self._owners: Final = {key: user for user in policy.users for key in user.keys}
+        self._rights: Final[dict[tuple[str, ...], Rights]] = {}
+        """By the names of the roles."""
 
     def of(self, key: str, *, is_node: bool = False) -> Caller:
         """The caller with an accepted key. `key` "": the node has no CURVE, so it cannot know its clients."""
@@ -120,4 +122,6 @@ class Callers:
         user = self._owners.get(key)
         if user is None:
             return Caller(f"key {key} (no user)", NO_RIGHTS if enabled else ALL_RIGHTS)
-        return Caller(f"user {user.name}", rights_of(self.policy, user) if enabled else ALL_RIGHTS, user.name)
+        if user.roles not in self._rights:
+            self._rights[user.roles] = rights_of(self.policy, user) if enabled else ALL_RIGHTS
+        return Caller(f"user {user.name}", self._rights[user.roles], user.name)

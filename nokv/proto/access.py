@@ -1,6 +1,6 @@
 """Users, roles and the requests that manage them. nokv.access has the rules.
 
-`User` and `Role` are stored in the cluster records, so their fields must not change.
+`User`, `Role` and `LastChange` are stored in the cluster records, so their fields must not change.
 """
 
 from enum import IntEnum
@@ -75,6 +75,13 @@ class AccessPolicy(Struct, array_like=True, frozen=True):
     def owner_of(self, key: str) -> User | None:
         """The user with this public key, or None."""
         return next((user for user in self.users if key in user.keys), None)
+
+
+class LastChange(Struct, array_like=True, frozen=True):
+    """The revision of the cluster records with which the policy last changed, and who did what, for the logs."""
+
+    revision: int = 0
+    text: str = ""
 
 
 class Freshness(IntEnum):

@@ -421,7 +421,7 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
     labels: Labels = NO_LABELS
 
     access_revision: int = 0
-    """The revision of the sender's cluster records, if they have ever had users or roles."""
+    """The revision of the last change of users or roles that the sender has applied."""
 
 
 STATUS_PAGE_PATH: Final = "/api/v1/self"

@@ -19,7 +19,7 @@ import msgspec
 
 from nokv.access.hiding import may_resolve, shown_lock, shown_region
 from nokv.access.policy import policy_of
-from nokv.access.requests import ADMIN, ADMIN_READ, JOINING, RULES
+from nokv.access.requests import ADMIN, ADMIN_READ, JOINING, RULES, Rule
 from nokv.access.rights import MONITORING, NO_RIGHTS, Caller, Callers, Rights
 from nokv.config import RouterSection
 from nokv.proto import errors
@@ -40,7 +40,8 @@ WAIT_MS_MAX: Final = 10_000
 """Longest wait of a user's request for a change, which may outlast the user's right. The reply contains no key."""
 REPEATED_MS: Final = 2000
 """An administrative request that equals the previous one within this time is a retry, and is not logged again."""
-LOGGED_CHARS_MAX: Final = 300
+LOGGED_CHARS_MAX: Final = 1000
+"""Longer requests are cut in the log."""
 
 _ERROR: Final = int(Kind.ERROR)
 _AWAIT_CHANGE: Final = int(Kind.KV_AWAIT_CHANGE)
@@ -223,7 +224,9 @@ class Guard:
         if rule is ADMIN_READ or kind == Kind.CHANGE_ACCESS:
             return  # manifests log changes of the policy, without their secrets
         if rule.check(_ALL_BUT_ADMIN, request):
-            content = "" if rule is JOINING else f": {_fields_text(request)}"  # it has the secret nonce of a store
+            content = (
+                "" if rule is JOINING else f": {_fields_text(rule, request)}"
+            )  # it has the secret nonce of a store
             line = f"{sender.title} requests {_NAMES[kind]} in region {region_id}{content}"
             if line != self._last_logged[0] or now_ms - self._last_logged[1] >= REPEATED_MS:
                 log.info("%s", line)
@@ -290,8 +293,8 @@ def _changed_header(message: bytes, at: int) -> bytes:
     return HEADER.pack(MAGIC, VERSION, kind, trace, body_bytes, deadline_ms, request_id, region_id)
 
 
-def _fields_text(request: object) -> str:
+def _fields_text(rule: Rule, request: object) -> str:
     """A request or its encoded body as one line."""
     with suppress(*DECODE_ERRORS):
-        request = msgspec.msgpack.decode(request) if isinstance(request, bytes) else request
+        request = msgspec.msgpack.decode(request, type=rule.logged) if isinstance(request, bytes) else request
     return repr(request)[:LOGGED_CHARS_MAX]

@@ -19,6 +19,8 @@ EXIT_RETIRED: Final = 8
 CHILD_OUTDATED: Final = 9
 """A manifest process exits with this code to tell its supervisor that the store's data is older than the state that the
 cluster has recorded for it. No command returns this code."""
+EXIT_DENIED: Final = 10
+"""The rights of the user do not allow the command."""
 EXIT_INTERRUPTED: Final = 130
 
 MEANINGS: Final = {
@@ -31,6 +33,7 @@ MEANINGS: Final = {
     EXIT_DATA_DIR: "data directory in use, of another node, damaged, lost, or of another format",
     EXIT_PORT: "port taken or not allowed",
     EXIT_RETIRED: "the node has left the cluster for good, or has lost its data",
+    EXIT_DENIED: "permission denied",
     EXIT_INTERRUPTED: "interrupted",
 }
 """For help texts and manual pages."""

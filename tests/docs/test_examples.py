@@ -93,16 +93,16 @@ def test_commands_print_what_the_page_shows(
 def test_the_examples_of_access_rights_run_on_a_node_with_curve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The blocks run in their order. Names such as OPS_KEY stand for the keys that `keygen` has printed."""
+    """The blocks run in their order. Names such as SHOP_KEY stand for public keys."""
     monkeypatch.chdir(tmp_path)
     with LocalCluster(nodes=1, workers=1, regions=1, curve=True) as cluster:
         assert cluster.keys is not None
         real = {
             "nokv-1:6658": cluster.nodes[0].client_addr,
             "/etc/nokv/keys": str(cluster.keys.node_dirs[0]),
-            "app.key": str(cluster.keys.client_file),
+            "ops.key": str(cluster.keys.client_file),
             "NODE_KEY": cluster.keys.public[0],
-            "APP_KEY": cluster.keys.client.public.decode(),
+            "OPS_KEY": cluster.keys.client.public.decode(),
         }
 
         def filled(text: str) -> str:

@@ -22,6 +22,7 @@ from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, Ts, ts_of
 from nokv.proto.placement.scheduling import OperationsRequest
 from nokv.recipes import Lock, Queue
+from nokv.runtime.exit_codes import EXIT_DENIED
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.users import Users
 from tests.processes.raw import RawClient
@@ -65,7 +66,7 @@ def leave_locks(users: Users, name: str, primary: bytes, *others: bytes, start_t
         for key in (primary, *others):
             region, put = region_at(users.cluster, key), kv.Mutation(kv.MutationOp.PUT, key, b"new")
             request = kv.PrewriteRequest(region.epoch, (put,), primary, ts, 200, txn_size=1000)
-            assert client.ask(Kind.KV_PREWRITE, region.id, encode_body(request)).kind == Kind.OK
+            assert client.ask(Kind.KV_PREWRITE, region.id, encode_body(request)).body == encode_body(kv.PrewriteReply())
     return ts
 
 
@@ -136,7 +137,7 @@ def test_an_application_backs_up_and_restores_its_prefix(users: Users, tmp_path:
     full, more = tmp_path / "full", tmp_path / "more"
     with nokv.Client(users.url("a")) as db:
         db.put(b"a/backup", b"1")
-        assert run("reader", "backup", tmp_path / "all") != 0
+        assert run("reader", "backup", tmp_path / "all") == EXIT_DENIED
         assert run("reader", "backup", full, "--prefix", "a/") == 0
         db.put(b"a/z-backup", b"2")
         assert run("reader", "backup", more, "--prefix", "a/z", "--since", full) != 0
@@ -195,6 +196,8 @@ def test_routes_and_statistics_reveal_no_foreign_key(users: Users) -> None:
     with nokv.Client(users.url("monitor")) as db:
         assert len(db.cluster.regions()) == len(BORDERS) + 1
     assert entry.run(node_cli.node, "nokv-node", ["regions", "--url", users.url("monitor")]) == 0
+    for command in ("status", "stores"):
+        assert entry.run(node_cli.node, "nokv-node", [command, "--url", users.url("a")]) == EXIT_DENIED
 
 
 def test_the_status_page_without_a_token_serves_only_metrics(users: Users) -> None:
@@ -268,7 +271,11 @@ def test_a_withdrawal_ends_calls_and_watches_of_open_connections_and_is_logged(u
     with nokv.Client(users.url("leaver")) as db, pytest.raises(nokv.AuthError):
         db.get(b"a/1")
     log = users.cluster.nodes[0].log_path
-    for line in ("user admin removed user leaver", "refused KV_GET: key ", "user admin requests SPLIT_REGION"):
+    for line in (
+        "user admin removed user leaver",
+        "refused KV_GET: key ",
+        "user admin requests SPLIT_REGION in region 1: SplitRequest(",
+    ):
         wait_until(lambda line=line: line in log.read_text(), line)
 
 

@@ -1,7 +1,7 @@
 """`nokv-node access`: manage the users and roles of the whole cluster.
 
-Exit code 2: the change is invalid. Exit code 3: a node has an older version. Exit code 4: no answer. A refused change
-changes nothing.
+Exit code 2: the change is invalid. Exit code 3: a node has an older version. Exit code 4: no answer. Exit code 10:
+the user is no administrator. A refused change changes nothing.
 """
 
 import os

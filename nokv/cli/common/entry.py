@@ -28,6 +28,7 @@ import click
 
 from nokv.cli.common.arguments import arranged
 from nokv.runtime.exit_codes import (
+    EXIT_DENIED,
     EXIT_FINE,
     EXIT_INTERRUPTED,
     EXIT_UNEXPECTED,
@@ -242,6 +243,8 @@ def _run(group: click.Group, name: str, given: Sequence[str]) -> int:
         return EXIT_USAGE
     except click.ClickException as error:
         click.echo(f"error: {error.format_message()}", err=True)
+        if getattr(error.__cause__, "code", None) == "permission_denied":  # possible in every command
+            return EXIT_DENIED
         return error.ending if isinstance(error, CommandError) else EXIT_UNEXPECTED
     except (click.Abort, KeyboardInterrupt):
         return EXIT_INTERRUPTED

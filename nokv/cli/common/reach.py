@@ -23,7 +23,7 @@ from nokv.proto.control import RegionRoute, RoutesReply, StatusPage, StatusReply
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.router.curve import KeyFileError, read_key_file
-from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_UNEXPECTED, EXIT_UNREACHABLE, EXIT_USAGE
+from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DENIED, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.runtime.topology import with_listed_addresses
 from nokv.status.server.tokens import TokenFileError
 
@@ -125,7 +125,7 @@ class Reach:
         asked = self.admin.request_all(requests, StatusReply, timeout_ms=timeout_ms) if requests else {}
         for answer in asked.values():
             if isinstance(answer, AdminError) and is_denial(answer.detail):
-                raise CommandError(answer.reason, EXIT_UNEXPECTED)
+                raise CommandError(answer.reason, EXIT_DENIED)
         answers = {key: answer.reason if isinstance(answer, AdminError) else answer for key, answer in asked.items()}
         told = {key: status_of(page) for key, page in pages.items()}
         return {store.client_addr: (told | answers)[store.client_addr] for store in stores}
@@ -145,7 +145,7 @@ class Reach:
             return self.admin.routes(address_of(store), timeout_ms=timeout_ms)
         except AdminError as error:
             if is_denial(error.detail):
-                raise CommandError(error.reason, EXIT_UNEXPECTED) from error
+                raise CommandError(error.reason, EXIT_DENIED) from error
             return None
 
 

@@ -13,14 +13,24 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nokv.access.hiding import shown_report, shown_routes
-from nokv.access.policy import LAST_CHANGE_RECORD, PolicyError, change_text, policy_of, record_changes
+from nokv.access.policy import LAST_CHANGE_RECORD, PolicyError, change_text, last_change_of, policy_of, record_changes
 from nokv.access.rights import Caller, Callers, rights_of
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.safe_point import HOLDERS_MAX
 from nokv.control.state import ControlState
 from nokv.proto import errors
-from nokv.proto.access import AccessChange, AccessPolicy, AccessReply, AccessRequest, Freshness, SwitchAccess, denial
+from nokv.proto.access import (
+    AccessChange,
+    AccessPolicy,
+    AccessReply,
+    AccessRequest,
+    Freshness,
+    LastChange,
+    SwitchAccess,
+    denial,
+)
 from nokv.proto.control import HoldSafePointRequest, RegionRoute, StatusReply
+from nokv.proto.frame import encode_body
 from nokv.proto.ids import physical_ms
 from nokv.proto.link import CALLER_TAG_BYTES, CLIENT_PREFIX_BYTES, parse_caller_tag
 from nokv.proto.placement.scheduling import OperationsReply
@@ -55,7 +65,7 @@ class AccessDriver:
         self._started_ms: Final = now_ms
 
         self._callers = Callers(policy_of(state.records))
-        self._last_change = state.records.values.get(LAST_CHANGE_RECORD)
+        self._last_change = last_change_of(state.records)
         self._behind_since_ms: int | None = None
         self.freshness = Freshness.UNCONFIRMED if has_curve else Freshness.CURRENT
 
@@ -66,9 +76,8 @@ class AccessDriver:
 
     @property
     def revision(self) -> int:
-        """The revision for heartbeats. 0 if the cluster has never had users or roles."""
-        records = self._state.records
-        return records.revision if LAST_CHANGE_RECORD in records.values else 0
+        """The revision of the last change of the policy that this replica has applied."""
+        return self._last_change.revision
 
     def follow(self) -> None:
         """Use the records that were applied last, and log their change."""
@@ -76,9 +85,9 @@ class AccessDriver:
         if records.revision == self._callers.policy.revision:
             return
         self._callers = Callers(policy_of(records))
-        before, self._last_change = self._last_change, records.values.get(LAST_CHANGE_RECORD)
-        if self._last_change is not None and self._last_change != before:
-            log.info("%s", self._last_change.decode())
+        before, self._last_change = self._last_change, last_change_of(records)
+        if self._last_change != before:
+            log.info("%s (revision %d)", self._last_change.text, self.revision)
 
     def tick(self, now_ms: int) -> None:
         """Compare the own revision with those of the other stores."""
@@ -86,9 +95,8 @@ class AccessDriver:
             return
         seen = (self._heartbeats.store(store.id) for store in self._state.stores())
         leader = self._heartbeats.store(self._replica.not_leader().leader_store) if not self._replica.leads else None
-        own = self._state.records.revision
-        if any(one is not None and one.heartbeat.access_revision > own for one in (*seen, leader)):
-            self._behind_since_ms = self._behind_since_ms or now_ms
+        if any(one is not None and one.heartbeat.access_revision > self.revision for one in (*seen, leader)):
+            self._behind_since_ms = now_ms if self._behind_since_ms is None else self._behind_since_ms
             if now_ms - self._behind_since_ms >= BEHIND_MS:
                 self.freshness = Freshness.OUTDATED
             return
@@ -135,8 +143,8 @@ class AccessDriver:
         except PolicyError as error:
             return errors.InvalidArgument(error.field, str(error))
         if changes:
-            line = f"{caller.title} {change_text(change)} (revision {records.revision + 1})"
-            changes[LAST_CHANGE_RECORD] = line.encode()
+            last = LastChange(records.revision + 1, f"{caller.title} {change_text(change)}")
+            changes[LAST_CHANGE_RECORD] = encode_body(last)
         return changes
 
     def _check_enabling(self, address: bytes) -> None:

@@ -117,13 +117,16 @@ data directory. `cli.doctor` reads the data of a stopped node."""
 
 EXCEPTIONS: dict[str, frozenset[str]] = {
     "cli.inspect.offline": frozenset({"manifest.catalog", "manifest.identity", "storage"}),
+    "cli.backup.stopped": frozenset({"mvcc", "recovery", "storage.engine", "storage.keys"}),
+    "cli.cluster.stopped_backup": frozenset({"manifest.identity", "recovery", "storage.datadir", "storage.engine"}),
     "node.startup.rehoming": frozenset({"manifest.catalog", "manifest.moves.placement", "storage"}),
     "node.start": frozenset({"manifest.identity", "manifest.moves.placement", "storage.datadir", "storage.engine"}),
     "testing.memory.leader": frozenset({"mvcc", "storage.engine"}),
     "testing.memory.store": frozenset({"control.tso", "region.presplit", "storage.memory_engine"}),
 }
 """Modules that may import more than their package. `offline`, `rehoming` and `start` read the catalog of a stopped
-node. The store in memory uses the rules of real nodes, so that tests with it mean something."""
+node, and a backup can read its data. The store in memory uses the rules of real nodes, so that tests with it mean
+something."""
 
 WORLD = frozenset(
     {

@@ -5,30 +5,32 @@ changes too: it undoes a commit of a database that a crash has left unsynced.
 """
 
 import os
+import shutil
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
 from msgspec import Struct
 
 from nokv.config import NodeConfig, NodeSection
 from nokv.manifest.catalog import read_entries
-from nokv.manifest.identity import StoreIdentity, read_identity
+from nokv.manifest.identity import RetiredError, StoreIdentity, read_identity
 from nokv.mvcc.scan_index.range_index import index_of
 from nokv.proto.ids import WorkerId
 from nokv.proto.stores import StoreStart
 from nokv.recovery.plan import RecoveryRefusedError
 from nokv.recovery.replay import StoppedStore
 from nokv.recovery.rewrite import Progress, Step, read_progress
-from nokv.recovery.survey import NodeFacts
+from nokv.recovery.survey import NodeFacts, Survey, survey_store
 from nokv.runtime import clocks
 from nokv.storage import datadir
 from nokv.storage.datadir import MANIFEST_PART, DataDir, DirectoryKind, MissingDataError, worker_directory
 from nokv.storage.disk import OverlayDisk, raise_os_error
-from nokv.storage.engine import Engine
+from nokv.storage.engine import Engine, UnfinishedError
 from nokv.storage.lmdb_engine.engine import DATA_FILE
-from nokv.storage.lmdb_engine.head import restore_head
+from nokv.storage.lmdb_engine.head import HEAD_FILE, restore_head
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from nokv.storage.overlay_engine import OverlayEngine
 from nokv.storage.sizes.buckets import buckets_of
@@ -57,8 +59,8 @@ class StoppedNode(Struct, frozen=True):
 
 
 @contextmanager
-def read_node(path: Path) -> Iterator[StoppedNode]:
-    """Open a directory without changing it.
+def read_node(path: Path, *, untouched: bool = False) -> Iterator[StoppedNode]:
+    """Open a directory without changing it. `untouched`: do not even undo an unsynced commit in its files.
 
     Raises:
         DataDirRefusedError, IdentityError: the directory is in use, incomplete, or not that of a store.
@@ -71,8 +73,9 @@ def read_node(path: Path) -> Iterator[StoppedNode]:
             _lock(stack, part, holds)
             if lacks := datadir.missing_files(part):
                 raise MissingDataError(part, lacks)
-            restore_head(part / "lmdb", part / "lmdb" / DATA_FILE)
-            reader = stack.enter_context(LmdbReader(part / "lmdb"))
+            if not untouched:
+                restore_head(part / "lmdb", part / "lmdb" / DATA_FILE)
+            reader = _reader(stack, part / "lmdb")
             return OpenPart(OverlayEngine(reader), Wal(OverlayDisk(part / "wal")))
 
         _lock(stack, path, DirectoryKind.NODE)
@@ -121,6 +124,33 @@ def facts_of(node: StoppedNode) -> NodeFacts:
         raise_os_error(error, f"looking at {log}")
     idle_ms = max(0, now_ms - written_ms) if written_ms >= OLDEST_FILE_MS else 0
     return NodeFacts(node.start, stamp.format, now_ms, idle_ms)
+
+
+def survey_node(node: StoppedNode) -> Survey:
+    """The survey of a node from `read_node`. Its databases then have the result of the replay.
+
+    Raises:
+        RecoveryRefusedError: a recovery of the node was interrupted.
+        RetiredError, StorageError.
+    """
+    if node.progress is not None and node.progress.step is not Step.DONE:
+        raise RecoveryRefusedError(
+            f"the recovery of {node.path} was interrupted: finish it with nokv-node recover --data-dir DIR --yes"
+        )
+    if node.identity.retired:
+        raise RetiredError(node.identity)
+    return survey_store(node.store, node.identity, facts_of(node))
+
+
+def _reader(stack: ExitStack, database: Path) -> LmdbReader:
+    """Open a database. If a power failure has left a commit unfinished, open a temporary copy without this commit."""
+    with suppress(UnfinishedError):
+        return stack.enter_context(LmdbReader(database))
+    copy = Path(stack.enter_context(TemporaryDirectory(prefix="nokv-database-")))
+    for name in (DATA_FILE, HEAD_FILE):
+        shutil.copyfile(database / name, copy / name)
+    restore_head(copy, copy / DATA_FILE)
+    return stack.enter_context(LmdbReader(copy))
 
 
 def _lock(stack: ExitStack, path: Path, holds: DirectoryKind) -> None:

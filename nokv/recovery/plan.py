@@ -103,12 +103,13 @@ class Plan(Struct, frozen=True, tag="nokv.recovery-plan.v1", tag_field="schema")
         return next((one for one in self.survivors if one.store_id == store_id), None)
 
 
-def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes) -> Plan:
+def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes, needs_loss: bool = True) -> Plan:
     """The plan for these survivors. All other stores are lost.
 
     Args:
         above: a timestamp that the lost stores are known to have issued, or 0.
         secret: random bytes, from which the new nonces are derived.
+        needs_loss: refuse survivors that are a majority of all groups. A backup of stopped nodes accepts them.
 
     Raises:
         RecoveryRefusedError: the surveys do not belong together, or no majority is lost.
@@ -121,7 +122,7 @@ def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes) -> Plan:
     has_control = has_majority(control.memberships, {one.store_id for one in surveys if one.control} & trusted)
     nonces = {one.store_id: sha256(b"%b %d" % (secret, one.store_id)).digest()[:NONCE_BYTES] for one in surveys}
     lost = tuple(store for store in state.stores() if store.id not in nonces)
-    if has_control and all(choice.is_complete for choice in choices):
+    if needs_loss and has_control and all(choice.is_complete for choice in choices):
         remedy = f", and remove each lost node with nokv-node decommission {lost[0].id} --force" if lost else ""
         raise RecoveryRefusedError(
             f"no recovery is needed: these nodes are a majority of the control plane and of every region; start them"

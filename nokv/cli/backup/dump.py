@@ -21,7 +21,7 @@ from nokv.cli.backup.index import (
     CHAIN_MAX,
     CONTINUOUS_FORMAT,
     FORMAT,
-    STOPPED_FORMAT,
+    PARTIAL_FORMAT,
     BackupIndex,
     Parent,
     Part,
@@ -119,7 +119,7 @@ async def _index(
             raise BackupRefusedError(f"{directory.path} is not empty and holds no backup: choose an empty directory")
         regions = [route.region for route in await db.cluster.regions()]
         now = at or await cluster_time(db)
-        number = FORMAT if keys == EVERYTHING else STOPPED_FORMAT
+        number = FORMAT if keys == EVERYTHING else PARTIAL_FORMAT
         index = BackupIndex(number, cluster_id, now.ts, now.made, nokv.__version__, parts_of(regions, keys), parent)
         directory.write_index(index)
     if index.format == CONTINUOUS_FORMAT:
@@ -130,7 +130,7 @@ async def _index(
         raise BackupRefusedError(
             f"{directory.path} was begun with another parent: give the same --since, or another directory"
         )
-    if index.complete or (index.format == STOPPED_FORMAT and keys == EVERYTHING):
+    if index.complete or (index.format == PARTIAL_FORMAT and keys == EVERYTHING):
         raise BackupRefusedError(f"{directory.path} already has a backup of {index.made}: choose another directory")
     if index.keys != keys:
         raise BackupRefusedError(f"{directory.path} was begun with other keys: give the same --prefix as then")

@@ -18,7 +18,7 @@ from nokv.client.routing.key_range import EVERYTHING, KeyRange
 from nokv.proto.region import Region
 
 FORMAT: Final = 1
-STOPPED_FORMAT: Final = 2
+PARTIAL_FORMAT: Final = 2
 """The backup may lack ranges: it has only a prefix, or it was read from stopped nodes (stopped.py)."""
 CONTINUOUS_FORMAT: Final = 3
 """The directory has a continuous backup (continuous/). It has parts only if it continues an ordinary backup."""
@@ -120,7 +120,7 @@ def decode(path: str, data: bytes) -> BackupIndex:
     if not FORMAT <= index.format <= CONTINUOUS_FORMAT:
         known = f"formats {FORMAT} to {CONTINUOUS_FORMAT}"
         raise BackupDamagedError(f"{path} has format {index.format}, but this version reads {known}")
-    may_lack_parts = index.format == STOPPED_FORMAT or (index.format == CONTINUOUS_FORMAT and not bounds)
+    may_lack_parts = index.format == PARTIAL_FORMAT or (index.format == CONTINUOUS_FORMAT and not bounds)
     overlap = any(left[1] > right[0] or not left[1] for left, right in pairwise(bounds))
     if overlap or (index.missing and not may_lack_parts):
         raise BackupDamagedError(f"{path}: the listed parts do not cover the key space")

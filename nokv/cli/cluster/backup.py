@@ -7,7 +7,7 @@ repeated soon. Exit code 3: the backup is damaged or was refused. Exit code 4: t
 import asyncio
 import sys
 import time
-from collections.abc import Coroutine, Iterable, Iterator
+from collections.abc import Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
@@ -21,12 +21,13 @@ from nokv.cli.backup.continuous.archive import Archive
 from nokv.cli.backup.continuous.moments import parse_moment, time_of
 from nokv.cli.backup.dump import BackupRefusedError, back_up
 from nokv.cli.backup.files import Directory
+from nokv.cli.backup.index import BackupIndex
 from nokv.cli.backup.restore import restore as restore_backup
 from nokv.cli.backup.restore import verify
 from nokv.cli.cluster import continuous_backup
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import NODES, json_option, timeout_option
-from nokv.cli.common.output import duration, emit_json, encode, escaped, key_from_argument
+from nokv.cli.common.output import duration, emit_json, encode, key_from_argument, range_text
 from nokv.client.routing.key_range import KeyRange
 from nokv.proto.ids import Ts
 from nokv.proto.stats import WALL_OFF_MS_MAX
@@ -74,6 +75,13 @@ def _address(text: str) -> str:
 @click.option("--metrics-hosts", default="", help="Further host names for --metrics-addr, separated by commas.")
 @click.option("--status", is_flag=True, help="Only show which moments a continuous backup can restore.")
 @click.option(
+    "--data-dir",
+    "data_dirs",
+    multiple=True,
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Read this directory of a stopped node instead of a cluster; may be repeated.",
+)
+@click.option(
     "--prune",
     type=_moment,
     metavar="TIME",
@@ -92,6 +100,7 @@ def backup(
     metrics_addr: str | None,
     metrics_hosts: str,
     status: bool,
+    data_dirs: tuple[Path, ...],
     prune: Ts | None,
     jobs: int,
     timeout: float,
@@ -103,6 +112,8 @@ def backup(
     have removed the versions at that timestamp; then begin again in another directory.
 
     With --follow, every later moment can be restored as well. The same command continues after any interruption.
+
+    With --data-dir, the exit code is 3 if no directory has a replica of some keys. The backup then has all other keys.
     """
     forms = {
         "--verify": verify_only,
@@ -110,6 +121,7 @@ def backup(
         "--follow": follow,
         "--status": status,
         "--prune": prune is not None,
+        "--data-dir": bool(data_dirs),
     }
     if len(given := [name for name, is_given in forms.items() if is_given]) > 1:
         raise click.UsageError(f"{given[0]} cannot be combined with {given[1]}: run two commands")
@@ -120,6 +132,10 @@ def backup(
     wanted = key_from_argument(prefix or "", as_hex=False)
     if prefix is not None and not wanted:  # perhaps a variable of a script is not set
         raise click.UsageError("--prefix is empty: omit it to back up all keys")
+    if data_dirs and url:
+        raise click.UsageError("--data-dir reads no cluster: omit --url")
+    if len({path.resolve() for path in data_dirs}) < len(data_dirs):
+        raise click.UsageError("a data directory is named twice")
     archive = Archive(folder)
 
     async def run_follower() -> None:
@@ -129,6 +145,8 @@ def backup(
             )
 
     with explained_failures():
+        if data_dirs:
+            return _back_up_stopped(folder, data_dirs, as_json=as_json)
         if follow:
             run_or_refuse(run_follower())
         elif prune is not None:
@@ -148,6 +166,8 @@ def _verify(folder: Path, *, as_json: bool) -> None:
         emit_json("nokv.cli.backup-verify.v1", {"folder": str(folder), "chain": [index.ts for _at, index in indexes]})
     else:
         click.echo(f"{folder}: sound; {len(indexes)} backups, newest at timestamp {indexes[-1][1].ts}")
+        for keys in indexes[-1][1].missing:
+            click.echo(f"the backup lacks {range_text(keys.start, keys.end)}")
 
 
 def _back_up(
@@ -160,13 +180,30 @@ def _back_up(
     began = time.monotonic()
     with Bars("backup") as bars:
         index = run_or_refuse(work(bars))
+    _report(folder, index, began, {} if as_json else None)
+
+
+def _back_up_stopped(folder: Path, data_dirs: Sequence[Path], *, as_json: bool) -> int:
+    from nokv.cli.cluster import stopped_backup  # here, because it loads the code of the nodes
+
+    began = time.monotonic()
+    with Bars("backup") as bars:
+        index, plan = stopped_backup.read_stopped(data_dirs, folder, bars)
+    _report(folder, index, began, stopped_backup.losses_json(plan) if as_json else None)
+    if not as_json:
+        stopped_backup.print_losses(plan)
+    return EXIT_DEGRADED if index.missing else EXIT_FINE
+
+
+def _report(folder: Path, index: BackupIndex, began: float, more_json: Mapping[str, object] | None) -> None:
+    """Print the result of a backup: as JSON with these further fields, or as text."""
     changes, file_bytes = sum(part.changes for part in index.parts), sum(part.file_bytes for part in index.parts)
-    if as_json:
+    if more_json is not None:
         fields = {"folder": str(folder), "cluster_id": index.cluster_id, "at": index.ts, "parts": len(index.parts)}
-        emit_json("nokv.cli.backup.v1", {**fields, "changes": changes, "file_bytes": file_bytes})
+        emit_json("nokv.cli.backup.v1", {**fields, "changes": changes, "file_bytes": file_bytes, **more_json})
     else:
         click.echo(
-            f"{folder}: {changes:,} {'changes' if since else 'keys'} at timestamp {index.ts}, "
+            f"{folder}: {changes:,} {'changes' if index.parent else 'keys'} at timestamp {index.ts}, "
             f"{file_bytes / MIB:.1f} MiB in {len(index.parts)} parts, {time.monotonic() - began:.1f} s"
         )
 
@@ -232,7 +269,7 @@ def restore(
     if as_json:
         fields = {"folder": str(folder), "keys": done.keys, "expired": done.expired, "chain": done.chain}
         counts = {"kept": done.kept, "deleted": done.deleted, "jump_ms": done.jump_ms, "delayed": done.delayed}
-        moment = {"at": done.chain[-1], "time": time_of(done.chain[-1]), "missing": ranges_json(done.missing)}
+        moment = {"at": done.chain[-1], "time": time_of(done.chain[-1]), "missing": _ranges_json(done.missing)}
         emit_json("nokv.restore.v1", {**fields, **counts, **moment})
     else:
         gone = f", {done.expired:,} skipped because they expired" if done.expired else ""
@@ -242,7 +279,7 @@ def restore(
         if done.lead_ms > WALL_OFF_MS_MAX:
             click.echo(f"this is the time of the backup's cluster, which was {duration(done.lead_ms)} ahead")
         for keys in done.missing:
-            click.echo(f"not restored, because the backup lacks them: {range_text(keys)}")
+            click.echo(f"not restored, because the backup lacks them: {range_text(keys.start, keys.end)}")
         if done.kept:
             click.echo(f"kept {_keys(done.kept)} that the backup lacks; --replace deletes such keys")
         if done.deleted:
@@ -257,13 +294,7 @@ def restore(
     return EXIT_FINE
 
 
-def range_text(keys: KeyRange) -> str:
-    """A range of keys, for messages."""
-    start, end = escaped(keys.start) or "the beginning", escaped(keys.end) or "the end"
-    return f"the keys from {start} to {end}"
-
-
-def ranges_json(ranges: Iterable[KeyRange]) -> list[dict[str, str]]:
+def _ranges_json(ranges: Iterable[KeyRange]) -> list[dict[str, str]]:
     """Ranges of keys, for JSON. An empty end is no bound."""
     return [{"start": encode(keys.start), "end": encode(keys.end)} for keys in ranges]
 

@@ -65,6 +65,11 @@ def escaped(data: bytes) -> str:
     return "".join(char if _is_harmless(char) else _escape(char) for char in text)
 
 
+def range_text(start: bytes, end: bytes) -> str:
+    """A range of keys, for messages. An empty bound is no bound."""
+    return f"the keys from {escaped(start) or 'the beginning'} up to {escaped(end) or 'the end'}"
+
+
 def _is_harmless(char: str) -> bool:
     """Whether a terminal gets a character as it is. Japanese needs its space, Persian and emoji need the joiners."""
     return char.isprintable() or char in "\u200c\u200d" or unicodedata.category(char) == "Zs"

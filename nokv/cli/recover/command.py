@@ -19,15 +19,15 @@ from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
 from nokv.cli.recover.text import describe
 from nokv.control.tso import PHYSICAL_MS_MAX
-from nokv.manifest.identity import IdentityError, RetiredError
+from nokv.manifest.identity import IdentityError
 from nokv.node.admin import Address, AdminClient, status_request
 from nokv.proto.control import StatusReply
 from nokv.proto.ids import Ts, ts_of
-from nokv.recovery.directory import StoppedNode, facts_of, read_node, write_node
+from nokv.recovery.directory import StoppedNode, read_node, survey_node, write_node
 from nokv.recovery.plan import Plan, RecoveryRefusedError, make_plan
 from nokv.recovery.report import SCHEMA, report_of
 from nokv.recovery.rewrite import Step, begin_rewrite, check_plan, rewrite
-from nokv.recovery.survey import Survey, survey_store
+from nokv.recovery.survey import Survey
 from nokv.router.curve import KeyFileError, node_keys
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DATA_DIR, EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_USAGE
 from nokv.storage.datadir import DataDirLockedError, DataDirRefusedError
@@ -135,19 +135,9 @@ def recover(
 # ---- the plan -------------------------------------------------------------------------------------------------------
 
 
-def _survey(node: StoppedNode) -> Survey:
-    if node.progress is not None and node.progress.step is not Step.DONE:
-        raise RecoveryRefusedError(
-            f"the recovery of {node.path} was interrupted: finish it with nokv-node recover --data-dir DIR --yes"
-        )
-    if node.identity.retired:
-        raise RetiredError(node.identity)
-    return survey_store(node.store, node.identity, facts_of(node))
-
-
 def _save_survey(path: Path, file: Path, *, as_json: bool) -> int:
     with read_node(path) as node:
-        survey = _survey(node)
+        survey = survey_node(node)
     replace_file(file, msgspec.json.encode(survey))
     if as_json:
         emit_json(SCHEMA, {"state": "surveyed", "cluster_id": survey.cluster_id, "survivors": [survey.store_id]})
@@ -157,7 +147,7 @@ def _save_survey(path: Path, file: Path, *, as_json: bool) -> int:
 
 
 def _new_plan(nodes: Sequence[StoppedNode], files: Sequence[Path], above: Ts) -> Plan:
-    surveys = [*(_load(file, Survey) for file in files), *map(_survey, nodes)]
+    surveys = [*(_load(file, Survey) for file in files), *map(survey_node, nodes)]
     return make_plan(surveys, above=above, secret=secrets.token_bytes())
 
 

@@ -29,7 +29,7 @@ def describe(plan: Plan) -> str:
     changes = f"changes of nodes, users and settings after {time_of(control.complete_until)}"
     rows = [("control plane", "-", "-", f"store {control.source}", "nothing" if control.loss is Loss.NONE else changes)]
     ranges = table(("REGION", "START", "END", "REPLICA", "MAY BE LOST"), [*rows, *map(_row, plan.ranges)])
-    return "\n\n".join(["\n".join(head), ranges, "\n".join(_transactions(plan)), "\n".join(_time(plan))])
+    return "\n\n".join(["\n".join(head), ranges, "\n".join(describe_transactions(plan)), "\n".join(_time(plan))])
 
 
 def _stores(store_ids: Iterable[int]) -> str:
@@ -53,7 +53,8 @@ def _row(planned: PlannedRange) -> tuple[str, ...]:
     return ",".join(map(str, planned.old_regions)) or "-", start, end, replicas, loss
 
 
-def _transactions(plan: Plan) -> list[str]:
+def describe_transactions(plan: Plan) -> list[str]:
+    """The lines about transactions."""
     counts = Counter(txn.state for txn in plan.transactions)
     summary = ", ".join(f"{counts[state]} {state.value}" for state in TxnState if counts[state])
     lines = [f"transactions: {summary or 'no lock or incomplete transaction was found'}"]

@@ -27,7 +27,7 @@ from nokv.cli.backup.continuous.metrics import FollowerMetrics
 from nokv.cli.backup.continuous.moments import time_of
 from nokv.cli.backup.dump import BackupRefusedError, back_up
 from nokv.cli.backup.files import Directory, chain, verify_chain
-from nokv.cli.backup.index import CONTINUOUS_FORMAT, STOPPED_FORMAT, BackupIndex
+from nokv.cli.backup.index import CONTINUOUS_FORMAT, PARTIAL_FORMAT, BackupIndex
 from nokv.client.watching.spool import size_of
 from nokv.client.watching.tail import Tail, history_of
 from nokv.proto.ids import Ts, physical_ms
@@ -89,7 +89,9 @@ async def follow(
     """
     index = _usable_index(archive)
     if index is None or index.format != CONTINUOUS_FORMAT:
-        _check_cluster(archive, index, await db.cluster.id())  # before any file is created
+        _check_cluster(archive, index, await db.cluster.id())
+        async with db.watch():
+            pass  # a user who may not read all keys is refused before any file is created
     archive.path.mkdir(parents=True, exist_ok=True)
     # The executor ends first: no write may outlive the lock.
     with archive.following(), ThreadPoolExecutor(1, "nokv-backup") as disk:
@@ -109,9 +111,9 @@ def _usable_index(archive: Archive) -> BackupIndex | None:
         harmless = {FOLLOW_LOCK, READ_LOCK, archive.directory.new_index_path.name}
         if archive.path.exists() and any(entry.name not in harmless for entry in archive.path.iterdir()):
             raise BackupRefusedError(f"{archive.path} is not empty and holds no backup: choose an empty directory")
-    elif index.format == STOPPED_FORMAT:
+    elif index.format == PARTIAL_FORMAT:
         raise BackupRefusedError(
-            f"{archive.path} was read from stopped nodes and may lack commits: use a new directory"
+            f"{archive.path} has only a prefix, or was read from stopped nodes: use a new directory"
         )
     elif index.format != CONTINUOUS_FORMAT:
         chain(archive.directory)

@@ -4,8 +4,8 @@ With it a request usually goes directly to the leader. The entries are hints: an
 each refusal corrects it.
 
 - Group 0 is a route like others. Its members are all stores of the newest list.
-- If a store with labels falls silent, its whole failure domain is suspected. Otherwise a client would wait for a
-  timeout in each region that the domain has led. A wrong suspicion costs each of these regions one redirect.
+- A store that falls silent is suspected, with its widest failure domain if it has labels. Otherwise a client would
+  wait for a timeout in each region that these stores have led. A wrong suspicion costs each region one redirect.
 - Addresses are never removed, because a list of stores may be older than what the cache knows.
 - While the route table changes, an empty one takes its place. So a half-changed table is never visible to a signal
   handler, or to the child if another thread forks. Both see the empty table and load the routes again.
@@ -185,11 +185,8 @@ class RegionCache:
 
     def timed_out(self, route: RegionRoute, store_id: StoreId) -> None:
         """Record that a store has not answered in time. Call this before `leader_unreachable`."""
-        labels = self._labels.get(store_id, NO_LABELS)
-        if not labels:
-            return
-        widest = next(iter(labels.given().items()))
-        domain = {id_ for id_, other in self._labels.items() if widest in other.given().items()}
+        widest = next(iter(self._labels.get(store_id, NO_LABELS).given().items()), None)
+        domain = {store_id, *(id_ for id_, other in self._labels.items() if widest in other.given().items())}
         self._suspected |= domain
         known = self.current(route)
         if known is None or known.leader_store != store_id:

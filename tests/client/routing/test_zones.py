@@ -64,17 +64,21 @@ def test_the_zone_is_an_option_of_the_url_and_is_checked() -> None:
 
 
 @pytest.mark.parametrize("has_failed", [True, False])
-def test_one_timeout_turns_a_client_away_from_a_whole_zone_unless_it_still_leads(has_failed: bool) -> None:
+@pytest.mark.parametrize("has_labels", [True, False])
+def test_one_timeout_turns_a_client_away_from_a_zone_or_node_unless_it_still_leads(
+    has_failed: bool, has_labels: bool
+) -> None:
+    last_silent = 2 if has_labels else 1
     keys = [bytes([letter]) for letter in b"abcdefghijkl"]
-    cluster = FakeCluster(store_count=6, cuts=tuple(keys[1:]), labels=labelled("a a b b c c"))
+    cluster = FakeCluster(store_count=6, cuts=tuple(keys[1:]), labels=labelled("a a b b c c") if has_labels else {})
     sim = Simulation(cluster)
 
     async def scenario() -> None:
         async with sim.client() as db:
             await db.put(b"a", b"1")
             if has_failed:
-                cluster.rule(lambda received: Fault.LOSE_REQUEST if received.store_id <= 2 else None)
-                for region_id in [id_ for id_, leader in cluster.leaders.items() if leader <= 2]:
+                cluster.rule(lambda received: Fault.LOSE_REQUEST if received.store_id <= last_silent else None)
+                for region_id in [id_ for id_, leader in cluster.leaders.items() if leader <= last_silent]:
                     cluster.set_leader(region_id, 5)
             else:
                 cluster.fail_next(Kind.KV_GET, Fault.LOSE_REQUEST)

@@ -224,9 +224,8 @@ class Guard:
         if rule is ADMIN_READ or kind == Kind.CHANGE_ACCESS:
             return  # manifests log changes of the policy, without their secrets
         if rule.check(_ALL_BUT_ADMIN, request):
-            content = (
-                "" if rule is JOINING else f": {_fields_text(rule, request)}"
-            )  # it has the secret nonce of a store
+            has_secret = rule is JOINING  # the nonce of a store
+            content = "" if has_secret else f": {_fields_text(rule, request)}"
             line = f"{sender.title} requests {_NAMES[kind]} in region {region_id}{content}"
             if line != self._last_logged[0] or now_ms - self._last_logged[1] >= REPEATED_MS:
                 log.info("%s", line)

@@ -29,7 +29,10 @@ BLOCKED: Final = "blocked by fault injection"
 NO_ROUTING: Final = "this node is still starting"
 """The manifest has sent no ROUTING yet. Messages that are dropped before the first ROUTING are not logged, because
 their senders repeat them."""
-LOST_VOTES: Final = "the store has lost its data and its votes, and was founded again with an empty data directory"
+LOST_VOTES: Final = (
+    "the store has lost its data and its votes, and was founded again with an empty data directory; or only one of the "
+    "two nodes has taken part in a recovery"
+)
 """A store that has lost its data has forgotten its votes. The router accepts only heartbeats from such a store, and the
 store is told to stop."""
 DUPLICATE_STORE: Final = "the process runs on a copy of the store's data, or on an older image of the store's disk"

@@ -128,7 +128,7 @@ class Disaster:
             await self._replace_lost(db)
             self._stopping = True
             await load
-            if not watch.done():
+            if not watch.done() or watch.exception():
                 faults.append("an open watch has not learned that the history has changed")
             watch.cancel()
             self._compare(await self._bank.read(db), report)

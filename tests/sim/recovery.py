@@ -62,6 +62,8 @@ FIRST_NEW_STORE: Final = 20
 REFUSED_WITHIN_US: Final = 15 * US_PER_S
 REPLICATED_WITHIN_US: Final = 60 * US_PER_S
 WRONG_CLOCK_MS: Final = 3_600_000
+UNNOTICED_SHARE: Final = 0.2
+"""Probability that the lost nodes form their old cluster before they reach a survivor."""
 POLL_US: Final = 100 * MS
 
 
@@ -149,7 +151,7 @@ class RecoveryWorld(World):
             self._rewrite(cluster.nodes[store_id], plan)
         self._start(survivors)
         self.loop.run_until_complete(self._wait_until_served(), within_us=3 * SERVES_WITHIN_US)
-        self._return_lost([store.id for store in plan.lost if store.id in lost])
+        self._return_lost([store.id for store in plan.lost if store.id in lost], survivors)
         self._replace_lost(len(survivors))
 
     # ---- the disaster ----------------------------------------------------------------------------------------------
@@ -271,9 +273,20 @@ class RecoveryWorld(World):
                 part.power_failed(rng)
             _check_start_is_refused(node)
 
-    def _return_lost(self, lost: Sequence[StoreId]) -> None:
-        nodes = [self.cluster.nodes[store_id] for store_id in lost]
-        self._start(lost)
+    def _return_lost(self, lost: Sequence[StoreId], survivors: Sequence[int]) -> None:
+        """Start the lost nodes. In some seeds the clients reach only them for a while, and the survivors nobody."""
+        nodes, net = [self.cluster.nodes[store_id] for store_id in lost], self.cluster.net
+        if self._rng.random() < UNNOTICED_SHARE:
+            self.cluster.faults["old-majority"] += 1
+            self.loop.run_for(4 * US_PER_S)  # all clients connect to the survivors
+            for survivor in survivors:
+                for place in (place for place in self.cluster.places() if place not in survivors):
+                    net.cut(survivor, place, Cut.DROP)
+                    net.cut(place, survivor, Cut.DROP)
+            self._start(lost)
+            self.loop.run_for(6 * US_PER_S)
+            net.heal_all()
+        self._start([node.store_id for node in nodes if not node.on])
         self.loop.run_until(
             lambda: all(node.refuses_to_start for node in nodes), until_us=self.loop.now_us + REFUSED_WITHIN_US
         )

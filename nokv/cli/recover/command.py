@@ -30,7 +30,7 @@ from nokv.recovery.rewrite import Step, begin_rewrite, check_plan, rewrite
 from nokv.recovery.survey import Survey
 from nokv.router.curve import KeyFileError, node_keys
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DATA_DIR, EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_USAGE
-from nokv.storage.datadir import DataDirLockedError, DataDirRefusedError
+from nokv.storage.datadir import FORMAT, DataDirLockedError, DataDirRefusedError, raise_format
 from nokv.storage.disk import replace_file
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
 
@@ -108,13 +108,18 @@ def recover(
             plan = _load(plan_file, Plan) if plan_file else None if surveys else _begun_plan(nodes)
             steps = {check_plan(node.store, plan, node.start).step for node in nodes} if plan else {Step.SETTLE}
             plan = plan or _new_plan(nodes, surveys, Ts(above))
+        if above >= plan.origin:
+            raise RecoveryRefusedError(
+                "--above cannot change a recovery that has begun: repeat the command without it, start the survivors, "
+                "and call db.cluster.advance_timestamps before programs use the cluster"
+            )
         is_done = steps == {Step.DONE}
         if Step.SETTLE in steps:
             _refuse_running(plan, curve_dir or "")
         if not as_json:
             click.echo(describe(plan) + "\n")
         if save_plan:
-            replace_file(save_plan, msgspec.json.encode(plan))
+            _save(save_plan, plan)
             return _finish(plan, "planned", _next_steps(save_plan), as_json=as_json)
         if not (is_done or yes or _is_confirmed(as_json=as_json)):
             _finish(plan, "planned", "Nothing was changed. To carry out this plan, add --yes.", as_json=as_json)
@@ -138,7 +143,7 @@ def recover(
 def _save_survey(path: Path, file: Path, *, as_json: bool) -> int:
     with read_node(path) as node:
         survey = survey_node(node)
-    replace_file(file, msgspec.json.encode(survey))
+    _save(file, survey)
     if as_json:
         emit_json(SCHEMA, {"state": "surveyed", "cluster_id": survey.cluster_id, "survivors": [survey.store_id]})
     else:
@@ -163,6 +168,15 @@ def _begun_plan(nodes: Sequence[StoppedNode]) -> Plan | None:
         if is_same or progress.step is not Step.DONE:
             return plan
     return None
+
+
+def _save(file: Path, document: Survey | Plan) -> None:
+    """Write a file that only its owner may read, because it has the records of the control plane."""
+    try:
+        file.touch(mode=0o600)
+        file.write_bytes(msgspec.json.encode(document))
+    except OSError as error:
+        raise CommandError(f"{file} cannot be written: {error.strerror}", EXIT_UNEXPECTED) from error
 
 
 def _load(file: Path, kind: type[Document]) -> Document:
@@ -211,6 +225,7 @@ def _carry_out(plan: Plan, data_dirs: Sequence[Path]) -> None:
         checked = [check_plan(node.store, plan, node.start) for node in nodes]
         report = msgspec.json.format(msgspec.json.encode({"schema": SCHEMA, **report_of(plan)}), indent=1)
         for node, progress in zip(nodes, checked, strict=True):
+            raise_format(node.path, FORMAT)  # older versions cannot tell the lost nodes to end
             replace_file(node.path / PLAN_FILE, msgspec.json.encode(plan))
             replace_file(node.path / REPORT_FILE.format(origin=plan.origin), report + b"\n")
             begin_rewrite(node.store, progress)

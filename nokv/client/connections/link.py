@@ -290,6 +290,8 @@ class Link:
         refusal = self.refusal
         if refusal is None or refusal.code != "cluster_mismatch" or not self._session.note_foreign(self.address):
             return None
+        if self.is_given_up():
+            return f"{self.address}: {refusal}"
         return f"{self.address}: {refusal}; if the cluster was replaced, create a new client or restart the program"
 
     def _end(self, state: LinkState, refusal: NokvError) -> None:

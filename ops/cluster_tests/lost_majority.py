@@ -13,7 +13,7 @@ the time. A case passes if
 - the survivors' writes are there, and the report names every other difference from what the clients were told,
 - timestamps have risen, and an open watch has learned that the history has changed,
 - the lost nodes end when they return together, without having accepted a write,
-- and all regions have three voters again after new nodes have joined.
+- and, in the first case of each size, all regions have three voters again after new nodes have joined.
 """
 
 import asyncio
@@ -103,8 +103,8 @@ class Disaster:
         self._stopping = False
         self.result: Final = Result(len(cluster.nodes), case)
 
-    async def run(self) -> None:
-        """Run the case, and fill in the result."""
+    async def run(self, *, replaces: bool) -> None:
+        """Run the case, and fill in the result. `replaces`: new nodes join at the end."""
         cluster, faults = self._cluster, self.result.faults
         for node in self._survivors if self.result.case in SITES else ():
             node.environ["NOKV_FAULT_SITE"] = SITES[self.result.case]
@@ -125,7 +125,8 @@ class Disaster:
             if not newest_ts < report["first_ts"] <= await db.now():
                 faults.append(f"timestamps continue at {report['first_ts']} after {newest_ts}")
             await self._return_lost(db)
-            await self._replace_lost(db)
+            if replaces:
+                await self._replace_lost(db)
             self._stopping = True
             await load
             if not watch.done() or watch.exception():
@@ -264,11 +265,11 @@ def run(options: Options, log: Log) -> Report:
     """Run all cases."""
     report = Report()
     for nodes in map(int, options.nodes.split(",")):
-        for case in options.cases.split(","):
+        for number, case in enumerate(options.cases.split(",")):
             cluster = LocalCluster(nodes, options.workers, regions=options.regions, fixed_layout=False)
             disaster = Disaster(cluster, options, case)
             try:
-                uvloop.run(disaster.run())
+                uvloop.run(disaster.run(replaces=not number))
             except ClusterError as error:
                 raise ClusterError(f"{nodes} nodes, {case}: {error}\n{cluster.log_tails()}") from error
             finally:

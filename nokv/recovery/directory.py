@@ -71,7 +71,7 @@ def read_node(path: Path, *, untouched: bool = False) -> Iterator[StoppedNode]:
         def overlay(name: str, holds: DirectoryKind) -> OpenPart:
             part = path / name
             _lock(stack, part, holds)
-            if lacks := datadir.missing_files(part):
+            if lacks := datadir.missing_files(part, read_only=untouched):
                 raise MissingDataError(part, lacks)
             if not untouched:
                 restore_head(part / "lmdb", part / "lmdb" / DATA_FILE)

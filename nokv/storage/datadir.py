@@ -320,7 +320,7 @@ class DataDir:
             self._lock_handle = self._handle = -1
 
 
-def missing_files(part: Path) -> str:
+def missing_files(part: Path, *, read_only: bool = False) -> str:
     """Why the files of a part that belongs to a store cannot be used, "" if they can. A part gets its engine and log
     before it is assigned to a store. If either is missing, the replicas have lost votes or acknowledged entries."""
     if not (part / "lmdb" / DATA_FILE).exists():
@@ -332,8 +332,8 @@ def missing_files(part: Path) -> str:
     if not segments:
         return missing_text(f"the files of the log in {log_files}")
     for path in (part / "lmdb" / DATA_FILE, *segments):
-        if path.exists() and not os.access(path, os.R_OK | os.W_OK):
-            return f"{path} cannot be read and written by this user: {ACCESS_REMEDY}"
+        if path.exists() and not os.access(path, os.R_OK if read_only else os.R_OK | os.W_OK):
+            return f"{path} cannot be {'read' if read_only else 'read and written'} by this user: {ACCESS_REMEDY}"
     return database_fault(part) or lasting_damage(part / "lmdb")
 
 

@@ -171,6 +171,13 @@ async def test_a_commit_that_a_power_failure_left_unfinished_is_undone_in_a_copy
     assert await restored(tmp_path / "backup") == stopped.state
 
 
+def test_a_directory_that_cannot_be_written_is_read(
+    stopped: Stopped, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "access", lambda _path, mode: not mode & os.W_OK)  # root may write despite any mode
+    assert back_up(tmp_path, stopped.data_dirs[0]) == 0
+
+
 async def test_an_interrupted_backup_is_not_restored_and_can_be_repeated(stopped: Stopped, tmp_path: Path) -> None:
     back_up(tmp_path, stopped.data_dirs[0])
     index_path = Directory(tmp_path).index_path

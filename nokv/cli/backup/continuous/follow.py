@@ -52,7 +52,7 @@ at most about twice the data."""
 BASE_CHECK_S: Final = 30.0
 BASE_RETRY_S_MAX: Final = 600.0
 """The pause after a failed base doubles up to this limit, because each attempt reads the cluster again."""
-STOP_S: Final = 3.0
+STOP_S: Final = 5.0
 """How long a follower that is asked to stop tries to write the commits up to this moment."""
 CLOCK_STEP_S: Final = 0.25
 """It also follows for this long, so that the cluster's clock, which advances in ticks, has passed the moment."""

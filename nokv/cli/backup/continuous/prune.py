@@ -4,6 +4,7 @@ The state at the timestamp becomes a new base, and then older bases and segments
 all moments from this timestamp on can be restored, and the next run removes what is left.
 """
 
+import errno
 from pathlib import Path
 from typing import Final
 
@@ -42,6 +43,11 @@ def prune(archive: Archive, before: Ts, now_ms: int) -> None:
         work.mkdir()
         try:
             _prune_spans(archive, spans, before, work)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            remedy = "free as much space as one base has, there and in $TMPDIR; all kept moments can still be restored"
+            raise OSError(error.errno, f"no space for a new base in {archive.path}: {remedy}") from error
         finally:
             remove_tree(work)
 

@@ -6,6 +6,7 @@ changes too: it undoes a commit of a database that a crash has left unsynced.
 
 import os
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
@@ -156,9 +157,17 @@ def _reader(stack: ExitStack, database: Path) -> LmdbReader:
 def _lock(stack: ExitStack, path: Path, holds: DirectoryKind) -> None:
     if datadir.inspect(path, holds) is None:
         raise MissingDataError(path, f"has no data of a {holds.value}")
-    holder = stack.enter_context(datadir.lock_directory(path))
-    if holder is not None:
-        raise datadir.DataDirLockedError(path, holder)
+    # The processes of a killed node end a moment after their supervisor.
+    give_up_s = time.monotonic() + (0 if holds is DirectoryKind.NODE else datadir.ENDING_S)
+    while True:
+        with ExitStack() as attempt:
+            holder = attempt.enter_context(datadir.lock_directory(path))
+            if holder is None:
+                stack.push(attempt.pop_all())
+                return
+        if time.monotonic() >= give_up_s:
+            raise datadir.DataDirLockedError(path, holder)
+        time.sleep(datadir.LOCK_AGAIN_S)
 
 
 def _identity(path: Path, manifest: Engine) -> tuple[StoreIdentity, Progress | None]:

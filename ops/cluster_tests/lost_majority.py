@@ -145,19 +145,24 @@ class Disaster:
         elif case == "lagging":
             for node in self._survivors:
                 node.pause()
+        else:
+            await _until(self._has_stalled, f"a survivor stands in the {case}")
         await asyncio.sleep(self._options.seconds)
         await _kill(self._cluster.nodes)
         change.cancel()
         # No region can commit on one node, so a survivor has these writes too.
         self._required = required | (set() if begun is None else self._acknowledged() - begun)
 
+    async def _has_stalled(self) -> bool:
+        return any("at fault site" in node.log_tail() for node in self._survivors)
+
     async def _change_regions(self, db: "nokv.AsyncClient") -> None:
-        """Split or merge the region with the most replicas on survivors."""
+        """Split the region with the most replicas on survivors, or merge its neighbour into it."""
         stores = [node.store_id for node in self._survivors]
         regions = [route.region for route in await db.cluster.regions()]
-        source, target = max(pairwise(regions), key=lambda two: sum(one.store_id in stores for one in two[0].peers))
+        source, target = max(pairwise(regions), key=lambda two: sum(one.store_id in stores for one in two[1].peers))
         if self.result.case == "split":
-            inside = sorted(filter(source.covers, self._bank.accounts))
+            inside = sorted(filter(target.covers, self._bank.accounts))
             await db.cluster.split(inside[len(inside) // 2])
         elif self.result.case == "merge":
             await db.cluster.merge(source.id, target.id)

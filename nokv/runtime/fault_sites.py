@@ -30,6 +30,7 @@ SITES: Final[dict[str, str]] = {
     "checkpoint.written": "the transaction is written, but not synced; the engine may be in use again",
     "checkpoint.committed": "the transaction is durable, but this is not reported yet",
     "checkpoint.end": "logs are about to be cut at the indexes that the checkpoint contains",
+    "compaction.punched": "free pages of the data file have become holes, to make room for a compaction",
     "compaction.begun": "the new file of a compaction exists, without records",
     "compaction.copying": "a part of the records is written to the new file",
     "compaction.written": "a checkpoint is written to the new file, which is in use but neither synced nor renamed",

@@ -391,12 +391,14 @@ class Loop:
     # ---- checkpoints and disk ----------------------------------------------------------------------------------------
 
     def _maybe_checkpoint(self, now_ms: int) -> None:
-        core, storage = self._core, self._config.storage
+        core, storage, compactor = self._core, self._config.storage, self._compactor
         dirty_bytes = core.engine.dirty_bytes()
         limit_bytes = min(storage.checkpoint_bytes, TRANSACTION_BYTES_MAX)
-        is_large = dirty_bytes >= (limit_bytes // SMALL_CHECKPOINT_DIVISOR if self._disk_full else limit_bytes)
+        if self._disk_full or (compactor is not None and compactor.wants_small_checkpoints):
+            limit_bytes //= SMALL_CHECKPOINT_DIVISOR
+        is_large = dirty_bytes >= limit_bytes
         is_wanted = is_large or core.wants_checkpoint or now_ms >= core.host.pacer.checkpoint_due_ms
-        is_wanted = is_wanted or (self._compactor is not None and self._compactor.wants_checkpoint)
+        is_wanted = is_wanted or (compactor is not None and compactor.wants_checkpoint)
         if now_ms >= self._next_checkpoint_ms:
             is_due = is_wanted or dirty_bytes > 0
         else:

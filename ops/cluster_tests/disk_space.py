@@ -30,7 +30,10 @@ from nokv.testing.faults import deaths_at, start_doomed
 from ops.cluster_tests.program import Log, Program
 
 FAST_GC: Final = {"gc.lifetime_ms": 2000, "gc.interval_ms": 1000, "gc.keys_per_turn": 2048}
-COMPACTION_SITES: Final = tuple(name for name in SITES if name.startswith("compaction."))
+COMPACTION_SITES: Final = tuple(
+    name for name in SITES if name.startswith("compaction.") and name != "compaction.punched"
+)
+"""Holes are punched only on a full disk: see tests/processes/failures/test_full_disk.py."""
 KEPT_ONE_IN: Final = 10
 RATIO_MAX: Final = 1.5
 BATCH_KEYS: Final = 2000

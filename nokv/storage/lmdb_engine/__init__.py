@@ -4,6 +4,7 @@
 - `engine`      the engine: one transaction that stays open between checkpoints
 - `file_check`  refuses a damaged file before it is mapped
 - `head`        undoes a commit that a crash has left incomplete
+- `holes`       lends free pages to the file system, so that a compaction fits on a full disk
 - `page_bound`  bounds the disk space that a commit needs
 - `reads`       reads of a transaction, and checksums of values
 - `reader`      reads the environment of a stopped node, without changing it

@@ -273,17 +273,18 @@ def free_file(env: Any, fd: int, hurry: Event) -> None:
     try:
         # Truncating a file kills other processes that read it, and would destroy a hard link.
         with suppress(OSError, lmdb.Error):
-            env.reader_check()
-            if not os.fstat(fd).st_nlink and not _has_other_readers(env):
+            if not os.fstat(fd).st_nlink and all(pid == os.getpid() for pid, _transaction in readers_of(env)):
                 _shrink(fd, hurry)
     finally:
         env.close()
         os.close(fd)
 
 
-def _has_other_readers(env: Any) -> bool:
-    pids = {line.split()[0] for line in env.readers().splitlines()}
-    return any(pid.isdecimal() and int(pid) != os.getpid() for pid in pids)
+def readers_of(env: Any) -> list[tuple[int, int]]:
+    """The process of each open snapshot of an environment, and the transaction that it reads."""
+    env.reader_check()
+    rows = (line.split() for line in env.readers().splitlines())
+    return [(int(row[0]), int(row[-1])) for row in rows if row[0].isdecimal() and row[-1].isdecimal()]
 
 
 def _shrink(fd: int, hurry: Event) -> None:

@@ -49,8 +49,9 @@ from nokv.storage.engine import (
     Watcher,
 )
 from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, STAMP_KEYS, TS_BYTES
-from nokv.storage.lmdb_engine.compaction import FileCopy, free_file, remove_copies
+from nokv.storage.lmdb_engine.compaction import FileCopy, free_file, readers_of, remove_copies
 from nokv.storage.lmdb_engine.head import forget_head, keep_head, restore_head
+from nokv.storage.lmdb_engine.holes import HolePuncher, fill_holes
 from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, PageBound, bound_of
 from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES, Closed, LmdbReads, seal, seal_all, translate
 from nokv.storage.lmdb_engine.tree_sample import PAGE_FILL, sample_tree
@@ -78,6 +79,8 @@ LONG_VALUE_BYTES: Final = 16 << 10
 LONG_READ_BYTES_MAX: Final = 8 * MIB
 """LMDB tells the size of a value only by reading it. A transaction reads at most this many bytes of values of at least
 LONG_VALUE_BYTES in order to count their removal. After that, sizes are estimated from the number of freed pages."""
+UNWRITTEN_PAGES_MAX: Final = 100_000
+"""A transaction of this size has written nothing to the file. LMDB writes pages early if it has 131,071 of them."""
 
 _WRITE: Final = ColumnFamily.WRITE
 _EXPIRED: Final = "the snapshot has ended, because the LMDB map has grown or the space of a replaced file was needed"
@@ -161,7 +164,6 @@ class LmdbEngine(LmdbReads):
         "_checkpoints",
         "_closing",
         "_compaction_thread",
-        "_copy",
         "_data_fd",
         "_env",
         "_file_bytes",
@@ -176,6 +178,7 @@ class LmdbEngine(LmdbReads):
         "_page_bytes",
         "_path",
         "_preallocate_bytes",
+        "_puncher",
         "_readers_max",
         "_reserve_bytes",
         "_running",
@@ -188,6 +191,8 @@ class LmdbEngine(LmdbReads):
         "_watched",
         "_watcher",
         "_written",
+        "copy",
+        "has_holes",
     )
 
     def __init__(
@@ -225,7 +230,11 @@ class LmdbEngine(LmdbReads):
         self._tallies: list[Tally | None] = [None for _ in ColumnFamily]
         self._long_read_bytes = 0
         # Compaction.
-        self._copy: FileCopy | None = None
+        self.copy: FileCopy | None = None
+        """The new file, until a checkpoint has switched to it."""
+        self.has_holes = False
+        """Whether free pages of the file have no disk space (holes.py)."""
+        self._puncher: HolePuncher | None = None
         self._switching = False
         """Whether the checkpoint that is being prepared goes to the copy."""
         self._old_file: tuple[Any, int] | None = None
@@ -277,8 +286,8 @@ class LmdbEngine(LmdbReads):
         except lmdb.Error as error:
             raise translate(error, "writing") from error
         self._bound.note(cf, size_bytes)
-        if self._copy is not None:
-            self._copy.put(cf, key, stored)
+        if self.copy is not None:
+            self.copy.put(cf, key, stored)
         if cf is self._watched and self._watcher is not None:
             self._watcher.written(key, value)
 
@@ -294,8 +303,8 @@ class LmdbEngine(LmdbReads):
             raise translate(error, "deleting") from error
         if found:
             self._bound.note(cf, 0)
-            if self._copy is not None:
-                self._copy.delete(cf, key)
+            if self.copy is not None:
+                self.copy.delete(cf, key)
             if cf is self._watched and self._watcher is not None:
                 self._watcher.removed(key)
         return found
@@ -338,9 +347,9 @@ class LmdbEngine(LmdbReads):
         except lmdb.Error as error:
             raise translate(error, "writing") from error
         self._bound.note_new_run(cf, sizes)
-        if self._copy is not None:
+        if self.copy is not None:
             for key, stored in pairs:
-                self._copy.put(cf, key, stored)
+                self.copy.put(cf, key, stored)
         if cf is self._watched and self._watcher is not None:
             written = self._watcher.written
             for key, value in zip(keys, values, strict=True):
@@ -366,9 +375,9 @@ class LmdbEngine(LmdbReads):
         if not keys:
             return 0
         self._bound.note_deleted_run(cf, freed["leaf_pages"] + freed["branch_pages"])
-        if self._copy is not None:
+        if self.copy is not None:
             for key in keys:
-                self._copy.delete(cf, key)
+                self.copy.delete(cf, key)
         if (tally := self._tallies[cf]) is not None:
             if not has_short_values:
                 freed_bytes = int((freed["leaf_pages"] * PAGE_FILL + freed["overflow_pages"]) * self._page_bytes)
@@ -403,8 +412,8 @@ class LmdbEngine(LmdbReads):
 
     def transaction(self) -> int:
         """Number of the open transaction."""
-        if self._switching and self._copy is not None:
-            return self._copy.transaction()
+        if self._switching and self.copy is not None:
+            return self.copy.transaction()
         number: int = self._txn.id()
         return number
 
@@ -464,7 +473,7 @@ class LmdbEngine(LmdbReads):
         """Start a checkpoint on the engine's thread, which calls `on_written` and `on_done`."""
         self._assert_open()
         assert self._running is None, "the last checkpoint is still being synced"
-        copy = self._copy
+        copy = self.copy
         written: Future[Any] = Future()
         if copy is not None and copy.is_ready and self._finish_copy(copy):
             self._running = self._begin_switch(copy, written, on_written)
@@ -554,7 +563,7 @@ class LmdbEngine(LmdbReads):
         self._assert_open()
         assert not self.is_compacting
         map_bytes = self._map_bytes
-        copy = self._copy = FileCopy(
+        copy = self.copy = FileCopy(
             self._path,
             lambda file: self._environment(file, map_bytes, sync=False),
             self._compaction_thread,
@@ -567,15 +576,16 @@ class LmdbEngine(LmdbReads):
         site("compaction.begun")
         return copy
 
-    def continue_compaction(self) -> None:
-        """Take one short step."""
+    def continue_compaction(self) -> FileCopy:
+        """Take one short step, and return the new file."""
         self._assert_open()
-        assert self._copy is not None
-        self._copy.step(self._cursors)
+        assert self.copy is not None
+        self.copy.step(self._cursors)
+        return self.copy
 
     def cancel_compaction(self) -> None:
         """Discard the new file. After the switch to it, end the snapshots that keep the old file."""
-        copy, self._copy = self._copy, None
+        copy, self.copy, self._puncher = self.copy, None, None
         if copy is not None:
             copy.discard()
             self._freeing = self._compaction_thread.submit(free_file, copy.env, copy.fd, self._closing)
@@ -584,16 +594,38 @@ class LmdbEngine(LmdbReads):
         self._old_snapshots.clear()
         self._free_old_file()
 
-    @property
-    def is_copying(self) -> bool:
-        """Whether a compaction has begun, and no checkpoint has switched to its file yet."""
-        return self._copy is not None
+    def punch_holes(self) -> bool:
+        """Return some free pages to the file system, to make room for a compaction. False: no further ones can be.
+        Raises StorageError, which leaves the engine usable."""
+        assert self._running is None and self._synced and not self.is_compacting
+        if self._bound.limit() > UNWRITTEN_PAGES_MAX:
+            return False
+        newest = self.transaction() - 1
+        oldest = min([newest, *(transaction for _pid, transaction in readers_of(self._env))])
+        if self._puncher is None:
+            self._puncher = HolePuncher(self._data_fd, self._page_bytes)
+        self.has_holes = True
+        more = self._puncher.step(newest, oldest)
+        site("compaction.punched")
+        return more
+
+    def hole_bytes(self) -> int:
+        """The disk space that the file lacks."""
+        return max(self._file_bytes - _allocated_bytes(self._data_fd), 0) if self.has_holes else 0
+
+    def fill_holes(self) -> None:
+        """Begin to allocate the holes again, after a compaction was given up."""
+        assert not self.is_compacting
+        self._freeing = self._compaction_thread.submit(self._fill_holes)
+
+    def _fill_holes(self) -> None:
+        self.has_holes = not fill_holes(self._data_fd, self._file_bytes, self._closing)
 
     @property
     def is_compacting(self) -> bool:
-        """Whether the engine has two files: a compaction has begun, and the file that it leaves is not freed yet."""
+        """Whether the engine has two files, or its thread frees a file or fills holes."""
         frees = self._freeing is not None and not self._freeing.done()
-        return frees or self._copy is not None or self._old_file is not None
+        return frees or self.copy is not None or self._old_file is not None
 
     def _finish_copy(self, copy: FileCopy) -> bool:
         """Commit the state of this checkpoint in the copy. False: it has failed, and the old file stays in use."""
@@ -609,7 +641,7 @@ class LmdbEngine(LmdbReads):
     ) -> "Future[None]":
         txn = self._take(AssertionError("a checkpoint is running"))
         self._old_file, self._old_snapshots, self._snapshots = (self._env, self._data_fd), self._snapshots, []
-        self._copy, self._synced = None, False
+        self.copy, self._puncher, self.has_holes, self._synced = None, None, False, False
         self._env, self._dbs, self._data_fd, self._file_bytes = copy.env, copy.dbs, copy.fd, copy.file_bytes
         self._map_bytes = self._mapped_bytes = copy.env.info()["map_size"] - MAP_BYTES_SPARE - self._reserve_bytes
         return self._thread.submit(self._switch, txn, copy, written, on_written)
@@ -666,7 +698,13 @@ class LmdbEngine(LmdbReads):
         self._page_bytes = int(self._env.stat()["psize"])
         # Allocate the whole file, not only its end: LMDB leaves holes for pages that were never written.
         self._file_bytes = 0
-        self._allocate(os.fstat(self._data_fd).st_size)
+        file_bytes = os.fstat(self._data_fd).st_size
+        try:
+            self._allocate(file_bytes)
+        except OutOfSpaceError:
+            if _allocated_bytes(self._data_fd) >= file_bytes:
+                raise
+            self._file_bytes, self.has_holes = file_bytes, True  # a crash has interrupted a compaction on a full disk
         self._sync()
         return self._begin()
 
@@ -708,6 +746,8 @@ class LmdbEngine(LmdbReads):
         """Run one checkpoint. `written` receives the next transaction before the last one is synced."""
         try:
             self._allocate(bytes_after)
+            if self.has_holes:
+                self._check_space_for_holes(bytes_after - (self._last_page + 1) * self._page_bytes)
         except OutOfSpaceError as error:
             raise _NotCommittedError(txn, error) from error
         except StorageError:
@@ -769,6 +809,10 @@ class LmdbEngine(LmdbReads):
             os.ftruncate(self._data_fd, before)
             raise_os_error(error, f"allocating {target} bytes for {self._path / DATA_FILE}")
         self._file_bytes = target
+
+    def _check_space_for_holes(self, commit_bytes: int) -> None:
+        if free_bytes(self._path) < min(commit_bytes, self.hole_bytes()):
+            raise OutOfSpaceError(f"no space left for {commit_bytes} bytes of free pages in {self._path / DATA_FILE}")
 
     def _rounded(self, map_bytes: int) -> int:
         return -(-map_bytes // self._step_bytes) * self._step_bytes

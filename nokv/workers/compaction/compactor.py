@@ -1,28 +1,30 @@
 """Compactor runs the compactions of one worker, in short steps between its requests. It uses files, so it belongs to
 the loop and not to the core.
 
-    stage     work                                             ends when
-    WAITING   measures the file once a second                  a compaction is due or requested, the worker has the
-                                                               node's turn, and the copy fits on the disk
-    COPYING   copies records, at the pace of workers.pacing    a checkpoint has switched to the new file
-    FREEING   waits for the engine and for log reclamation     the old file and the old segments are freed
+A compaction begins when it is due or requested, the worker has the node's turn, and the copy fits on the disk, if
+necessary in the place of the old file's free pages. It then passes through these phases:
 
-Idle logs are truncated in all stages. A compaction that fails or runs out of space is given up, and the worker
-continues with its old file.
+    PUNCHING   returns free pages of the old file until the copy fits (nokv.storage.lmdb_engine.holes); usually skipped
+    COPYING    copies the records, until a checkpoint has switched to the new file
+    FREEING    waits until the engine has one fully allocated file again, and then passes the turn on
+    ENDED      waits for log reclamation, so that a command reports the final size
+
+A compaction that fails, runs out of space or is cancelled continues with FREEING, and the worker keeps its old file.
+Idle logs are truncated at all times.
 """
 
 import logging
 from collections.abc import Callable
+from enum import Enum
 from typing import Final
 
 from nokv.config import MIB
 from nokv.proto.placement.compaction import CompactionStage
-from nokv.storage.engine import StorageError
-from nokv.storage.lmdb_engine.compaction import FileCopy
+from nokv.storage.engine import FileUse, StorageError
 from nokv.storage.lmdb_engine.engine import LmdbEngine
 from nokv.storage.sizes.buckets import buckets_of
 from nokv.workers.compaction.idle_logs import IdleLogs
-from nokv.workers.compaction.policy import CompactionPolicy
+from nokv.workers.compaction.policy import RETRY_MS, CompactionPolicy
 from nokv.workers.compaction.turn import Turn
 from nokv.workers.pacing import NOTHING_DUE_MS, Pace
 from nokv.workers.worker import Worker
@@ -34,7 +36,7 @@ CHECK_MS: Final = 1000
 BUSY_CHECK_MS: Final = 100
 """The same during a compaction, and while a command waits."""
 SYNC_POLL_MS: Final = 2
-"""Time after which a copy that waits for its sync looks again."""
+"""Time after which a step that waits for a sync looks again."""
 SWEEP_MS: Final = 5000
 """Time between two sweeps of the idle logs."""
 BUSY_SWEEP_MS: Final = 300
@@ -43,9 +45,38 @@ SPACE_WAIT_MS: Final = 3000
 """Time for which a command waits for disk space, which the logs and the other workers may be about to return."""
 LOG_WAIT_MS_MIN: Final = 1000
 LOG_WAIT_MS_MAX: Final = 30_000
-"""Limits of the time for which a command waits for log reclamation after its copy, so that it reports the result."""
+"""Limits of the time for which a command waits for log reclamation."""
 KEEP_FREE_BYTES_MIN: Final = 8 * MIB
 """Space that a copy always leaves for logs and checkpoints. See `_keep_free_bytes`."""
+PUNCH_FACTOR: Final = 1.5
+"""Holes are punched for this multiple of the copy's expected size, which may be too low by a third."""
+
+
+class Phase(Enum):
+    """See the module docstring."""
+
+    PUNCHING = 0
+    COPYING = 1
+    FREEING = 2
+    ENDED = 3
+
+
+class _Run:
+    """One compaction."""
+
+    def __init__(self, before: FileUse, commands: set[int], now_ms: int, *, is_automatic: bool) -> None:
+        self.before: Final = before
+        self.commands: Final = set(commands)
+        """The commands that wait for it."""
+        self.began_ms: Final = now_ms
+        self.is_automatic: Final = is_automatic
+        self.phase = Phase.PUNCHING
+        self.lacked_space = False
+        """Whether the log or a checkpoint lacked space even before the copy."""
+        self.copy_bytes = 0
+        """Size of the second file."""
+        self.failure = ""
+        self.ended_ms = 0
 
 
 class Compactor:
@@ -63,33 +94,35 @@ class Compactor:
         self._pace: Final = Pace(worker.host.pacer, worker.host.pacer.copy_share)
 
         self._run: _Run | None = None
-        self._next_check_ms = self._next_sweep_ms = 0
+        self._next_check_ms = self._swept_ms = self._next_fill_ms = self._next_warning_ms = 0
         self._data_bytes, self._data_version = 0, (0, 0)
-        self._lacks_space_since_ms: int | None = None
-        self._reported_lack = False
+        self._space_deadline_ms = 0
+        """Time until which the open commands wait for disk space. 0: they do not."""
 
     # ---- for the loop ------------------------------------------------------------------------------------------------
 
     def free_bytes(self) -> int:
-        """The free space of the disk, including the space that a compaction of any worker has borrowed."""
-        return self._free_bytes() + self._turn.borrowed_bytes()
+        """The free space of the disk, as it would be without the compaction that any worker may be running."""
+        return max(self._free_bytes() + self._turn.borrowed_bytes(), 0)
 
     @property
     def wants_checkpoint(self) -> bool:
         """Whether the next checkpoint would switch to the new file."""
-        return self._run is not None and self._engine.is_copying and self._run.copy.is_ready
+        copy = self._engine.copy
+        return copy is not None and copy.is_ready
+
+    @property
+    def wants_small_checkpoints(self) -> bool:
+        """Whether each checkpoint needs free disk space, although the file is large enough."""
+        return self._engine.has_holes
 
     @property
     def due_ms(self) -> int:
         """Time at which the next pass has work."""
         run = self._run
-        if (
-            self._host.checkpoint.blocks_engine
-            or not self._worker.assigned
-            or (run is None and not self._commands.open)
-        ):
+        if (run is None and not self._commands.open) or self._host.checkpoint.blocks_engine:
             return NOTHING_DUE_MS
-        if run is not None and self._engine.is_copying and not run.copy.is_ready:
+        if run is not None and run.phase in (Phase.PUNCHING, Phase.COPYING) and not self.wants_checkpoint:
             return min(self._next_check_ms, self._pace.due_ms)
         return self._next_check_ms
 
@@ -98,25 +131,26 @@ class Compactor:
         run = self._run
         if (run is None and now_ms < self._next_check_ms) or self._host.checkpoint.blocks_engine:
             return False
-        if run is not None and self._engine.is_copying:
-            self._copy(run, now_ms)
-        if now_ms < self._next_check_ms or not self._worker.assigned:
+        if run is not None:
+            self._work(run, now_ms)
+        if now_ms < self._next_check_ms:
+            return False
+        self._next_check_ms = now_ms + (BUSY_CHECK_MS if run is not None or self._commands.open else CHECK_MS)
+        if not self._worker.assigned:
             return False
         self._measure(now_ms)
-        if run is None:
-            self._begin_if_wanted(now_ms)
-        else:
-            self._follow(run, now_ms)
-        is_busy = self._run is not None or bool(self._commands.open)
-        self._next_check_ms = now_ms + (BUSY_CHECK_MS if is_busy else CHECK_MS)
+        if run is not None:
+            self._supervise(run, now_ms)
+        elif not (self._engine.is_compacting or self._begin_if_wanted(now_ms)):
+            self._fill_holes(now_ms)
         return self._sweep_logs(now_ms)
 
-    # ---- measurements ------------------------------------------------------------------------------------------------
+    # ---- sizes and logs ----------------------------------------------------------------------------------------------
 
     def _measure(self, now_ms: int) -> None:
         engine, meter = self._engine, self._host.meter
         version = engine.transaction(), engine.dirty_bytes()
-        if version != self._data_version and (self._run is None or not engine.is_copying):
+        if version != self._data_version and engine.copy is None:
             self._data_bytes = sum([bucket.size_bytes for bucket in buckets_of(engine).items])
             self._data_version = version
         self._policy.observe(engine.file_use(), self._data_bytes, now_ms)
@@ -124,46 +158,6 @@ class Compactor:
 
     def _size_bytes(self) -> int:
         return self._policy.use.file_bytes + self._worker.wal.statistics().log_bytes
-
-    def _sweep_logs(self, now_ms: int) -> bool:
-        all_logs = bool(self._commands.open) or self._worker.admission.disk_full
-        due_ms = self._next_sweep_ms - (SWEEP_MS - BUSY_SWEEP_MS if self._commands.open else 0)
-        if now_ms < due_ms or self._host.log_full:
-            return False
-        self._next_sweep_ms = now_ms + SWEEP_MS
-        self._logs.sweep(now_ms, all_logs=all_logs)
-        return True
-
-    # ---- WAITING -----------------------------------------------------------------------------------------------------
-
-    def _begin_if_wanted(self, now_ms: int) -> None:
-        commands, disk_full = self._commands, self._worker.admission.disk_full
-        is_due = self._policy.is_due(self._host.config.gc, now_ms, disk_full=disk_full)
-        is_due &= disk_full or not self._host.copies_data  # a replica that arrives or leaves changes the size
-        if not (is_due or commands.open) or self._worker.admission.draining:
-            self._lacks_space_since_ms, self._reported_lack = None, False
-            return
-        commands.update(commands.open, CompactionStage.WAITING, self._size_bytes())
-        if not self._turn.take():
-            self._lacks_space_since_ms = None
-            return
-        needed_bytes, free_bytes = self._policy.copy_bytes + self._keep_free_bytes(), self._free_bytes()
-        if free_bytes < needed_bytes:
-            self._turn.release()
-            self._wait_for_space(needed_bytes, free_bytes, now_ms)
-            return
-        self._lacks_space_since_ms, self._reported_lack = None, False
-        try:
-            copy = self._engine.begin_compaction(keep_free_bytes=self._keep_free_bytes())
-        except StorageError as error:
-            self._turn.release()
-            self._note_failure(commands.open, str(error), now_ms)
-            return
-        self._run = _Run(copy, self._policy, now_ms, is_automatic=is_due, lacked_space=self._lacks_space())
-        self._run.commands |= commands.open
-        self._host.meter.compacting = 1
-        file_mib, copy_mib = self._policy.use.file_bytes // MIB, self._policy.copy_bytes // MIB
-        log.info("compacting the data file of %d MiB; its records need about %d MiB", file_mib, copy_mib)
 
     def _keep_free_bytes(self) -> int:
         """The space that a copy must leave. A node that refuses writes needs little, and only a compaction helps it."""
@@ -173,99 +167,164 @@ class Compactor:
     def _lacks_space(self) -> bool:
         return self._host.log_full or self._host.checkpoint.lacks_space
 
+    def _sweep_logs(self, now_ms: int) -> bool:
+        is_asked = bool(self._commands.open)
+        if now_ms - self._swept_ms < (BUSY_SWEEP_MS if is_asked else SWEEP_MS) or self._host.log_full:
+            return False
+        self._swept_ms = now_ms
+        self._logs.sweep(now_ms, all_logs=is_asked or self._worker.admission.disk_full)
+        return True
+
+    def _fill_holes(self, now_ms: int) -> bool:
+        """Begin to allocate the holes that a failed compaction has left, if there is space. Returns whether it has."""
+        engine = self._engine
+        if not engine.has_holes or now_ms < self._next_fill_ms:
+            return False
+        if self._free_bytes() < engine.hole_bytes() + KEEP_FREE_BYTES_MIN:
+            return False
+        self._next_fill_ms = now_ms + RETRY_MS
+        engine.fill_holes()
+        return True
+
+    # ---- the beginning -----------------------------------------------------------------------------------------------
+
+    def _begin_if_wanted(self, now_ms: int) -> bool:
+        commands, policy, disk_full = self._commands, self._policy, self._worker.admission.disk_full
+        is_due = policy.is_due(self._host.config.gc, now_ms, disk_full=disk_full)
+        is_due &= disk_full or not self._host.copies_data  # a replica that arrives or leaves changes the size
+        if commands.open:
+            commands.update(commands.open, CompactionStage.WAITING, self._size_bytes())
+        if not (is_due or commands.open) or self._worker.admission.draining or not self._turn.take():
+            self._space_deadline_ms = 0
+            return False
+        free_bytes, needed_bytes = self._free_bytes(), policy.copy_bytes + self._keep_free_bytes()
+        punchable_bytes = max(policy.unused_bytes - self._engine.hole_bytes(), 0)
+        if free_bytes + punchable_bytes < needed_bytes:
+            self._turn.release()
+            self._wait_for_space(needed_bytes - punchable_bytes, free_bytes, now_ms)
+            return False
+        run = self._run = _Run(policy.use, commands.open, now_ms, is_automatic=is_due)
+        self._host.meter.compacting = 1
+        self._space_deadline_ms = self._next_fill_ms = self._next_warning_ms = 0
+        sizes = policy.use.file_bytes // MIB, policy.copy_bytes // MIB
+        log.info("compacting the data file of %d MiB; its records need about %d MiB", *sizes)
+        self._work(run, now_ms)
+        return True
+
     def _wait_for_space(self, needed_bytes: int, free_bytes: int, now_ms: int) -> None:
-        reason = f"it needs {needed_bytes // MIB:,} MiB of free disk space, and {free_bytes // MIB:,} MiB are free"
-        if not self._reported_lack:
-            self._reported_lack = True
+        commands, reason = self._commands, _lack_text(needed_bytes, free_bytes)
+        if now_ms >= self._next_warning_ms:
+            self._next_warning_ms = now_ms + 10 * RETRY_MS
             log.warning("the data file cannot be compacted yet: %s", reason)
-        if not self._commands.open or self._lacks_space_since_ms is None:
-            self._lacks_space_since_ms = now_ms
-        elif now_ms - self._lacks_space_since_ms >= SPACE_WAIT_MS:
-            self._lacks_space_since_ms = None
-            self._commands.update(self._commands.open, CompactionStage.FAILED, self._size_bytes(), reason=reason)
+        if commands.open and not self._space_deadline_ms:
+            self._space_deadline_ms = now_ms + SPACE_WAIT_MS
+        elif now_ms >= self._space_deadline_ms:
+            self._space_deadline_ms = 0
+            commands.update(commands.open, CompactionStage.FAILED, self._size_bytes(), reason=reason)
 
-    # ---- COPYING and FREEING -----------------------------------------------------------------------------------------
+    # ---- steps -------------------------------------------------------------------------------------------------------
 
-    def _copy(self, run: "_Run", now_ms: int) -> None:
-        copy, pace = run.copy, self._pace
-        if copy.is_urgent or now_ms >= pace.due_ms:
-            pace.begin_step()
-            self._engine.continue_compaction()
-            pace.end_step()
-            if copy.is_waiting:
-                pace.due_ms = max(pace.due_ms, now_ms + SYNC_POLL_MS)
-            self._turn.borrow(copy.file_bytes)
+    def _work(self, run: _Run, now_ms: int) -> None:
+        """Take the next step, if the pace allows it."""
+        copy, pace = self._engine.copy, self._pace
+        if run.phase is Phase.COPYING and copy is None:
+            run.phase = Phase.FREEING  # a checkpoint has switched to the new file
+        is_due = now_ms >= pace.due_ms or (copy is not None and copy.is_urgent)
+        if not is_due or run.phase not in (Phase.PUNCHING, Phase.COPYING):
+            return
+        pace.begin_step()
+        try:
+            waits = self._punch(run) if run.phase is Phase.PUNCHING else self._copy(run)
+        except StorageError as error:
+            self._give_up(run, str(error))
+            return
+        pace.end_step()
+        if waits:
+            pace.due_ms = max(pace.due_ms, now_ms + SYNC_POLL_MS)
+        self._turn.borrow(run.copy_bytes - self._engine.hole_bytes())
+
+    def _punch(self, run: _Run) -> bool:
+        """Make room for the copy, or begin it. Returns whether the step had to wait. Raises StorageError."""
+        engine, policy, keep_bytes = self._engine, self._policy, self._keep_free_bytes()
+        if self._free_bytes() < PUNCH_FACTOR * policy.copy_bytes + keep_bytes:
+            if self._host.checkpoint.is_running:
+                return True
+            try:
+                if engine.punch_holes():
+                    return False
+            except StorageError as error:
+                log.warning("%s", error)
+        if engine.has_holes:
+            keep_bytes = max(keep_bytes, policy.use.work_bytes)
+        if (free_bytes := self._free_bytes()) < policy.copy_bytes + keep_bytes:
+            hole_bytes = engine.hole_bytes()
+            raise StorageError(_lack_text(policy.copy_bytes + keep_bytes - hole_bytes, free_bytes - hole_bytes))
+        engine.begin_compaction(keep_free_bytes=keep_bytes)
+        run.phase, run.lacked_space = Phase.COPYING, self._lacks_space()
+        return False
+
+    def _copy(self, run: _Run) -> bool:
+        """Copy the next records. Returns whether the step had to wait. Raises StorageError."""
+        copy = self._engine.continue_compaction()
+        run.copy_bytes = copy.file_bytes
         if copy.failure is not None:
-            self._give_up(run, str(copy.failure), now_ms)
+            raise copy.failure
+        return copy.is_waiting
 
-    def _follow(self, run: "_Run", now_ms: int) -> None:
-        """Report the progress, and end the compaction when it is complete or must not continue."""
-        commands, engine = self._commands, self._engine
-        needs_space = self._free_bytes() < self._keep_free_bytes() // 2 or (
-            self._lacks_space() and not run.lacked_space
-        )
-        if engine.is_copying:
-            run.commands |= commands.open
-            if needs_space:
-                self._give_up(run, "the disk has become too full", now_ms)
-            elif not (run.is_automatic or commands.open):
-                self._give_up(run, "it was cancelled", now_ms)
-            else:
-                percent = min(100 * run.copy.records // max(run.records, 1), 99)
-                commands.update(run.commands, CompactionStage.COPYING, self._size_bytes(), percent=percent)
-            return
-        commands.update(run.commands, CompactionStage.FREEING, self._size_bytes(), percent=100)
-        if engine.is_compacting:
-            if needs_space:
+    def _give_up(self, run: _Run, reason: str) -> None:
+        log.warning("the compaction of the data file is given up: %s", reason)
+        self._engine.cancel_compaction()
+        run.phase, run.failure = Phase.FREEING, reason
+
+    # ---- progress and end --------------------------------------------------------------------------------------------
+
+    def _supervise(self, run: _Run, now_ms: int) -> None:
+        """End the phases that are complete or must not continue, and report the progress."""
+        commands, engine, copy = self._commands, self._engine, self._engine.copy
+        needs_space = self._free_bytes() < self._keep_free_bytes() // 2
+        needs_space |= self._lacks_space() and not run.lacked_space
+        if run.phase in (Phase.PUNCHING, Phase.COPYING):
+            run.commands.update(commands.open)
+            if not (run.is_automatic or commands.open):
+                self._give_up(run, "it was cancelled")
+            elif needs_space and run.phase is Phase.COPYING:
+                self._give_up(run, "the disk has become too full")
+            percent = 0 if copy is None else min(100 * copy.records // max(run.before.records, 1), 99)
+            commands.update(run.commands, CompactionStage.COPYING, self._size_bytes(), percent=percent)
+        elif run.phase is Phase.FREEING:
+            commands.update(run.commands, CompactionStage.FREEING, self._size_bytes(), percent=100)
+            if not engine.is_compacting:
+                run.copy_bytes = 0
+                if not self._fill_holes(now_ms):
+                    self._end(run, now_ms)
+                    return
+            elif needs_space:
                 engine.cancel_compaction()  # ends the snapshots that keep the old file
-            return
-        if not run.ended_ms:
-            self._end(run, now_ms)
-        waited_ms = now_ms - run.ended_ms
-        logs_shrink = waited_ms < LOG_WAIT_MS_MIN or (self._logs.has_garbage and waited_ms < LOG_WAIT_MS_MAX)
-        if not (logs_shrink and run.commands & commands.open):
-            commands.update(run.commands, CompactionStage.DONE, self._size_bytes(), percent=100)
+            self._turn.borrow(run.copy_bytes - engine.hole_bytes())
+        elif run.failure or not (run.commands & commands.open and self._logs_shrink(now_ms - run.ended_ms)):
+            stage = CompactionStage.FAILED if run.failure else CompactionStage.DONE
+            commands.update(run.commands, stage, self._size_bytes(), percent=100, reason=run.failure)
             self._run = None
 
-    def _end(self, run: "_Run", now_ms: int) -> None:
-        """Pass the turn on, because the engine has only one file again."""
+    def _logs_shrink(self, waited_ms: int) -> bool:
+        return waited_ms < LOG_WAIT_MS_MIN or (waited_ms < LOG_WAIT_MS_MAX and self._logs.has_garbage)
+
+    def _end(self, run: _Run, now_ms: int) -> None:
         meter, file_bytes, took_ms = self._host.meter, self._policy.use.file_bytes, now_ms - run.began_ms
-        run.ended_ms, meter.compacting = now_ms, 0
+        run.phase, run.ended_ms, meter.compacting = Phase.ENDED, now_ms, 0
         self._turn.release()
-        if not run.has_failed:
-            self._policy.compacted(took_ms, now_ms)
-            meter.compactions += 1
-            meter.compacted_bytes += max(run.file_bytes - file_bytes, 0)
-            sizes = run.file_bytes // MIB, file_bytes // MIB
-            log.info("compacted the data file from %d MiB to %d MiB in %.1f s", *sizes, took_ms / 1000)
-
-    def _give_up(self, run: "_Run", reason: str, now_ms: int) -> None:
-        self._engine.cancel_compaction()
-        run.has_failed = True
-        run.commands |= self._commands.open
-        self._note_failure(run.commands, reason, now_ms)
-
-    def _note_failure(self, commands: set[int], reason: str, now_ms: int) -> None:
-        log.warning("the compaction of the data file is given up: %s", reason)
-        self._host.meter.compactions_failed += 1
-        self._policy.failed(now_ms)
-        self._commands.update(commands, CompactionStage.FAILED, self._size_bytes(), reason=reason)
+        if run.failure:
+            self._policy.failed(now_ms)
+            meter.compactions_failed += 1
+            return
+        self._policy.compacted(took_ms, now_ms)
+        meter.compactions += 1
+        meter.compacted_bytes += max(run.before.file_bytes - file_bytes, 0)
+        sizes = run.before.file_bytes // MIB, file_bytes // MIB
+        log.info("compacted the data file from %d MiB to %d MiB in %.1f s", *sizes, took_ms / 1000)
 
 
-class _Run:
-    """One compaction, from the creation of its file until the engine has only one file again."""
-
-    def __init__(
-        self, copy: FileCopy, policy: CompactionPolicy, now_ms: int, *, is_automatic: bool, lacked_space: bool
-    ) -> None:
-        self.copy: Final = copy
-        self.file_bytes: Final = policy.use.file_bytes
-        self.records: Final = policy.use.records
-        self.began_ms: Final = now_ms
-        self.is_automatic: Final = is_automatic
-        self.lacked_space: Final = lacked_space
-        """Whether the log or a checkpoint lacked space even before the copy."""
-        self.commands: set[int] = set()
-        """The commands that wait for it."""
-        self.has_failed = False
-        self.ended_ms = 0
+def _lack_text(needed_bytes: int, free_bytes: int) -> str:
+    return (
+        f"it needs {-(-needed_bytes // MIB):,} MiB of free disk space, and {max(free_bytes, 0) // MIB:,} MiB are free"
+    )

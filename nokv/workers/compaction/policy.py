@@ -90,6 +90,11 @@ class CompactionPolicy:
         return self._rounded(self._packed_bytes())
 
     @property
+    def unused_bytes(self) -> int:
+        """The pages of the file that contain no record at all."""
+        return max(self.use.file_bytes - self._used_bytes(), 0)
+
+    @property
     def reclaimable_bytes(self) -> int:
         """Space that a compaction would return for good."""
         return self._gain_bytes(self._packed_bytes())

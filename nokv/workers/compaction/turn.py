@@ -1,8 +1,9 @@
 """Lets one worker of a node compact at a time, so that a node needs the disk space for only one copy. The turn is a
 lock on a file in the run directory, so it ends with the process that holds it.
 
-The file contains the disk space that the compaction has borrowed, in decimal digits. All workers count this space as
-free, because the compaction returns it before the disk is full. So a compaction never makes a node refuse writes.
+The file contains the disk space that the compaction has borrowed, as a decimal number: the size of its copy, less the
+holes in the old file. All workers add it to the free space. So a compaction never makes a node refuse writes, and the
+node does not begin to accept writes that would take the space of the copy.
 """
 
 import fcntl
@@ -42,7 +43,7 @@ class Turn:
         fcntl.flock(self._fd, fcntl.LOCK_UN)
 
     def borrow(self, size_bytes: int) -> None:
-        """Tell the other workers the size of the second file. REQUIRES: this worker has the turn, or the size is 0."""
+        """Tell the other workers the borrowed space. REQUIRES: this worker has the turn, or the size is 0."""
         if size_bytes != self._borrowed_bytes:
             self._borrowed_bytes = size_bytes
             self._write()
@@ -52,7 +53,7 @@ class Turn:
         if self._held:
             return self._borrowed_bytes
         digits = os.pread(self._fd, _DIGITS, 0)
-        if not digits.isdigit() or not int(digits):
+        if not digits.removeprefix(b"-").isdigit() or not int(digits):
             return 0
         if self._lock(fcntl.LOCK_SH):  # the worker that wrote the number has died
             fcntl.flock(self._fd, fcntl.LOCK_UN)

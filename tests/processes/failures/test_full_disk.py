@@ -5,6 +5,7 @@ Each node has its own file system, a tmpfs that the test mounts. A large file ta
 """
 
 import os
+import signal
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,13 +13,15 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.node.supervision.children import module_command
 from nokv.proto import errors
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation, MutationOp, OnePhaseRequest
 from nokv.proto.region import FIRST_EPOCH
+from nokv.runtime.process import FAULT_SITE
 from nokv.testing.cluster import LocalCluster
-from nokv.testing.faults import kill_everything
+from nokv.testing.faults import deaths_at, kill_everything, start_doomed
 from tests.processes.raw import RawClient
 from tests.processes.waiting import retry, wait_until
 
@@ -183,3 +186,111 @@ def test_another_store_takes_over_when_the_disk_of_a_leader_is_nearly_full(disk:
         assert db.get(b"k") == b"beside the full disk"
         wait_until(lambda: cluster.leader_count()[1] == 0, "another store to lead")
         empty(disk)
+
+
+# ---- compactions ----------------------------------------------------------------------------------------------------
+
+FAST_GC = {"gc.lifetime_ms": 1000, "gc.interval_ms": 500, "gc.keys_per_turn": 2048, "gc.compact_bytes_min": 4 * MIB}
+SHORT_LOG = {"raft.log_retain_bytes": MIB}
+BY_COMMAND = {**SETTINGS, **LOW_MARK, **FAST_GC, **SHORT_LOG, "gc.compact_free_share": 0}
+PAIRS = {b"k%05d" % number: b"%05d" % number * 780 for number in range(16_000)}
+"""62 MiB. Each value has a page of its own."""
+
+
+def load_and_delete_half(cluster: LocalCluster, db: nokv.Client) -> dict[bytes, bytes]:
+    """Returns the pairs that are left after garbage collection."""
+    db.loader(PAIRS).run()
+    db.delete_many(list(PAIRS)[::2])
+    wait_until(lambda: [load.keys for load in cluster.status(cluster.nodes[0]).loads] == [8000], "garbage collection")
+    return dict(list(PAIRS.items())[1::2])
+
+
+def compact(cluster: LocalCluster) -> "subprocess.Popen[str]":
+    command = module_command("nokv.cli.node", "compact", "--url", cluster.url)
+    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+
+
+def files_of_engine(disk: Path) -> dict[str, os.stat_result]:
+    return {path.name: path.stat() for path in (disk / "d/node-1/worker-00/lmdb").iterdir()}
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("site", ["", "compaction.punched", "compaction.copying", "compaction.renamed"])
+def test_deletes_end_a_full_disk_although_the_copy_is_larger_than_the_free_space(disk: Path, site: str) -> None:
+    settings = {**SETTINGS, **LOW_MARK, **FAST_GC, **SHORT_LOG}
+    with (
+        LocalCluster(nodes=1, workers=1, regions=1, data_dir=disk / "d", settings=settings) as cluster,
+        nokv.Client(cluster.url, timeout=60.0) as db,
+    ):
+        node = cluster.nodes[0]
+        db.loader(PAIRS).run()
+        if site:
+            node.stop()
+            start_doomed(node, site)
+        wait_until(lambda: 0 < cluster.status(node).node.workers[0].stats.wal_bytes < 4 * MIB, "a short log")
+        fill(disk, leave=14 * MIB)
+        wait_until(lambda: states(cluster) == {"disk_full"}, "a full disk")
+        db.delete_many(list(PAIRS)[::2])
+        wait_until(lambda: "compacted the data file" in node.log_path.read_text() or site, "a compaction")
+        wait_until(lambda: states(cluster) == {"up"} and len(files_of_engine(disk)) == 3, "writes to be accepted")
+        retry(lambda: db.put(b"later", b"accepted"))
+        assert dict(db.scan(b"k", b"l")) == dict(list(PAIRS.items())[1::2])
+        assert deaths_at(node, site) == bool(site)
+
+
+@pytest.mark.soak
+def test_a_compaction_that_cannot_fit_names_the_space_that_it_needs(disk: Path) -> None:
+    with (
+        LocalCluster(nodes=1, workers=1, regions=1, data_dir=disk / "d", settings=BY_COMMAND) as cluster,
+        nokv.Client(cluster.url, timeout=60.0) as db,
+    ):
+        db.loader(PAIRS).run()
+        fill(disk, leave=26 * MIB)
+        with compact(cluster) as command:
+            assert "MiB of free disk space, and " in command.communicate()[1]
+        assert command.returncode == 3
+        db.put(b"later", b"accepted")
+        assert "disk nearly full" not in cluster.nodes[0].log_path.read_text()
+
+
+@pytest.mark.soak
+def test_a_copy_does_not_make_the_node_refuse_writes(disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The worker checks the disk while it has both files."""
+    monkeypatch.setenv(FAULT_SITE, "compaction.synced:1:stall=2500")
+    with (
+        LocalCluster(nodes=1, workers=1, regions=1, data_dir=disk / "d", settings=BY_COMMAND) as cluster,
+        nokv.Client(cluster.url, timeout=60.0) as db,
+    ):
+        kept = load_and_delete_half(cluster, db)
+        fill(disk, leave=20 * MIB)
+        with compact(cluster) as command:
+            assert command.wait() == 0, command.communicate()
+        assert "disk nearly full" not in cluster.nodes[0].log_path.read_text()
+        assert dict(db.scan()) == kept
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("trouble", ["the disk fills up", "Ctrl-C"])
+def test_a_compaction_is_given_up_cleanly(disk: Path, monkeypatch: pytest.MonkeyPatch, trouble: str) -> None:
+    monkeypatch.setenv(FAULT_SITE, "compaction.begun:1:stall=2000")
+    with (
+        LocalCluster(nodes=1, workers=1, regions=1, data_dir=disk / "d", settings=BY_COMMAND) as cluster,
+        nokv.Client(cluster.url, timeout=60.0) as db,
+    ):
+        node, kept = cluster.nodes[0], load_and_delete_half(cluster, db)
+        fill(disk, leave=30 * MIB)
+        old = files_of_engine(disk)["data.mdb"]
+        with compact(cluster) as command:
+            wait_until(lambda: deaths_at(node, "compaction.begun"), "the copy to begin")
+            if trouble == "Ctrl-C":
+                command.send_signal(signal.SIGINT)
+            else:
+                fill(disk, leave=20 * MIB)
+            assert command.wait() == (130 if trouble == "Ctrl-C" else 3)
+        wait_until(lambda: "given up" in node.log_path.read_text(), "the end of the compaction")
+        empty(disk)
+        wait_until(lambda: files_of_engine(disk)["data.mdb"].st_blocks >= old.st_blocks, "the holes to be filled")
+        assert len(files_of_engine(disk)) == 3 and files_of_engine(disk)["data.mdb"].st_ino == old.st_ino
+        retry(lambda: db.put(b"later", b"accepted"))
+        assert dict(db.scan(b"k", b"l")) == kept
+        assert not cluster.status(node).node.workers[0].restarts

@@ -3,10 +3,12 @@
 import errno
 import os
 import shutil
+import struct
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
+import lmdb
 import pytest
 
 from nokv.proto.ids import Ts
@@ -14,7 +16,8 @@ from nokv.runtime import fault_sites
 from nokv.storage.engine import ColumnFamily, OutOfSpaceError, Reader, SnapshotExpiredError
 from nokv.storage.keys import EMPTY_RANGES_KEY, versioned_key
 from nokv.storage.lmdb_engine.compaction import FileCopy
-from nokv.storage.lmdb_engine.engine import DATA_FILE, MIB, LmdbEngine
+from nokv.storage.lmdb_engine.engine import DATA_FILE, MIB, LmdbEngine, LmdbSnapshot
+from nokv.storage.lmdb_engine.holes import FreePages
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from nokv.storage.sizes.buckets import buckets_of
 
@@ -51,6 +54,11 @@ def copy_all(engine: LmdbEngine, *, keep_free_bytes: int = 0) -> FileCopy:
     while not (copy.is_ready or copy.failure):
         engine.continue_compaction()
     return copy
+
+
+def punch_all(engine: LmdbEngine) -> None:
+    while engine.punch_holes():
+        pass
 
 
 def wait_until_freed(engine: LmdbEngine) -> None:
@@ -94,7 +102,7 @@ def test_changes_during_compactions_are_in_the_new_file(engine: LmdbEngine, tmp_
             change_at_random(engine, rng)
         expected = content(engine)
         engine.checkpoint()
-        assert copy.failure is None and not engine.is_copying
+        assert copy.failure is None and engine.copy is None
         assert content(engine) == expected
         wait_until_freed(engine)
     engine.close()
@@ -127,6 +135,7 @@ def test_a_crash_at_each_step_leaves_the_old_or_the_new_checkpoint(engine: LmdbE
             shutil.copytree(tmp_path / "db", tmp_path / name)
 
     fault_sites.arm(keep_files)
+    punch_all(engine)
     copy_all(engine)
     engine.checkpoint()
     wait_until_freed(engine)
@@ -231,4 +240,81 @@ def test_sizes_stay_valid_and_unmaintained_stamps_are_deleted(engine: LmdbEngine
     restarted = LmdbEngine(tmp_path / "db")
     assert buckets_of(restarted).items == buckets.items and not buckets.items[0].estimated
     assert restarted.get(META, EMPTY_RANGES_KEY) is None
+    restarted.close()
+
+
+# ---- holes ----------------------------------------------------------------------------------------------------------
+
+
+def test_each_page_is_either_in_a_tree_or_listed_as_free(engine: LmdbEngine, tmp_path: Path) -> None:
+    """The snapshot lets the list grow to several levels, with records in leaves and in overflow pages."""
+    rng, _snapshot = Random(1), engine.snapshot()
+    for _ in range(150):
+        change_at_random(engine, rng)
+        engine.checkpoint()
+    newest = engine.transaction() - 1
+    engine.close()
+    with lmdb.open(str(tmp_path / "db"), max_dbs=4, readonly=True) as env:
+        dbs = [env.open_db(cf.name.lower().encode(), create=False) for cf in ColumnFamily]
+        with env.begin() as txn:
+            stats = [env.stat(), *map(txn.stat, dbs)]
+    used = sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
+    with open(tmp_path / "db" / DATA_FILE, "rb") as file:
+        depth, *own = struct.unpack("<H3Q", os.pread(file.fileno(), 26, newest % 2 * 4096 + 46))
+        free = FreePages(file.fileno(), 4096, newest)
+        pages = [page for _key, first, count in free.runs(newest) for page in range(first, first + count)]
+    assert depth > 1 and all(own)
+    assert len(pages) == len(set(pages)) == free.last_page - 1 - used - sum(own)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_holes_change_neither_the_records_nor_open_snapshots(engine: LmdbEngine, tmp_path: Path, seed: int) -> None:
+    rng, snapshots = Random(seed), list[tuple[LmdbSnapshot, object]]()
+    for _ in range(12):
+        if rng.random() < 0.3:
+            snapshots.append((snapshot := engine.snapshot(), content(snapshot)))
+        for _ in range(20):
+            change_at_random(engine, rng)
+        expected = content(engine)
+        if rng.random() < 0.5:
+            engine.punch_holes()  # the next sweep continues after a commit
+        else:
+            punch_all(engine)
+            engine.cancel_compaction()
+        engine.checkpoint()
+        assert content(engine) == expected
+        assert all(content(snapshot) == seen for snapshot, seen in snapshots)
+        if snapshots and rng.random() < 0.3:
+            snapshots.pop(0)[0].close()
+    engine.close()
+    with LmdbReader(tmp_path / "db") as reader:
+        assert content(reader) == expected
+
+
+def test_holes_return_the_free_pages_and_are_filled_again(engine: LmdbEngine, tmp_path: Path) -> None:
+    engine.put(META, b"later", b"")
+    engine.checkpoint()
+    file, before = tmp_path / "db" / DATA_FILE, content(engine)
+    punch_all(engine)
+    assert file.stat().st_blocks * 512 < engine.file_use().tree_bytes + MIB // 4
+    engine.fill_holes()
+    wait_until_freed(engine)
+    assert file.stat().st_blocks * 512 >= file.stat().st_size and not engine.has_holes
+    assert content(engine) == before
+
+
+def test_a_file_with_holes_opens_on_a_full_disk_and_postpones_its_checkpoints(
+    engine: LmdbEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = content(engine)
+    punch_all(engine)
+    engine.close()
+    with monkeypatch.context() as full_disk:
+        full_disk.setattr("nokv.storage.lmdb_engine.engine.free_bytes", lambda _path: 0)
+        restarted = LmdbEngine(tmp_path / "db", preallocate_bytes=MIB)
+        assert content(restarted) == before
+        restarted.put(META, b"later", b"")
+        with pytest.raises(OutOfSpaceError):
+            restarted.checkpoint()
+    restarted.checkpoint()
     restarted.close()

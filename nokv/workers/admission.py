@@ -8,7 +8,8 @@ that its request cannot be served.
   reserved keys and leadership. The refusal names the first check that fails. A refused request has changed nothing.
 - A request that older nodes do not know is refused until the cluster has its data format (nokv.proto.formats).
 - While the disk is full, a leader accepts only writes that delete data or end a transaction (`frees_space`), and
-  refuses the others with DiskFull. A follower replies NotLeader.
+  refuses the others with DiskFull. A follower replies NotLeader. Deletes also take space at first, so they are refused
+  when they would leave none for garbage collection (compaction/policy.py).
 - The epoch in the request is compared with the applied description of the region. The epoch is checked again
   when the entry is applied (state_machine.py).
 - A write never overtakes a prefetched write of the same connection and key, whose caller may have given up and be
@@ -139,6 +140,8 @@ class Admission:
         self._throttle = _throttle_of(config)
         self.free_bytes = -1  # the disk was not checked yet
         self.disk_full = False
+        self.refuses_deletes = False
+        """Whether the rest of a full disk is needed to collect the keys that are already deleted."""
         self.degraded_disks: tuple[StoreId, ...] = ()
         """Stores with a slow or nearly full disk. Such a store would pass on any leadership that it receives
         (leader_eviction.py)."""
@@ -246,7 +249,7 @@ class Admission:
     ) -> errors.ErrorDetail | None:
         if isinstance(request, GcRequest) and not self._config.gc.by_clients:
             return errors.InvalidArgument("kind", "gc.by_clients is off, so clients cannot request garbage collection")
-        if self.disk_full and not frees_space(request):
+        if self.disk_full and (not frees_space(request) or (self.refuses_deletes and _begins_deletion(request))):
             if not replica.leads:
                 return replica.not_leader()
             return errors.DiskFull(self._store_id, self.free_bytes, self._config.storage.free_bytes_resume)
@@ -414,6 +417,10 @@ def frees_space(request: KvRequest) -> bool:
             return True
         case _:
             return False
+
+
+def _begins_deletion(request: KvRequest) -> bool:
+    return isinstance(request, OnePhaseRequest | PrewriteRequest | DeleteRangeRequest)
 
 
 SECOND_MS: Final = 1000

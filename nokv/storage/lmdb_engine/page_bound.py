@@ -7,7 +7,7 @@ and at most `limit`.
 
 Reasoning, for each tree of depth d with P pages before the transaction and n changes of b bytes in total:
 - A change copies the path from root to leaf, and a deletion may also copy a sibling on every level. A page is copied
-  once in a transaction. So at most min(2 d n, P) pages are copied.
+  once in a transaction. So at most 2 n of the leaves and 2 (d - 1) n of the branches are copied.
 - A page that overflows splits into halves, each of which has at least about a quarter of a page of the tree's largest
   nodes. Every existing page can split once immediately. After that, each further split needs a quarter of a page of new
   bytes. So at most min(n, P) + 4 b' / page are new, where b' includes the 8-byte node header and the 2-byte slot.
@@ -89,7 +89,8 @@ class PageBound:
         for shape, changes, changed_bytes in zip(self._shapes, self._changes, self._bytes, strict=True):
             if changes:
                 existing = shape.branch_pages + shape.leaf_pages
-                pages += min(2 * changes * max(shape.depth, 1), existing)
+                pages += min(2 * changes, shape.leaf_pages)
+                pages += min(2 * changes * max(shape.depth - 1, 0), shape.branch_pages)
                 pages += min(changes, existing) + 4 * changed_bytes // self._page_bytes + shape.depth + 2
         return pages + (self._file_pages + pages) // FREE_LIST_SHARE + SLACK_PAGES
 

@@ -34,7 +34,9 @@ log = logging.getLogger("nokv.compaction")
 CHECK_MS: Final = 1000
 """Time between two measurements. A worker without a compaction makes them in passes that happen anyway."""
 BUSY_CHECK_MS: Final = 100
-"""The same during a compaction, and while a command waits."""
+"""The same during a compaction, while a command waits, and while the disk is full."""
+BUCKETS_PER_MS: Final = 100
+"""Rate at which the sizes of key ranges are added up, so that large files take below 1 % of the time."""
 SYNC_POLL_MS: Final = 2
 """Time after which a step that waits for a sync looks again."""
 SWEEP_MS: Final = 5000
@@ -94,7 +96,7 @@ class Compactor:
         self._pace: Final = Pace(worker.host.pacer, worker.host.pacer.copy_share)
 
         self._run: _Run | None = None
-        self._next_check_ms = self._swept_ms = self._next_fill_ms = self._next_warning_ms = 0
+        self._next_check_ms = self._next_sum_ms = self._swept_ms = self._next_fill_ms = self._next_warning_ms = 0
         self._data_bytes, self._data_version = 0, (0, 0)
         self._space_deadline_ms = 0
         """Time until which the open commands wait for disk space. 0: they do not."""
@@ -135,7 +137,8 @@ class Compactor:
             self._work(run, now_ms)
         if now_ms < self._next_check_ms:
             return False
-        self._next_check_ms = now_ms + (BUSY_CHECK_MS if run is not None or self._commands.open else CHECK_MS)
+        is_busy = run is not None or self._commands.open or self._worker.admission.disk_full
+        self._next_check_ms = now_ms + (BUSY_CHECK_MS if is_busy else CHECK_MS)
         if not self._worker.assigned:
             return False
         self._measure(now_ms)
@@ -148,13 +151,16 @@ class Compactor:
     # ---- sizes and logs ----------------------------------------------------------------------------------------------
 
     def _measure(self, now_ms: int) -> None:
-        engine, meter = self._engine, self._host.meter
+        engine, meter, admission = self._engine, self._host.meter, self._worker.admission
         version = engine.transaction(), engine.dirty_bytes()
-        if version != self._data_version and engine.copy is None:
-            self._data_bytes = sum([bucket.size_bytes for bucket in buckets_of(engine).items])
-            self._data_version = version
+        if version != self._data_version and now_ms >= self._next_sum_ms:
+            buckets = buckets_of(engine).items
+            self._data_bytes, self._data_version = sum([bucket.size_bytes for bucket in buckets]), version
+            self._next_sum_ms = now_ms + len(buckets) // BUCKETS_PER_MS
         self._policy.observe(engine.file_use(), self._data_bytes, now_ms)
         meter.file_bytes, meter.reclaimable_bytes = self._policy.use.file_bytes, self._policy.reclaimable_bytes
+        free_bytes = self.free_bytes() if admission.disk_full else 0
+        admission.refuses_deletes = self._policy.refuses_deletes(free_bytes, disk_full=admission.disk_full)
 
     def _size_bytes(self) -> int:
         return self._policy.use.file_bytes + self._worker.wal.statistics().log_bytes

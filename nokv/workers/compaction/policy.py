@@ -16,8 +16,9 @@ Unless the disk is full, a compaction waits until the data has stopped shrinking
 from collections import deque
 from typing import Final, NamedTuple
 
-from nokv.config import GcSection
+from nokv.config import MIB, GcSection
 from nokv.storage.engine import FileUse
+from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE
 
 RECORD_OVERHEAD_BYTES: Final = 16
 """Space of a record in a page beyond its key and value."""
@@ -36,6 +37,8 @@ REST_FACTOR: Final = 4
 RETRY_MS: Final = 30_000
 RETRY_MS_MAX: Final = 600_000
 """The pause after a failure begins at RETRY_MS, and doubles up to this time."""
+RESERVE_BYTES_MAX: Final = 64 * MIB
+"""Space for the small checkpoints of garbage collection on a full disk, without the list of free pages."""
 
 
 class _Sample(NamedTuple):
@@ -61,7 +64,7 @@ class CompactionPolicy:
         self._packed: _Packed | None = None
         self._peak_data_bytes = 0
         """Since the last compaction."""
-        self._rest_until_ms = 0
+        self._rest_until_ms = self._reserve_bytes = 0
         self._retry_ms = RETRY_MS
         self.use = FileUse(0, 0, 0, 0, 0, 0)
 
@@ -118,6 +121,16 @@ class CompactionPolicy:
             or (gain_bytes >= much_bytes and data_bytes <= SHRUNK_SHARE * self._peak_data_bytes)
             or (gains_some and data_bytes < SHRUNK_SHARE * self._packed.data_bytes)
         )
+
+    def refuses_deletes(self, free_bytes: int, *, disk_full: bool) -> bool:
+        """Whether deletes must wait for garbage collection. Call it after each observation.
+
+        A delete adds a record. If deletes took the last space, no checkpoint could remove the deleted values any more.
+        So they leave as much as their own largest checkpoint has needed since the disk became full.
+        """
+        work_bytes = min(self.use.work_bytes, RESERVE_BYTES_MAX + self.use.file_bytes // FREE_LIST_SHARE)
+        self._reserve_bytes = max(self._reserve_bytes, work_bytes) if disk_full else 0
+        return free_bytes + self.unused_bytes < self._reserve_bytes
 
     def _gain_bytes(self, page_bytes: int) -> int:
         work_bytes = max(sample.work_bytes for sample in self._samples)

@@ -37,6 +37,19 @@ def test_a_full_disk_refuses_writes_and_accepts_deletes_until_space_is_free() ->
     assert not cluster.answer(cluster.put(leader, b"k", b"w")).refused
 
 
+def test_deletes_are_refused_if_garbage_collection_needs_the_space_but_a_begun_one_commits() -> None:
+    cluster = Cluster()
+    leader, start_ts = cluster.leader(), cluster.timestamp()
+    cluster.core(leader).set_disk(free_bytes=1, full=True)
+    prewrite = kv.PrewriteRequest(FIRST_EPOCH, (kv.Mutation(kv.MutationOp.DELETE, b"k"),), b"k", start_ts, 3000)
+    assert not cluster.answer(cluster.send(leader, Kind.KV_PREWRITE, prewrite)).refused
+    cluster.core(leader).admission.refuses_deletes = True
+    commit = kv.CommitRequest(FIRST_EPOCH, (b"k",), start_ts, cluster.timestamp())
+    assert not cluster.answer(cluster.send(leader, Kind.KV_COMMIT, commit)).refused
+    delete = kv.DeleteRangeRequest(FIRST_EPOCH, b"a", b"z", cluster.timestamp(), 10)
+    assert isinstance(cluster.answer(cluster.send(leader, Kind.KV_DELETE_RANGE, delete)).detail, errors.DiskFull)
+
+
 def test_a_full_disk_accepts_deletes_that_span_regions() -> None:
     """Deletes in several regions write locks first. A request that also contains a put is refused."""
     cluster = Cluster()

@@ -78,3 +78,11 @@ def test_the_pause_doubles_with_each_failure() -> None:
         file.policy.failed(file.now_ms)
         assert not file.stays(1024, 110, 100, ms=pause_ms - 1000).is_due()
         assert file.stays(1024, 110, 100, ms=1000).is_due()
+
+
+def test_many_deletes_on_a_full_disk_leave_the_space_for_their_collection() -> None:
+    file = File().stays(1024, 1020, 900)
+    assert not file.policy.refuses_deletes(MIB, disk_full=True), "single deletes need hardly any space"
+    assert not file.stays(1024, 1000, 900, work=40).policy.refuses_deletes(100 * MIB, disk_full=True)
+    assert file.stays(1120, 1100, 950).policy.refuses_deletes(4 * MIB, disk_full=True)
+    assert not file.stays(1120, 900, 800).policy.refuses_deletes(4 * MIB, disk_full=True), "pages have become free"

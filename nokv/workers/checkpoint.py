@@ -32,6 +32,10 @@ from typing import Final
 TRANSACTION_BYTES_MAX: Final = 40 << 20
 """Size at which the open transaction is full. The engine has room for much more, because a single entry may change
 10,000 pages."""
+SMALL_CHECKPOINT_DIVISOR: Final = 8
+"""Factor by which transactions are smaller while the disk is nearly full. The data file was allocated for checkpoints
+of full size, so small checkpoints seldom need more space, and the free space stays available for the logs. With
+checkpoints of full size, deletes and garbage collection would need 50 to 80 MiB per worker."""
 
 
 class Phase(IntEnum):
@@ -77,9 +81,11 @@ class Checkpoint:
     def __init__(self) -> None:
         self.phase = Phase.IDLE
         self.transaction_full = False
-        """Whether the open transaction had reached TRANSACTION_BYTES_MAX when it was last measured."""
+        """Whether the open transaction had reached its largest size when it was last measured."""
+        self.divisor = 1
+        """SMALL_CHECKPOINT_DIVISOR while transactions must be small."""
 
-        # These values follow from the two above. They are no properties, because each pass reads them several times.
+        # These values follow from the first two. They are no properties, because each pass reads them several times.
         self.is_running = False
         """Whether the helper thread works on a checkpoint, so that no other checkpoint can begin."""
         self.blocks_engine = False

@@ -27,7 +27,7 @@ from nokv.status.process_status import OUTCOMES
 from nokv.storage.engine import Engine, OutOfSpaceError
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.reclaimer import LogReclaimer
-from nokv.workers.checkpoint import TRANSACTION_BYTES_MAX, Phase
+from nokv.workers.checkpoint import SMALL_CHECKPOINT_DIVISOR, TRANSACTION_BYTES_MAX, Phase
 from nokv.workers.compaction.compactor import Compactor
 from nokv.workers.effects import NO_EFFECTS, Effects
 from nokv.workers.environment import Environment, Link, RealEnvironment
@@ -40,10 +40,6 @@ log = logging.getLogger("nokv.loop")
 
 DISK_CHECK_MS: Final = 1000
 """Time between two checks of the free disk space."""
-SMALL_CHECKPOINT_DIVISOR: Final = 8
-"""Factor by which checkpoints are smaller while the disk is nearly full. The data file was allocated for checkpoints of
-full size, so small checkpoints seldom need more space, and the free space stays available for the logs. With
-checkpoints of full size, deletes and garbage collection would need 50 to 80 MiB per worker."""
 CHECKPOINT_RETRY_MS: Final = 1000
 """Time until the next attempt after a checkpoint failed because the disk was full."""
 COLLECT_PAUSE_FACTOR: Final = 10
@@ -393,10 +389,9 @@ class Loop:
     def _maybe_checkpoint(self, now_ms: int) -> None:
         core, storage, compactor = self._core, self._config.storage, self._compactor
         dirty_bytes = core.engine.dirty_bytes()
-        limit_bytes = min(storage.checkpoint_bytes, TRANSACTION_BYTES_MAX)
-        if self._disk_full or (compactor is not None and compactor.wants_small_checkpoints):
-            limit_bytes //= SMALL_CHECKPOINT_DIVISOR
-        is_large = dirty_bytes >= limit_bytes
+        is_small = self._disk_full or (compactor is not None and compactor.wants_small_checkpoints)
+        divisor = core.host.checkpoint.divisor = SMALL_CHECKPOINT_DIVISOR if is_small else 1
+        is_large = dirty_bytes >= min(storage.checkpoint_bytes, TRANSACTION_BYTES_MAX) // divisor
         is_wanted = is_large or core.wants_checkpoint or now_ms >= core.host.pacer.checkpoint_due_ms
         is_wanted = is_wanted or (compactor is not None and compactor.wants_checkpoint)
         if now_ms >= self._next_checkpoint_ms:

@@ -291,7 +291,9 @@ class ReplicaHost:
         self.snapshots.step(effects, now_ms)
         sync_ended, has_ticked = self._sync_ended, self._has_ticked
         self._sync_ended = self._has_ticked = False
-        if checkpoint.transaction_full != (self._engine.dirty_bytes() >= TRANSACTION_BYTES_MAX):
+        # A transaction that cannot be committed anyway may grow to the full size, so that deletes continue for longer.
+        bytes_max = TRANSACTION_BYTES_MAX // (1 if checkpoint.lacks_space else checkpoint.divisor)
+        if checkpoint.transaction_full != (self._engine.dirty_bytes() >= bytes_max):
             checkpoint.set_full(full=not checkpoint.transaction_full)
         late: list[Replica] = []
         logged, reads_until_ms = False, 0
@@ -308,7 +310,7 @@ class ReplicaHost:
                 replica.propose(effects, now_ms)  # applying entries has made room for gathered writes
                 logged |= self._collect(replica, effects)
                 self.meter.applied = True
-                if self._engine.dirty_bytes() >= TRANSACTION_BYTES_MAX:
+                if self._engine.dirty_bytes() >= bytes_max:
                     checkpoint.set_full(full=True)
                 if replica.has_backlog:
                     self._touched[replica.region_id] = replica

@@ -42,8 +42,8 @@ STEP_BYTES: Final = 256 << 10
 RECORD_COST_BYTES: Final = 256
 """Each record counts as this many bytes more, so that a step with small records takes no longer."""
 CATCH_UP_BYTES_MAX: Final = 8 * MIB
-"""A step also copies twice as much as was written to the uncopied keys since the last step, up to this size. Otherwise
-clients could write faster than the copy advances."""
+"""A step also copies twice as much as was written since the last step, and a page for each repeated change, up to this
+size. Otherwise clients could write faster than the copy advances, or use up its time with repeated changes."""
 COMMIT_BYTES: Final = 2 * MIB
 """Changed pages after which the copy's transaction is committed. They are in memory until then."""
 SYNC_BYTES: Final = 4 * MIB
@@ -111,9 +111,10 @@ class FileCopy:
 
     def put(self, cf: ColumnFamily, key: bytes, stored: bytes) -> None:
         """Repeat a write of the engine."""
+        self._owed_bytes += 2 * (len(key) + len(stored) + RECORD_COST_BYTES)
         if key >= self._uncopied[cf]:
-            self._owed_bytes += 2 * (len(key) + len(stored) + RECORD_COST_BYTES)
             return
+        self._owed_bytes += self.page_bytes
         try:
             self._txn.put(key, stored, db=self.dbs[cf])
         except lmdb.Error as error:
@@ -124,6 +125,7 @@ class FileCopy:
         """Repeat a deletion of the engine."""
         if key >= self._uncopied[cf]:
             return
+        self._owed_bytes += self.page_bytes
         try:
             self._txn.delete(key, db=self.dbs[cf])
         except lmdb.Error as error:
@@ -142,8 +144,10 @@ class FileCopy:
     @property
     def is_waiting(self) -> bool:
         """Whether the copy cannot advance until the disk has finished a sync."""
-        syncs = self._sync is not None and not self._sync.done()
-        return syncs and (self._unsynced_bytes >= SYNC_BYTES or self._uncopied[-1] == _ALL_KEYS)
+        if self._sync is None or self._sync.done():
+            return False
+        is_ahead = self._unsynced_bytes >= SYNC_BYTES and self._owed_bytes < COMMIT_BYTES
+        return is_ahead or self._uncopied[-1] == _ALL_KEYS
 
     @property
     def is_ready(self) -> bool:

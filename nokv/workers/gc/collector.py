@@ -34,6 +34,11 @@ SPEEDUP_MAX: Final = 8
 which the scan's timestamp is behind the one that group 0 allows. If steps did not grow, versions could become obsolete
 faster than they are removed, and the disk would fill."""
 
+FREE_BYTES_PER_KEY: Final = 128 << 10
+FULL_DISK_KEYS_MIN: Final = 256
+"""While the disk is nearly full, a step has one key for each FREE_BYTES_PER_KEY, or this many. A checkpoint contains
+whole steps, and if the disk has no space for it, nothing can be collected any more."""
+
 SNAPSHOT_PAUSE_MS_MAX: Final = 600_000
 """Longest time for which collection waits while this worker sends snapshots. A snapshot keeps all pages that
 collection would free, so the data file would only grow, and writes would wait for both activities."""
@@ -145,6 +150,8 @@ class GarbageCollector:
         lag_ms = physical_ms(self.safe_points.collect_ts) - physical_ms(collect_ts)
         speedup = min(1 + lag_ms // max(self._config.lifetime_ms, 1), SPEEDUP_MAX)
         limit = speedup * self._config.keys_per_turn
+        if self._host.checkpoint.divisor > 1:
+            limit = min(limit, max(self._host.meter.free_bytes // FREE_BYTES_PER_KEY, FULL_DISK_KEYS_MIN))
         request = GcRequest(machine.region.epoch, collect_ts, state.cursor or b"", limit)
         progress.next_step_ms, progress.scanned_ms = now_ms + self._config.turn_ms, now_ms
         self._propose(replica, progress, request, now_ms)

@@ -4,9 +4,24 @@ import pytest
 
 from nokv.proto.ids import RegionId
 from nokv.workers import replica_host
+from nokv.workers.checkpoint import SMALL_CHECKPOINT_DIVISOR
 from tests.server.workers.cluster import Cluster
 
 ONE = RegionId(1)
+
+
+@pytest.mark.pure_python
+def test_on_a_nearly_full_disk_a_transaction_is_full_earlier(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A transaction of full size, which a slow sync would allow, might never fit on the disk."""
+    monkeypatch.setattr(replica_host, "TRANSACTION_BYTES_MAX", 40_000)
+    cluster = Cluster()
+    leader = cluster.leader()
+    core = cluster.core(leader)
+    core.host.checkpoint.divisor = SMALL_CHECKPOINT_DIVISOR
+    for number in range(10):
+        cluster.put(leader, b"k%02d" % number, b"v" * 2000)
+        cluster.run(10)
+    assert 5000 <= core.engine.dirty_bytes() < 10_000
 
 
 @pytest.mark.pure_python

@@ -203,6 +203,10 @@ class Oracle:
         self._proposed_at_ms = self._clock_ms
         return until
 
+    def wake(self) -> None:
+        """Reserve windows again as after a request, although none has come."""
+        self._requested_ms = self._clock_ms
+
     def window_committed(self, until: Ts) -> None:
         """Handle an applied ExtendTsoWindow. Call this method in log order, and before further timestamps are issued.
 

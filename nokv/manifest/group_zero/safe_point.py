@@ -18,7 +18,7 @@ from nokv.control.state import ControlState
 from nokv.control.tso import Oracle
 from nokv.proto import control, errors
 from nokv.proto.frame import Kind, encode, encode_body
-from nokv.proto.ids import Incarnation, StoreId
+from nokv.proto.ids import Incarnation, StoreId, physical_ms
 from nokv.proto.link import TO_OWN_STORE, worker_address
 from nokv.proto.stats import GcStats
 from nokv.workers.effects import Effects
@@ -64,6 +64,11 @@ class SafePointDriver:
             self._push(effects, safe_point, now_ms)
         if not self._oracle.leading:
             return []
+        lifetime_ms = self.schedule.lifetime_ms
+        if lifetime_ms and self._oracle.clock_ms - lifetime_ms > physical_ms(self._state.tso_ahead):
+            # The safe point cannot pass the oracle's window. Without a new one, an idle cluster would never remove the
+            # keys that were deleted last, nor those that have expired since.
+            self._oracle.wake()
         steps = (
             self.schedule.advance(safe_point, self._oracle.clock_ms, now_ms, tso_ahead=self._state.tso_ahead),
             self.schedule.collect(safe_point, self._state.directory, now_ms),

@@ -14,6 +14,7 @@ import nokv
 from nokv.cli import node as node_cli
 from nokv.cli.common import entry
 from nokv.config import MIB
+from nokv.control.tso import IDLE_MS
 from nokv.proto.ids import StoreId
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.faults import deaths_at, start_doomed
@@ -102,3 +103,16 @@ def test_the_command_reports_sizes_and_names_unknown_and_silent_nodes(capsys: py
         silent, compacted = json.loads(capsys.readouterr().out)["workers"]
         assert silent["store_id"] == 2 and "no answer" in silent["error"]
         assert compacted["store_id"] == 3 and compacted["after_bytes"] >= 16 * MIB and not compacted["error"]
+
+
+def test_a_cluster_without_requests_collects_the_keys_that_expire_later() -> None:
+    """The oracle stops reserving timestamps after IDLE_MS, and the safe point cannot pass the reserved ones."""
+    with LocalCluster(nodes=3, workers=1, regions=2, settings=FAST_GC) as cluster:
+        with nokv.Client(cluster.url, timeout=60) as db:
+            db.put_many({b"a": b"", b"z": b""}, ttl=IDLE_MS / 1000 + 6)
+
+        def keys() -> int:
+            return sum(load.keys for node in cluster.nodes for load in cluster.status(node).loads)
+
+        wait_until(keys, "the keys to be counted")
+        wait_until(lambda: not keys(), "garbage collection", every_s=0.5)

@@ -121,6 +121,9 @@ def hold_refusal(name: str) -> InvalidArgument | None:
 
 RETRY_MS: Final = 1000
 """Time after which a command that was not applied is proposed again."""
+LOWERED_MS: Final = 10_000
+"""Pause of the safe point after the lifetime was lowered, at most one interval. Meanwhile clients learn the new value
+and hold their open snapshots."""
 
 
 class SafePointSchedule:
@@ -137,6 +140,9 @@ class SafePointSchedule:
 
         self._reports: dict[RegionId, tuple[RegionEpoch, Ts]] = {}
         self._next_advance_ms = 0
+        self._is_lowered = False
+        self._lowered_ms: int | None = None
+        """When `advance` was first called with a lowered lifetime."""
         self._next_collect_ms = 0
         self._has_new_reports = False
         self._next_check_ms = 0
@@ -151,7 +157,8 @@ class SafePointSchedule:
         return self._lifetime_ms if self._interval_ms else 0
 
     def set_intervals(self, *, lifetime_ms: int, interval_ms: int) -> None:
-        """Change the settings while the node runs. The new values apply at once."""
+        """Change the settings while the node runs. The new values apply at once, but see LOWERED_MS."""
+        self._is_lowered |= lifetime_ms < self._lifetime_ms
         self._lifetime_ms, self._interval_ms = lifetime_ms, interval_ms
         self._next_advance_ms = 0
 
@@ -174,6 +181,10 @@ class SafePointSchedule:
         `tso_ahead` is the timestamp at which the oracle of the next leader could begin. The safe point stays below
         `tso_ahead`, so that no new transaction starts below the safe point.
         """
+        if self._is_lowered:
+            self._is_lowered, self._lowered_ms = False, now_ms
+        if self._lowered_ms is not None and now_ms < self._lowered_ms + min(LOWERED_MS, self._interval_ms):
+            return None
         target_ms = clock_ms - self._lifetime_ms
         if not self._interval_ms or target_ms <= 0 or now_ms < self._next_advance_ms:
             return None

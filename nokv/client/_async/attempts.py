@@ -1,6 +1,7 @@
 """Repeats a transaction until it commits. `run`, `attempts` and the decorators all use `AsyncAttempts`.
 
-- An attempt is repeated only if it has written nothing (TransientError with the outcome "not_applied").
+- An attempt is repeated only if it has written nothing (TransientError with the outcome "not_applied"), or if its
+  block has exceeded a limit that the cluster has raised since.
 - After a conflict, the next attempt begins when it has reserved the keys of the failed attempt (reservations.py).
 """
 
@@ -17,6 +18,7 @@ from nokv.client.connections.async_net import AsyncNet
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
     ConflictError,
+    LimitError,
     LockedError,
     NokvError,
     TimeoutError,
@@ -72,6 +74,8 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         self._function: Hashable = LOOPS
         self._reservation: Reservation | None = None
         self._count = 0
+        self._limits = parts.sender.session.limits
+        """The limits with which the current attempt has begun."""
         self._delay_s = 0.0
         self._is_conflict = False
         """Whether the last attempt has failed because of another transaction. A reservation replaces its delay."""
@@ -101,7 +105,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         elif self._delay_s and self._reservation is None:
             await self._net.sleep(self._delay_s)
         self._count += 1
-        self._continues = False
+        self._continues, self._limits = False, self._parts.sender.session.limits
         self._last = AsyncAttempt(
             self._parts, self, deadline=self._deadline, isolation=self._isolation, attempt=self._count
         )
@@ -169,7 +173,9 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
     def may_go_on(self, error: BaseException) -> bool:
         """Whether another attempt follows after this error. If so, the error is suppressed."""
         now = self._net.now()
-        if not isinstance(error, TransientError) or error.outcome != "not_applied":
+        if not isinstance(error, NokvError):
+            return False
+        if not (isinstance(error, TransientError) or self._is_lifted(error)) or error.outcome != "not_applied":
             if self._count > 1 and isinstance(error, TimeoutError | UnavailableError):
                 error.gave_up(self._count, now - self.begun_s)
             return False
@@ -188,6 +194,13 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
             self._on_retry(error, self._count)
         self._suppressed = f"{type(error).__name__}: {error}"
         return True
+
+    def _is_lifted(self, error: NokvError) -> bool:
+        """Whether the error names a limit that was raised far enough during the current attempt."""
+        if not isinstance(error, LimitError):
+            return False
+        before, now = (getattr(limits, error.what, 0) for limits in (self._limits, self._parts.sender.session.limits))
+        return before < error.actual <= now
 
     def __del__(self) -> None:
         """Warn if the loop was left while a retry was pending, because the program may not have seen any error.

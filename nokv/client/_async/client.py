@@ -726,8 +726,7 @@ class AsyncClient:
             if sum(sizes) > session.limits.value_bytes_max:
                 await self.connect()
         elif max(sizes, default=0) > session.limits.value_bytes_max or sum(sizes) > session.limits.txn_bytes_max:
-            now = self._sender.net.now()
-            await self._sender.refresh_limits(CallContext("limits", now, now + self._timeout_s, self._sender.random))
+            await self._sender.refresh_limits()
 
     def _begin(self, name: str, timeout: float | None = None, until: float | None = None) -> CallContext:
         """Begin a call that must end at `until`, or else may take `timeout` seconds (None: the client's timeout).

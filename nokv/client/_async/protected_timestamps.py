@@ -5,6 +5,7 @@ would lose the versions that it reads. So after half of this time the client ask
 point. Most snapshots end earlier and need no hold.
 
 - A client has one named hold, at the lowest timestamp of its open snapshots. The hold is renewed until all of them end.
+- An operator may lower `gc.lifetime_ms`. So the client asks for it regularly while a snapshot waits for its hold.
 - A snapshot that the program drops without closing it is not protected any more.
 - If the client dies, its hold expires.
 - A snapshot that could not be protected in time gets SnapshotTooOldError, never wrong data.
@@ -29,18 +30,23 @@ REQUEST_S: Final = 5.0
 """Deadline of one request."""
 RETRY_S: Final = 1.0
 """Pause after a failed request."""
+HOLD_MS_MAX: Final = 86_400_000
+"""Longest hold. The settings allow more than a thread can wait."""
 RELEASE_DELAY_S: Final = 5.0
 """How long a hold stays after the last snapshot has ended, because the next one often follows soon."""
+LIFETIME_CHECK_S: Final = 5.0
+"""Time between two requests for `gc.lifetime_ms`, and the age of a snapshot from which they are sent."""
 
 _decode: Final = msgspec.msgpack.Decoder(HoldSafePointReply).decode
 
 
 class Reader(NamedTuple):
-    """An object that reads at a timestamp, and when the timestamp needs a hold (on the net's clock, in seconds)."""
+    """An object that reads at a timestamp, and since when (on the net's clock, in seconds). See `protect` for `old`."""
 
     ref: "weakref.ref[object]"
     ts: Ts
-    due: float
+    since: float
+    old: bool
 
 
 class Holds(Protocol):
@@ -87,7 +93,7 @@ class ProtectedTimestamps(Forkable):
         """
         key = id(reader)
         ref = weakref.ref(reader, lambda _: self._readers.pop(key, None))
-        self._readers[key] = Reader(ref, ts, self._net.now() + (0.0 if old else self.grace_s))
+        self._readers[key] = Reader(ref, ts, self._net.now(), old)
         if (old and ts < (self._held or ts + 1)) or not self._watched:
             self._task.wake()
 
@@ -116,19 +122,29 @@ class ProtectedTimestamps(Forkable):
                 return min(RELEASE_DELAY_S, self._renew_at - now)
             await self._hold(Ts(0))
             return None
-        due = min(reader.due for reader in readers)
+        if not self._held and not self._refused and self._needs_lifetime(readers, now):
+            await self._sender.refresh_limits()
+            now = self._net.now()
+        due = min(reader.since + (0.0 if reader.old else self.grace_s) for reader in readers)
         lowest = min(reader.ts for reader in readers)
         if self._held and lowest >= self._held:
             due = max(due, self._renew_at)
-        if now < due or self._refused:
-            return max(0.001, due - now) if not self._refused else None
+        if self._refused:
+            return None
+        if now < due:
+            return max(0.001, due - now if self._held else min(due - now, LIFETIME_CHECK_S))
         return RETRY_S if not await self._hold(lowest) else max(RETRY_S, self._renew_at - self._net.now())
+
+    def _needs_lifetime(self, readers: list[Reader], now: float) -> bool:
+        """Whether the oldest reader has been open for long, and relies on `gc.lifetime_ms` alone."""
+        age_s = now - min(reader.since for reader in readers)
+        return LIFETIME_CHECK_S <= age_s < self.grace_s
 
     async def _hold(self, ts: Ts) -> bool:
         """Hold the safe point at `ts`; 0 releases it. Returns whether that succeeded."""
         self._name = self._name or f"client-{self._random.getrandbits(64):016x}"
         limits = self._session.limits
-        ttl_ms = min(limits.gc_lifetime_ms, limits.gc_hold_ttl_ms_max)
+        ttl_ms = min(limits.gc_lifetime_ms, limits.gc_hold_ttl_ms_max, HOLD_MS_MAX)
         body = encode_body(HoldSafePointRequest(self._name, ts, ttl_ms))
         now = self._net.now()
         ctx = CallContext("hold", now=now, deadline=now + REQUEST_S, random=self._random)

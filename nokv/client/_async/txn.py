@@ -199,6 +199,8 @@ class AsyncTxn:
                     await self._commit()
                 else:
                     self._outcome = "rolled_back"  # nothing was sent, so there is nothing to undo
+                    if isinstance(error, LimitError):
+                        await self._parts.sender.refresh_limits()  # the cluster's limit may be higher by now
         finally:
             self._parts.protected.release(self)
         return None

@@ -729,8 +729,7 @@ class Client:
             if sum(sizes) > session.limits.value_bytes_max:
                 self.connect()
         elif max(sizes, default=0) > session.limits.value_bytes_max or sum(sizes) > session.limits.txn_bytes_max:
-            now = self._sender.net.now()
-            self._sender.refresh_limits(CallContext("limits", now, now + self._timeout_s, self._sender.random))
+            self._sender.refresh_limits()
 
     def _begin(self, name: str, timeout: float | None = None, until: float | None = None) -> CallContext:
         """Begin a call that must end at `until`, or else may take `timeout` seconds (None: the client's timeout).

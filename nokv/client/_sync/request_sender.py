@@ -25,7 +25,7 @@ from nokv.client.connections.blocking_net import BlockingNet, RenewTimestamp
 from nokv.client.connections.connection import BlockingDial, Endpoint
 from nokv.client.connections.link import Answer, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings
-from nokv.client.errors import BusyError, LimitError, UnavailableError, error_of
+from nokv.client.errors import BusyError, LimitError, SnapshotTooOldError, UnavailableError, error_of
 from nokv.client.limits import Limits
 from nokv.client.routing.local_reads import LocalReads
 from nokv.client.routing.region_cache import SharedRegionCache, learn_topology
@@ -145,16 +145,21 @@ class RequestSender:
         """
         return self.call(ctx, kind, self.cache.control, b"", lambda _region: body, decode)
 
-    def refresh_limits(self, ctx: CallContext) -> None:
+    def refresh_limits(self, ctx: CallContext | None = None) -> None:
         """Ask the nodes for the limits, which an operator may have changed since the client has connected. The limits
-        stay as they are if no node answers at once."""
+        stay as they are if no node answers at once. The leader of group 0 is asked first, because it knows the newest
+        limits and is known to run."""
         now, session = self.net.now(), self.session
         if now < session.limits_due:
             return
         session.limits_due = now + LIMITS_S
-        due, body = min(ctx.deadline, now + LIMITS_S), session.hello()
-        for store in self.cache.stores():
-            endpoint = Endpoint(store.client_addr, store.server_key)
+        ctx = ctx or CallContext("limits", now, now + LIMITS_S, self.random)
+        deadline, body, control = min(ctx.deadline, now + LIMITS_S), session.hello(), self.cache.control()
+        leader = None if control is None else control.leader_store
+        for store in sorted(self.cache.stores(), key=lambda store: store.id != leader):
+            if (now := self.net.now()) >= deadline:
+                return
+            endpoint, due = Endpoint(store.client_addr, store.server_key), min(deadline, now + LIMITS_S / 2)
             ((code, reply),) = self.net.request_many([(endpoint, Kind.HELLO, GROUP_ZERO, body, due, ctx.trace)])
             if code == _OK:
                 with suppress(msgspec.MsgspecError):
@@ -252,8 +257,8 @@ class RequestSender:
             raise ctx.failed(BusyError(answer[1].decode(), code="max_inflight"))
         try:
             decision = classify(ctx, self.cache, kind=kind, route=route, store_id=store_id, answer=answer)
-        except LimitError:
-            self.refresh_limits(ctx)  # so that the next call divides its keys by the lowered limit
+        except (LimitError, SnapshotTooOldError):
+            self.refresh_limits(ctx)  # so that the next call knows a lowered limit or `gc.lifetime_ms`
             raise
         if decision.next_step is NextStep.REFRESH:
             self.routes.refresh(ctx)

@@ -202,6 +202,8 @@ class Txn:
                     self._commit()
                 else:
                     self._outcome = "rolled_back"  # nothing was sent, so there is nothing to undo
+                    if isinstance(error, LimitError):
+                        self._parts.sender.refresh_limits()  # the cluster's limit may be higher by now
         finally:
             self._parts.protected.release(self)
         return None

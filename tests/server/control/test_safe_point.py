@@ -229,3 +229,12 @@ def test_collection_waits_while_the_directory_has_a_gap() -> None:
     schedule = make_schedule()
     schedule.record_reports([RegionRoute(left, StoreId(1), ts_of(100))])
     assert schedule.collect(SafePoint(ts_of(100)), Directory((left,)), 0) is None
+
+
+def test_a_lowered_lifetime_leaves_clients_time_to_hold_their_snapshots() -> None:
+    schedule, clock_ms = SafePointSchedule(lifetime_ms=600_000, interval_ms=30_000), 1_000_000
+    schedule.set_intervals(lifetime_ms=60_000, interval_ms=30_000)
+    assert schedule.advance(SafePoint(), clock_ms, 0) is None
+    schedule.set_intervals(lifetime_ms=60_000, interval_ms=30_000)  # another setting has changed
+    assert schedule.advance(SafePoint(), clock_ms, 9_999) is None
+    assert schedule.advance(SafePoint(), clock_ms, 10_000) == AdvanceSafePoint(ts_of(940_000), clock_ms)

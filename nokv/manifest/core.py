@@ -41,7 +41,7 @@ from nokv.manifest.stores.lifecycle import StoreLifecycle
 from nokv.manifest.stores.membership import ALIAS_STEP, StoreMembership
 from nokv.manifest.stores.runs import Runs, RunStatus
 from nokv.proto import access, control, errors, formats, stores
-from nokv.proto.cluster_records import RECORDS_FORMAT, ChangeRecords
+from nokv.proto.cluster_records import RECORDS_FORMAT, ChangeRecords, RecordsChanged
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, WorkerId, physical_ms
 from nokv.proto.labels import Layout
@@ -592,6 +592,8 @@ class ManifestCore:
             self._answer(address, frame, errors.ServerIsBusy("the leader of the control plane has just been elected"))
         elif not isinstance(changes, dict):
             self._answer(address, frame, changes)
+        elif state.data_format < RECORDS_FORMAT and all(value is None for value in changes.values()):
+            self._answer(address, frame, RecordsChanged(state.records.revision))  # there is no record to remove
         elif not isinstance(refusal := self._format.request(RECORDS_FORMAT, now_ms), formats.RaiseFormatReply):
             self._answer(address, frame, refusal)
         else:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final, assert_never
 
 from nokv.mvcc.atomic import INTEGER_OPS
-from nokv.mvcc.limits import Limits
+from nokv.mvcc.limits import LIMITS, Limits
 from nokv.mvcc.records import NO_TS, TXN_SIZE_MAX
 from nokv.proto.errors import CommitTsTooLow, InvalidArgument, LimitExceeded
 from nokv.proto.frame import DECODE_ERRORS
@@ -349,8 +349,10 @@ def _read_keys(keys: Sequence[bytes], limits: Limits) -> Refusal | None:
 
 
 def _txn_keys(keys: Sequence[bytes], limits: Limits) -> Refusal | None:
-    if len(keys) > limits.txn_keys_max:
-        return LimitExceeded("txn_keys_max", limits.txn_keys_max, len(keys))
+    """The error in keys whose locks are to be removed. The limit may have been lowered since they were locked."""
+    keys_max = max(limits.txn_keys_max, LIMITS.txn_keys_max)
+    if len(keys) > keys_max:
+        return LimitExceeded("txn_keys_max", keys_max, len(keys))
     return _keys(keys)
 
 

@@ -579,7 +579,9 @@ class Dispatcher:
         self._peer_routes = {**routes, EVERY_WORKER: self._every_worker}
         self._peer_checks.set_routing(routing)
         if self.routing is None or routing.settings != self.routing.settings:
-            self._slow.set_sizes(with_overrides(self._config, routing.settings).router)
+            config = with_overrides(self._config, routing.settings)
+            self._slow.set_sizes(config.router)
+            self._timestamps.limits = config.limits
         self.routing = routing
 
     def _add_local(self, queue: LinkQueue, address: bytes, frames: bytes) -> None:

@@ -105,8 +105,7 @@ class TimestampCombiner:
         """`reply` sends a frame to a client. Request ids begin at `incarnation`, a random number, so that a reply to an
         earlier process of this router matches no request."""
         self._count_max: Final = config.manifest.tso_count_max
-        self._requests_max: Final = config.limits.requests_waiting_max
-        self._timeout_ms: Final = config.limits.read_timeout_ms
+        self.limits = config.limits
         self._retry_after_ms: Final = config.router.retry_after_ms
         self._reply: Final = reply
 
@@ -124,7 +123,7 @@ class TimestampCombiner:
     @property
     def full(self) -> bool:
         """Whether further requests must be refused."""
-        return self.requests >= self._requests_max
+        return self.requests >= self.limits.requests_waiting_max
 
     def add(self, identity: bytes, frame: bytes) -> bool:
         """Accept a client's TSO frame for group 0. Returns False if the frame must be forwarded as it is."""
@@ -223,7 +222,7 @@ class TimestampCombiner:
 
     def _lost_ms(self) -> int:
         """The time at which the oldest combined request counts as lost."""
-        return next(iter(self._sent.values())).sent_ms + self._timeout_ms + LOST_MS
+        return next(iter(self._sent.values())).sent_ms + self.limits.read_timeout_ms + LOST_MS
 
     def _busy(self, reason: str) -> bytes:
         return encode_error(ServerIsBusy(reason, self._retry_after_ms))

@@ -37,13 +37,15 @@ def change(path: str, value: str | None, url: str, topology: str, timeout_s: flo
 
     try:
         with nokv.Client(url, topology=topology or None, timeout=timeout_s) as db:
-            revision, stores = db.cluster.change_settings({path: value}), db.cluster.nodes()
+            stores, revision = db.cluster.nodes(), db.cluster.change_settings({path: value})
     except nokv.UpgradeRequiredError as error:
         raise CommandError(str(error), EXIT_DEGRADED) from error
     except nokv.UsageError as error:
         raise CommandError(str(error), EXIT_CONFIG) from error
     except nokv.NokvError as error:
-        raise CommandError(f"cannot change {path}: {error}", EXIT_UNREACHABLE) from error
+        unknown = f"the change of {path} may still take effect; repeat the command"
+        text = unknown if error.outcome == "unknown" else f"cannot change {path}"
+        raise CommandError(f"{text}: {error}", EXIT_UNREACHABLE) from error
     with Reach(url, topology) as reach:
         answers = _await_revision(reach, stores, revision, timeout_s)
     for store_id, answer in answers.items():

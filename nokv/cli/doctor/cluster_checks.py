@@ -262,7 +262,7 @@ def _watches(facts: ClusterFacts) -> list[Finding]:
         f"program takes changes too slowly or has continued at an old position; from {lifetime_ms / 1000:.0f} s "
         "(gc.lifetime_ms) on, a watch ends with WatchCompactedError"
     )
-    fix = f"nokv-node config set gc.lifetime_ms {2 * lifetime_ms}   # or let the program take its changes faster"
+    fix = f"nokv-node config set --cluster gc.lifetime_ms {2 * lifetime_ms}   # or make the program faster"
     return [warn("watches", text, fix)]
 
 

@@ -172,7 +172,7 @@ def test_a_watch_is_reported_when_half_the_lifetime_of_its_changes_has_passed(
     finding = found(check_cluster(facts), "watches")
     assert finding.level is level
     assert words in finding.text
-    assert ("config set gc.lifetime_ms 1200000" in script([finding])) == (level is Level.WARN)
+    assert ("config set --cluster gc.lifetime_ms 1200000" in script([finding])) == (level is Level.WARN)
 
 
 def test_log_indexes_in_the_wrong_order_are_reported() -> None:

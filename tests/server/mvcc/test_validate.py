@@ -67,6 +67,8 @@ TOO_LONG = LimitExceeded("key_bytes_max", 400, 401)
 LONG_BOUND = LimitExceeded("key_bytes_max", 401, 402)
 LONG_VALUE = LimitExceeded("value_bytes_max", 300, 301)
 MANY = LimitExceeded("txn_keys_max", 2, 3)
+KEYS = tuple(b"%d" % number for number in range(LIMITS.txn_keys_max))
+MANY_LOCKS = LimitExceeded("txn_keys_max", len(KEYS), len(KEYS) + 1)
 VALUE = b"v" * 301
 
 FINE: list[KvRequest] = [
@@ -167,7 +169,7 @@ def test_valid_requests_can_be_evaluated(request_: KvRequest) -> None:
             InvalidArgument("txn_size", "-1 is below 0"),
         ),
         (commit_keys(1, 2, b""), InvalidArgument("keys[0]", "the key is empty")),
-        (commit_keys(1, 2, b"a", b"b", b"c"), MANY),
+        (commit_keys(1, 2, b"a", *KEYS), MANY_LOCKS),
         (commit_keys(2, 2, b"k"), CommitTsTooLow(b"k", ms(2), ms(2), Ts(ms(2) + 1))),
         (commit_keys(2, 1), CommitTsTooLow(b"", ms(2), ms(1), Ts(ms(2) + 1))),
         (rollback(1, b"k", b""), InvalidArgument("keys[1]", "the key is empty")),
@@ -175,7 +177,7 @@ def test_valid_requests_can_be_evaluated(request_: KvRequest) -> None:
         (resolve(1, 0, b""), InvalidArgument("keys[0]", "the key is empty")),
         (resolve(1, 0, begin=LONGEST + b"kk"), LONG_BOUND),
         (resolve(2, 2, b"k"), CommitTsTooLow(b"k", ms(2), ms(2), Ts(ms(2) + 1))),
-        (resolve(1, 0, b"a", others=(TxnOutcome(ms(1), ms(2), (b"b", b"c")),)), MANY),
+        (resolve(1, 0, b"a", others=(TxnOutcome(ms(1), ms(2), KEYS),)), MANY_LOCKS),
         (
             resolve(1, 0, others=(TxnOutcome(ms(1), ms(2), (b"b",)),)),
             InvalidArgument("others", "others is given, but keys is empty"),
@@ -253,6 +255,12 @@ def test_other_timestamps_are_in_range(bad: Ts) -> None:
     ]
     for request in requests:
         assert isinstance(validate(request, LIMITS), InvalidArgument), request
+
+
+def test_a_transaction_can_be_finished_after_the_limit_of_its_keys_was_lowered() -> None:
+    keys = (b"a", b"b", b"c")
+    for request in (commit_keys(1, 2, *keys), rollback(1, *keys), resolve(1, 2, *keys)):
+        assert validate(request, SMALL) is None
 
 
 def test_latest_raises_no_lock_above_all_timestamps() -> None:

@@ -150,6 +150,10 @@ def test_the_number_of_waiting_requests_is_limited() -> None:
     d.from_client(ALICE, tso(1) + tso(2) + tso(3))
     assert outcomes(d) == {(ALICE, 3): ServerIsBusy("requests_waiting_max", 20)}
 
+    d.from_link(routing_message(routing(settings={"limits.requests_waiting_max": 3})))
+    d.from_client(ALICE, tso(4) + tso(5))
+    assert outcomes(d) == {(ALICE, 5): ServerIsBusy("requests_waiting_max", 20)}
+
 
 @pytest.mark.parametrize(
     "frame",

@@ -239,8 +239,9 @@ class OutgoingCopy:
         if first <= self._copied_index:
             limit = min(first + OLD_ENTRIES_MAX, self._copied_index + 1)
         else:
-            size_bytes = min(size_bytes, self._config.limits.apply_turn_bytes)
-            limit = first + max(1, self._config.limits.apply_turn_bytes // APPLY_ENTRY_BYTES_MIN)
+            turn_bytes = self._host.config.limits.apply_turn_bytes
+            size_bytes = min(size_bytes, turn_bytes)
+            limit = first + max(1, turn_bytes // APPLY_ENTRY_BYTES_MIN)
         return self.replica.log.entries(first, LogIndex(min(limit, end)), size_bytes)
 
     @property

@@ -90,6 +90,13 @@ def test_an_invalid_change_neither_writes_its_valid_part_nor_raises_the_data_for
     assert {node.data_format for node in cores.nodes.values()} == {1}
 
 
+def test_removing_a_setting_that_cannot_exist_does_not_raise_the_data_format() -> None:
+    cores = cluster_of_format(1)
+    assert change(cores, {"gc.turn_ms": None}) is None
+    cores.run(1000)
+    assert {node.data_format for node in cores.nodes.values()} == {1}
+
+
 def test_no_setting_is_stored_while_a_node_may_not_know_cluster_records() -> None:
     cores = cluster_of_format(1)
     cores.crash(cores.leader() % 3 + 1)

@@ -23,7 +23,7 @@ from nokv.proto.ids import ClusterId, Incarnation, StoreId
 from nokv.proto.stores import StoreStart
 from nokv.router.curve import lists_peer, node_keys
 from nokv.runtime import exit_codes, process
-from nokv.runtime.clocks import boot_ms
+from nokv.runtime.clocks import boot_ms, wall_ms
 from nokv.runtime.exit_codes import CHILD_OUTDATED
 from nokv.runtime.topology import Topology, TopologyError, parse, presplit
 from nokv.status.cluster_state import StatusExchange
@@ -115,7 +115,7 @@ def run(config: NodeConfig) -> bool:
     log.info("%s", started.identity.describe())
     incarnation = Incarnation(entropy.getrandbits(63))
     oracle = Oracle(window_ms=config.manifest.tso_window_ms, count_max=config.manifest.tso_count_max)
-    machine = ControlMachine(started.control, started.group_zero, oracle, incarnation)
+    machine = ControlMachine(started.control, started.group_zero, oracle, incarnation, wall_ms)
     rng = Random(entropy.getrandbits(64))
     host = open_group_zero(
         config, opened.engine, opened.wal, machine, incarnation, clock_ms=boot_ms, rng=rng, joins=started.joins

@@ -669,7 +669,7 @@ class ManifestCore:
             self._round_trips.measured_us(),
             self._status.loads(now_ms),
             nonce=self.processes.nonce,
-            wall_ms=self.machine.wall_ms,
+            wall_ms=self.machine.wall_ms(),
             start=self.processes.start,
             locations=(*self._bound_address, *self._addresses.unregistered()),
             logs=self._log_positions(node),

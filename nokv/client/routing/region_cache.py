@@ -185,8 +185,8 @@ class RegionCache:
 
     def timed_out(self, route: RegionRoute, store_id: StoreId) -> None:
         """Record that a store has not answered in time. Call this before `leader_unreachable`."""
-        widest = next(iter(self._labels.get(store_id, NO_LABELS).given().items()), None)
-        domain = {store_id, *(id_ for id_, other in self._labels.items() if widest in other.given().items())}
+        widest = list(self._labels.get(store_id, NO_LABELS).given().items())[:1]
+        domain = {store_id, *(id_ for id_, other in self._labels.items() if other.given().items() & widest)}
         self._suspected |= domain
         known = self.current(route)
         if known is None or known.leader_store != store_id:

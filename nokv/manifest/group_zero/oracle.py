@@ -62,9 +62,8 @@ class OracleDriver:
         self._stop_by_ms: int | None = None  # set when the process is about to end
 
     def tick(self, wall_ms: int, now_ms: int) -> None:
-        """Set the clock of the oracle. Called every `raft.tick_ms`."""
+        """Correct the clock of the oracle. Called every `raft.tick_ms`."""
         median_clock_ms = self._median_clock_ms(wall_ms, now_ms)
-        self._machine.wall_ms = wall_ms
         self._oracle.correction_ms = None if median_clock_ms is None else median_clock_ms - wall_ms
         self.update(now_ms)
 
@@ -97,7 +96,7 @@ class OracleDriver:
             if oracle.correction_ms is None and now_ms - self._not_leading_ms < CLOCKS_TIMEOUT_MS:
                 return
             oracle.lead(self._machine.state.tso_ahead, self._machine.state.tso_unused_from)
-        until = oracle.wanted_window(self._machine.wall_ms)
+        until = oracle.wanted_window(self._machine.wall_ms())
         if until is not None:
             origin = oracle.advanced_to if self._machine.state.tso_ahead else ts_of(oracle.clock_ms)
             if not replica.propose_control(encode_body(control.ExtendTsoWindow(until, origin=origin)), None):

@@ -27,16 +27,18 @@ class ControlMachine:
 
     needs_timestamp_floor: Final = False
 
-    def __init__(self, state: ControlState, region: Region, oracle: Oracle, incarnation: Incarnation) -> None:
+    def __init__(
+        self, state: ControlState, region: Region, oracle: Oracle, incarnation: Incarnation, wall_ms: Callable[[], int]
+    ) -> None:
+        """`wall_ms` reads the wall clock. Each grant reads it, so that a timestamp is not older than its request."""
         self.state: Final = state
         self.oracle: Final = oracle
         self._incarnation: Final = incarnation
+        self.wall_ms: Final = wall_ms
 
         self.region = region
         self.split_off: tuple[Region, ...] = ()
         self.merged_region = RegionId(0)
-        self.wall_ms = 0
-        """The last reading of the wall clock. The oracle gets the time only from here."""
         self.is_releasing = False
         """Whether this process has proposed the release of its window in this term, and has not applied it yet."""
 
@@ -106,4 +108,4 @@ class ControlMachine:
             return None
         if request.above:
             self.oracle.advance(request.above)
-        return self.oracle.grant(self.wall_ms, request.count, self.state.tso_origin)
+        return self.oracle.grant(self.wall_ms(), request.count, self.state.tso_origin)

@@ -148,7 +148,7 @@ class Cores:
             nonce=b"%d" % self.now_ms,
         )
         incarnation = Incarnation(self.rng.getrandbits(63))
-        machine = ControlMachine(started.control, started.group_zero, Oracle(), incarnation)
+        machine = ControlMachine(started.control, started.group_zero, Oracle(), incarnation, lambda: self.wall_ms(at))
         rng = Random(self.rng.getrandbits(64))
         host = open_group_zero(
             config, node.engine, wal, machine, incarnation, clock_ms=lambda: self.now_ms, rng=rng, joins=started.joins
@@ -229,6 +229,10 @@ class Cores:
         self.start(reply.store_id)
         return reply.store_id
 
+    def wall_ms(self, at: int) -> int:
+        """The wall clock of a store."""
+        return WALL_MS + self.now_ms + self.wall_off_ms.get(at, 0)
+
     def core(self, at: int) -> ManifestCore:
         """The core of a running store."""
         core = self.nodes[at].core
@@ -303,7 +307,7 @@ class Cores:
             node.inbox.clear()
         if self.now_ms >= node.next_tick_ms:
             node.next_tick_ms = self.now_ms + TICK_MS
-            core.tick(self.now_ms, WALL_MS + self.now_ms + self.wall_off_ms.get(at, 0), 1)
+            core.tick(self.now_ms, self.wall_ms(at), 1)
         for half in (core.propose, core.apply):
             effects, logged = half(self.now_ms)
             if logged:

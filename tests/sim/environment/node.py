@@ -415,7 +415,7 @@ class Node:
         part.claim(started.identity.cluster_id, started.identity.store_id)
         incarnation = Incarnation(self._rng.getrandbits(63))
         oracle = Oracle(window_ms=config.manifest.tso_window_ms, count_max=config.manifest.tso_count_max)
-        machine = ControlMachine(started.control, started.group_zero, oracle, incarnation)
+        machine = ControlMachine(started.control, started.group_zero, oracle, incarnation, self.clock.wall_ms)
         rng = Random(self._rng.getrandbits(64))
         host = open_group_zero(
             config, engine, wal, machine, incarnation, clock_ms=process.clock_ms, rng=rng, joins=started.joins

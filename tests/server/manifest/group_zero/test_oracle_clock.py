@@ -108,3 +108,13 @@ def test_a_minority_of_wrong_clocks_cannot_advance_the_time(voters: int) -> None
                 assert agreed is None
             else:
                 assert agreed == 0 or (agreed == -1 and known < voters)
+
+
+def test_a_timestamp_between_two_ticks_has_the_time_of_its_request() -> None:
+    cores = Cores(1)
+    cores.leader()
+    cores.run(1000)
+    for _ in range(5):
+        cores.run(17)
+        asked_ms = cores.wall_ms(1)
+        assert physical_ms(cores.ask(Kind.TSO, TsoRequest(1), TsoReply).first) >= asked_ms

@@ -29,7 +29,7 @@ from nokv.testing.cluster import ClusterError, LocalCluster
 from nokv.testing.faults import deaths_at, start_doomed
 from ops.cluster_tests.program import Log, Program
 
-FAST_GC: Final = {"gc.lifetime_ms": 2000, "gc.interval_ms": 1000, "gc.keys_per_turn": 2048}
+FAST_GC: Final = {"gc.lifetime_ms": 5000, "gc.interval_ms": 1000, "gc.keys_per_turn": 2048}
 COMPACTION_SITES: Final = tuple(
     name for name in SITES if name.startswith("compaction.") and name != "compaction.punched"
 )

@@ -82,7 +82,8 @@ class FreePages:
         if not height:
             return
         page = self._read(number, _LEAF if height == 1 else _BRANCH, self._page_bytes)
-        offsets = struct.unpack_from(f"<{(_PAGE.unpack_from(page)[2] - _PAGE.size) // 2}H", page, _PAGE.size)
+        nodes = (_PAGE.unpack_from(page)[2] - _PAGE.size) // 2
+        offsets: tuple[int, ...] = struct.unpack_from(f"<{nodes}H", page, _PAGE.size)
         for offset in reversed(offsets):
             low, high, key_bytes, key = _NODE.unpack_from(page + bytes(8), offset)
             if height > 1:

@@ -205,6 +205,9 @@ class Compactor:
             return False
         free_bytes, needed_bytes = self._free_bytes(), policy.copy_bytes + self._keep_free_bytes()
         punchable_bytes = max(policy.unused_bytes - self._engine.hole_bytes(), 0)
+        if free_bytes < needed_bytes:
+            # The pages that the last checkpoint has freed cannot be punched, and checkpoints into holes need space.
+            needed_bytes += 2 * policy.work_bytes
         if free_bytes + punchable_bytes < needed_bytes:
             self._turn.release()
             self._wait_for_space(needed_bytes - punchable_bytes, free_bytes, now_ms)
@@ -261,7 +264,7 @@ class Compactor:
             except StorageError as error:
                 log.warning("%s", error)
         if engine.has_holes:
-            keep_bytes = max(keep_bytes, policy.use.work_bytes)
+            keep_bytes = max(keep_bytes, policy.work_bytes)
         if (free_bytes := self._free_bytes()) < policy.copy_bytes + keep_bytes:
             hole_bytes = engine.hole_bytes()
             raise StorageError(_lack_text(policy.copy_bytes + keep_bytes - hole_bytes, free_bytes - hole_bytes))

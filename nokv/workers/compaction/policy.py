@@ -93,6 +93,11 @@ class CompactionPolicy:
         return self._rounded(self._packed_bytes())
 
     @property
+    def work_bytes(self) -> int:
+        """The space that the largest recent checkpoint has needed."""
+        return max(sample.work_bytes for sample in self._samples)
+
+    @property
     def unused_bytes(self) -> int:
         """The pages of the file that contain no record at all."""
         return max(self.use.file_bytes - self._used_bytes(), 0)
@@ -133,8 +138,7 @@ class CompactionPolicy:
         return free_bytes + self.unused_bytes < self._reserve_bytes
 
     def _gain_bytes(self, page_bytes: int) -> int:
-        work_bytes = max(sample.work_bytes for sample in self._samples)
-        return max(self.use.file_bytes - self._rounded(page_bytes + work_bytes), 0)
+        return max(self.use.file_bytes - self._rounded(page_bytes + self.work_bytes), 0)
 
     def _used_bytes(self) -> int:
         return self.use.tree_bytes + self.use.long_value_bytes + self.use.other_bytes

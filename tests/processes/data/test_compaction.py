@@ -24,7 +24,7 @@ from tests.processes.waiting import region_at, wait_until
 pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(240)]
 
 KEYS = 20_000
-FAST_GC = {"gc.lifetime_ms": 2000, "gc.interval_ms": 1000}
+FAST_GC = {"gc.lifetime_ms": 5000, "gc.interval_ms": 1000}
 
 
 def compact(cluster: LocalCluster, *arguments: str) -> int:

@@ -190,7 +190,7 @@ def test_another_store_takes_over_when_the_disk_of_a_leader_is_nearly_full(disk:
 
 # ---- compactions ----------------------------------------------------------------------------------------------------
 
-FAST_GC = {"gc.lifetime_ms": 1000, "gc.interval_ms": 500, "gc.keys_per_turn": 2048, "gc.compact_bytes_min": 4 * MIB}
+FAST_GC = {"gc.lifetime_ms": 5000, "gc.interval_ms": 500, "gc.keys_per_turn": 2048, "gc.compact_bytes_min": 4 * MIB}
 SHORT_LOG = {"raft.log_retain_bytes": MIB}
 BY_COMMAND = {**SETTINGS, **LOW_MARK, **FAST_GC, **SHORT_LOG, "gc.compact_free_share": 0}
 PAIRS = {b"k%05d" % number: b"%05d" % number * 780 for number in range(16_000)}

@@ -83,6 +83,11 @@ def checked_value(value: BytesLike, limits: Limits) -> bytes:
     return value
 
 
+def checked_pair(key: BytesLike, value: BytesLike, limits: Limits) -> tuple[bytes, bytes]:
+    """The key and the value of a write as bytes. Raises the errors of `checked_key` and `checked_value`."""
+    return checked_key(key, limits.key_bytes_max), checked_value(value, limits)
+
+
 def checked_bound(name: str, bound: BytesLike) -> bytes:
     """The bound of a range as bytes. It may be one byte longer than a key, like the successor of the longest key."""
     if type(bound) is not bytes:

@@ -45,6 +45,7 @@ from nokv.client.limits import (
     checked_integer,
     checked_key,
     checked_page,
+    checked_pair,
     checked_read_mode,
     checked_seconds,
     checked_staleness,
@@ -60,6 +61,7 @@ from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.watching.blocking_watch import Watch, BlockingWatches
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import AtomicOp, Mutation, MutationOp, ReadMode
+from nokv.proto.region import KEY_BYTES_MAX
 
 D = TypeVar("D")
 K = TypeVar("K")
@@ -398,11 +400,10 @@ class Client:
             NokvError: `outcome` says whether the write may have been applied.
         """
         try:
-            value = checked_value(value, self._session.limits)
+            key, value = checked_pair(key, value, self._session.limits)
         except LimitError:
-            self._learn_limits((value,))
-            value = checked_value(value, self._session.limits)
-        key = checked_key(key, self._session.limits.key_bytes_max)
+            self._learn_limits((key,), (value,))
+            key, value = checked_pair(key, value, self._session.limits)
         ttl_ms = checked_ttl(ttl)
         with self._begin("put") as ctx:
             self._writes.write(ctx, Mutation(MutationOp.PUT, key, value, ttl_ms))
@@ -434,7 +435,7 @@ class Client:
             NokvError: as for `put`.
         """
         given = list(pairs.items() if isinstance(pairs, Mapping) else pairs)
-        self._learn_limits([value for _key, value in given])
+        self._learn_limits((key for key, _value in given), [value for _key, value in given])
         limits = self._session.limits
         checked = {checked_key(key, limits.key_bytes_max): checked_value(value, limits) for key, value in given}
         ttl_ms = checked_ttl(ttl)
@@ -658,7 +659,7 @@ class Client:
         Raises:
             NokvError: as for `put`.
         """
-        self._learn_limits([value for value in (expect, new) if value is not None])
+        self._learn_limits((key,), [value for value in (expect, new) if value is not None])
         limits = self._session.limits
         key = checked_key(key) if new is None else checked_key(key, limits.key_bytes_max)
         expected = None if expect is None else checked_value(expect, limits)
@@ -705,13 +706,14 @@ class Client:
             LimitError: the value would be too long.
             NokvError: as for `put`.
         """
-        key = checked_key(key, self._session.limits.key_bytes_max)
-        suffix = checked_value(suffix, self._session.limits)
+        self._learn_limits((key,), (suffix,))
+        key, suffix = checked_pair(key, suffix, self._session.limits)
         with self._begin("append") as ctx:
             reply = self._writes.atomic(ctx, AtomicOp.APPEND, key, suffix)
         return len(reply.current or b"")
 
     def _integer_operation(self, name: str, operation: AtomicOp, key: BytesLike, operand: int) -> int:
+        self._learn_limits((key,), ())
         key = checked_key(key, self._session.limits.key_bytes_max)
         operand = checked_integer(operand)
         with self._begin(name) as ctx:
@@ -722,13 +724,17 @@ class Client:
 
     # ---- calls ------------------------------------------------------------------------------------------------------
 
-    def _learn_limits(self, values: Iterable[BytesLike]) -> None:
-        """Ask for the limits if the values exceed the known ones, because the limits of the cluster may be higher."""
-        session, sizes = self._session, [len(as_bytes("value", value)) for value in values]
-        if not session.knows_limits:
-            if sum(sizes) > session.limits.value_bytes_max:
+    def _learn_limits(self, keys: Iterable[BytesLike], values: Iterable[BytesLike]) -> None:
+        """Ask for the limits if a write exceeds the known ones, because the limits of the cluster may be higher."""
+        limits, sizes = self._session.limits, [len(as_bytes("value", value)) for value in values]
+        if not self._session.knows_limits:
+            if sum(sizes) > limits.value_bytes_max:
                 self.connect()
-        elif max(sizes, default=0) > session.limits.value_bytes_max or sum(sizes) > session.limits.txn_bytes_max:
+        elif (
+            max(sizes, default=0) > limits.value_bytes_max
+            or sum(sizes) > limits.txn_bytes_max
+            or (limits.key_bytes_max < KEY_BYTES_MAX and any(len(checked_key(k)) > limits.key_bytes_max for k in keys))
+        ):
             self._sender.refresh_limits()
 
     def _begin(self, name: str, timeout: float | None = None, until: float | None = None) -> CallContext:

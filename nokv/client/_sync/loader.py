@@ -25,8 +25,8 @@ from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import current_owner
 from nokv.client.connections.connection import Endpoint
-from nokv.client.errors import ConflictError, NokvError, UsageError, WrongThreadError
-from nokv.client.limits import BytesLike, checked_key, checked_value
+from nokv.client.errors import ConflictError, LimitError, NokvError, UsageError, WrongThreadError
+from nokv.client.limits import BytesLike, checked_pair
 from nokv.client.transactions.commit_machine import BATCH_BYTES_MAX, BATCH_KEYS_MAX
 from nokv.proto.control import RegionRoute
 from nokv.proto.frame import Kind, encode_body
@@ -122,13 +122,17 @@ class Loader:
         """Take the next pairs. Returns False if there are none."""
         if self._source_failed:
             raise UsageError("the source of the pairs has failed: continue after `written` with a new loader")
-        limits = self._parts.sender.session.limits
+        sender = self._parts.sender
         puts: dict[bytes, Mutation] = {}
         taken = size_bytes = 0
         self._source_failed = True  # unless this loop ends; a generator cannot continue after an error
         try:
             for given in self._pairs:
-                key, value = checked_key(given[0], limits.key_bytes_max), checked_value(given[1], limits)
+                try:
+                    key, value = checked_pair(given[0], given[1], sender.session.limits)
+                except LimitError:
+                    sender.refresh_limits()  # the cluster's limit may be higher by now
+                    key, value = checked_pair(given[0], given[1], sender.session.limits)
                 puts[key] = Mutation(MutationOp.PUT, key, value, self._ttl_ms)
                 taken += 1
                 size_bytes += len(key) + len(value)

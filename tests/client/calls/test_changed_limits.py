@@ -43,6 +43,25 @@ def test_a_transaction_is_repeated_only_if_its_limit_was_raised_far_enough() -> 
     assert attempts == [1, 1, 1, 2]
 
 
+@pytest.mark.parametrize("limit", ["key_bytes_max", "value_bytes_max"])
+@pytest.mark.parametrize("call", ["put", "put_many", "cas", "append", "add", "loader"])
+def test_every_write_uses_a_raised_limit(call: str, limit: str) -> None:
+    sim = Simulation()
+    sim.cluster.limits[limit] = 2
+    pairs = [(b"key", LARGE)]
+    arguments = {"put_many": (pairs,), "loader": (pairs,), "cas": (b"key", None, LARGE), "add": (b"key", 1)}
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            await db.connect()
+            sim.cluster.limits[limit] = 400
+            result = getattr(db, call)(*arguments.get(call, pairs[0]))
+            await (result.run() if call == "loader" else result)
+            assert await db.get(b"key") is not None
+
+    sim.run(scenario())
+
+
 @pytest.mark.parametrize("silent", [1, 2, 3])
 def test_a_raised_limit_is_learned_while_a_node_is_silent(silent: int) -> None:
     sim = with_small_values()

@@ -33,6 +33,7 @@ from nokv.proto.ids import Ts
 from nokv.proto.stats import WALL_OFF_MS_MAX
 from nokv.runtime import clocks
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_UNREACHABLE
+from nokv.settings.cluster import is_cluster_wide
 
 T = TypeVar("T")
 LINE_EVERY_S = 5.0
@@ -329,6 +330,10 @@ def explained_failures() -> Iterator[None]:
         raise CommandError(str(error), EXIT_DEGRADED) from error
     except (nokv.ConnectError, nokv.TimeoutError, nokv.UnavailableError) as error:
         raise CommandError(f"{error}; repeat the command to continue", EXIT_UNREACHABLE) from error
+    except nokv.LimitError as error:
+        path = f"limits.{error.what}"
+        remedy = f"; raise it with `nokv-node config set --cluster {path} {error.actual}` or more, then repeat"
+        raise CommandError(f"{error}{remedy if is_cluster_wide(path) else ''}", EXIT_DEGRADED) from error
     except nokv.SnapshotTooOldError as error:
         raise CommandError(f"{error}; start again in another directory", EXIT_DEGRADED) from error
     except nokv.NokvError as error:

@@ -5,7 +5,8 @@ import json
 import pytest
 
 import nokv
-from nokv.cli.common.entry import run
+from nokv.cli.cluster.backup import explained_failures
+from nokv.cli.common.entry import CommandError, run
 from nokv.cli.node import node
 from nokv.testing.cluster import LocalCluster
 from tests.processes.waiting import wait_until
@@ -55,3 +56,9 @@ def test_limits_of_the_cluster_reach_connected_clients_and_survive_a_restart(
         config(cluster, capsys, "unset", "--cluster", "limits.value_bytes_max")
         wait_until(lambda: not accepts(db, LARGE) and db.limits.value_bytes_max == 1 << 20, "the lower limit")
         assert db.get(b"key") == LARGE
+
+
+def test_a_restore_that_exceeds_a_limit_names_the_setting() -> None:
+    remedy = r"config set --cluster limits\.value_bytes_max 3000000"
+    with pytest.raises(CommandError, match=remedy), explained_failures():
+        raise nokv.LimitError("value_bytes_max", 1 << 20, 3_000_000)

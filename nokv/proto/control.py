@@ -49,7 +49,7 @@ class Hello(Struct, array_like=True, frozen=True):
 class HelloReply(Struct, array_like=True, frozen=True):
     """The store that replies, and its limits in bytes and counts. The names of the limits are those of nokv.config.
 
-    `directory`: a digest that identifies the store's data directory; older versions send none. `lost`: the stores that
+    `directory`: a digest that identifies the store's data directory, empty if it is unknown. `lost`: the stores that
     a recovery has given up, each with this digest.
     """
 

@@ -19,7 +19,7 @@ from nokv.recovery import control_plane
 from nokv.recovery.control_plane import COUNTER_GAP, ID_GAP
 from nokv.recovery.ranges import Choice, choose_replicas, has_majority
 from nokv.recovery.survey import ControlSurvey, Position, Survey
-from nokv.recovery.transactions import Transaction, examine_transactions
+from nokv.recovery.transactions import Transaction, counted_after, examine_transactions
 from nokv.storage.datadir import NONCE_BYTES
 
 SLACK_MS: Final = 5000
@@ -145,7 +145,7 @@ def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes, needs_loss
     )
     term, index = control.last
     complete_until = min((one.complete_until for one in ranges if one.loss is not Loss.NONE), default=LATEST)
-    listed_after = max(survey.listed_after for survey in surveys)
+    listed_after = counted_after(choices, surveys)
     return Plan(
         cluster_id=surveys[0].cluster_id,
         survivors=tuple(Survivor(one.store_id, one.fingerprint, nonces[one.store_id]) for one in surveys),

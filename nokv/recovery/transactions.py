@@ -9,7 +9,7 @@ recovered at different moments, so a transaction over several regions can be in 
   reported if it is younger than the oldest range that may lack writes.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from enum import Enum
 
 from msgspec import Struct
@@ -59,18 +59,23 @@ class _Found:
         self.primary: bytes | None = None
 
 
+def counted_after(choices: Sequence[Choice], surveys: Sequence[Survey]) -> Ts:
+    """The surveys list all surviving commit records above this timestamp. Older ones may be left out or collected."""
+    collected = [choice.equal[0].replica.collected for choice in choices if choice.equal]
+    return max([*collected, *(survey.listed_after for survey in surveys)])
+
+
 def examine_transactions(
-    choices: Iterable[Choice], surveys: Sequence[Survey], complete_until: Ts
+    choices: Sequence[Choice], surveys: Sequence[Survey], complete_until: Ts
 ) -> tuple[Transaction, ...]:
     """All transactions that have a lock or may lack writes, by start timestamp.
 
     `complete_until`: no range lacks a write that was acknowledged before this timestamp.
     """
     found: dict[Ts, _Found] = {}
-    listed_after = counted_after = max(survey.listed_after for survey in surveys)
+    listed_after, all_found_after = max(survey.listed_after for survey in surveys), counted_after(choices, surveys)
     for choice in choices:
         for _store_id, replica in choice.equal[:1]:
-            counted_after = max(counted_after, replica.collected)
             for commit in filter(lambda one: choice.covers(one.key), replica.commits):
                 txn = found.setdefault(commit.start_ts, _Found())
                 txn.keys.append(commit.key)
@@ -84,7 +89,7 @@ def examine_transactions(
         size = max(txn.size, *(survey.sizes.get(start_ts, 0) for survey in surveys))
         if not txn.commit_ts:
             state = TxnState.ROLLED_BACK if start_ts >= listed_after else TxnState.UNDECIDED
-        elif len(txn.keys) < size and txn.commit_ts > counted_after:
+        elif len(txn.keys) < size and txn.commit_ts > all_found_after:
             state = TxnState.INCOMPLETE
         elif not 0 < size <= len(txn.keys) and txn.commit_ts > complete_until:
             state = TxnState.UNVERIFIED

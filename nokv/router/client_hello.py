@@ -71,8 +71,8 @@ def answer_hello(
 
 
 def _digest(nonce: bytes) -> bytes:
-    """Identifies a data directory without revealing its nonce."""
-    return sha256(nonce).digest()[:DIGEST_BYTES]
+    """Identifies a data directory without revealing its nonce. Empty if the registry has no nonce yet."""
+    return nonce and sha256(nonce).digest()[:DIGEST_BYTES]
 
 
 class PeerChecks:

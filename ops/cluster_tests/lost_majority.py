@@ -137,7 +137,7 @@ class Disaster:
     async def _lose_majority(self, db: "nokv.AsyncClient") -> None:
         case, required, begun = self.result.case, self._acknowledged(), None
         await asyncio.sleep(REPLICATED_S)
-        change = asyncio.create_task(_succeeds(self._change_regions(db)))
+        change = asyncio.create_task(_until(lambda: _succeeds(self._change_regions(db)), f"the {case} ends"))
         if case == "one-by-one":
             await _kill(self._lost[1:])
             begun = set(self._bank.transfers)
@@ -154,7 +154,7 @@ class Disaster:
         self._required = required | (set() if begun is None else self._acknowledged() - begun)
 
     async def _has_stalled(self) -> bool:
-        return any("at fault site" in node.log_tail() for node in self._survivors)
+        return any("at fault site" in node.log_path.read_text() for node in self._survivors)
 
     async def _change_regions(self, db: "nokv.AsyncClient") -> None:
         """Split the region with the most replicas on survivors, or merge its neighbour into it."""
@@ -165,7 +165,8 @@ class Disaster:
             inside = sorted(filter(target.covers, self._bank.accounts))
             await db.cluster.split(inside[len(inside) // 2])
         elif self.result.case == "merge":
-            await db.cluster.merge(source.id, target.id)
+            async with nokv.AsyncClient(self._cluster.url, timeout=WAIT_S) as patient:  # replicas may have to move
+                await patient.cluster.merge(source.id, target.id)
 
     def _acknowledged(self) -> set[int]:
         return {start_ts for start_ts, one in self._bank.transfers.items() if one.told is Told.COMMITTED}

@@ -82,8 +82,8 @@ class Session:
         """The time from which the client may ask a node for the limits again."""
         self.handshakes = 0
         """Connections that nodes have accepted. Each new one may lead to a cluster that was founded again."""
-        self.lost_nodes: frozenset[tuple[int, bytes]] = frozenset()
-        """The nodes that a recovery has given up, as (store, digest of its directory). If several of them run again,
+        self._lost_nodes: dict[int, bytes] = {}
+        """The stores that a recovery has given up, with the digests of their directories. If several of them run again,
         they may form the old cluster."""
         self._foreign_addresses: set[str] = set()
 
@@ -99,15 +99,20 @@ class Session:
         if self.cluster_id and reply.cluster_id != self.cluster_id:
             text = f"the node belongs to cluster {reply.cluster_id}, not to {self.cluster_id}"
             return ProtocolError(text, code="cluster_mismatch", ours=self.cluster_id, theirs=reply.cluster_id)
-        if (reply.store_id, reply.directory) in self.lost_nodes:
+        if self.is_lost(reply.store_id, reply.directory):
             return _lost_node(reply.store_id)
-        if reply.lost:  # nodes of older versions send no digest
-            self.lost_nodes = self.lost_nodes.union(reply.lost, [(store_id, b"") for store_id, _digest in reply.lost])
+        self._lost_nodes.update(reply.lost)
         self.cluster_id = reply.cluster_id
         self.limits = Limits.from_hello(reply.limits)
         self.knows_limits = True
         self.handshakes += 1
         return None
+
+    def is_lost(self, store_id: int, directory: bytes) -> bool:
+        """Whether a recovery has given up a node. Only two known digests can prove that the node is another one, of a
+        cluster that was founded again."""
+        lost = self._lost_nodes.get(store_id)
+        return lost is not None and (not lost or not directory or lost == directory)
 
     def note_foreign(self, address: str) -> bool:
         """Note that a node belongs to another cluster. Returns whether that is new to a client that was connected."""
@@ -176,8 +181,7 @@ class Link:
 
     def is_given_up(self) -> bool:
         """Whether the client has learned since the handshake that a recovery has given up this node."""
-        lost_nodes = self._session.lost_nodes
-        return bool(lost_nodes) and self._node in lost_nodes
+        return self._session.is_lost(self._node[0], self._node[1])
 
     @property
     def sendable(self) -> bool:

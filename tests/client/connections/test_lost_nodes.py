@@ -23,3 +23,9 @@ def test_open_and_new_connections_to_a_lost_node_are_refused_but_not_those_to_a_
     assert connect(session, 2, b"lost").state is LinkState.REFUSED
     assert connect(session, 2, b"").state is LinkState.REFUSED, "an older version sends no digest"
     assert connect(session, 2, b"founded again").state is LinkState.READY
+
+
+def test_a_lost_node_whose_directory_no_survivor_knew_is_refused_by_its_id() -> None:
+    session = Session()
+    connect(session, 1, b"survivor", (StoreId(2), b""))
+    assert connect(session, 2, b"lost").state is LinkState.REFUSED

@@ -604,8 +604,10 @@ class LmdbEngine(LmdbReads):
         oldest = min([newest, *(transaction for _pid, transaction in readers_of(self._env))])
         if self._puncher is None:
             self._puncher = HolePuncher(self._data_fd, self._page_bytes)
-        self.has_holes = True
-        more = self._puncher.step(newest, oldest)
+        try:
+            more = self._puncher.step(newest, oldest)
+        finally:
+            self.has_holes |= self._puncher.has_punched
         site("compaction.punched")
         return more
 

@@ -41,6 +41,7 @@ _OVERFLOW: Final = 4
 _IN_OVERFLOW: Final = 1
 _KEEP_SIZE_AND_PUNCH: Final = 3
 _END: Final = 1 << 64
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 Run = tuple[int, int, int]
 """The key of a record, and the first page and the number of adjacent pages in it."""
@@ -111,8 +112,7 @@ class HolePuncher:
     def __init__(self, fd: int, page_bytes: int) -> None:
         self._fd: Final = fd
         self._page_bytes: Final = page_bytes
-        self._fallocate: Final = ctypes.CDLL(None, use_errno=True).fallocate
-        self._fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_long, ctypes.c_long)
+        self.has_punched = False
         self._state = (0, 0)
         self._runs: Iterator[Run] = iter(())
         self._done = (_END, os.fstat(fd).st_size // page_bytes)
@@ -135,8 +135,8 @@ class HolePuncher:
                 self._runs = self._runs_of(FreePages(self._fd, self._page_bytes, transaction), oldest)
             for key, first, count in self._runs:
                 if (key, first) < self._done:
-                    self._punch(first, count)
-                    self._done = key, first
+                    _fallocate(self._fd, _KEEP_SIZE_AND_PUNCH, first * self._page_bytes, count * self._page_bytes)
+                    self._done, self.has_punched = (key, first), True
                     if monotonic() >= until:
                         return True
         except (OSError, ValueError, struct.error) as error:
@@ -150,9 +150,11 @@ class HolePuncher:
             yield _END, end, count
         yield from free.runs(min(key, oldest - 1))
 
-    def _punch(self, first: int, count: int) -> None:
-        if self._fallocate(self._fd, _KEEP_SIZE_AND_PUNCH, first * self._page_bytes, count * self._page_bytes):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+def _fallocate(fd: int, mode: int, start: int, length: int) -> None:
+    """The system call. If a file system lacks it, `os.posix_fallocate` writes zeros, which could overwrite a commit."""
+    if _LIBC.fallocate(fd, mode, ctypes.c_int64(start), ctypes.c_int64(length)):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def fill_holes(fd: int, file_bytes: int, stop: Event) -> bool:
@@ -161,7 +163,7 @@ def fill_holes(fd: int, file_bytes: int, stop: Event) -> bool:
         if stop.is_set():
             return False
         try:
-            os.posix_fallocate(fd, start, min(CHUNK_BYTES, file_bytes - start))
+            _fallocate(fd, 0, start, min(CHUNK_BYTES, file_bytes - start))
         except OSError:
             return False
     return True

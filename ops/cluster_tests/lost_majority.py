@@ -24,7 +24,6 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from itertools import pairwise
 from random import Random
 from typing import Any, Final
 
@@ -157,16 +156,17 @@ class Disaster:
         return any("at fault site" in node.log_path.read_text() for node in self._survivors)
 
     async def _change_regions(self, db: "nokv.AsyncClient") -> None:
-        """Split the region with the most replicas on survivors, or merge its neighbour into it."""
+        """Split the region with the most replicas on survivors. A merge joins its halves, which have the same nodes."""
+        if self.result.case not in SITES:
+            return
         stores = [node.store_id for node in self._survivors]
         regions = [route.region for route in await db.cluster.regions()]
-        source, target = max(pairwise(regions), key=lambda two: sum(one.store_id in stores for one in two[1].peers))
-        if self.result.case == "split":
-            inside = sorted(filter(target.covers, self._bank.accounts))
-            await db.cluster.split(inside[len(inside) // 2])
-        elif self.result.case == "merge":
-            async with nokv.AsyncClient(self._cluster.url, timeout=WAIT_S) as patient:  # replicas may have to move
-                await patient.cluster.merge(source.id, target.id)
+        whole = max(regions, key=lambda region: sum(peer.store_id in stores for peer in region.peers))
+        inside = sorted(filter(whole.covers, self._bank.accounts))
+        middle = inside[len(inside) // 2]
+        halves = await db.cluster.split(middle)
+        if self.result.case == "merge":
+            await db.cluster.merge(next(half.id for half in halves if half.start == middle), whole.id)
 
     def _acknowledged(self) -> set[int]:
         return {start_ts for start_ts, one in self._bank.transfers.items() if one.told is Told.COMMITTED}

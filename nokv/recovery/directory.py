@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from nokv.config import NodeConfig, NodeSection
 from nokv.manifest.catalog import read_entries
-from nokv.manifest.identity import RetiredError, StoreIdentity, read_identity
+from nokv.manifest.identity import StoreIdentity, read_identity
 from nokv.mvcc.scan_index.range_index import index_of
 from nokv.proto.ids import WorkerId
 from nokv.proto.stores import StoreStart
@@ -132,14 +132,12 @@ def survey_node(node: StoppedNode) -> Survey:
 
     Raises:
         RecoveryRefusedError: a recovery of the node was interrupted.
-        RetiredError, StorageError.
+        StorageError: the disk failed, or data is damaged.
     """
     if node.progress is not None and node.progress.step is not Step.DONE:
         raise RecoveryRefusedError(
             f"the recovery of {node.path} was interrupted: finish it with nokv-node recover --data-dir DIR --yes"
         )
-    if node.identity.retired:
-        raise RetiredError(node.identity)
     return survey_store(node.store, node.identity, facts_of(node))
 
 

@@ -54,6 +54,8 @@ class PlannedRange(Struct, frozen=True):
     """With Loss.RECENT: later writes may be missing."""
     unconfirmed: int
     """With Loss.RECENT: the number of applied log entries that the region may never have committed."""
+    is_damaged: bool = False
+    """Whether the chosen replicas have a value that cannot be read."""
 
 
 class PlannedControl(Struct, frozen=True):
@@ -144,7 +146,9 @@ def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes, needs_loss
         data_format=min(survey.facts.data_format for survey in surveys),
     )
     term, index = control.last
-    complete_until = min((one.complete_until for one in ranges if one.loss is not Loss.NONE), default=LATEST)
+    # A replica of all keys has every write that precedes a commit, so its committed transactions are whole.
+    partial = [one for one in ranges if one.loss is not Loss.NONE] if len(ranges) > 1 else []
+    complete_until = min((one.complete_until for one in partial), default=LATEST)
     listed_after = counted_after(choices, surveys)
     return Plan(
         cluster_id=surveys[0].cluster_id,
@@ -197,7 +201,7 @@ def _trusted_stores(surveys: Sequence[Survey], state: ControlState) -> set[Store
             why = "is not known to the other survivors" if record is None else "has left the cluster"
             raise RecoveryRefusedError(f"store {survey.store_id} {why}: leave it out")
         is_current = survey.facts.start.count >= record.start.count and not record.disk_reverted
-        if is_current and record.nonce in (b"", survey.nonce):
+        if is_current and not survey.is_retired and record.nonce in (b"", survey.nonce):
             trusted.add(survey.store_id)
     return trusted
 
@@ -219,9 +223,11 @@ def _plan_range(
         return PlannedRange(region, workers, Loss.ALL, old_regions, Ts(0), 0)
     replica = choice.equal[0].replica
     if choice.is_complete:
-        return PlannedRange(region, workers, Loss.NONE, (replica.region.id,), Ts(0), 0)
+        return PlannedRange(region, workers, Loss.NONE, (replica.region.id,), Ts(0), 0, replica.is_damaged)
     complete_until = _with_slack(max(replica.issued_ts, state.tso_origin))
-    return PlannedRange(region, workers, Loss.RECENT, (replica.region.id,), complete_until, replica.unconfirmed)
+    return PlannedRange(
+        region, workers, Loss.RECENT, (replica.region.id,), complete_until, replica.unconfirmed, replica.is_damaged
+    )
 
 
 def _with_slack(ts: Ts) -> Ts:

@@ -5,6 +5,7 @@ so the choice is made for each range between two borders of any replica.
    version, and earlier regions of these keys have no later writes of them.
 2. Among the replicas of this region, the log with the highest last term and index wins, as in an election. It has every
    entry that one of the others knows to be committed.
+3. Among replicas with equal data, those with a damaged value are used only if there is no other.
 """
 
 from bisect import bisect_left
@@ -69,7 +70,8 @@ def _choose(start: bytes, end: bytes, covering: Sequence[Candidate], trusted: Co
     present = {one.store_id for one in same if one.store_id in trusted}
     is_complete = best.is_final and has_majority(best.memberships, present)
     equal = tuple(one for one in same if one.replica.content == best.content)
-    return Choice(start, end, equal, is_complete)
+    sound = tuple(one for one in equal if not one.replica.is_damaged)
+    return Choice(start, end, sound or equal, is_complete)
 
 
 def has_majority(memberships: Iterable[Region], stores: Container[StoreId]) -> bool:

@@ -55,6 +55,7 @@ def _range(planned: PlannedRange) -> dict[str, object]:
         "stores": [] if planned.loss is Loss.ALL else [peer.store_id for peer in region.peers],
         **_loss(planned.loss, planned.complete_until),
         "unconfirmed_entries": planned.unconfirmed,
+        "damaged": planned.is_damaged,
     }
 
 

@@ -84,6 +84,11 @@ def check_plan(store: StoppedStore, plan: Plan, start: StoreStart) -> Progress:
     """
     progress = read_progress(store.manifest.engine)
     if progress is not None and progress.plan_digest == plan.digest():
+        if progress.step is Step.DONE and progress.start != start:
+            raise RecoveryRefusedError(
+                f"store {progress.identity.store_id} has carried out this plan, and has run since: another recovery "
+                "needs new surveys and a new plan"
+            )
         return progress
     if progress is not None and progress.step is not Step.DONE:
         raise RecoveryRefusedError(

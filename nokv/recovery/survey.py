@@ -1,7 +1,7 @@
 """The survey of a store: what it has after the replay of its logs. A plan needs nothing else, so survivors on different
 machines exchange only their surveys.
 
-A survey reads all commit records once. It lists all locks, and the newest commits that may have keys in other regions.
+A survey reads all records once. It lists all locks, and the newest commits that may have keys in other regions.
 """
 
 from collections.abc import Iterator, Mapping
@@ -34,7 +34,7 @@ from nokv.recovery.replay import (
     settle,
 )
 from nokv.storage import keys
-from nokv.storage.engine import ColumnFamily
+from nokv.storage.engine import ColumnFamily, CorruptionError
 from nokv.storage.raft_log import RaftLog
 from nokv.workers.region_changes.conf_changes import region_after
 from nokv.workers.replica.startup import finish_restore
@@ -95,6 +95,8 @@ class ReplicaSurvey(Struct, frozen=True):
     """Garbage collection may have removed commit records below this timestamp."""
     commits: tuple[Commit, ...]
     locks: tuple[Lock, ...]
+    is_damaged: bool
+    """Whether a long value fails its checksum. The replica can serve its other keys, so the survey goes on."""
 
     @property
     def region(self) -> Region:
@@ -127,6 +129,8 @@ class Survey(Struct, frozen=True, tag="nokv.recovery-survey.v1", tag_field="sche
     """The replicas list all commits above this timestamp, except those that are known to have no other keys."""
     sizes: dict[Ts, int]
     """Start timestamp -> number of keys, for the listed transactions whose requests are still in a log."""
+    is_retired: bool
+    """The store was told that it has left its cluster. Its data can still be backed up."""
 
 
 def fingerprint_of(store: StoppedStore, identity: StoreIdentity, start: StoreStart) -> bytes:
@@ -167,6 +171,7 @@ def survey_store(store: StoppedStore, identity: StoreIdentity, facts: NodeFacts)
         replicas,
         commits.listed_after,
         {start_ts: size for start_ts, size in sizes.items() if start_ts in wanted},
+        identity.retired,
     )
 
 
@@ -197,7 +202,18 @@ def _describe(replica: ReplayedReplica, newest_commit: Ts, commits: tuple[Commit
         collected=gc_state.collected,
         commits=commits,
         locks=locks,
+        is_damaged=_has_damaged_value(replica),
     )
+
+
+def _has_damaged_value(replica: ReplayedReplica) -> bool:
+    bounds = keys.encode_bounds(replica.region.start, replica.region.end)
+    try:
+        for _record in replica.engine.scan(ColumnFamily.DEFAULT, *bounds):
+            pass
+    except CorruptionError:
+        return True
+    return False
 
 
 def _end_of(log: RaftLog) -> Position:

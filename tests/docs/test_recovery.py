@@ -2,6 +2,7 @@
 or two survivors are no majority."""
 
 import json
+import os
 import shlex
 import shutil
 from collections.abc import Callable, Iterator
@@ -22,8 +23,11 @@ from tests.processes.waiting import retry, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("recovery")]
 
-PLAN, CONFIRM, SURVEY, COMBINE, CARRY_OUT = (block.text for block in blocks("docs/operate/recovery.md", "sh"))
-VALUES = {bytes([letter]): b"value" for letter in b"0AZamz"}
+PLAN, CONFIRM, SURVEY, COMBINE, CARRY_OUT, RESCUE, FILL = (
+    block.text.replace("/backup/", "") for block in blocks("docs/operate/recovery.md", "sh")
+)
+LONG_VALUE = b"value" * 200
+VALUES = {bytes([letter]): LONG_VALUE for letter in b"0AZamz"}
 Run = Callable[..., tuple[int, str]]
 
 
@@ -91,6 +95,16 @@ def test_the_plan_changes_nothing_and_an_interrupted_recovery_is_repeated(cluste
     assert json.loads(run("nokv-node doctor --data-dir /var/lib/nokv --json", directory)[1])["counts"]["fail"] == 0
 
 
+def test_a_survey_finds_a_damaged_value(cluster: LocalCluster, run: Run, tmp_path: Path) -> None:
+    directory = shutil.copytree(cluster.data_root / "node-1", tmp_path / "damaged")
+    assert "DAMAGED" not in run(PLAN, directory)[1]
+    assert run(CONFIRM, directory)[0] == 0  # moves the values from the log to the database
+    database = directory / "worker-00" / "lmdb" / "data.mdb"
+    database.write_bytes(database.read_bytes().replace(LONG_VALUE, LONG_VALUE.upper()))
+    assert run(SURVEY, directory)[0] == 0
+    assert any(replica["is_damaged"] for replica in json.loads(Path("node1.survey").read_text())["replicas"])
+
+
 def test_survivors_on_several_machines_are_recovered(cluster: LocalCluster, run: Run) -> None:
     (first, second, lost, _other), root = cluster.nodes, cluster.data_root
     assert run(SURVEY, root / "node-1")[0] == run(SURVEY.replace("node1", "node2"), root / "node-2")[0] == 0
@@ -109,7 +123,9 @@ def test_survivors_on_several_machines_are_recovered(cluster: LocalCluster, run:
     first.kill()
     assert "was started or changed after its survey" in run(CARRY_OUT, root / "node-1")[1]
 
+    os.chmod("cluster.plan", 0o644)
     assert run(SURVEY, root / "node-1")[0] == run(COMBINE)[0] == 0
+    assert os.stat("cluster.plan").st_mode & 0o777 == 0o600
     assert run(CARRY_OUT, root / "node-1")[0] == run(CARRY_OUT, root / "node-2")[0] == 0
     first.start()
     second.start()
@@ -119,3 +135,15 @@ def test_survivors_on_several_machines_are_recovered(cluster: LocalCluster, run:
         assert db.cluster.settings() == {"schedule.burst": 7}
     lost.start()
     assert lost.exit_code(60) == EXIT_RETIRED
+    assert "cannot be a survivor" in run(PLAN, root / "node-3")[1]
+
+    assert run(RESCUE, root / "node-3")[0] == EXIT_DEGRADED
+    with nokv.Client(cluster.url) as db:
+        db.put_many(dict.fromkeys(VALUES, b"earlier"))
+        assert run(f"nokv-node backup tuesday --url {cluster.url}")[0] == 0
+        assert [run(f"{line} --url {cluster.url}")[0] for line in FILL.splitlines()] == [0, 0]
+        values = db.get_many(VALUES)
+        assert (values.keys(), set(values.values())) == (VALUES.keys(), {b"earlier", LONG_VALUE})
+
+    first.kill()
+    assert "has run since" in run(CARRY_OUT, root / "node-1")[1]

@@ -142,7 +142,7 @@ def recover(
 
 def _save_survey(path: Path, file: Path, *, as_json: bool) -> int:
     with read_node(path) as node:
-        survey = survey_node(node)
+        survey = _survey(node)
     _save(file, survey)
     if as_json:
         emit_json(SCHEMA, {"state": "surveyed", "cluster_id": survey.cluster_id, "survivors": [survey.store_id]})
@@ -151,8 +151,18 @@ def _save_survey(path: Path, file: Path, *, as_json: bool) -> int:
     return EXIT_FINE
 
 
+def _survey(node: StoppedNode) -> Survey:
+    if node.identity.retired:
+        raise CommandError(
+            f"store {node.identity.store_id} has left its cluster, and cannot be a survivor: leave it out. "
+            "nokv-node backup --data-dir can still read its keys",
+            EXIT_DATA_DIR,
+        )
+    return survey_node(node)
+
+
 def _new_plan(nodes: Sequence[StoppedNode], files: Sequence[Path], above: Ts) -> Plan:
-    surveys = [*(_load(file, Survey) for file in files), *map(survey_node, nodes)]
+    surveys = [*(_load(file, Survey) for file in files), *map(_survey, nodes)]
     return make_plan(surveys, above=above, secret=secrets.token_bytes())
 
 
@@ -174,6 +184,8 @@ def _save(file: Path, document: Survey | Plan) -> None:
     """Write a file that only its owner may read, because it has the records of the control plane."""
     try:
         file.touch(mode=0o600)
+        if file.is_file():  # it may have existed with wider rights
+            file.chmod(0o600)
         file.write_bytes(msgspec.json.encode(document))
     except OSError as error:
         raise CommandError(f"{file} cannot be written: {error.strerror}", EXIT_UNEXPECTED) from error

@@ -14,7 +14,7 @@ from nokv.recovery.transactions import Transaction, TxnState
 TRANSACTIONS_MAX: Final = 20
 KEYS_MAX: Final = 4
 CLOCK_LEAD_MS: Final = 60_000
-"""A clock that is this far ahead of the cluster's timestamps gets a warning."""
+"""If the clock or the timestamps are this far ahead of the other, the plan has a warning."""
 
 
 def describe(plan: Plan) -> str:
@@ -24,6 +24,7 @@ def describe(plan: Plan) -> str:
         f"Recovery of cluster {plan.cluster_id}",
         f"survivors: {_stores(survivor.store_id for survivor in plan.survivors)}",
         f"lost for good: {lost or 'none'}",
+        "If one of the lost nodes has survived, it must be in this plan: recovered alone, it forms a second cluster.",
     ]
     control = plan.control
     changes = f"changes of nodes, users and settings after {time_of(control.complete_until)}"
@@ -48,7 +49,9 @@ def _row(planned: PlannedRange) -> tuple[str, ...]:
     else:
         loss = f"writes after {time_of(planned.complete_until)} (timestamp {planned.complete_until})"
     if planned.unconfirmed:
-        loss += f"; {planned.unconfirmed} unconfirmed log entries take effect"
+        loss += f"; unconfirmed log entries that take effect: {planned.unconfirmed}"
+    if planned.is_damaged:
+        loss += "; DAMAGED VALUES"
     start, end = printable(region.start) if region.start else "-inf", printable(region.end) if region.end else "+inf"
     return ",".join(map(str, planned.old_regions)) or "-", start, end, replicas, loss
 
@@ -75,8 +78,13 @@ def _transaction(txn: Transaction) -> tuple[str, ...]:
 
 
 def _time(plan: Plan) -> list[str]:
-    ahead = duration(physical_ms(plan.origin) - plan.wall_ms)
-    lines = [f"timestamps continue at {plan.origin} ({time_of(plan.origin)}), {ahead} ahead of the clock"]
+    ahead_ms = physical_ms(plan.origin) - plan.wall_ms
+    lines = [f"timestamps continue at {plan.origin} ({time_of(plan.origin)}), {duration(ahead_ms)} ahead of the clock"]
+    if ahead_ms > CLOCK_LEAD_MS:
+        lines.append(
+            "warning: the time of the cluster can never go back, and values that are due until then expire at once. "
+            "Check the clocks of the survivors, and the value of --above if you have passed one"
+        )
     if plan.oracle_ms and plan.wall_ms - plan.oracle_ms > CLOCK_LEAD_MS:
         lines.append(
             f"warning: the clock is {duration(plan.wall_ms - plan.oracle_ms)} ahead of the time in the data. If the "

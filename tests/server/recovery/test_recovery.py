@@ -4,15 +4,17 @@ from itertools import count
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
+from nokv.cli.recover.text import describe
 from nokv.control.state import ControlState
 from nokv.manifest.identity import UnfinishedRecoveryError, read_identity
 from nokv.proto.control import AllocIds, ExtendTsoWindow
-from nokv.proto.ids import LogIndex, physical_ms, ts_of
+from nokv.proto.ids import LogIndex, Ts, physical_ms, ts_of
 from nokv.proto.region_changes import CommitMerge, PrepareMerge, Split
 from nokv.proto.stores import StoreState
 from nokv.recovery import survey
-from nokv.recovery.plan import Loss, Plan, RecoveryRefusedError
+from nokv.recovery.plan import Loss, Plan, RecoveryRefusedError, make_plan
 from nokv.recovery.transactions import TxnState
 from nokv.region.merge import frozen, merged
 from nokv.region.split import FIRST_TERM, split
@@ -144,6 +146,29 @@ def test_transactions_without_a_lock_are_reported_if_keys_are_or_may_be_missing(
     store.log(RIGHT, prewrite(RIGHT, b"x", b"c", at(30), 2), commit(RIGHT, b"x", at(30)))
     store.log(RIGHT, put(RIGHT, b"y", at(31), has_secondaries=True), put(RIGHT, b"z", at(32)))
     assert states(plan_for(store)) == [(TxnState.INCOMPLETE, b"x"), (TxnState.UNVERIFIED, b"y")]
+
+
+def test_transactions_are_whole_in_a_replica_of_all_keys() -> None:
+    whole = region(1, b"", b"")
+    store = Store(1, [whole])
+    store.log(whole, put(whole, b"a", at(1), has_secondaries=True))
+    assert states(plan_for(store)) == []
+
+
+def test_a_damaged_replica_is_used_only_without_an_equal_one() -> None:
+    one, two = Store(1, BOTH), Store(2, BOTH)
+    one.log(RIGHT, put(RIGHT, b"x", at(1)))
+    first = one.survey()
+    damaged = replace(first, replicas=tuple(replace(replica, is_damaged=True) for replica in first.replicas))
+    plan = make_plan([damaged, two.survey()], above=Ts(0), secret=b"")
+    assert ranges(plan) == [(b"", [2], Loss.RECENT), (b"m", [1], Loss.RECENT)]
+    assert [planned.is_damaged for planned in plan.ranges] == [False, True]
+
+
+def test_the_plan_warns_of_timestamps_far_ahead() -> None:
+    store = Store(1, BOTH)
+    assert "warning" not in describe(plan_for(store))
+    assert "can never go back" in describe(plan_for(store, above=ts_of(NOW_MS + HOUR_MS)))
 
 
 def test_a_lock_stays_if_the_commit_of_its_primary_may_not_be_listed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -110,10 +110,10 @@ async def restore(
         source = await asyncio.to_thread(open_source, files, directory, at, wanted)
         origin, now = await history_of(db)
         is_own = bool(origin) and origin == source.origin and now > source.newest.ts
-        if at is None and is_own and source.earlier_history:
+        if at is None and is_own and source.choices:
             raise BackupRefusedError(
-                "the newest moment of the backup is from this cluster, after its history has changed: choose a moment "
-                f"with --at; the backup covers {source.earlier_history}"
+                "the newest moment of the backup is from this cluster, and may have the mistake or loss that you want "
+                f"to undo: choose a moment with --at; the backup covers {source.choices}"
             )
         if not (overwrite or replace) and await _holds_keys(db, wanted):
             raise BackupRefusedError(

@@ -1,6 +1,7 @@
 """Finds and verifies what a restore reads: an ordinary backup with its parents, or a moment of a continuous backup."""
 
 from contextlib import ExitStack
+from operator import attrgetter
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
@@ -27,8 +28,9 @@ class Source(NamedTuple):
     """The history of the cluster to which the state belongs."""
     lead_ms: int = 0
     """How far the times of the backup are ahead of the nodes' clocks."""
-    earlier_history: str = ""
-    """All restorable times, if the backup also has a span of another history."""
+    choices: str = ""
+    """All restorable times, if the newest moment is no safe default for the cluster that it is from: a running
+    follower has recorded the mistake that is to be undone, or the state before a gap may be the wanted one."""
 
 
 def open_source(files: ExitStack, directory: Directory, at: Ts | None, keys: KeyRange) -> Source:
@@ -46,9 +48,10 @@ def open_source(files: ExitStack, directory: Directory, at: Ts | None, keys: Key
     span, ts = span_at(archive, at)
     state, spans = span.state, archive.spans()
     found = chain_at(span, ts, keys, Path(files.enter_context(TemporaryDirectory(prefix="nokv-restore-"))))
-    newest = replace(found[-1][1], ts=state.position, made=state.time_at(state.position).made)
-    has_other = any(other.state.origin != state.origin and other.first is not None for other in spans)
-    return Source(found, newest, state.origin, state.lead_ms, covered(spans) if has_other else "")
+    last = max((other.state for other in spans if other.state.origin == state.origin), key=attrgetter("position"))
+    newest = replace(found[-1][1], ts=last.position, made=last.time_at(last.position).made)
+    needs_choice = archive.is_followed() or sum(other.first is not None for other in spans) > 1
+    return Source(found, newest, state.origin, state.lead_ms, covered(spans) if needs_choice else "")
 
 
 def _ordinary(directory: Directory, at: Ts | None, keys: KeyRange) -> Source:

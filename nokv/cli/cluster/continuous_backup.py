@@ -11,6 +11,7 @@ from typing import Final
 import click
 
 import nokv
+from nokv.cli.backup.blocks import BackupDamagedError
 from nokv.cli.backup.continuous.archive import Archive, Span, covered, interval
 from nokv.cli.backup.continuous.follow import follow
 from nokv.cli.backup.continuous.metrics import FollowerMetrics
@@ -61,6 +62,8 @@ def show(archive: Archive, *, verify: bool, as_json: bool) -> None:
         spans = archive.spans()
         for span in spans if verify else ():
             verify_span(span)
+        if verify and all(span.first is None for span in spans):
+            raise BackupDamagedError(f"{archive.path} can restore no moment: its base is missing or not complete yet")
         size_bytes, is_followed = _size_bytes(archive.path), archive.is_followed()
         state = None if (last := archive.last_span()) is None else last.state
         lag_ms = None if state is None else max(0, clocks.wall_ms() - state.time_at(state.position).wall_ms)

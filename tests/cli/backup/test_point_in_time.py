@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from nokv.cli.backup.blocks import BackupDamagedError
+from nokv.cli.backup.clocks import ClusterTime
 from nokv.cli.backup.continuous import archive as archive_module
 from nokv.cli.backup.continuous import follow, log, replay
 from nokv.cli.backup.continuous.archive import Archive
@@ -26,6 +27,7 @@ from nokv.cli.backup.dump import BackupRefusedError, back_up
 from nokv.cli.backup.files import Directory, state_in
 from nokv.cli.backup.restore import restore
 from nokv.cli.backup.source import open_source
+from nokv.cli.cluster.continuous_backup import show
 from nokv.client.routing.key_range import EVERYTHING
 from nokv.client.watching import tail
 from nokv.proto.ids import TS_STEP, Ts, physical_ms, ts_of
@@ -120,6 +122,8 @@ async def test_a_prefix_is_restored_into_the_live_cluster_and_other_keys_stay(
         await db.put_many({b"k0": b"new", b"k1a": b"new", b"k1c": b"new", b"k2a": b"new"})
         others = {b"k0": b"new", b"k2": b"old", b"k2a": b"new"}
 
+        with pytest.raises(BackupRefusedError, match="choose a moment with --at"):
+            await restore(db, Directory(tmp_path), prefix=b"k1", replace=True)
         with pytest.raises(BackupRefusedError, match=r"keys with this prefix.*--replace"):
             await restore(db, Directory(tmp_path), at=before, prefix=b"k1")
         assert (await restore(db, Directory(tmp_path), at=before, prefix=b"k1", overwrite=True)).kept == 1
@@ -289,6 +293,40 @@ async def test_a_cluster_that_starts_from_older_disks_leaves_a_gap(tmp_path: Pat
         async with following(older, tmp_path, wait=False) as follower:
             await follower.until(lambda: follower.metrics.gaps)
             assert state_at(tmp_path, await follower.caught_up()) == {b"a": b"1"}
+        with pytest.raises(BackupRefusedError, match="choose a moment with --at"):
+            await restore(older, Directory(tmp_path), replace=True)
+
+
+async def test_timestamps_after_a_restore_exceed_those_after_a_gap(tmp_path: Path) -> None:
+    clock = ManualClock(time.time() + 86_400)
+    async with AsyncMemoryClient(clock=clock) as db, AsyncMemoryClient(clock=clock) as older:
+        moment, _state = (await history(db, tmp_path, 1))[0]
+        await db.put(b"lost", b"x")
+        await history(db, tmp_path, 0)
+        clock.advance(3600)
+        async with following(older, tmp_path, wait=False) as follower:
+            await follower.until(lambda: follower.metrics.gaps)
+            token = await follower.caught_up()
+    async with AsyncMemoryClient() as target:
+        await restore(target, Directory(tmp_path), at=moment)
+        assert await target.now() > token
+
+
+async def test_the_follower_tracks_a_clock_that_is_ahead(
+    db: AsyncMemoryClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lead_ms = 15_000
+
+    async def ahead(_db: object) -> ClusterTime:
+        now = Ts(await db.now())
+        return ClusterTime(now, physical_ms(now) - lead_ms)
+
+    monkeypatch.setattr(follow, "cluster_time", ahead)
+    monkeypatch.setattr(follow, "LEAD_S", 0.005)
+    monkeypatch.setattr(follow, "RENEW_S", 3600)
+    async with following(db, tmp_path) as follower:
+        lead_ms = 0
+        await follower.until(lambda: follower.archive.spans()[0].state.lead_ms == 0)
 
 
 # ---- damage ---------------------------------------------------------------------------------------------------------
@@ -333,6 +371,41 @@ async def test_a_follower_reads_a_lost_end_of_the_log_again(db: AsyncMemoryClien
     moments = await history(db, tmp_path, 3)
     DAMAGE[name](tmp_path)
     assert_sound(tmp_path, moments + await history(db, tmp_path, 2))
+
+
+@pytest.mark.parametrize("name", [name for name in DAMAGE if name not in ("base", "state")])
+async def test_a_damaged_log_names_the_last_moment_that_can_be_restored(
+    db: AsyncMemoryClient, tmp_path: Path, name: str
+) -> None:
+    await history(db, tmp_path / "sound", 4)
+    DAMAGE[name](path := shutil.copytree(tmp_path / "sound", tmp_path / "copy"))
+    with pytest.raises(BackupDamagedError, match="the log is intact up to") as raised:
+        state_at(path, None)
+    intact = Ts(int(str(raised.value).split()[-1]))
+    assert state_at(path, intact) == state_at(tmp_path / "sound", intact)
+    with pytest.raises(BackupDamagedError):
+        state_at(path, Ts(intact + 1))
+
+
+async def test_the_base_stays_restorable_if_the_log_and_the_cluster_are_lost(tmp_path: Path) -> None:
+    async with AsyncMemoryClient(clock=ManualClock(time.time() - 1000)) as lost:
+        await history(lost, tmp_path, 2)
+        await lost.put(b"last", b"x")
+        await history(lost, tmp_path, 0)
+        state = await state_of(lost)
+    prune(Archive(tmp_path), ts_of(wall_ms()), wall_ms())
+    base_ts = Archive(tmp_path).spans()[0].first
+    DAMAGE["last segment truncated"](tmp_path)
+    async with AsyncMemoryClient() as db, following(db, tmp_path, wait=False) as follower:
+        await follower.until(lambda: follower.metrics.gaps)
+    assert state_at(tmp_path, base_ts) == state
+
+
+async def test_a_backup_without_a_base_is_not_sound(db: AsyncMemoryClient, tmp_path: Path) -> None:
+    await history(db, tmp_path, 1)
+    shutil.rmtree(next(tmp_path.glob("span-*/base-*")))
+    with pytest.raises(BackupDamagedError, match="base is missing"):
+        show(Archive(tmp_path), verify=True, as_json=False)
 
 
 # ---- pruning --------------------------------------------------------------------------------------------------------

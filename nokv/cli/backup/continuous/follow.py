@@ -46,6 +46,8 @@ HOLD_LIFETIMES: Final = 6
 """The hold lasts this many times `gc.lifetime_ms`, which is an hour, and at most `gc.hold_ttl_ms_max`."""
 RENEW_S: Final = 30.0
 """Longest time between two renewals of the hold, and between two measurements of the cluster's clock."""
+LEAD_S: Final = 1.0
+"""Time between two measurements of a clock that is ahead by more than this, because such a clock runs at half speed."""
 BASE_LOG_BYTES_MIN: Final = 256 << 20
 """A new base is written when the log after the last base is larger than this size and than the base. So a restore reads
 at most about twice the data."""
@@ -189,6 +191,7 @@ class _Follower:
         probably still has these changes."""
         if (intact := await self.write(partial(span.log.intact_end, span.state.end))) is not None:
             end, position = intact
+            position = max(position, span.first or position)  # the first base needs no log, and must stay restorable
             self.tell(f"the log is damaged after {time_of(position)}: reading the later changes again")
             await self.write(
                 partial(span.write, replace(span.state, end=end, position=position, next_base=Ts(0), witness=None))
@@ -260,8 +263,9 @@ class _SpanFollower:
         self._follower.tell(f"following from {time_of(self._read_ts)} in {self._span.path}")
         with closing(self._tail):
             async with asyncio.TaskGroup() as group:
-                for task in (self._read, self._write, self._write_bases, self._hold, self._tail.keep_recording):
+                for task in (self._read, self._write, self._write_bases, self._hold, self._measure_lead):
                     group.create_task(task())
+                group.create_task(self._tail.keep_recording())
 
     # ---- the log ----------------------------------------------------------------------------------------------------
 
@@ -381,6 +385,18 @@ class _SpanFollower:
         self._metrics.has_base = True
         follower.tell(f"the base of {time_of(ts)} is complete")
 
+    # ---- the cluster's clock ----------------------------------------------------------------------------------------
+
+    async def _measure_lead(self) -> NoReturn:
+        while True:
+            await self._wait_for(partial(self._has_read_above, self._read_ts))  # so the history is that of this span
+            with suppress(nokv.NokvError):  # the reading task reports failures
+                self._lead_ms = (await cluster_time(self._follower.db)).lead_ms
+            await asyncio.sleep(LEAD_S if self._lead_ms > LEAD_S * 1000 else RENEW_S)
+
+    def _has_read_above(self, ts: Ts) -> bool:
+        return self._read_ts > ts
+
     # ---- garbage collection -----------------------------------------------------------------------------------------
 
     async def _hold(self) -> NoReturn:
@@ -392,7 +408,7 @@ class _SpanFollower:
             if state.position > renewed_at:
                 try:
                     await self._tail.hold(state.hold, state.next_base or state.position, ttl_ms)
-                    renewed_at, self._lead_ms = state.position, (await cluster_time(db)).lead_ms
+                    renewed_at = state.position
                 except nokv.NokvError as error:
                     if _can_end(error):
                         pause_s = RETRY_S

@@ -25,6 +25,7 @@ from google_crc32c import extend
 from msgspec import Struct
 
 from nokv.cli.backup.blocks import BODY_BYTES_MAX, COMPRESSION_LEVEL, BackupDamagedError, in_blocks
+from nokv.cli.backup.continuous.moments import time_of
 from nokv.cli.backup.files import numbered, sync_directory
 from nokv.proto.ids import Ts
 from nokv.proto.kv import KeyChange
@@ -134,12 +135,21 @@ class Log:
         """The changes with after < commit_ts <= until, in commit order.
 
         Raises:
-            BackupDamagedError: some are damaged or missing.
+            BackupDamagedError: some are damaged or missing. The message has the highest `until` that works.
         """
-        for block in self._blocks(after, end):
-            yield from (change for change in block if after < change.commit_ts <= until)
-            if block[-1].commit_ts > until:
-                return
+        intact = after
+        if until <= intact:
+            return
+        try:
+            for block in self._blocks(after, end):
+                yield from (change for change in block if after < change.commit_ts <= until)
+                intact = max(intact, block[-1].commit_ts - 1)  # the last transaction may continue in the next block
+                if until <= intact:
+                    return
+        except BackupDamagedError as error:
+            raise BackupDamagedError(
+                f"{error}; the log is intact up to {time_of(intact)}, timestamp {intact}"
+            ) from error
 
     def _blocks(self, after: int, end: LogEnd) -> Iterator[list[KeyChange]]:
         checksum: int | None = None

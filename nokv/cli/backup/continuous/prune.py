@@ -46,7 +46,7 @@ def prune(archive: Archive, before: Ts, now_ms: int) -> None:
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
-            remedy = "free as much space as one base has, there and in $TMPDIR; all kept moments can still be restored"
+            remedy = "it needs space for one base and for the sorted changes; all kept moments can still be restored"
             raise OSError(error.errno, f"no space for a new base in {archive.path}: {remedy}") from error
         finally:
             remove_tree(work)

@@ -8,12 +8,14 @@ import shutil
 from collections.abc import Callable, Iterator
 from itertools import count
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 import nokv
 from nokv.cli.common import entry
 from nokv.cli.node import node as node_cli
+from nokv.cli.recover import command as recover
 from nokv.runtime import fault_sites
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_DEGRADED, EXIT_RETIRED, EXIT_UNREACHABLE
 from nokv.storage.engine import StorageError
@@ -66,13 +68,20 @@ def content(directory: Path) -> dict[Path, tuple[int, int]]:
     return {file: (file.stat().st_size, file.stat().st_mtime_ns) for file in directory.rglob("*") if file.is_file()}
 
 
-def test_the_plan_changes_nothing_and_an_interrupted_recovery_is_repeated(cluster: LocalCluster, run: Run) -> None:
+def test_the_plan_changes_nothing_and_an_interrupted_recovery_is_repeated(
+    cluster: LocalCluster, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     directory = cluster.data_root / "survivor"
     run(PLAN, directory)  # undoes a commit that the kill has interrupted
     before = content(directory)
     code, text = run(PLAN, directory)
     assert (code, content(directory)) == (EXIT_DEGRADED, before)
     assert "lost for good: store 2" in text and "no replica" in text and "writes after 20" in text
+
+    with monkeypatch.context() as patch:
+        patch.setattr(recover, "begin_rewrite", Mock(side_effect=StorageError("the disk failed")))
+        assert "repeat the command" in run(CONFIRM, directory)[1]
+    assert not list(directory.glob("recovery-*.json"))
 
     checkpoints = count(1)
 

@@ -239,8 +239,9 @@ def _carry_out(plan: Plan, data_dirs: Sequence[Path]) -> None:
         for node, progress in zip(nodes, checked, strict=True):
             raise_format(node.path, FORMAT)  # older versions cannot tell the lost nodes to end
             replace_file(node.path / PLAN_FILE, msgspec.json.encode(plan))
-            replace_file(node.path / REPORT_FILE.format(origin=plan.origin), report + b"\n")
             begin_rewrite(node.store, progress)
+            # Until here the node could still start as it was, and must not have the report of a recovery.
+            replace_file(node.path / REPORT_FILE.format(origin=plan.origin), report + b"\n")
         for node in nodes:
             rewrite(node.store, plan)
 

@@ -74,8 +74,6 @@ def draw_disaster(seed: int, kinds: Sequence[str], always: frozenset[str]) -> Op
     options = draw(seed, kinds=kinds, always=always | ALWAYS, workload="bank", seconds=SECONDS)
     stores, config = rng.choice((3, 5)), options.config
     schedule = replace(config.schedule, replicas=REPLICAS, cooldown_ms=200, interval_ms=200, queue_max=64, burst=4)
-    # With one proposal at a time, frequent garbage collection can keep a region from adding a replica for minutes.
-    raft = replace(config.raft, proposals_inflight_max=max(2, config.raft.proposals_inflight_max))
 
     def each(values: tuple[int, ...]) -> tuple[int, ...]:
         return (values * 2)[:stores]
@@ -89,7 +87,7 @@ def draw_disaster(seed: int, kinds: Sequence[str], always: frozenset[str]) -> Op
         sync_us=each(options.sync_us),
         drift_ppm=each(options.drift_ppm),
         patient=min(options.patient, stores),
-        config=replace(config, schedule=schedule, raft=raft),
+        config=replace(config, schedule=schedule),
     )
 
 

@@ -39,7 +39,7 @@ SITES: Final[dict[str, str]] = {
     "compaction.renamed": "the new file has the name of the data file, but the directory is not synced",
     "compaction.durable": "the directory is synced; the lock file is that of the old file",
     "compaction.switched": "the head of the new file is kept, but the checkpoint is not reported yet",
-    "compaction.freeing": "a part of the old file is freed",
+    "compaction.freeing": "the old file is partly freed, or about to be closed",
     "replica.made": "new replicas are in the log's buffer and the open transaction",
     "replica.logged": "the logs of new replicas are durable, their descriptions are not",
     "replica.durable": "new replicas are durable, but the manifest does not know them",

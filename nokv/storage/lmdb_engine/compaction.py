@@ -279,6 +279,7 @@ def free_file(env: Any, fd: int, hurry: Event) -> None:
         with suppress(OSError, lmdb.Error):
             if not os.fstat(fd).st_nlink and all(pid == os.getpid() for pid, _transaction in readers_of(env)):
                 _shrink(fd, hurry)
+        site("compaction.freeing")
     finally:
         env.close()
         os.close(fd)

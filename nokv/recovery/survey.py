@@ -96,7 +96,7 @@ class ReplicaSurvey(Struct, frozen=True):
     commits: tuple[Commit, ...]
     locks: tuple[Lock, ...]
     is_damaged: bool
-    """Whether a long value fails its checksum. The replica can serve its other keys, so the survey goes on."""
+    """Whether a long value fails its checksum. The survey goes on, because the other keys may be nowhere else."""
 
     @property
     def region(self) -> Region:

@@ -51,7 +51,7 @@ def _row(planned: PlannedRange) -> tuple[str, ...]:
     if planned.unconfirmed:
         loss += f"; unconfirmed log entries that take effect: {planned.unconfirmed}"
     if planned.is_damaged:
-        loss += "; DAMAGED VALUES"
+        loss += "; DAMAGED VALUES, which stop the worker that reads them"
     start, end = printable(region.start) if region.start else "-inf", printable(region.end) if region.end else "+inf"
     return ",".join(map(str, planned.old_regions)) or "-", start, end, replicas, loss
 

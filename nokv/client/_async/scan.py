@@ -41,8 +41,9 @@ class AsyncScan(AsyncIterator[KV]):
         keys_only: bool,
         page: int,
         holds: Holds | None = None,
+        check: Callable[[CallContext], Awaitable[None]] | None = None,
     ) -> None:
-        """Without `ts`, the scan takes a new timestamp and protects it with `holds`."""
+        """Without `ts`, the scan takes a new timestamp and protects it with `holds`. `check` runs before each page."""
         # Constant
         self._begin = begin
         self._reads = reads
@@ -50,6 +51,7 @@ class AsyncScan(AsyncIterator[KV]):
         self._keys_only = keys_only
         self._page = page
         self._protected = holds
+        self._check = check
 
         # Volatile
         self._ts = ts
@@ -82,6 +84,8 @@ class AsyncScan(AsyncIterator[KV]):
                     self._ts = await self._oracle.get_timestamp(ctx)
                     if self._protected is not None:
                         self._protected.protect(self, self._ts)
+                if self._check is not None:
+                    await self._check(ctx)
                 reply = await self._reads.scan_page(
                     ctx, self._cursor, limit=limit, ts=self._ts, keys_only=self._keys_only
                 )

@@ -45,6 +45,8 @@ class AsyncSnapshot:
         self._protected = holds
         self._at = None if at is None else checked_moment(at)
         self._ts: Ts | None = None
+        self._is_issued = False
+        """Whether the oracle is known to have passed the timestamp."""
         self._origin = oracle.origin
         self._address = address
 
@@ -73,7 +75,7 @@ class AsyncSnapshot:
         with self._begin("snapshot") as ctx:
             given, now = self._ts or self._at, await self._oracle.get_timestamp(ctx)
             self._ts = now if given is None else snapshot_ts(given, origin=self._oracle.origin, now=now)
-            self._origin = self._oracle.origin
+            self._origin, self._is_issued = self._oracle.origin, True
             self._protected.protect(self, self._ts, old=given is not None)
         note_given()
         return self
@@ -95,6 +97,7 @@ class AsyncSnapshot:
         """
         ts, key = self._entered_ts(), checked_key(key)
         with self._begin("get") as ctx:
+            await self._refuse_future(ctx)
             value = await self._reads.get(ctx, key, ts)
         return default if value is None else value
 
@@ -104,7 +107,11 @@ class AsyncSnapshot:
         Raises:
             NokvError: the request has failed.
         """
-        return await self._reads.get_all(self._begin, list(dict.fromkeys(map(checked_key, keys))), self._entered_ts())
+        wanted, ts = list(dict.fromkeys(map(checked_key, keys))), self._entered_ts()
+        if not self._is_issued:
+            with self._begin("get_many") as ctx:
+                await self._refuse_future(ctx)
+        return await self._reads.get_all(self._begin, wanted, ts)
 
     def scan(
         self,
@@ -129,7 +136,15 @@ class AsyncSnapshot:
             reverse=reverse,
             keys_only=keys_only,
             page=checked_page(page, limit, self._session.limits),
+            check=self._refuse_future,
         )
+
+    async def _refuse_future(self, ctx: CallContext) -> None:
+        """Check a timestamp that is used without a block. A read in the future would hide the writes of others."""
+        if not self._is_issued:
+            now = await self._oracle.get_timestamp(ctx)
+            snapshot_ts(self._entered_ts(), origin=self._oracle.origin, now=now)
+            self._is_issued = True
 
     def _entered_ts(self) -> Ts:
         if self._ts is not None:

@@ -44,8 +44,9 @@ class Scan(Iterator[KV]):
         keys_only: bool,
         page: int,
         holds: Holds | None = None,
+        check: Callable[[CallContext], None] | None = None,
     ) -> None:
-        """Without `ts`, the scan takes a new timestamp and protects it with `holds`."""
+        """Without `ts`, the scan takes a new timestamp and protects it with `holds`. `check` runs before each page."""
         # Constant
         self._begin = begin
         self._reads = reads
@@ -53,6 +54,7 @@ class Scan(Iterator[KV]):
         self._keys_only = keys_only
         self._page = page
         self._protected = holds
+        self._check = check
 
         # Volatile
         self._ts = ts
@@ -85,6 +87,8 @@ class Scan(Iterator[KV]):
                     self._ts = self._oracle.get_timestamp(ctx)
                     if self._protected is not None:
                         self._protected.protect(self, self._ts)
+                if self._check is not None:
+                    self._check(ctx)
                 reply = self._reads.scan_page(
                     ctx, self._cursor, limit=limit, ts=self._ts, keys_only=self._keys_only
                 )

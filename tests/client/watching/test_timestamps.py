@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import nokv
+from nokv.proto.ids import ts_of
 from nokv.testing import ManualClock, MemoryClient, MemoryStore
 from tests.client.fakes.memory_stores import RebuiltStore
 
@@ -136,3 +137,13 @@ def test_a_snapshot_without_a_block_refuses_a_timestamp_from_before_the_cluster(
         ts = lost.now()
     with MemoryClient(clock=ManualClock(1e9 + 60)) as db, pytest.raises(nokv.SnapshotTooOldError):
         db.snapshot(at=ts).get(b"k")
+
+
+def test_a_snapshot_without_a_block_refuses_a_timestamp_in_the_future() -> None:
+    with MemoryClient(clock=ManualClock(1e9)) as db:
+        db.put(b"k", b"1")
+        ahead = db.snapshot(at=db.now() + ts_of(10))
+        for read in (lambda: ahead.get(b"k"), lambda: ahead.get_many([b"k"]), lambda: list(ahead.scan())):
+            with pytest.raises(nokv.UsageError, match="future"):
+                read()
+        assert db.snapshot(at=db.now()).get_many([b"k"]) == {b"k": b"1"}

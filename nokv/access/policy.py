@@ -48,6 +48,7 @@ _USERS: Final = "access/user/"
 
 PASSWORD_HASH_CHARS_MAX: Final = 256
 
+_HASH_SCHEME: Final = "scrypt$"
 _FLAGS: Final = ("monitor", "admin", "gateway")
 """The rights of a role that do not concern keys."""
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,63}")
@@ -192,6 +193,8 @@ def _changed_user(policy: AccessPolicy, user: User, change: ChangeUser) -> User:
     if len(password_hash) > PASSWORD_HASH_CHARS_MAX:
         reason = f"the hash has {len(password_hash)} characters, and the limit is {PASSWORD_HASH_CHARS_MAX}"
         raise PolicyError("password_hash", reason)
+    if change.password_hash and not change.password_hash.startswith(_HASH_SCHEME):  # it may be the password itself
+        raise PolicyError("password_hash", "this is no scrypt hash: give the result of hash_password, not the password")
     keys = _edited(user.keys, change.add_keys, change.remove_keys)
     roles = _edited(user.roles, change.add_roles, change.remove_roles)
     return replace(user, keys=keys, roles=roles, password_hash=password_hash)

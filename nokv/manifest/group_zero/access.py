@@ -24,6 +24,8 @@ from nokv.proto.access import (
     AccessPolicy,
     AccessReply,
     AccessRequest,
+    AddUser,
+    ChangeUser,
     Freshness,
     LastChange,
     SwitchAccess,
@@ -138,6 +140,7 @@ class AccessDriver:
             return denial(f"{caller.title} may not do this without the right admin")
         try:
             changes = record_changes(records, change)
+            self._check_new_keys(change)
             if change == SwitchAccess(True):
                 self._check_enabling(address)
         except PolicyError as error:
@@ -146,6 +149,14 @@ class AccessDriver:
             last = LastChange(records.revision + 1, f"{caller.title} {change_text(change)}")
             changes[LAST_CHANGE_RECORD] = encode_body(last)
         return changes
+
+    def _check_new_keys(self, change: AccessChange) -> None:
+        """A user with the key of a node would have all rights, whatever its roles are."""
+        if isinstance(change, AddUser | ChangeUser):
+            keys = change.user.keys if isinstance(change, AddUser) else change.add_keys
+            if store := next((one for one in self._state.stores() if one.server_key in keys), None):
+                reason = f"the key is that of node {store.id}, which has all rights: use `nokv-node keygen client`"
+                raise PolicyError("key", reason)
 
     def _check_enabling(self, address: bytes) -> None:
         """The sender must keep its rights. This proves that the key of an administrator was entered correctly."""

@@ -43,11 +43,11 @@ def test_rights_keys_and_roles_are_added_and_removed() -> None:
             *SETUP,
             GrantRights(Role("shop", read=(b"a/",), monitor=True)),
             RevokeRights(Role("shop", write=(b"shop/",))),
-            ChangeUser("ada", add_keys=(OTHER_KEY,), remove_keys=(KEY,), add_roles=("shop",), password_hash="h"),
+            ChangeUser("ada", add_keys=(OTHER_KEY,), remove_keys=(KEY,), add_roles=("shop",), password_hash="scrypt$h"),
         )
     )
     assert policy.role("shop") == Role("shop", (b"a/", b"prices/"), (b"_table/orders/",), monitor=True)
-    assert policy.users == (User("ada", (OTHER_KEY,), ("ops", "shop"), "h"),)
+    assert policy.users == (User("ada", (OTHER_KEY,), ("ops", "shop"), "scrypt$h"),)
 
 
 def test_the_right_gateway_is_granted_and_revoked() -> None:

@@ -310,7 +310,7 @@ def list_tables(url: str | None, timeout: float | None, as_json: bool) -> int:
     from nokv.cli import table_reports
 
     with _client(url, timeout) as db, db.snapshot() as snapshot:
-        table_reports.print_list(snapshot, as_json=as_json)
+        table_reports.print_list(db, snapshot, as_json=as_json)
     return EXIT_FINE
 
 
@@ -338,7 +338,7 @@ def check_tables(names: tuple[str, ...], url: str | None, timeout: float | None,
     from nokv.cli import table_reports
 
     with _client(url, timeout) as db, db.snapshot() as snapshot:
-        return EXIT_FINE if table_reports.print_checks(snapshot, names, as_json=as_json) else EXIT_DEGRADED
+        return EXIT_FINE if table_reports.print_checks(db, snapshot, names, as_json=as_json) else EXIT_DEGRADED
 
 
 @contextmanager

@@ -6,19 +6,34 @@ import click
 from msgspec import structs
 
 import nokv
+from nokv.access.rights import rights_of
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import emit_json, escaped, table
 from nokv.runtime.exit_codes import EXIT_DEGRADED
-from nokv.tables._sync.catalog import definitions
+from nokv.tables._sync.catalog import TABLES_END, definitions
 from nokv.tables._sync.check import check
 from nokv.tables.comparison import DIFFERENCES_MAX
-from nokv.tables.definition import BuildPosition, Definition, Layout
+from nokv.tables.definition import TABLES, BuildPosition, Definition, Layout
 
 
-def print_list(snapshot: nokv.Snapshot, *, as_json: bool) -> None:
+def _readable_tables(db: nokv.Client, snapshot: nokv.Snapshot) -> dict[str, Definition]:
+    """The tables that the client may read, by name."""
+    try:
+        return definitions(snapshot)
+    except nokv.PermissionDeniedError:
+        reply = db.access.read()
+        if (user := reply.policy.user(reply.user)) is None:
+            raise
+    found: dict[str, Definition] = {}
+    for start, end in rights_of(reply.policy, user).read.parts_of(TABLES, TABLES_END):
+        found |= definitions(snapshot, start, end or TABLES_END)
+    return dict(sorted(found.items()))
+
+
+def print_list(db: nokv.Client, snapshot: nokv.Snapshot, *, as_json: bool) -> None:
     """Print one line for each table."""
     rows = []
-    for name, definition in definitions(snapshot).items():
+    for name, definition in _readable_tables(db, snapshot).items():
         if as_json:
             emit_json("nokv.table.v1", {"table": name, **structs.asdict(definition)})
         indexes = ", ".join(_with_state(index, stored.state) for index, stored in definition.indexes.items())
@@ -54,13 +69,13 @@ def print_table(snapshot: nokv.Snapshot, name: str, *, as_json: bool) -> None:
         click.echo("\n" + table(["INDEX", "DEFINITION", "STATE"], rows))
 
 
-def print_checks(snapshot: nokv.Snapshot, names: Sequence[str], *, as_json: bool) -> bool:
+def print_checks(db: nokv.Client, snapshot: nokv.Snapshot, names: Sequence[str], *, as_json: bool) -> bool:
     """Check these tables, or all tables, and print the results. Returns whether no difference was found."""
     layouts = [Layout(name) for name in names]
     for layout in layouts:
         _definition(snapshot, layout)
     if not names:
-        layouts = [Layout(name) for name, stored in definitions(snapshot).items() if stored.state == "ready"]
+        layouts = [Layout(name) for name, stored in _readable_tables(db, snapshot).items() if stored.state == "ready"]
     if not layouts:
         click.echo("no tables", err=True)
     is_fine = True

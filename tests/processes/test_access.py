@@ -105,7 +105,7 @@ def test_an_application_uses_its_keys_in_several_regions(users: Users) -> None:
         assert not list(db.scan(prefix=b"a/"))
 
 
-def test_an_application_uses_tables_with_its_names(users: Users) -> None:
+def test_an_application_uses_tables_with_its_names(users: Users, capsys: pytest.CaptureFixture[str]) -> None:
     class Order(msgspec.Struct):
         id: int
         item: str
@@ -115,6 +115,12 @@ def test_an_application_uses_tables_with_its_names(users: Users) -> None:
         table.create()
         table.insert(Order(1, "tea"))
         assert list(table.find("item", "tea")) == [Order(1, "tea")]
+        nokv.Table(users.admin, "a0.foreign", nokv.Json(Order), key="id").create()
+        for command in ("list", "check"):
+            assert entry.run(data.data, "nokv", ["table", command, "--url", users.url("a")]) == 0
+            printed = capsys.readouterr().out
+            assert ("a.orders" in printed, "foreign" in printed) == (True, False)
+        nokv.Table(users.admin, "a0.foreign", nokv.Json(Order), key="id").drop()
         table.drop()
         with pytest.raises(nokv.PermissionDeniedError):
             nokv.Table(db, "b.orders", nokv.Json(Order), key="id").create()
@@ -137,7 +143,7 @@ def test_an_application_backs_up_and_restores_its_prefix(users: Users, tmp_path:
     full, more = tmp_path / "full", tmp_path / "more"
     with nokv.Client(users.url("a")) as db:
         db.put(b"a/backup", b"1")
-        assert run("reader", "backup", tmp_path / "all") == EXIT_DENIED
+        assert run("reader", "backup", full) == EXIT_DENIED
         assert run("reader", "backup", full, "--prefix", "a/") == 0
         db.put(b"a/z-backup", b"2")
         assert run("reader", "backup", more, "--prefix", "a/z", "--since", full) != 0
@@ -196,7 +202,7 @@ def test_routes_and_statistics_reveal_no_foreign_key(users: Users) -> None:
     with nokv.Client(users.url("monitor")) as db:
         assert len(db.cluster.regions()) == len(BORDERS) + 1
     assert entry.run(node_cli.node, "nokv-node", ["regions", "--url", users.url("monitor")]) == 0
-    for command in ("status", "stores"):
+    for command in ("status", "stores", "doctor", "compact"):
         assert entry.run(node_cli.node, "nokv-node", [command, "--url", users.url("a")]) == EXIT_DENIED
 
 
@@ -277,6 +283,17 @@ def test_a_withdrawal_ends_calls_and_watches_of_open_connections_and_is_logged(u
         "user admin requests SPLIT_REGION in region 1: SplitRequest(",
     ):
         wait_until(lambda line=line: line in log.read_text(), line)
+
+
+def test_a_user_cannot_get_the_key_of_a_node_or_a_password_instead_of_its_hash(users: Users) -> None:
+    access, key = users.admin.access, users.cluster.nodes[0].address.server_key
+    before = access.policy()
+    for call in (lambda: access.add_user("node", keys=[key]), lambda: access.change_user("a", add_keys=[key])):
+        with pytest.raises(nokv.UsageError, match="that of node 1"):
+            call()
+    with pytest.raises(nokv.UsageError, match="no scrypt hash"):
+        access.set_password_hash("a", "the password")
+    assert access.policy() == before
 
 
 def test_a_user_sees_only_itself(users: Users) -> None:

@@ -117,6 +117,8 @@ async def _index(
         directory.path.mkdir(parents=True, exist_ok=True)
         if any(entry != directory.new_index_path for entry in directory.path.iterdir()):
             raise BackupRefusedError(f"{directory.path} is not empty and holds no backup: choose an empty directory")
+        # A user without the right to read the keys must not leave a begun backup, which only these keys can continue.
+        await anext(db.scan(keys.start, keys.end or None, limit=1, keys_only=True), None)
         regions = [route.region for route in await db.cluster.regions()]
         now = at or await cluster_time(db)
         number = FORMAT if keys == EVERYTHING else PARTIAL_FORMAT

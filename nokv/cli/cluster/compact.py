@@ -18,11 +18,12 @@ from nokv.cli.common.output import emit_json, table
 from nokv.cli.common.reach import Reach, address_of
 from nokv.config import MIB
 from nokv.node.admin import AdminClient, AdminError, AdminRequest
+from nokv.proto.access import is_denial
 from nokv.proto.control import StoreInfo
 from nokv.proto.errors import ServerIsBusy, UnknownKind
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.placement.compaction import CompactionReport, CompactionStage, CompactReply, CompactRequest
-from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
+from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_DENIED, EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
 
 POLL_S: Final = 0.1
 PROGRESS_S: Final = 5.0
@@ -101,6 +102,8 @@ class NodeCompaction:
         except AdminError as error:
             if isinstance(error.detail, UnknownKind):
                 return [Result(self._store.id, None, error="its version cannot compact", exit_code=EXIT_DEGRADED)]
+            if is_denial(error.detail):
+                raise CommandError(error.reason, EXIT_DENIED) from error
             code = EXIT_UNREACHABLE if _may_pass(error) else EXIT_DEGRADED
             return [Result(self._store.id, None, error=error.reason, exit_code=code)]
         finally:

@@ -123,9 +123,7 @@ class Reach:
             if store.client_addr not in pages
         }
         asked = self.admin.request_all(requests, StatusReply, timeout_ms=timeout_ms) if requests else {}
-        for answer in asked.values():
-            if isinstance(answer, AdminError) and is_denial(answer.detail):
-                raise CommandError(answer.reason, EXIT_DENIED)
+        raise_denial(asked.values())
         answers = {key: answer.reason if isinstance(answer, AdminError) else answer for key, answer in asked.items()}
         told = {key: status_of(page) for key, page in pages.items()}
         return {store.client_addr: (told | answers)[store.client_addr] for store in stores}
@@ -147,6 +145,13 @@ class Reach:
             if is_denial(error.detail):
                 raise CommandError(error.reason, EXIT_DENIED) from error
             return None
+
+
+def raise_denial(answers: Iterable[object]) -> None:
+    """Raise CommandError if a node has refused the user, so that this node is not reported as down."""
+    for answer in answers:
+        if isinstance(answer, AdminError) and is_denial(answer.detail):
+            raise CommandError(answer.reason, EXIT_DENIED)
 
 
 def address_of(store: StoreInfo) -> Address:

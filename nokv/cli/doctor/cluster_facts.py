@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from nokv.cli.common.reach import raise_denial
 from nokv.cli.doctor.cluster_checks import check_ranges
 from nokv.cli.doctor.facts import ClusterFacts
 from nokv.cli.doctor.finding import Level, worst
@@ -46,6 +47,9 @@ def cluster_facts(
     """Ask every store of the directory. The addresses of a topology file (`known`) have priority.
 
     If no node returns the directory, the stores of the topology file are asked; without such a file, the seeds.
+
+    Raises:
+        CommandError: the key lacks the right to monitor.
     """
     seen = [*(Address(seed, server_key) for seed in seeds), *map(_address, known)]
     directory = stable_directory(lambda: _directory(admin, seen, timeout_ms))
@@ -56,6 +60,7 @@ def cluster_facts(
             addresses.setdefault(seed, Address(seed, server_key))
     requests = {at: status_request(address, regions=True) for at, address in addresses.items()}
     asked = admin.request_all(requests, StatusReply, timeout_ms=timeout_ms)
+    raise_denial(asked.values())
     answers = {at: answer.reason if isinstance(answer, AdminError) else answer for at, answer in asked.items()}
     offset_ms, oracle_error = _clock_offset(admin, addresses.values(), timeout_ms)
     routes = directory.regions if directory is not None else ()

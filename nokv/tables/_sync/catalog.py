@@ -23,14 +23,15 @@ from nokv.tables.schema import Schema
 
 R = TypeVar("R")
 
+TABLES_END: Final = prefix_end(TABLES)
 DROP_KEYS: Final = 2000
 """Keys that one step of a drop deletes."""
 
 
-def definitions(view: Readable) -> dict[str, Definition]:
-    """All tables by name. This reads one key of each table. Raises TableError."""
-    found, start = {}, TABLES
-    while pairs := [pair for pair in view.scan(start, prefix_end(TABLES), limit=1)]:
+def definitions(view: Readable, start: bytes = TABLES, end: bytes = TABLES_END) -> dict[str, Definition]:
+    """The tables in a range of keys by name, by default all. This reads one key of each table. Raises TableError."""
+    found = {}
+    while start < end and (pairs := [pair for pair in view.scan(start, end, limit=1)]):
         name, slash, rest = pairs[0].key[len(TABLES) :].partition(b"/")
         if slash and not rest and is_name(text := name.decode("latin-1")):
             found[text] = Layout(text).decoded(pairs[0].value)

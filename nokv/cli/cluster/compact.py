@@ -47,11 +47,12 @@ class Result(Struct, frozen=True):
 @timeout_option(30.0)
 @json_option
 def compact(stores: tuple[int, ...], url: str, topology: str, timeout: float, as_json: bool) -> int:
-    """Return the free space in the data files and logs of each NODE, or of all nodes, to the file system.
+    """Return free disk space of nodes now, while they serve.
 
-    The nodes continue to serve. One worker at a time copies its records into a new file, and needs free disk space for
-    them. The command waits as long as that takes; --timeout limits how long a node or worker may be silent. Ctrl-C
-    cancels the copy. Deleted keys take space until garbage collection has removed them.
+    This shrinks the data files and logs of each NODE, or of all nodes. One worker at a time copies its records into a
+    new file, and needs free disk space for them. The command waits as long as that takes; --timeout limits how long a
+    node or worker may be silent. Ctrl-C cancels the copy. Deleted keys take space until garbage collection has removed
+    them.
     """
     with Reach(url, topology) as reach:
         known = {int(store.id): store for store in reach.need(timeout_ms=int(min(timeout, 5) * 1000)).stores}

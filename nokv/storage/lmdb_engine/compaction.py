@@ -22,6 +22,7 @@ from concurrent.futures import Executor, Future
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
+from stat import S_IMODE
 from threading import Event
 from time import monotonic
 from typing import Any, Final
@@ -62,17 +63,18 @@ class FileCopy:
     """The new file of one compaction. All calls come from the engine's owner.
 
     Args:
+        data_file: the file that it replaces, and whose permissions it gets.
         open_environment: opens a file as an environment, and returns it with its databases.
         thread: syncs the file.
         keep_free_bytes: the copy fails rather than leave less space on the file system.
 
     Raises:
-        StorageError: the file cannot be created.
+        StorageError: the file cannot be created, or must not replace the data file.
     """
 
     def __init__(
         self,
-        directory: Path,
+        data_file: Path,
         open_environment: OpenEnvironment,
         thread: Executor,
         *,
@@ -80,12 +82,16 @@ class FileCopy:
         keep_free_bytes: int,
     ) -> None:
         # Some versions of py-lmdb refuse a path under which an environment was opened that is still open.
-        self.path: Final = directory / f"{COPY_PREFIX}{next(_numbers)}.mdb"
+        self.path: Final = data_file.with_name(f"{COPY_PREFIX}{next(_numbers)}.mdb")
+        self._data_file: Final = data_file
         self._thread: Final = thread
         self._preallocate_bytes: Final = preallocate_bytes
         self._keep_free_bytes: Final = keep_free_bytes
         try:
+            if data_file.is_symlink():  # the data would leave its disk, and the old file would stay there
+                raise StorageError(f"{data_file} is a symbolic link: link its directory instead")
             env, dbs = open_environment(self.path)
+            _copy_permissions(data_file, self.path)
             self.fd: Final = os.open(self.path, os.O_RDWR)
         except (OSError, lmdb.Error) as error:
             self.unlink()
@@ -249,8 +255,9 @@ class FileCopy:
             self._fail(error)
         return self.failure is None
 
-    def install(self, data_file: Path) -> None:
+    def install(self) -> None:
         """Replace the data file durably. This call comes from the engine's thread. Raises StorageError."""
+        data_file = self._data_file
         try:
             os.replace(self.path, data_file)
             site("compaction.renamed")
@@ -270,6 +277,15 @@ class FileCopy:
         with suppress(OSError):
             self.path.unlink(missing_ok=True)
             Path(f"{self.path}{_LOCK_SUFFIX}").unlink(missing_ok=True)
+
+
+def _copy_permissions(source: Path, target: Path) -> None:
+    """Copy owner, group and mode, as far as the user and the file system allow it."""
+    status = source.stat()
+    with suppress(OSError):
+        os.chown(target, status.st_uid, status.st_gid)
+    with suppress(OSError):
+        target.chmod(S_IMODE(status.st_mode))
 
 
 def free_file(env: Any, fd: int, hurry: Event) -> None:

@@ -564,7 +564,7 @@ class LmdbEngine(LmdbReads):
         assert not self.is_compacting
         map_bytes = self._map_bytes
         copy = self.copy = FileCopy(
-            self._path,
+            self._path / DATA_FILE,
             lambda file: self._environment(file, map_bytes, sync=False),
             self._compaction_thread,
             preallocate_bytes=self._preallocate_bytes,
@@ -662,7 +662,7 @@ class LmdbEngine(LmdbReads):
         except (OSError, OutOfSpaceError) as error:
             raise StorageError(f"syncing {copy.path}: {error}") from error
         site("compaction.headless")
-        copy.install(self._path / DATA_FILE)
+        copy.install()
         self._sync()
         site("compaction.switched")
         self._checkpoints += 1

@@ -13,7 +13,7 @@ import pytest
 
 from nokv.proto.ids import Ts
 from nokv.runtime import fault_sites
-from nokv.storage.engine import ColumnFamily, OutOfSpaceError, Reader, SnapshotExpiredError
+from nokv.storage.engine import ColumnFamily, OutOfSpaceError, Reader, SnapshotExpiredError, StorageError
 from nokv.storage.keys import EMPTY_RANGES_KEY, versioned_key
 from nokv.storage.lmdb_engine.compaction import FileCopy
 from nokv.storage.lmdb_engine.engine import DATA_FILE, MIB, LmdbEngine, LmdbSnapshot
@@ -200,6 +200,23 @@ def test_a_hard_link_to_the_old_file_keeps_its_content(engine: LmdbEngine, tmp_p
         assert content(reader) == old
 
 
+def test_the_new_file_has_the_permissions_of_the_old_one(engine: LmdbEngine, tmp_path: Path) -> None:
+    file = tmp_path / "db" / DATA_FILE
+    file.chmod(0o640)
+    copy_all(engine)
+    engine.checkpoint()
+    assert (file.stat().st_size, file.stat().st_mode & 0o777) == (MIB, 0o640)
+
+
+def test_a_symbolic_link_to_the_data_file_is_not_replaced(engine: LmdbEngine, tmp_path: Path) -> None:
+    file = tmp_path / "db" / DATA_FILE
+    file.symlink_to(file.rename(tmp_path / "elsewhere"))
+    with pytest.raises(StorageError, match="symbolic link"):
+        copy_all(engine)
+    engine.checkpoint()
+    assert file.is_symlink() and set(os.listdir(tmp_path / "db")) == FILES
+
+
 @pytest.mark.parametrize("call", ["posix_fallocate", "fdatasync", "ftruncate"])
 def test_a_failure_of_the_copy_leaves_the_engine_on_its_old_file(
     engine: LmdbEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
@@ -301,6 +318,25 @@ def test_holes_return_the_free_pages_and_are_filled_again(engine: LmdbEngine, tm
     wait_until_freed(engine)
     assert file.stat().st_blocks * 512 >= file.stat().st_size and not engine.has_holes
     assert content(engine) == before
+
+
+def test_a_file_system_without_fallocate_gets_no_holes_and_no_zeros(
+    engine: LmdbEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """There, posix_fallocate writes zeros, which could overwrite a commit."""
+
+    def refuse(*_arguments: int) -> None:
+        raise OSError(errno.EOPNOTSUPP, "Operation not supported")
+
+    emulated: list[object] = []
+    monkeypatch.setattr("nokv.storage.lmdb_engine.holes._fallocate", refuse)
+    monkeypatch.setattr(os, "posix_fallocate", lambda *arguments: emulated.append(arguments))
+    with pytest.raises(StorageError, match="not supported"):
+        punch_all(engine)
+    assert not engine.has_holes
+    engine.fill_holes()
+    wait_until_freed(engine)
+    assert not emulated
 
 
 def test_a_file_with_holes_opens_on_a_full_disk_and_postpones_its_checkpoints(

@@ -22,6 +22,8 @@ from nokv.cli.node import node
         (node, "--config n.toml start --check", "start --config n.toml --check"),
         (node, "regions split 1 --key g --url X", "regions --url X split 1 --key g"),
         (node, "--url X --json regions show 1", "regions --url X --json show 1"),
+        (node, "compact -h", "compact -h"),
+        (node, "regions show -h", "regions show -h"),
     ],
 )
 def test_an_option_moves_to_the_command_that_has_it(group: click.Group, given: str, expected: str) -> None:

@@ -28,6 +28,11 @@ from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_DENIED, EXIT_FINE, EXIT_
 POLL_S: Final = 0.1
 PROGRESS_S: Final = 5.0
 """Time between two lines about the progress."""
+PROGRESS_TEXTS: Final = {
+    CompactionStage.WAITING: "waits for another worker, or for disk space",
+    CompactionStage.COPYING: "{percent} % copied",
+    CompactionStage.FREEING: "frees disk space, as soon as no replica is sent from the old file",
+}
 
 
 class Result(Struct, frozen=True):
@@ -149,8 +154,9 @@ class NodeCompaction:
 
     def _tell_progress(self) -> None:
         for worker, report in sorted(self._reports.items()):
-            if report.stage in (CompactionStage.COPYING, CompactionStage.FREEING):
-                click.echo(f"node {self._store.id}, worker {worker}: {report.percent} % copied", err=True)
+            if not report.has_ended:
+                text = PROGRESS_TEXTS[report.stage].format(percent=report.percent)
+                click.echo(f"node {self._store.id}, worker {worker}: {text}", err=True)
 
     def _result(self, worker: int) -> Result:
         if not self._has_ended(worker):

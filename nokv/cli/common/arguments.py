@@ -17,9 +17,9 @@ _NUMBER: Final = re.compile(r"-\.?\d[\d.,]*")
 
 
 class _Level(NamedTuple):
-    """A command of the line, and the number of values that each of its options takes."""
+    """The context of a command of the line, and the number of values that each of its options takes."""
 
-    command: click.Command
+    context: click.Context
     options: dict[str, int]
 
 
@@ -33,7 +33,7 @@ def arranged(root: click.Command, given: Sequence[str]) -> list[str]:
     while (found := _next_command(levels, words)) is not None:
         at, command = found
         names.append(words.pop(at))
-        levels.append(_level(command))
+        levels.append(_level(command, levels[-1].context))
         begins.append(at)
     if not names:
         return list(given)
@@ -69,40 +69,40 @@ def _with_numbers(words: list[str], options: dict[str, int]) -> list[str]:
     return [*own, "--", *plain, *words[at + 1 :]]
 
 
-def _level(command: click.Command) -> _Level:
-    context = click.Context(command, **command.context_settings)
+def _level(command: click.Command, parent: click.Context | None = None) -> _Level:
+    context = click.Context(command, parent, **command.context_settings)
     lengths = {}
     for parameter in command.get_params(context):
         if isinstance(parameter, click.Option):
             values = 0 if parameter.is_flag or parameter.count else parameter.nargs
             lengths.update(dict.fromkeys((*parameter.opts, *parameter.secondary_opts), values))
-    return _Level(command, lengths)
+    return _Level(context, lengths)
 
 
 def _next_command(levels: list[_Level], words: list[str]) -> tuple[int, click.Command] | None:
     """The subcommand of the last command, if only options precede it."""
-    group = levels[-1].command
+    context = levels[-1].context
+    group = context.command
     if not isinstance(group, click.Group):
         return None
-    context = click.Context(group, **group.context_settings)
     for at, word in enumerate(words):
         if word == "--":
             return None
         command = None if word.startswith("-") else group.get_command(context, word)
-        if command is not None and (at == 0 or _are_options(words[:at], [*levels, *_below(command)])):
+        if command is not None and (at == 0 or _are_options(words[:at], [*levels, *_below(command, context)])):
             return at, command
     return None
 
 
-def _below(command: click.Command) -> Iterator[_Level]:
+def _below(command: click.Command, parent: click.Context) -> Iterator[_Level]:
     """A command and all its subcommands."""
-    yield _level(command)
+    level = _level(command, parent)
+    yield level
     if isinstance(command, click.Group):
-        context = click.Context(command, **command.context_settings)
-        for name in command.list_commands(context):
-            below = command.get_command(context, name)
+        for name in command.list_commands(level.context):
+            below = command.get_command(level.context, name)
             if below is not None:
-                yield from _below(below)
+                yield from _below(below, level.context)
 
 
 def _are_options(words: list[str], levels: list[_Level]) -> bool:

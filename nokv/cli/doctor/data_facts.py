@@ -53,7 +53,7 @@ def data_facts(path: Path, *, deep: bool) -> DataFacts:
             return DataFacts(str(path), now_ms, error="holds no data of a node")
         with lock_directory(path) as holder:
             if holder is not None:
-                return _running(path, now_ms, holder)
+                return _running(path, now_ms, holder, stamp)
             return _stopped(path, now_ms, deep=deep)
     except _READ_ERRORS as error:
         owner = Stamp(0, DirectoryKind.NODE) if stamp is None else stamp
@@ -76,7 +76,7 @@ def _failure_of(error: Exception) -> ReadFailure:
 # ---- a running node -------------------------------------------------------------------------------------------------
 
 
-def _running(path: Path, now_ms: int, holder: int) -> DataFacts:
+def _running(path: Path, now_ms: int, holder: int, stamp: Stamp) -> DataFacts:
     """The facts that can be read while the node runs: the names of the directories, and the readers of the LMDB
     environments."""
     names = ["manifest", *(entry.name for entry in sorted(path.glob("worker-*")))]
@@ -86,7 +86,15 @@ def _running(path: Path, now_ms: int, holder: int) -> DataFacts:
         for name in names
         if (path / name).is_dir()
     )
-    return DataFacts(str(path), now_ms, running=True, running_pid=holder, parts=parts)
+    return DataFacts(
+        str(path),
+        now_ms,
+        running=True,
+        running_pid=holder,
+        cluster_id=stamp.cluster_id,
+        store_id=stamp.store_id,
+        parts=parts,
+    )
 
 
 def _process_ids(pid: int) -> set[int]:

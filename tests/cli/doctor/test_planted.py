@@ -154,6 +154,7 @@ def test_a_reader_slot_of_an_ended_process_is_reported(pinned: LocalCluster) -> 
     _code, report = doctor("--data-dir", str(data))
     assert f"process {reader.pid}, which has ended" in complaint(report, "readers").text
     assert [line.level for line in report.findings if line.check == "data"] == ["unknown"], "the node runs"
+    assert any(": store 1, " in line.text for line in report.findings if line.check == "data-dir")
 
 
 def test_a_full_disk_is_reported() -> None:

@@ -73,6 +73,8 @@ class _Run:
         self.began_ms: Final = now_ms
         self.is_automatic: Final = is_automatic
         self.phase = Phase.PUNCHING
+        self.punch_transaction = 0
+        """The transaction from which on all pages that were free at the beginning can be punched. 0: not needed."""
         self.lacked_space = False
         """Whether the log or a checkpoint lacked space even before the copy."""
         self.copy_bytes = 0
@@ -109,8 +111,10 @@ class Compactor:
 
     @property
     def wants_checkpoint(self) -> bool:
-        """Whether the next checkpoint would switch to the new file."""
-        copy = self._engine.copy
+        """Whether the next checkpoint would switch to the new file, or let more pages be punched."""
+        run, copy = self._run, self._engine.copy
+        if run is not None and run.phase is Phase.PUNCHING:
+            return self._engine.transaction() < run.punch_transaction and not self._host.checkpoint.lacks_space
         return copy is not None and copy.is_ready
 
     @property
@@ -206,7 +210,7 @@ class Compactor:
         free_bytes, needed_bytes = self._free_bytes(), policy.copy_bytes + self._keep_free_bytes()
         punchable_bytes = max(policy.unused_bytes - self._engine.hole_bytes(), 0)
         if free_bytes < needed_bytes:
-            # The pages that the last checkpoint has freed cannot be punched, and checkpoints into holes need space.
+            # The pages that further checkpoints free cannot be punched, and checkpoints into holes need space.
             needed_bytes += 2 * policy.work_bytes
         if free_bytes + punchable_bytes < needed_bytes:
             self._turn.release()
@@ -256,7 +260,9 @@ class Compactor:
         """Make room for the copy, or begin it. Returns whether the step had to wait. Raises StorageError."""
         engine, policy, keep_bytes = self._engine, self._policy, self._keep_free_bytes()
         if self._free_bytes() < PUNCH_FACTOR * policy.copy_bytes + keep_bytes:
-            if self._host.checkpoint.is_running:
+            # LMDB keeps a freed page for one more commit, and a node that refuses writes may never make one by itself.
+            run.punch_transaction = run.punch_transaction or engine.transaction() + 2
+            if self._host.checkpoint.is_running or self.wants_checkpoint:
                 return True
             try:
                 if engine.punch_holes():

@@ -202,6 +202,7 @@ PURE = [
     "workers.region_changes.requests",
     "workers.region_changes.scheduler_steps",
     "workers.region_changes.splits",
+    "workers.replica.apply_cost",
     "workers.replica.freshness",
     "workers.replica.lease",
     "workers.replica.log_retention",

@@ -11,6 +11,7 @@ All rules need a gain of `gc.compact_bytes_min`. Space that checkpoints of the c
     full disk     a fifth of the file would be returned
 
 Unless the disk is full, a compaction waits until the data has stopped shrinking, so that it is copied only once.
+It also waits for the end of a bulk load, which would leave the new file as sparse as the old one.
 """
 
 from collections import deque
@@ -33,7 +34,11 @@ SHRUNK_SHARE: Final = 0.8
 SMALL_GAIN_SHARE: Final = 0.2
 """Share of the file that a follow-up, or a compaction on a full disk, must return."""
 REST_FACTOR: Final = 4
-"""A compaction is followed by a pause of this many times its duration, and at least WINDOW_MS."""
+REST_MS_MAX: Final = 30_000
+"""A compaction is followed by a pause of REST_FACTOR times its duration, from WINDOW_MS up to this time. A compaction
+that took longer has mostly waited for requests."""
+GROWN_SHARE: Final = 1.05
+"""The data is growing if it has reached this share within WINDOW_MS."""
 RETRY_MS: Final = 30_000
 RETRY_MS_MAX: Final = 600_000
 """The pause after a failure begins at RETRY_MS, and doubles up to this time."""
@@ -81,7 +86,7 @@ class CompactionPolicy:
         estimate_bytes = self._estimate_bytes()
         self._peak_data_bytes = self._samples[-1].data_bytes
         self._packed = _Packed(self._peak_data_bytes, estimate_bytes, max(self._used_bytes() - estimate_bytes, 0))
-        self._rest_until_ms, self._retry_ms = now_ms + max(REST_FACTOR * took_ms, WINDOW_MS), RETRY_MS
+        self._rest_until_ms, self._retry_ms = now_ms + min(max(REST_FACTOR * took_ms, WINDOW_MS), REST_MS_MAX), RETRY_MS
 
     def failed(self, now_ms: int) -> None:
         """Record a compaction that was given up."""
@@ -117,6 +122,8 @@ class CompactionPolicy:
             return True
         oldest, data_bytes = self._samples[0], self._samples[-1].data_bytes
         if now_ms - oldest.at_ms < WINDOW_MS or data_bytes < SETTLED_SHARE * oldest.data_bytes:
+            return False
+        if data_bytes > GROWN_SHARE * oldest.data_bytes + MIB:
             return False
         much_bytes = settings.compact_free_share * file_bytes
         if self._packed is None:

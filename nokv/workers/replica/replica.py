@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
 
-from nokv.config import APPLY_ENTRY_BYTES_MIN, NodeConfig, lease_ms
+from nokv.config import NodeConfig, lease_ms
 from nokv.proto import command, errors
 from nokv.proto.frame import Kind, encode
 from nokv.proto.ids import LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
@@ -40,6 +40,7 @@ from nokv.workers.change_tracker import Change, ChangeTracker
 from nokv.workers.effects import Effects
 from nokv.workers.metrics.meter import CONFLICTS, Meter, Traffic
 from nokv.workers.region_changes.conf_changes import apply_change, removes
+from nokv.workers.replica.apply_cost import apply_cost_bytes
 from nokv.workers.replica.events import Event, MembersChanged, MergeAwaited, RangeChanged
 from nokv.workers.replica.lease import Lease
 from nokv.workers.replica.log_retention import LogRetention
@@ -590,6 +591,7 @@ class Replica:
             return False
         messages, self._to_apply = self._to_apply, []
         before, bytes_left = self.applied, self.config.limits.apply_turn_bytes
+        applied_data: bytes | None = None
         self.has_backlog = False
         if self.state is State.AWAITING_MERGE:
             self._enter(State.RUNNING)  # the entry is tried again
@@ -597,11 +599,13 @@ class Replica:
             for entry in message.entries:
                 if entry.index <= self.applied:
                     continue  # already applied, either in an earlier pass or with a snapshot
+                if applied_data is not None:  # the cost of the last entry of a turn is never needed
+                    bytes_left -= apply_cost_bytes(applied_data)
                 self.has_backlog = bytes_left <= 0
                 if self.has_backlog or not self._apply_entry(entry, effects):
                     self._to_apply = messages[at:]
                     return self.applied > before
-                bytes_left -= max(len(entry.data), APPLY_ENTRY_BYTES_MIN)
+                applied_data = entry.data
             for response in message.responses:
                 assert response.to == self.peer_id
                 self.node.step(response)

@@ -29,6 +29,7 @@ from nokv.storage.engine import Snapshot as View
 from nokv.storage.snapshot import BEGIN, END, extent_of, read_chunk
 from nokv.workers.pacing import NOTHING_DUE_MS, Pace
 from nokv.workers.region_changes.moves.move_record import log_base
+from nokv.workers.replica.apply_cost import apply_cost_bytes
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import Activity, State
 from nokv.workers.replica.stored_state import stored_applied, stored_region
@@ -237,12 +238,16 @@ class OutgoingCopy:
         """The entries of the next chunk: as many as the target can write and apply in one pass."""
         first, size_bytes = self._next_entry, self._chunk_bytes
         if first <= self._copied_index:
-            limit = min(first + OLD_ENTRIES_MAX, self._copied_index + 1)
-        else:
-            turn_bytes = self._host.config.limits.apply_turn_bytes
-            size_bytes = min(size_bytes, turn_bytes)
-            limit = first + max(1, turn_bytes // APPLY_ENTRY_BYTES_MIN)
-        return self.replica.log.entries(first, LogIndex(min(limit, end)), size_bytes)
+            limit = min(first + OLD_ENTRIES_MAX, self._copied_index + 1, end)
+            return self.replica.log.entries(first, LogIndex(limit), size_bytes)
+        left_bytes = self._host.config.limits.apply_turn_bytes
+        limit = min(first + max(1, left_bytes // APPLY_ENTRY_BYTES_MIN), end)
+        entries = self.replica.log.entries(first, LogIndex(limit), min(size_bytes, left_bytes))
+        for count, entry in enumerate(entries, 1):
+            left_bytes -= apply_cost_bytes(entry.data)
+            if left_bytes <= 0:
+                return entries[:count]
+        return entries
 
     @property
     def _chunk_bytes(self) -> int:

@@ -86,3 +86,15 @@ def test_many_deletes_on_a_full_disk_leave_the_space_for_their_collection() -> N
     assert not file.stays(1024, 1000, 900, work=40).policy.refuses_deletes(100 * MIB, disk_full=True)
     assert file.stays(1120, 1100, 950).policy.refuses_deletes(4 * MIB, disk_full=True)
     assert not file.stays(1120, 900, 800).policy.refuses_deletes(4 * MIB, disk_full=True), "pages have become free"
+
+
+def test_a_slow_compaction_does_not_delay_the_next_one_for_minutes() -> None:
+    file = File().stays(800, 800, 400)
+    file.policy.compacted(70_000, file.now_ms)
+    assert file.stays(800, 100, 40, ms=31_000).is_due()
+
+
+def test_a_compaction_waits_for_the_end_of_a_bulk_load() -> None:
+    file = File().stays(256, 250, 100).stays(512, 500, 200, ms=2000)
+    assert not file.is_due()
+    assert file.stays(512, 500, 200).is_due()

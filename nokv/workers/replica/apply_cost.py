@@ -1,0 +1,37 @@
+"""Estimates how long a log entry takes to apply, as bytes of `limits.apply_turn_bytes`. A worker that catches up must
+serve requests in between, and the size of an entry says little about a command that visits many keys."""
+
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from nokv.config import APPLY_ENTRY_BYTES_MIN
+from nokv.mvcc.limits import APPLY_LIMITS
+from nokv.proto.command import COMMANDS, EntryError, commands_of
+from nokv.proto.frame import DECODE_ERRORS, Frame, Kind
+from nokv.proto.kv import GcRequest
+
+VISITED_KEY_BYTES: Final = 32
+"""Cost of a key that garbage collection or a range delete visits. 2,048 of them fill a default turn."""
+PARSED_BYTES_MAX: Final = 8 * APPLY_ENTRY_BYTES_MIN
+"""A larger entry counts by its size. Few of them fit into a turn, and looking at their commands would slow writes."""
+
+_GC: Final = int(Kind.KV_GC)
+_DELETE_RANGE: Final = int(Kind.KV_DELETE_RANGE)
+_decode_gc: Final = msgspec.msgpack.Decoder(GcRequest).decode
+
+
+def apply_cost_bytes(data: bytes) -> int:
+    """The cost of the entry with this data."""
+    size_bytes, keys = len(data), 0
+    if 0 < size_bytes <= PARSED_BYTES_MAX and data[0] == COMMANDS:
+        with suppress(EntryError, *DECODE_ERRORS):  # an invalid entry is refused at once
+            keys = sum([_visited_keys(frame) for _commit_ts, frame in commands_of(data)])
+    return max(size_bytes + keys * VISITED_KEY_BYTES, APPLY_ENTRY_BYTES_MIN)
+
+
+def _visited_keys(frame: Frame) -> int:
+    if frame.kind == _GC:
+        return min(_decode_gc(frame.body).limit, APPLY_LIMITS.gc_visited_max)
+    return APPLY_LIMITS.delete_range_keys_max if frame.kind == _DELETE_RANGE else 0

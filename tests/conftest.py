@@ -5,11 +5,14 @@
 - Of a test marked `sample(count)`, every commit runs `count` cases. The other cases get the mark `soak`.
 - Tests marked `pure_python` are skipped if the modules are compiled (docs/contributing/compiled-modules.md).
 - Long tests run first, so that no process is left alone with one at the end.
+- A test leaves logging as it has found it.
 - The garbage collector skips the collected tests, and runs seldom.
 """
 
 import gc
+import logging
 from collections import defaultdict
+from collections.abc import Iterator
 from typing import Final
 
 import pytest
@@ -77,3 +80,15 @@ def pytest_collection_finish() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000)
+
+
+@pytest.fixture(autouse=True)
+def logging_restored() -> Iterator[None]:
+    """Commands that run in the process of a test set up logging for good, which would change what later tests see."""
+    loggers = (logging.getLogger(), logging.getLogger("nokv.net"))
+    before = [(logger.level, logger.handlers[:]) for logger in loggers]
+    yield
+    for logger, (level, handlers) in zip(loggers, before, strict=True):
+        logger.handlers[:] = handlers
+        if logger.level != level:
+            logger.setLevel(level)

@@ -447,7 +447,6 @@ def test_logs_above_debug_contain_no_keys_or_values(
     kind: str, cluster: FakeCluster, nodes: FakeNodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("DEBUG", "nokv")
-    caplog.set_level("DEBUG", "nokv.net")  # a test of `nokv-node redis` in this process may have raised it
     cluster.fail_next(Kind.KV_ONE_PHASE, ServerIsBusy("x", 1))
     cluster.fail_next(Kind.KV_GET, KeyIsLocked(b"secret-key", b"secret-key", Ts(5), 1, 0, Ts(0)))
     db = AnyClient(kind, nodes.url)

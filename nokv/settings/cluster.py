@@ -42,6 +42,12 @@ _FOLLOW_LIMITS: Final = frozenset(
 )
 """Sizes of queues and messages that must be above the largest value or log entry. Each of them takes one larger item
 anyway, so a process works correctly before it has learned the new size."""
+_LEAST_MS: Final = {
+    "limits.lock_ttl_ms_max": (5000, "the first lock of a transaction already lives for 3 s"),
+    "limits.command_timeout_ms": (100, "a write waits for the disks of a majority"),
+    "limits.read_timeout_ms": (100, "a read may wait for a round trip between nodes"),
+}
+"""Lower values would stop requests in the whole cluster, and are usually meant as seconds. Each has its reason."""
 
 
 class Effective(Struct, frozen=True):
@@ -99,6 +105,7 @@ def record_changes(
         if raw is not None or path not in stored:  # a setting of a later version can be removed
             _refuse_other(path)
         converted[path] = None if raw is None else convert(path, raw, types[path], CLUSTER_ORIGIN)
+        _refuse_short(path, converted[path])
     cluster = {path: value for path, value in {**stored, **converted}.items() if value is not None}
     for section in {path.partition(".")[0] for path in changes}:
         if wanted := _of(section, cluster):
@@ -117,6 +124,13 @@ def _refuse_other(path: str) -> None:
     if not is_cluster_wide(path):
         sections = ", ".join(f"{section}.*" for section in SECTIONS)
         raise ConfigError(path, f"each node has its own value; only {sections} can be set for the cluster")
+
+
+def _refuse_short(path: str, value: object) -> None:
+    if path in _LEAST_MS and isinstance(value, int):
+        least_ms, reason = _LEAST_MS[path]
+        if value < least_ms:
+            raise ConfigError(path, f"{value} ms is too low: set at least {least_ms} ms, because {reason}")
 
 
 def _of(section: str, cluster: Mapping[str, Any]) -> dict[str, Any]:

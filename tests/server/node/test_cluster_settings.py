@@ -80,6 +80,9 @@ def test_values_are_stored_without_their_units() -> None:
         ("schedule.store_gone_s", "nan", "not a number"),
         ("schedule.merge_bytes", "1GiB", "half of schedule.split_bytes"),
         ("limits.value_bytes_max", "40MiB", "31 MiB"),
+        ("limits.lock_ttl_ms_max", 600, "600 ms is too low: set at least 5000 ms"),
+        ("limits.command_timeout_ms", 5, "5 ms is too low"),
+        ("limits.read_timeout_ms", "5", "5 ms is too low"),
     ],
 )
 def test_an_invalid_change_is_refused_with_its_cause(path: str, value: object, cause: str) -> None:

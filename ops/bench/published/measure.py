@@ -52,11 +52,16 @@ PARTS: Final = {
     "many-regions": "ops.bench.many_regions --regions 8 1000 --keys 50000 --seconds 2 --warmup 1",
     "idle": "ops.cluster_tests idle-cost --settle 10 --seconds 5",
     "worker-counts": "ops.cluster_tests worker-counts --keys 50000 --regions 16 --counts 8,3",
+    "zone-loss": "ops.cluster_tests zone-loss",
+    "access-cost": "ops.cluster_tests access-cost",
+    "point-in-time": "ops.cluster_tests point-in-time",
+    "disk-space": "ops.cluster_tests disk-space",
     "growth": "ops.cluster_tests growth",
 }
 """The arguments of `python -m` for each part, in the order of the run."""
-USUAL_PARTS: Final = [name for name in PARTS if name != "growth"]
-"""`growth` takes longer than all other parts together."""
+LONG_PARTS: Final = ("zone-loss", "access-cost", "point-in-time", "disk-space", "growth")
+"""These take minutes each, and run only if they are named."""
+USUAL_PARTS: Final = [name for name in PARTS if name not in LONG_PARTS]
 COMPILED: Final = {"comparison": "--nokv-python ", "calls": ""}
 """The parts that can also measure compiled modules, and the text before that argument."""
 
@@ -158,7 +163,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--output", type=Path, default=RESULTS, help="default: docs/performance.json")
     parser.add_argument("--minutes", type=float, default=60.0, help="time limit of all parts together: default 60")
-    parser.add_argument("--parts", nargs="+", choices=list(PARTS), default=USUAL_PARTS, help="default: all but growth")
+    usual = f"default: all but {', '.join(LONG_PARTS)}"
+    parser.add_argument("--parts", nargs="+", choices=list(PARTS), default=USUAL_PARTS, help=usual)
     earlier = parser.add_mutually_exclusive_group()
     earlier.add_argument("--resume", action="store_true", help="skip the parts that the file has from this commit")
     earlier.add_argument("--new", action="store_true", help="drop all earlier results, for example on another machine")

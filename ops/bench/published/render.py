@@ -7,10 +7,10 @@ import argparse
 import re
 from typing import Final
 
-from ops.bench.published import sizing, tables
+from ops.bench.published import operation, sizing, tables
 from ops.bench.published.run import RESULTS, ROOT, Run, load
 
-BLOCKS: Final = tables.BLOCKS | sizing.BLOCKS
+BLOCKS: Final = tables.BLOCKS | operation.BLOCKS | sizing.BLOCKS
 PAGES: Final = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "operate" / "sizing.md")
 MARKED: Final = re.compile(r"^<!-- results: (\S+) -->\n.*?^<!-- end -->$", re.DOTALL | re.MULTILINE)
 

@@ -65,7 +65,8 @@ def compiled_modules(root: Path, packages: tuple[str, ...] = PACKAGES) -> list[s
 def python_only(trees: Mapping[str, ast.Module], candidates: Set[str]) -> set[str]:
     """The modules that have to stay Python: those that are not among the `candidates`, and those with a class that
 
-    - has options, inherits a Struct or is a dataclass with final fields, because mypyc would change it; or
+    - has options, inherits a Struct or is a dataclass with final fields, because mypyc would change it;
+    - inherits a Python class with `__slots__`, which mypyc refuses; or
     - is inherited in a module that stays Python, because Python refuses to make objects of such a class.
     """
     names = {module: _names(module, tree) for module, tree in trees.items()}
@@ -76,13 +77,14 @@ def python_only(trees: Mapping[str, ast.Module], candidates: Set[str]) -> set[st
         if isinstance(node, ast.ClassDef)
     ]
     changed, inherited, python = set(CHANGED), set[str](), set(trees) - candidates
+    slotted = {name: module for module, name, _bases, node in classes if _has_slots(node)}
     known = -1
     while known != len(changed) + len(inherited) + len(python):
         known = len(changed) + len(inherited) + len(python)
         for module, name, bases, node in classes:
             if bases & changed or _is_changed(node):
                 changed.add(name)
-            if name in changed | inherited:
+            if name in changed | inherited or any(slotted.get(base) in python for base in bases):
                 python.add(module)
             if module in python:
                 inherited |= bases
@@ -96,6 +98,12 @@ def _is_changed(node: ast.ClassDef) -> bool:
     )
     final = any(annotation.startswith("Final") for annotation in fields)
     return (final and bool(node.decorator_list)) or any(keyword.arg != "metaclass" for keyword in node.keywords)
+
+
+def _has_slots(node: ast.ClassDef) -> bool:
+    """Whether the class declares attributes in `__slots__`."""
+    declarations = (ast.unparse(field) for field in node.body if isinstance(field, ast.Assign))
+    return any(text.startswith("__slots__ =") and text != "__slots__ = ()" for text in declarations)
 
 
 def _names(module: str, tree: ast.Module) -> dict[str, str]:

@@ -74,6 +74,15 @@ def test_a_module_whose_class_is_inherited_in_a_python_module_stays_python() -> 
     assert python_only(trees, {"nokv.engine", "nokv.disk"}) == {"nokv.engine", "nokv.slow_engine", "nokv.slow_disk"}
 
 
+def test_a_module_that_inherits_the_slots_of_a_python_class_stays_python() -> None:
+    trees = {
+        "nokv.engine": ast.parse("class Engine:\n    __slots__ = ('pairs',)"),
+        "nokv.overlay": ast.parse("from nokv.engine import Engine\nclass Overlay(Engine): ..."),
+    }
+    assert python_only(trees, {"nokv.overlay"}) == {"nokv.engine", "nokv.overlay"}
+    assert python_only(trees, trees.keys()) == set()
+
+
 @pytest.mark.soak
 def test_the_modules_that_each_request_passes_through_are_compiled() -> None:
     """A Struct belongs in a module without much code. Small counters can be dataclasses."""

@@ -17,6 +17,7 @@ import pytest
 
 import nokv
 from nokv.client.connections.guard import Guard
+from nokv.runtime.variant import variant
 from tests.client.fakes.fake_nodes import FakeNodes
 
 
@@ -91,7 +92,7 @@ def test_the_client_stays_usable_after_a_handler_has_raised_at_any_point(nodes: 
             thread.start()
             thread.join()
             assert db.get(b"b") == b"%d" % interruption.at
-        assert interruption.at > 100
+        assert interruption.at > (50 if variant() == "compiled" else 100)  # compiled functions have no points
 
 
 def test_a_handler_can_close_the_client(nodes: FakeNodes) -> None:

@@ -320,6 +320,7 @@ def test_holes_return_the_free_pages_and_are_filled_again(engine: LmdbEngine, tm
     assert content(engine) == before
 
 
+@pytest.mark.pure_python
 def test_a_file_system_without_fallocate_gets_no_holes_and_no_zeros(
     engine: LmdbEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,6 +6,8 @@ from itertools import count
 from pathlib import Path
 from unittest.mock import MagicMock
 
+import pytest
+
 from nokv.config import MIB, GcSection, StorageSection
 from nokv.proto.ids import Ts, WorkerId
 from nokv.proto.placement.compaction import CompactionStage, CompactRequest
@@ -29,6 +31,7 @@ def worker_on_a_full_disk() -> MagicMock:
     return worker
 
 
+@pytest.mark.pure_python
 def test_the_copy_can_use_the_pages_that_the_last_checkpoint_has_freed(tmp_path: Path) -> None:
     """A node that refuses writes may have no other reason for a further checkpoint."""
     file, worker = tmp_path / "db" / DATA_FILE, worker_on_a_full_disk()

@@ -6,6 +6,7 @@ The rules protect the keys of others against reading, changing and blocking:
 - Every key and range that a request names must be allowed. An open end of a range counts as the end of all keys.
 - A request without keys is refused, because it could be sent to any region.
 - Locking, reserving and deciding a transaction are writes. So the primary of a transaction must be writable too.
+  Clients also ask to reserve the keys that they read, so a reservation passes without those (`reservable_part`).
 - Resolving all locks of a transaction in a region needs the right to write all keys.
 """
 
@@ -166,8 +167,18 @@ def _any_write(rights: Rights, keys: Sequence[bytes]) -> str:
 
 
 def _reserve(rights: Rights, request: ReserveRequest) -> str:
-    """A reserved range delays its writers, so it needs more than the right to read."""
-    return _any_write(rights, request.keys) or _spans("reserve", rights.write, request.ranges)
+    if rights.write.is_empty:
+        return "write any key"
+    lacking = _keys("reserve", rights.read, request.keys) if request.keys else ""
+    return lacking or _spans("reserve", rights.read, request.ranges)
+
+
+def reservable_part(rights: Rights, request: ReserveRequest) -> ReserveRequest:
+    """The request without the keys and ranges that the user may only read, because a reservation delays their writers.
+    A refusal of the whole request would cost the transaction its place in the queues of the keys that it writes."""
+    keys = tuple(key for key in request.keys if rights.write.has(key))
+    ranges = tuple(span for span in request.ranges if rights.write.has_range(*span))
+    return msgspec.structs.replace(request, keys=keys, ranges=ranges)
 
 
 # ---- control plane --------------------------------------------------------------------------------------------------
@@ -217,7 +228,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.KV_RESOLVE_LOCK: _rule(kv.ResolveLockRequest, _resolve),
     Kind.KV_CHECK_TXN_STATUS: _rule(kv.CheckTxnStatusRequest, _primary),
     Kind.KV_TXN_HEARTBEAT: _rule(kv.TxnHeartbeatRequest, _primary),
-    Kind.KV_RESERVE: _rule(ReserveRequest, _reserve),
+    Kind.KV_RESERVE: _rule(ReserveRequest, _reserve),  # the guard passes only its `reservable_part`
     Kind.KV_GC: _change(kv.GcRequest),
     Kind.TSO: _rule(TsoRequest, _timestamps),
     Kind.ROUTES: ANY_RIGHT,

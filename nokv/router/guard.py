@@ -19,7 +19,7 @@ import msgspec
 
 from nokv.access.hiding import may_resolve, shown_lock, shown_region
 from nokv.access.policy import policy_of
-from nokv.access.requests import ADMIN, ADMIN_READ, JOINING, RULES, Rule
+from nokv.access.requests import ADMIN, ADMIN_READ, JOINING, RULES, Rule, reservable_part
 from nokv.access.rights import MONITORING, NO_RIGHTS, Caller, Callers, Rights
 from nokv.config import RouterSection
 from nokv.proto import errors
@@ -28,7 +28,7 @@ from nokv.proto.control import Routing
 from nokv.proto.frame import DECODE_ERRORS, HEADER, HEADER_BYTES, MAGIC, VERSION, Kind, encode, encode_body
 from nokv.proto.kv import CheckTxnStatusRequest, PrewriteUpdatesReply
 from nokv.proto.link import CALLER_TAG_BYTES, caller_tag, parse_caller_tag
-from nokv.proto.reservations import ReserveRequest, decode_reserve_reply
+from nokv.proto.reservations import ReserveReply, decode_reserve, decode_reserve_reply
 from nokv.router.auth import Gate, Standing
 from nokv.router.dispatch import Dispatcher
 from nokv.router.frames import FIELDS, FROM_CLIENTS, PREFIX
@@ -45,6 +45,7 @@ LOGGED_CHARS_MAX: Final = 1000
 
 _ERROR: Final = int(Kind.ERROR)
 _AWAIT_CHANGE: Final = int(Kind.KV_AWAIT_CHANGE)
+_RESERVE: Final = int(Kind.KV_RESERVE)
 _NAMES: Final = {int(kind): kind.name for kind in Kind}
 _UNCHECKED: Final = frozenset({int(Kind.HELLO), int(Kind.PING)})
 
@@ -54,7 +55,7 @@ _RESERVE_MARK: Final = 0xFFFF
 _MARKS: Final = {
     int(Kind.KV_PREWRITE): _PREWRITE_MARK,
     int(Kind.KV_PREWRITE_UPDATES): _PREWRITE_MARK,
-    int(Kind.KV_RESERVE): _RESERVE_MARK,
+    _RESERVE: _RESERVE_MARK,
 }
 """The results of these requests can contain locks. A reply does not name the kind of its request, so the guard writes a
 mark into the upper bits of the request id, which the reply repeats."""
@@ -163,6 +164,9 @@ class Guard:
                 self._dispatcher.answer(client, encode(_ERROR, request_id, region_id, encode_body(refusal)))
                 passed.append(message[kept_from:at])
                 kept_from = end
+            elif kind == _RESERVE:
+                passed += (message[kept_from:at], self._reservation(sender, client, message[at:end]))
+                kept_from = end
             elif kind in _MARKS or kind == _AWAIT_CHANGE:
                 passed += (message[kept_from:at], _changed_header(message, at))
                 kept_from = at + HEADER_BYTES
@@ -204,13 +208,22 @@ class Guard:
             return None
         return self._denial(sender, kind, request, lacking, now_ms)
 
+    def _reservation(self, sender: _Sender, client: bytes, frame: bytes) -> bytes:
+        """The frame that passes for an allowed reservation. b"": no key is left, and the guard has answered."""
+        _magic, _version, kind, trace, _body_bytes, deadline_ms, request_id, region_id = HEADER.unpack_from(frame)
+        request = decode_reserve(frame[HEADER_BYTES:])
+        part = reservable_part(sender.rights, request)
+        if request.keys and not part.keys:  # a worker would take it for a release
+            self._dispatcher.answer(client, encode(Kind.OK, request_id, region_id, encode_body(ReserveReply(True))))
+            return b""
+        body, marked_id = encode_body(part), request_id | _RESERVE_MARK << _MARK_SHIFT
+        return HEADER.pack(MAGIC, VERSION, kind, trace, len(body), deadline_ms, marked_id, region_id) + body
+
     def _denial(self, sender: _Sender, kind: int, request: object, lacking: str, now_ms: int) -> errors.ErrorDetail:
         """Count and log a refusal, unless clients send the request by themselves for keys that they may read."""
         readable, reason = sender.rights.read, f"{sender.title} may not {lacking}"
         if isinstance(request, CheckTxnStatusRequest) and readable.has(request.primary):
             return errors.TxnNotFound(request.primary, request.lock_ts, withheld=True)
-        if isinstance(request, ReserveRequest) and request.keys and readable.first_missing(request.keys) is None:
-            return denial(reason)
         self._dispatcher.counters.denied += 1
         passed_over = self._refusals.note(f"{sender.title} {kind}", now_ms)
         if passed_over is not None:

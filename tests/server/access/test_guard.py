@@ -33,7 +33,7 @@ from nokv.proto.ids import LATEST, ClusterId, Incarnation, RegionId, StoreId, Ts
 from nokv.proto.link import TO_ROUTER
 from nokv.proto.placement.scheduling import SchedulersRequest
 from nokv.proto.region import Region
-from nokv.proto.reservations import ReserveReply
+from nokv.proto.reservations import ReserveReply, ReserveRequest, decode_reserve, decode_reserve_reply
 from nokv.router.auth import Allowed, Gate
 from nokv.router.curve import new_pair
 from nokv.router.dispatch import Dispatcher
@@ -178,12 +178,34 @@ def test_a_read_passes_for_keys_that_the_user_may_read_or_write(kind: Kind) -> N
     assert all(router.refusal("app", kind, request) is None for key in (OWN, READABLE) for request in READS[kind](key))
 
 
-@pytest.mark.parametrize("kind", WRITES, ids=lambda kind: kind.name)
+@pytest.mark.parametrize("kind", sorted(WRITES.keys() - {Kind.KV_RESERVE}), ids=lambda kind: kind.name)
 def test_a_write_passes_only_for_keys_that_the_user_may_write(kind: Kind) -> None:
     router = Router()
     assert all(router.refusal("app", kind, request) is None for request in WRITES[kind](OWN))
     for name in ("app", "reader"):
         assert all(router.refusal(name, kind, request) is not None for request in WRITES[kind](READABLE))
+
+
+def test_a_reservation_passes_without_the_keys_and_ranges_that_the_user_may_only_read() -> None:
+    own, shared = (b"a/", b"a0"), (b"shared/", b"shared0")
+    request = ReserveRequest(EPOCH, (READABLE, OWN), TS, 1, 1, strict=True, ranges=(shared, own))
+    message = encode(Kind.KV_RESERVE, 1, REGION, encode_body(request), deadline_ms=1000) + _get(2, OWN)
+
+    ((_, reserve), (_, get)), replies = Router().send("app", message)
+
+    assert decode_reserve(reserve.body) == ReserveRequest(EPOCH, (OWN,), TS, 1, 1, strict=True, ranges=(own,))
+    assert (reserve.deadline_ms, get.request_id, replies) == (1000, 2, [])
+
+
+def test_a_reservation_of_keys_that_the_user_may_only_read_reaches_no_worker() -> None:
+    router, request = Router(), ReserveRequest(EPOCH, (READABLE,), TS, 1, 1)
+    forwarded, (reply,) = router.send("app", encode(Kind.KV_RESERVE, 1, REGION, encode_body(request)))
+    assert (forwarded, reply.request_id, decode_reserve_reply(reply.body)) == ([], 1, ReserveReply(True))
+    assert is_denial(router.refusal("reader", Kind.KV_RESERVE, request))
+
+
+def test_the_release_of_a_reservation_reaches_the_worker() -> None:
+    assert Router().refusal("app", Kind.KV_RESERVE, ReserveRequest(EPOCH, (), TS, 0, 0)) is None
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.link import NOT_YET
-from nokv.client.errors import ConnectError, NokvError, PermissionDeniedError, ProtocolError, error_of
+from nokv.client.errors import AuthError, ConnectError, NokvError, PermissionDeniedError, ProtocolError, error_of
 from nokv.client.routing.region_cache import SharedRegionCache
 from nokv.client.routing.retry import net_log
 from nokv.proto.access import is_denial
@@ -66,6 +66,18 @@ class RouteLoader:
     def refresh(self, ctx: CallContext) -> None:
         """Load the routes again from any node. If no node answers, the known routes stay and no error is raised."""
         self._net.run_shared("routes", self._ask_nodes, due=ctx.deadline)
+
+    def key_refusal(self) -> NokvError | None:
+        """The error to raise after a `refresh` if the client's key was withdrawn: no node has answered, and most nodes
+        refuse the key. A single refusal proves nothing, because that node may not know the key yet."""
+        control = self._cache.control()
+        members = [] if control is None else [self._cache.endpoint(peer.store_id) for peer in control.region.peers]
+        endpoints = [endpoint for endpoint in members if endpoint is not None]
+        refusals = [refusal for refusal in map(self._net.refusal, endpoints) if isinstance(refusal, AuthError)]
+        if 2 * len(refusals) <= len(endpoints):
+            return None
+        have_failed = all(self._results.get(endpoint.address, (False, 0.0))[0] for endpoint in endpoints)
+        return refusals[0].copy() if have_failed else None
 
     def load(self, ctx: CallContext) -> RoutesReply:
         """The current stores and regions, according to the first node that answers.

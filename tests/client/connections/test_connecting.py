@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import zmq
+from msgspec.structs import replace
 
 import nokv
 from nokv.client._sync import scan as sync_scan
@@ -211,6 +212,31 @@ def test_a_client_key_that_is_not_allowed_is_an_auth_error(kind: str, secure: tu
     db = AnyClient(kind, url)
     assert timed(db, nokv.AuthError, "key") < 3.0
     db.end()
+
+
+@pytest.mark.parametrize("refusing", [(1,), (1, 2), (1, 2, 3)])
+def test_a_connected_client_gets_an_auth_error_if_most_nodes_refuse_its_key_and_none_answers(
+    kind: str, refusing: tuple[int, ...], tmp_path: Path
+) -> None:
+    pair, (public, secret) = make_key_file(tmp_path / "client.key"), zmq.curve_keypair()
+    with FakeNodes(FakeCluster(), curve=(public, secret, pair.public)) as nodes:
+        for store in nodes.cluster.stores.values():
+            nodes.cluster.stores[store.id] = replace(store, server_key=public.decode())
+        timeout = 20 if len(refusing) > 1 else 0.5
+        url = f"nokv+curve://{nodes.address(1)}?connect_timeout=15s&timeout=20s"
+        db = AnyClient(kind, url, server_key=public.decode(), key_file=str(tmp_path / "client.key"))
+        db.get(b"k")
+
+        nodes.withdraw_key()
+        for store_id in (1, 2, 3):
+            nodes.kill(store_id)
+        for store_id in refusing:
+            nodes.revive(store_id)
+
+        with nokv.deadline(timeout), pytest.raises(nokv.UnreachableError) as raised:
+            db.get(b"k")
+        assert isinstance(raised.value, nokv.AuthError) == (len(refusing) > 1)
+        db.end()
 
 
 def test_a_client_without_encryption_cannot_use_an_encrypted_node(

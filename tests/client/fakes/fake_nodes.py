@@ -1,6 +1,7 @@
 """A FakeCluster with real ZeroMQ sockets on loopback, served by one thread."""
 
 import threading
+import time
 from types import TracebackType
 
 import zmq
@@ -9,6 +10,20 @@ from zmq.utils import z85
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import StoreId
 from tests.client.fakes.fake_cluster import FakeCluster
+
+
+def _bind_when_free(socket: "zmq.Socket[bytes]", where: str) -> None:
+    """libzmq closes sockets in the background, so the port of a store that was just killed may still be in use."""
+    until = time.monotonic() + 5
+    while True:
+        try:
+            socket.bind(where)
+        except zmq.ZMQError as error:
+            if error.errno != zmq.EADDRINUSE or time.monotonic() > until:
+                raise
+            time.sleep(0.001)
+        else:
+            return
 
 
 class FakeNodes:
@@ -65,6 +80,11 @@ class FakeNodes:
         """Listen on the same port again."""
         self._order("revive", StoreId(store_id))
 
+    def withdraw_key(self) -> None:
+        """Refuse the client's key in all further connections."""
+        assert self._curve is not None
+        self._curve = (*self._curve[:2], zmq.curve_keypair()[0])
+
     def stall(self, store_id: int) -> None:
         """Keep the store's socket open without answering, like a stopped process."""
         self._stalled.add(StoreId(store_id))
@@ -78,7 +98,7 @@ class FakeNodes:
             socket.curve_server = True
             socket.curve_publickey, socket.curve_secretkey = public, secret
             socket.setsockopt(zmq.ZAP_DOMAIN, b"client")
-        socket.bind(where)
+        _bind_when_free(socket, where)
         address = socket.getsockopt(zmq.LAST_ENDPOINT)
         assert isinstance(address, bytes)
         text = address.decode().removeprefix("tcp://").rstrip("\0")

@@ -356,6 +356,10 @@ class PermissionDeniedError(NokvError):
     default_code = "permission_denied"
 
 
+ACCESS_ERRORS: Final = (AuthError, PermissionDeniedError)
+"""A call with such an error is not repeated. Work in the background continues, because a right or key can return."""
+
+
 class SnapshotTooOldError(NokvError):
     """The timestamp is below the safe point of garbage collection."""
 

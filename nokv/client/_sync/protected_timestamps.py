@@ -23,7 +23,7 @@ from nokv.client._sync.request_sender import RequestSender
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.connections.forks import Forkable, restart_after_fork
-from nokv.client.errors import LimitError, NokvError, SnapshotTooOldError
+from nokv.client.errors import ACCESS_ERRORS, LimitError, NokvError, SnapshotTooOldError
 from nokv.client.routing.retry import txn_log
 from nokv.proto.control import HoldSafePointReply, HoldSafePointRequest
 from nokv.proto.frame import Kind, encode_body
@@ -159,8 +159,9 @@ class ProtectedTimestamps(Forkable):
                     self._readers.pop(key, None)  # its versions may be gone, so there is nothing to protect
             return False
         except NokvError as error:
-            # A LimitError is temporary: the control plane may accept another hold later.
-            self._refused = not (error.retryable or error.outcome == "unknown" or isinstance(error, LimitError))
+            # The control plane may accept a hold later, when other holds have ended or a right has returned.
+            may_pass = isinstance(error, (LimitError, *ACCESS_ERRORS))
+            self._refused = not (error.retryable or error.outcome == "unknown" or may_pass)
             txn_log.debug("cannot hold the safe point of garbage collection: %s", error)
             return False
         self._held = ts

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 import nokv
+from nokv.proto.access import denial
 from nokv.proto.control import HoldSafePointRequest
-from nokv.proto.errors import LimitExceeded, ServerIsBusy
+from nokv.proto.errors import ErrorDetail, LimitExceeded, ServerIsBusy
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
 from tests.client.fakes.fake_cluster import FakeCluster, Fault, ReceivedRequest
@@ -183,9 +184,10 @@ def test_lost_hold_requests_are_repeated() -> None:
     assert lost == 20
 
 
-def test_a_hold_refused_by_a_limit_is_requested_again() -> None:
+@pytest.mark.parametrize("refusal", [LimitExceeded("gc_holders_max", 1024, 1025), denial("user a may not read")])
+def test_a_hold_refused_by_a_limit_or_for_lack_of_rights_is_requested_again(refusal: ErrorDetail) -> None:
     sim = Simulation()
-    sim.cluster.fail_next(Kind.HOLD_SAFE_POINT, LimitExceeded("gc_holders_max", 1024, 1025))
+    sim.cluster.fail_next(Kind.HOLD_SAFE_POINT, refusal)
 
     async def scenario() -> None:
         async with sim.client() as db, db.snapshot() as snapshot:

@@ -2,7 +2,7 @@
 
 The copy begins with a snapshot. The watch starts at the snapshot's timestamp, so no change is missed. If the program
 pauses for so long that garbage collection removes unread changes, or if the cluster is founded again, the copy is
-loaded again.
+loaded again. If the right to read is withdrawn, the watch starts again at its position when the right has returned.
 
 The age of the copy is measured without comparing clocks: the helper requests a timestamp from the cluster and records
 the local time of the request. As soon as the watch has passed this timestamp, the copy has everything that was
@@ -19,6 +19,7 @@ from nokv.client._async.client import AsyncClient
 from nokv.client.connections.forks import ForkNotice, leave_to_parent, notice_fork
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
+    ACCESS_ERRORS,
     ClientClosedError,
     CodecError,
     NokvError,
@@ -39,6 +40,8 @@ V = TypeVar("V")
 
 RETRY_S: Final = 0.5
 """Pause after a transient failure. The failed request has already waited for the cluster."""
+DENIED_RETRY_S: Final = 2.0
+"""Pause after a refusal for lack of rights. A `refresh` ends the pause."""
 MEASURE_S: Final = 0.25
 """Shortest time between two measurements of the age."""
 
@@ -90,6 +93,11 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         """When `_measured_ts` was requested."""
         self._changes: AsyncWatch[tuple[Change[K, V], ...]] | None = None
         self._failure: NokvError | None = None
+        """Why the copy is never updated again."""
+        self._denial: NokvError | None = None
+        """The latest refusal for lack of rights. The right may have returned since."""
+        self._is_awaited = False
+        """Whether a `refresh` has begun since that refusal."""
 
     def _forked(self) -> None:
         """The helper belongs to the parent, so nothing would update the content."""
@@ -156,7 +164,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         Raises:
             TimeoutError: the changes did not arrive within the client's timeout.
             UsageError: the copy is not open.
-            NokvError: the cluster cannot be reached, or the copy is not updated any more.
+            NokvError: the cluster cannot be reached, the user lacks the right, or the copy is not updated any more.
         """
         notice_fork()
         helper = self._helper
@@ -168,9 +176,14 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         began = helper.now()
         old_position = self._position  # it may be higher than any new timestamp if the cluster was founded again
         wanted_ts = await self._db.now()
+        old_denial, self._is_awaited = self._denial, True
+        helper.notify()
+
+        def failure() -> NokvError | None:
+            return self._failure or (None if self._denial is old_denial else self._denial)
 
         def is_complete() -> bool:
-            return self._failure is not None or (self._position >= wanted_ts and self._position != old_position)
+            return failure() is not None or (self._position >= wanted_ts and self._position != old_position)
 
         while not is_complete():
             if self._changes is not None:
@@ -178,8 +191,8 @@ class AsyncCachedSpace(LocalCopy[K, V]):
             before = self._position
             if not await helper.wait_for(lambda: is_complete() or self._position != before, until - helper.now()):  # noqa: B023
                 raise TimeoutError(f"the changes of the last {self.age:.3g} s did not arrive in time")
-        if self._failure is not None:
-            raise self._failure.copy()
+        if (error := failure()) is not None:
+            raise error.copy()
         self._complete_at = max(self._complete_at, began)
 
     # ---- following the store ----------------------------------------------------------------------------------------
@@ -187,6 +200,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
     async def _follow(self) -> None:
         helper = self._helper
         assert helper is not None
+        denied_at: int | None = None
         while not helper.is_ending:
             try:
                 await self._read_changes(helper)
@@ -195,6 +209,12 @@ class AsyncCachedSpace(LocalCopy[K, V]):
             except ClientClosedError as error:
                 self._failure = error
                 break
+            except ACCESS_ERRORS as error:
+                if denied_at != self._position:
+                    _log.error("%r is not updated until its user may read it again: %s", self, error)
+                denied_at, self._is_awaited, self._denial = self._position, False, error
+                helper.notify()
+                await helper.wait_for(lambda: self._is_awaited, DENIED_RETRY_S)
             except NokvError as error:
                 if not error.retryable:
                     _log.error("%r is not updated any more: %s", self, error)

@@ -23,7 +23,14 @@ from typing import Final, NamedTuple, TypeVar
 from nokv.client._sync.client import Client
 from nokv.client._sync.txn import Txn
 from nokv.client.deadline import deadline
-from nokv.client.errors import ClientClosedError, CommitUnknownError, NokvError, TimeoutError, WrongThreadError
+from nokv.client.errors import (
+    ACCESS_ERRORS,
+    ClientClosedError,
+    CommitUnknownError,
+    NokvError,
+    TimeoutError,
+    WrongThreadError,
+)
 from nokv.client.limits import checked_seconds, checked_ttl
 from nokv.client.results import KV
 from nokv.proto.ids import Ts, physical_ms
@@ -156,6 +163,8 @@ class Lease:
         """The timestamp of the last write of the key. Infinite while a write may be in flight."""
         self._committing: list[Txn] = []
         """Transactions that have locked the key and begun to commit."""
+        self._denial = ""
+        """Why renewals were refused for lack of rights since the last one that has succeeded."""
 
         if auto_renew:
             lease, pause_s = weakref.ref(self), written.since + terms.ttl / RENEWALS - self._now()
@@ -182,6 +191,8 @@ class Lease:
     def lost(self) -> LeaseLostError:
         """The error for a lease that was lost."""
         reason = "belongs to the parent process" if self.is_inherited else "has expired or was taken over"
+        if self._denial and not self.is_inherited:
+            reason = f"was not renewed: {self._denial}"
         return LeaseLostError(f"the lease of {printable(self.terms.key)} {reason}")
 
     def renew(self) -> None:
@@ -213,6 +224,7 @@ class Lease:
         if age is None:
             raise self._give_up()
         self._since, self._written_ts = written.since - age * self.terms.ttl, written.ts
+        self._denial = ""
 
     def _give_up(self) -> LeaseLostError:
         error = self.lost()
@@ -278,6 +290,11 @@ class Lease:
                     self.renew()
         except (ClientClosedError, LeaseLostError):
             self.stop()
+        except ACCESS_ERRORS as error:
+            if not self._denial:
+                log.warning("the lease of %s cannot be renewed: %s", printable(self.terms.key), error)
+            self._denial = str(error)
+            return period_s / 10 if self.is_held else period_s
         except NokvError as error:
             log.info("the lease of %s was not renewed: %s", printable(self.terms.key), error)
             return period_s / 10

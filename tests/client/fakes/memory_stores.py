@@ -3,6 +3,7 @@
 from collections import Counter
 
 from nokv.proto import kv
+from nokv.proto.access import denial
 from nokv.proto.errors import SnapshotTooOld, encode_error
 from nokv.proto.frame import Kind, encode, split
 from nokv.proto.ids import Ts
@@ -37,6 +38,24 @@ class CollectingStore(MemoryStore):
                     answers.append(encode(Kind.ERROR, frame.request_id, frame.region_id, refusal))
                     continue
             answers.append(super().receive(frame.whole))
+        return b"".join(answers)
+
+
+class DenyingStore(MemoryStore):
+    """While `denies` is set, refuses all requests for keys as for a user without rights, and counts them."""
+
+    denies = False
+    denied = 0
+
+    def receive(self, message: bytes) -> bytes:
+        answers = []
+        for frame in split(message):
+            if self.denies and Kind(frame.kind).name.startswith("KV_"):
+                self.denied += 1
+                refusal = encode_error(denial("user shop may not read the key"))
+                answers.append(encode(Kind.ERROR, frame.request_id, frame.region_id, refusal))
+            else:
+                answers.append(super().receive(frame.whole))
         return b"".join(answers)
 
 

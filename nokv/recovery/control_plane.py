@@ -33,10 +33,10 @@ VOTERS_MAX: Final = 5
 """The default of `manifest.voters_max`. Further survivors begin as learners."""
 
 
-def load_state(control: ControlSurvey) -> ControlState:
-    """The surveyed state of group 0. Raises CorruptionError."""
+def load_state(records: Iterable[tuple[bytes, bytes]]) -> ControlState:
+    """The state of group 0 from its stored form. Raises CorruptionError."""
     engine = MemoryEngine()
-    for key, value in control.records:
+    for key, value in records:
         engine.put(ColumnFamily.META, key, value)
     return ControlState(engine)
 
@@ -81,7 +81,7 @@ def new_records(
     data_format: int,
 ) -> tuple[tuple[bytes, bytes], ...]:
     """The stored form of the new state. `nonces`: the survivors, with the new nonces of their directories."""
-    state = load_state(control)
+    state = load_state(control.records)
     records = {key: value for key, value in control.records if not key.startswith(keys.CONTROL_REGION_PREFIX)}
     records.pop(keys.CONTROL_TSO_RELEASE_KEY, None)
     changes: dict[bytes, object] = {keys.control_region_key(region.id): region for region in regions}

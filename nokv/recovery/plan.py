@@ -118,7 +118,7 @@ def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes, needs_loss
     """
     surveys = sorted(surveys, key=lambda survey: survey.store_id)
     source, control = _best_control(surveys)
-    state = control_plane.load_state(control)
+    state = control_plane.load_state(control.records)
     trusted = _trusted_stores(surveys, state)
     choices = choose_replicas({survey.store_id: survey.replicas for survey in surveys}, trusted)
     has_control = has_majority(control.memberships, {one.store_id for one in surveys if one.control} & trusted)

@@ -147,6 +147,7 @@ def test_survivors_on_several_machines_are_recovered(cluster: LocalCluster, run:
     assert "cannot be a survivor" in run(PLAN, root / "node-3")[1]
 
     assert run(RESCUE, root / "node-3")[0] == EXIT_DEGRADED
+    assert json.loads(Path("rescued/cluster.json").read_text())["settings"] == {"schedule.burst": 7}
     with nokv.Client(cluster.url) as db:
         db.put_many(dict.fromkeys(VALUES, b"earlier"))
         assert run(f"nokv-node backup tuesday --url {cluster.url}")[0] == 0

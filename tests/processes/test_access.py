@@ -13,6 +13,10 @@ import pytest
 import nokv
 from nokv.cli import data
 from nokv.cli import node as node_cli
+from nokv.cli.backup.dump import back_up
+from nokv.cli.backup.files import Directory
+from nokv.cli.backup.restore import restore
+from nokv.cli.backup.setup import SETUP_NAME
 from nokv.cli.common import entry
 from nokv.proto import kv
 from nokv.proto.access import is_denial
@@ -23,8 +27,10 @@ from nokv.proto.ids import GROUP_ZERO, Ts, ts_of
 from nokv.proto.placement.scheduling import OperationsRequest
 from nokv.recipes import Lock, Queue
 from nokv.runtime.exit_codes import EXIT_DENIED
+from nokv.testing import AsyncMemoryClient
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.users import Users
+from tests.cli.backup.following import following
 from tests.processes.raw import RawClient
 from tests.processes.waiting import region_at, wait_until
 from tests.server.access.samples import CLIENT_KINDS, FOR_APPLICATIONS, bodies_of
@@ -156,6 +162,27 @@ def test_an_application_backs_up_and_restores_its_prefix(users: Users, tmp_path:
     run("admin", "restore", more, "--replace")
     assert users.admin.get(b"b/kept") == b"4"
     users.admin.delete(b"b/kept")
+
+
+def test_a_backup_of_protected_keys_is_private_and_its_restore_warns_without_rights(
+    users: Users, tmp_path: Path
+) -> None:
+    async def warnings_of(path: Path) -> list[str]:
+        warnings: list[str] = []
+        async with AsyncMemoryClient() as target:
+            await restore(target, Directory(path), warn=warnings.append)
+        return warnings
+
+    async def check() -> None:
+        async with nokv.AsyncClient(users.url("reader")) as db:
+            await back_up(db, tmp_path / "prefix", prefix=b"a/")
+        async with nokv.AsyncClient(users.url("admin")) as db, following(db, tmp_path / "live") as follower:
+            await follower.until(lambda: list(tmp_path.glob(f"live/span-*/{SETUP_NAME}")))
+        for path in (tmp_path / "prefix", tmp_path / "live"):
+            assert path.stat().st_mode & 0o777 == 0o700
+            assert ["had access rights enabled" in text for text in await warnings_of(path)] == [True]
+
+    asyncio.run(check())
 
 
 def test_a_refused_call_changes_nothing_and_leaves_no_lock(users: Users) -> None:

@@ -3,6 +3,7 @@
 A backup is a directory::
 
     backup.json        cluster, timestamp, list of parts, and the parent of an incremental backup (index.py)
+    cluster.json       whether the cluster had access rights, and its settings (setup.py)
     part-00001.nkb     one key range in key order, in blocks with checksums (blocks.py)
     part-00002.nkb     ...
 

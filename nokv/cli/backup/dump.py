@@ -27,6 +27,7 @@ from nokv.cli.backup.index import (
     Part,
     parts_of,
 )
+from nokv.cli.backup.setup import Setup, setup_of
 from nokv.client.routing.key_range import EVERYTHING, KeyRange, prefix_end, successor
 
 PAGE: Final = 1_000
@@ -74,7 +75,9 @@ async def back_up(
     parents = chain(Directory(since.resolve())) if since is not None else []
     if len(parents) >= CHAIN_MAX:
         raise BackupRefusedError(f"--since ends a chain of {CHAIN_MAX} backups, the limit: make a full backup")
-    index = await _index(db, directory, parents, at, KeyRange(prefix, prefix_end(prefix)))
+    setup = await setup_of(db)
+    index = await _index(db, directory, setup, parents, at, KeyRange(prefix, prefix_end(prefix)))
+    setup.write(path)
     indexes = asyncio.Lock()
     queue = [part for part in index.parts if not part.done]
     queue.reverse()
@@ -100,7 +103,7 @@ async def back_up(
 
 
 async def _index(
-    db: "nokv.AsyncClient", directory: Directory, parents: Chain, at: ClusterTime | None, keys: KeyRange
+    db: "nokv.AsyncClient", directory: Directory, setup: Setup, parents: Chain, at: ClusterTime | None, keys: KeyRange
 ) -> BackupIndex:
     """The index in the directory, or a new one."""
     cluster_id = await db.cluster.id()
@@ -114,7 +117,7 @@ async def _index(
         parent = Parent(os.path.relpath(base_dir.path, directory.path.resolve()), base.ts)
     index = directory.read_index()
     if index is None:
-        directory.path.mkdir(parents=True, exist_ok=True)
+        setup.make_directory(directory.path)
         if any(entry != directory.new_index_path for entry in directory.path.iterdir()):
             raise BackupRefusedError(f"{directory.path} is not empty and holds no backup: choose an empty directory")
         # A user without the right to read the keys must not leave a begun backup, which only these keys can continue.

@@ -16,7 +16,7 @@ The oracle is moved above the backup before the first write, because a later jum
 import asyncio
 from bisect import bisect_right
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Final
 
@@ -27,6 +27,7 @@ from nokv.cli.backup.clocks import cluster_time, source_time_ms
 from nokv.cli.backup.dump import PAGE, BackupRefusedError, Pair, Progress
 from nokv.cli.backup.files import Chain, Directory, chain, state_in, verify_chain
 from nokv.cli.backup.layout import prepared_regions
+from nokv.cli.backup.setup import restore_warnings, setup_of
 from nokv.cli.backup.source import Source, open_source
 from nokv.cli.common.output import duration
 from nokv.client.routing.key_range import KeyRange, prefix_end
@@ -86,6 +87,7 @@ async def restore(
     replace: bool = False,
     reset_clock: bool = False,
     progress: Progress | None = None,
+    warn: Callable[[str], None] | None = None,
 ) -> Restored:
     """Write the keys and values of a backup into a cluster.
 
@@ -96,6 +98,7 @@ async def restore(
         overwrite: replace existing keys, and continue an interrupted restore. Keys that are not in the backup stay.
         replace: like `overwrite`, but keys that are not in the backup are deleted.
         reset_clock: do not move the oracle above the timestamp of the backup.
+        warn: is told before the first write what the cluster lacks of the setup of the backup's cluster.
 
     Raises:
         BackupRefusedError: the backup lacks the moment, the cluster contains keys, or its oracle cannot be moved;
@@ -120,6 +123,9 @@ async def restore(
                 f"the cluster holds keys {'with this prefix ' if prefix else ''}already: restore into an empty "
                 "cluster, or give --overwrite (keeps keys that the backup lacks) or --replace (deletes them)"
             )
+        if warn is not None and not is_own:
+            for warning in restore_warnings(source.setup_directory, await setup_of(db)):
+                warn(warning)
         return await _write(
             db, source, wanted, is_own=is_own, jobs=jobs, replace=replace, reset_clock=reset_clock, progress=progress
         )

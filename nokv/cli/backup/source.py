@@ -14,6 +14,7 @@ from nokv.cli.backup.continuous.replay import chain_at, span_at
 from nokv.cli.backup.dump import BackupRefusedError
 from nokv.cli.backup.files import Chain, Directory, chain, verify_chain
 from nokv.cli.backup.index import BackupIndex
+from nokv.cli.backup.setup import SETUP_NAME
 from nokv.client.routing.key_range import KeyRange
 from nokv.proto.ids import Ts
 
@@ -24,6 +25,8 @@ class Source(NamedTuple):
     chain: Chain
     newest: BackupIndex
     """Has the last known time of the backup's cluster, which the timestamps after a restore must exceed."""
+    setup_directory: Path
+    """Has the last known setup of the backup's cluster, if the backup knows it."""
     origin: Ts = Ts(0)
     """The history of the cluster to which the state belongs."""
     lead_ms: int = 0
@@ -51,7 +54,8 @@ def open_source(files: ExitStack, directory: Directory, at: Ts | None, keys: Key
     last = max((other.state for other in spans if other.state.origin == state.origin), key=attrgetter("position"))
     newest = replace(found[-1][1], ts=last.position, made=last.time_at(last.position).made)
     needs_choice = archive.is_followed() or sum(other.first is not None for other in spans) > 1
-    return Source(found, newest, state.origin, state.lead_ms, covered(spans) if needs_choice else "")
+    setup_directory = span.path if (span.path / SETUP_NAME).exists() else found[-2][0].path
+    return Source(found, newest, setup_directory, state.origin, state.lead_ms, covered(spans) if needs_choice else "")
 
 
 def _ordinary(directory: Directory, at: Ts | None, keys: KeyRange) -> Source:
@@ -62,4 +66,4 @@ def _ordinary(directory: Directory, at: Ts | None, keys: KeyRange) -> Source:
             f"{directory.path} has only the moment {time_of(newest.ts)}: omit --at; other moments need --follow"
         )
     verify_chain(found, keys)
-    return Source(found, newest)
+    return Source(found, newest, directory.path)

@@ -15,18 +15,22 @@ from typing import Final
 from msgspec.structs import replace
 
 import nokv
+from nokv.access.policy import is_enabled
 from nokv.cli.backup.blocks import Change
 from nokv.cli.backup.clocks import ClusterTime
 from nokv.cli.backup.dump import PAGE, BackupRefusedError, Progress
 from nokv.cli.backup.files import Directory, write_part
 from nokv.cli.backup.index import PARTIAL_FORMAT, BackupIndex, parts_of
+from nokv.cli.backup.setup import Setup
 from nokv.mvcc.key_state import newest_version, outcome_of, read_value
 from nokv.mvcc.records import decode_commit, decode_lock
 from nokv.mvcc.two_phase.commit import commit_lock
 from nokv.proto.ids import Ts, ts_of
 from nokv.proto.region import Region
+from nokv.recovery.control_plane import load_state
 from nokv.recovery.directory import read_node, survey_node
 from nokv.recovery.plan import Loss, Plan, make_plan
+from nokv.settings.cluster import settings_in
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import TS_BYTES, decode_key, decode_ts, encode_bounds, encode_key
 
@@ -67,8 +71,11 @@ def back_up_stopped(data_dirs: Sequence[Path], path: Path, progress: Progress) -
         parts = tuple(part for part, planned in all_parts if planned.loss is not Loss.ALL)
         made = ClusterTime(ts, plan.wall_ms).made
         index = BackupIndex(PARTIAL_FORMAT, plan.cluster_id, ts, made, nokv.__version__, parts)
-        path.mkdir(parents=True, exist_ok=True)
+        records = load_state(plan.control.records).records
+        setup = Setup(is_enabled(records), settings_in(records))
+        setup.make_directory(path)
         directory.write_index(index)
+        setup.write(path)
         for interrupted in path.glob("part-*.nkb"):
             interrupted.unlink()
         parts = tuple(

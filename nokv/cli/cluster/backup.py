@@ -262,6 +262,7 @@ def restore(
                 replace=replace,
                 reset_clock=reset_clock,
                 progress=progress,
+                warn=lambda text: click.echo(f"warning: {text}", err=True),
             )
 
     began = time.monotonic()

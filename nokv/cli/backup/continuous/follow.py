@@ -28,6 +28,7 @@ from nokv.cli.backup.continuous.moments import time_of
 from nokv.cli.backup.dump import BackupRefusedError, back_up
 from nokv.cli.backup.files import Directory, chain, verify_chain
 from nokv.cli.backup.index import CONTINUOUS_FORMAT, PARTIAL_FORMAT, BackupIndex
+from nokv.cli.backup.setup import setup_of
 from nokv.client.watching.spool import size_of
 from nokv.client.watching.tail import Tail, history_of
 from nokv.proto.ids import Ts, physical_ms
@@ -45,7 +46,7 @@ SUSPECT_S: Final = 1.0
 HOLD_LIFETIMES: Final = 6
 """The hold lasts this many times `gc.lifetime_ms`, which is an hour, and at most `gc.hold_ttl_ms_max`."""
 RENEW_S: Final = 30.0
-"""Longest time between two renewals of the hold, and between two measurements of the cluster's clock."""
+"""Longest time between two renewals of the hold, and between two readings of the cluster's clock and setup."""
 LEAD_S: Final = 1.0
 """Time between two measurements of a clock that is ahead by more than this, because such a clock runs at half speed."""
 BASE_LOG_BYTES_MIN: Final = 256 << 20
@@ -94,7 +95,7 @@ async def follow(
         _check_cluster(archive, index, await db.cluster.id())
         async with db.watch():
             pass  # a user who may not read all keys is refused before any file is created
-    archive.path.mkdir(parents=True, exist_ok=True)
+        (await setup_of(db)).make_directory(archive.path)
     # The executor ends first: no write may outlive the lock.
     with archive.following(), ThreadPoolExecutor(1, "nokv-backup") as disk:
         async with asyncio.TaskGroup() as group:
@@ -263,7 +264,14 @@ class _SpanFollower:
         self._follower.tell(f"following from {time_of(self._read_ts)} in {self._span.path}")
         with closing(self._tail):
             async with asyncio.TaskGroup() as group:
-                for task in (self._read, self._write, self._write_bases, self._hold, self._measure_lead):
+                for task in (
+                    self._read,
+                    self._write,
+                    self._write_bases,
+                    self._hold,
+                    self._measure_lead,
+                    self._note_setup,
+                ):
                     group.create_task(task())
                 group.create_task(self._tail.keep_recording())
 
@@ -371,6 +379,7 @@ class _SpanFollower:
             if index is not None and index.ts != ts:
                 raise BackupDamagedError(f"{fresh.path} was begun at another timestamp")
             if index is None or not index.complete:
+                fresh.path.mkdir(exist_ok=True)  # the directory of the archive decides who may read
                 await back_up(follower.db, fresh.path, at=span.state.time_at(ts), jobs=follower.jobs)
 
         while ts not in span.bases():
@@ -385,7 +394,7 @@ class _SpanFollower:
         self._metrics.has_base = True
         follower.tell(f"the base of {time_of(ts)} is complete")
 
-    # ---- the cluster's clock ----------------------------------------------------------------------------------------
+    # ---- the cluster's clock and setup ------------------------------------------------------------------------------
 
     async def _measure_lead(self) -> NoReturn:
         while True:
@@ -393,6 +402,20 @@ class _SpanFollower:
             with suppress(nokv.NokvError):  # the reading task reports failures
                 self._lead_ms = (await cluster_time(self._follower.db)).lead_ms
             await asyncio.sleep(LEAD_S if self._lead_ms > LEAD_S * 1000 else RENEW_S)
+
+    async def _note_setup(self) -> NoReturn:
+        noted = None
+        while True:
+            try:
+                setup, now = await setup_of(self._follower.db), Ts(await self._follower.db.now())
+            except nokv.NokvError:  # the reading task reports failures
+                await asyncio.sleep(RETRY_S)
+                continue
+            if setup != noted:
+                await self._wait_for(partial(self._has_read_above, now))  # so the history is that of this span
+                await self._follower.write(partial(setup.write, self._span.path))
+                noted = setup
+            await asyncio.sleep(RENEW_S)
 
     def _has_read_above(self, ts: Ts) -> bool:
         return self._read_ts > ts

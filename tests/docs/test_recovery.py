@@ -78,9 +78,10 @@ def test_the_plan_changes_nothing_and_an_interrupted_recovery_is_repeated(
     assert (code, content(directory)) == (EXIT_DEGRADED, before)
     assert "lost for good: store 2" in text and "no replica" in text and "writes after 20" in text
 
-    with monkeypatch.context() as patch:
-        patch.setattr(recover, "begin_rewrite", Mock(side_effect=StorageError("the disk failed")))
-        assert "repeat the command" in run(CONFIRM, directory)[1]
+    for failure in (StorageError("the disk failed"), KeyboardInterrupt()):
+        with monkeypatch.context() as patch:
+            patch.setattr(recover, "begin_rewrite", Mock(side_effect=failure))
+            assert "repeat the command" in run(CONFIRM, directory)[1]
     assert not list(directory.glob("recovery-*.json"))
 
     checkpoints = count(1)

@@ -88,6 +88,7 @@ async def restore(
     reset_clock: bool = False,
     progress: Progress | None = None,
     warn: Callable[[str], None] | None = None,
+    files: ExitStack | None = None,
 ) -> Restored:
     """Write the keys and values of a backup into a cluster.
 
@@ -98,7 +99,9 @@ async def restore(
         overwrite: replace existing keys, and continue an interrupted restore. Keys that are not in the backup stay.
         replace: like `overwrite`, but keys that are not in the backup are deleted.
         reset_clock: do not move the oracle above the timestamp of the backup.
+        progress: is first called before any key changes.
         warn: is told before the first write what the cluster lacks of the setup of the backup's cluster.
+        files: gets the temporary files, so that a signal handler can remove them. It is closed at the end.
 
     Raises:
         BackupRefusedError: the backup lacks the moment, the cluster contains keys, or its oracle cannot be moved;
@@ -109,8 +112,8 @@ async def restore(
     """
     assert jobs > 0
     wanted = KeyRange(prefix, prefix_end(prefix))
-    with ExitStack() as files:
-        source = await asyncio.to_thread(open_source, files, directory, at, wanted)
+    with files or ExitStack() as stack:
+        source = await asyncio.to_thread(open_source, stack, directory, at, wanted)
         origin, now = await history_of(db)
         is_own = bool(origin) and origin == source.origin and now > source.newest.ts
         if at is None and is_own and source.choices:
@@ -166,9 +169,10 @@ async def _write(
             await _count_kept(_keys_in(db, untouched), jump_ms)
     if jump_ms:
         await _advance_oracle(db, ts_of(source_ms))
+    report = progress or (lambda _file, _changes, _bytes: None)
+    report("restore", 0, 0)
     deleted = await _delete(db, _extra_keys(db, wanted, live_pairs(), missing)) if replace else 0
 
-    report = progress or (lambda _file, _changes, _bytes: None)
     shift_ms = 0 if jump_ms else target_ms - source_ms
     keys = value_bytes = expired_meanwhile = delayed = 0
     turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)

@@ -5,10 +5,11 @@ repeated soon. Exit code 3: the backup is damaged or was refused. Exit code 4: t
 """
 
 import asyncio
+import signal
 import sys
 import time
-from collections.abc import Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
@@ -263,10 +264,16 @@ def restore(
                 reset_clock=reset_clock,
                 progress=progress,
                 warn=lambda text: click.echo(f"warning: {text}", err=True),
+                files=files,
             )
 
-    began = time.monotonic()
-    with Bars("restore") as bars:
+    def tell_unfinished() -> None:
+        if bars.has_begun:
+            option = "" if overwrite or replace else " with --overwrite"
+            click.echo(f"the cluster may have only a part of the keys: repeat the restore{option}", err=True)
+
+    began, files, bars = time.monotonic(), ExitStack(), Bars("restore")
+    with _unless_finished(tell_unfinished, files.close), bars:
         done = run_or_refuse(work(bars))
     if as_json:
         fields = {"folder": str(folder), "keys": done.keys, "expired": done.expired, "chain": done.chain}
@@ -294,6 +301,33 @@ def restore(
         if done.jump_ms:
             click.echo(f"moved the cluster's time {duration(done.jump_ms)} forward, past the timestamps of the backup")
     return EXIT_FINE
+
+
+@contextmanager
+def _unless_finished(*steps: Callable[[], None]) -> Iterator[None]:
+    """Take these steps if the block fails, or a signal ends the process. SIGTERM does not become an exception, because
+    asyncio would then wait for threads that read the whole backup."""
+
+    def clean_up() -> None:
+        for step in steps:
+            step()
+
+    def end(number: int, _frame: object) -> None:
+        signal.signal(number, signal.SIG_DFL)
+        try:
+            clean_up()
+        finally:
+            signal.raise_signal(number)
+
+    with ExitStack() as handlers:
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) is signal.SIG_DFL:  # nohup ignores SIGHUP
+                handlers.callback(signal.signal, number, signal.signal(number, end))
+        try:
+            yield
+        except BaseException:
+            clean_up()
+            raise
 
 
 def _ranges_json(ranges: Iterable[KeyRange]) -> list[dict[str, str]]:
@@ -360,6 +394,11 @@ class Bars:
         self._next_line_s = time.monotonic() + LINE_EVERY_S
         self._bars: Any = None
         self._tasks: dict[str, Any] = {}
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether any progress was reported."""
+        return bool(self._totals)
 
     def __enter__(self) -> "Bars":
         if sys.stderr.isatty():

@@ -29,7 +29,15 @@ from nokv.recovery.report import SCHEMA, report_of
 from nokv.recovery.rewrite import Step, begin_rewrite, check_plan, rewrite
 from nokv.recovery.survey import Survey
 from nokv.router.curve import KeyFileError, node_keys
-from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DATA_DIR, EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_USAGE
+from nokv.runtime.exit_codes import (
+    EXIT_CONFIG,
+    EXIT_DATA_DIR,
+    EXIT_DEGRADED,
+    EXIT_FINE,
+    EXIT_INTERRUPTED,
+    EXIT_UNEXPECTED,
+    EXIT_USAGE,
+)
 from nokv.storage.datadir import FORMAT, DataDirLockedError, DataDirRefusedError, raise_format
 from nokv.storage.disk import replace_file
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
@@ -125,7 +133,11 @@ def recover(
             _finish(plan, "planned", "Nothing was changed. To carry out this plan, add --yes.", as_json=as_json)
             return EXIT_DEGRADED
         if not is_done:
-            _carry_out(plan, data_dirs)
+            try:
+                _carry_out(plan, data_dirs)
+            except KeyboardInterrupt as error:
+                text = "the recovery was interrupted: repeat the command before you start a node"
+                raise CommandError(text, EXIT_INTERRUPTED) from error
         return _finish(plan, "recovered", _last_steps(plan, data_dirs), as_json=as_json)
     except RecoveryRefusedError as error:
         raise CommandError(str(error), EXIT_DEGRADED) from error

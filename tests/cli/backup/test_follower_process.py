@@ -1,13 +1,17 @@
 """Continuous backups with a real node: the commands of the manual, and garbage collection."""
 
+import asyncio
 import json
+import os
 import shlex
+import signal
 import subprocess
 import sys
 import urllib.request
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,9 +19,10 @@ import nokv
 from nokv.cli import node as node_cli
 from nokv.cli.backup.continuous.archive import Archive
 from nokv.cli.backup.continuous.moments import time_of
-from nokv.cli.backup.dump import BackupRefusedError
+from nokv.cli.backup.dump import BackupRefusedError, back_up
 from nokv.cli.common import entry
 from nokv.proto.ids import Ts, physical_ms
+from nokv.testing import AsyncMemoryClient
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.ports import PortLease
 from tests.cli.backup.following import following, restored
@@ -69,6 +74,37 @@ def test_the_commands_of_the_manual_undo_a_mistake(
         db.delete_range(b"")
         run(restore_all.replace("nokv://127.0.0.1:6658", cluster.url))
         assert list(db.scan()) == expected
+
+
+async def test_sigterm_removes_the_temporary_files_of_a_restore(tmp_path: Path) -> None:
+    (scratch := tmp_path / "scratch").mkdir()
+    async with AsyncMemoryClient() as db, following(db, tmp_path / "live"):
+        await db.put(b"key", b"secret")
+    with closing(PortLease(1)) as lease:  # no node answers, so the restore waits with its sorted changes
+        url = f"nokv://127.0.0.1:{lease.ports[0]}?connect_timeout=60"
+        command = [sys.executable, "-m", "nokv.cli.node", "restore", str(tmp_path / "live"), "--url", url]
+        with subprocess.Popen(command, env=os.environ | {"TMPDIR": str(scratch)}) as restore:
+            try:
+                wait_until(lambda: list(scratch.glob("nokv-restore-*/*")), "the sorted changes")
+            finally:
+                restore.terminate()
+    assert (restore.returncode, list(scratch.glob("nokv-restore-*"))) == (-signal.SIGTERM, [])
+
+
+def test_a_restore_that_stops_half_way_says_how_to_continue(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def make_backup() -> None:
+        async with AsyncMemoryClient() as db:
+            await db.put(b"key", b"value")
+            await back_up(db, tmp_path)
+
+    asyncio.run(make_backup())
+    target = AsyncMemoryClient()
+    monkeypatch.setattr(target, "put_many", Mock(side_effect=nokv.LimitError("value_bytes_max", 1, 5)))
+    monkeypatch.setattr(nokv, "AsyncClient", Mock(return_value=target))
+    assert entry.run(node_cli.node, "nokv-node", ["restore", str(tmp_path)]) == 3
+    assert "repeat the restore with --overwrite" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

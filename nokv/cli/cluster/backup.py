@@ -313,10 +313,11 @@ def _unless_finished(*steps: Callable[[], None]) -> Iterator[None]:
             step()
 
     def end(number: int, _frame: object) -> None:
-        signal.signal(number, signal.SIG_DFL)
+        signal.signal(number, signal.SIG_IGN)  # `timeout` sends its signal twice
         try:
             clean_up()
         finally:
+            signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
 
     with ExitStack() as handlers:

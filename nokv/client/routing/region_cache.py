@@ -150,7 +150,12 @@ class RegionCache:
         """Take the stores and regions that a node has listed."""
         self.learn_stores(reply.stores)
         self.learn_labels(reply.labels)
+        listed = {store.id for store in reply.stores}
         with self._changing() as table:
+            # A cluster that was founded again has lower versions, and no old store may be left to refuse these routes.
+            for route in tuple(table) if listed else ():
+                if listed.isdisjoint(peer.store_id for peer in route.region.peers):
+                    table.forget(route.region.id)
             table.learn(reply.regions)
             table.fill_gaps(reply.regions)
 

@@ -12,7 +12,7 @@ import pytest
 import nokv
 from nokv.client.connections.connection import Endpoint
 from nokv.client.routing.region_cache import RegionCache
-from nokv.proto.control import RoutesRequest, StoreInfo
+from nokv.proto.control import RegionRoute, RoutesReply, RoutesRequest, StoreInfo
 from nokv.proto.errors import (
     DiskFull,
     EpochNotMatch,
@@ -25,9 +25,9 @@ from nokv.proto.errors import (
     WriteConflict,
 )
 from nokv.proto.frame import Kind
-from nokv.proto.ids import RegionId, StoreId, Ts
+from nokv.proto.ids import PeerId, RegionId, StoreId, Ts
 from nokv.proto.kv import OnePhaseRequest
-from nokv.proto.region import RegionEpoch
+from nokv.proto.region import Peer, Region, RegionEpoch
 from nokv.region.route_table import tiling_fault
 from tests.client.fakes.fake_cluster import FakeCluster, Fault, ReceivedRequest
 from tests.client.fakes.simulation import Simulation
@@ -740,6 +740,19 @@ def test_an_old_list_of_stores_removes_no_address() -> None:
             assert sim.cluster.count(Kind.ROUTES) == received
 
     sim.run(scenario())
+
+
+def test_the_routes_of_a_cluster_that_was_founded_again_on_other_stores_replace_newer_versions() -> None:
+    def listing(store_id: StoreId, region_id: RegionId, version: int) -> RoutesReply:
+        region = Region(region_id, b"", b"", RegionEpoch(version, 1), (Peer(PeerId(store_id), store_id),))
+        stores = (StoreInfo(store_id, f"host-{store_id}:6658", f"host-{store_id}:6659"),)
+        return msgspec.structs.replace(empty, stores=stores, regions=(RegionRoute(region, store_id),))
+
+    cache, empty = RegionCache(), FakeCluster().routes(RoutesRequest())
+    founded_again = listing(StoreId(1), RegionId(1), version=1)
+    cache.learn_routes(listing(StoreId(4), RegionId(9), version=7))
+    cache.learn_routes(founded_again)
+    assert cache.routes() == founded_again.regions
 
 
 def test_an_address_belongs_to_its_newest_store() -> None:

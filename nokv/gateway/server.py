@@ -282,7 +282,7 @@ class Connection(asyncio.Protocol):
         try:
             while len(batch) < count_max and (request := self._requests.next(before_login=before_login)) is not None:
                 if request[0].upper() in HTTP:
-                    fault = "this is not an HTTP server"
+                    fault = "this is no HTTP server"
                     break
                 batch.append(request)
         except ProtocolError as error:

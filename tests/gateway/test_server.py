@@ -82,7 +82,7 @@ async def test_a_client_may_send_a_long_pipeline_before_it_reads_a_reply() -> No
 async def test_commands_in_an_http_request_are_not_executed(head: str) -> None:
     async with serving() as (port, _metrics):
         found = await talk(port, f"{head}Content-Type: text/plain\r\n\r\nSET a 1\r\n".encode())
-        assert found.endswith(b"-ERR Protocol error: this is not an HTTP server\r\n")
+        assert found.endswith(b"-ERR Protocol error: this is no HTTP server\r\n")
         assert await talk(port, b"GET a\r\nQUIT\r\n") == b"$-1\r\n+OK\r\n"
 
 

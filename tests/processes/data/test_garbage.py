@@ -113,8 +113,14 @@ def records(cluster: LocalCluster, region_id: RegionId) -> list[int]:
 def test_old_versions_are_removed_except_those_of_open_snapshots(cluster: LocalCluster) -> None:
     leader = LeaderConnection(cluster)
     with nokv.Client(cluster.url) as db:
-        for version in range(20):
-            db.put(b"kept", b"%d" % version)
+
+        def write(versions: range) -> None:
+            """Each version has one record. `db.put` may add a second one, by which a repeated request is recognised."""
+            for version in versions:
+                with db.begin() as tx:
+                    tx.put(b"kept", b"%d" % version)
+
+        write(range(20))
         # Two lags add up: idle regions delay the cluster's collect_ts, and an idle region stays behind collect_ts.
         time.sleep((2 * IDLE_LAG_MS + 100) / 1000)
         held = leader.timestamp()
@@ -124,8 +130,7 @@ def test_old_versions_are_removed_except_those_of_open_snapshots(cluster: LocalC
             return isinstance(leader.hold("test", held), control.HoldSafePointReply)
 
         assert is_held()
-        for version in range(20, 40):
-            db.put(b"kept", b"%d" % version)
+        write(range(20, 40))
         region = leader.home(b"kept").id
         wait_until(
             lambda: is_held() and seen(cluster).collect_ts >= held - ts_of(IDLE_LAG_MS + 1),

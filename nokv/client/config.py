@@ -12,6 +12,7 @@ Grammar::
     span    := number ["s" | "ms"]                               seconds if no unit is given
 
 - Unknown options are errors.
+- `server_key` is given once for all hosts, or once for each host in their order.
 - Arguments in code override options of the URL.
 - A configuration can be pickled. It contains only the path of a key file, never a secret.
 """
@@ -58,7 +59,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     read: str = "leader"
     """Who answers reads. "leader" is the only value. For a single read, see `get(read_mode=)`."""
     server_key: str = ""
-    """CURVE public key of the seeds, in Z85."""
+    """CURVE public key of the seeds, in Z85, unless `seed_keys` has one for each."""
     key_file: str = ""
     """Path of the client's CURVE key file. "" generates a key for this client."""
     curve: bool = False
@@ -67,6 +68,8 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     """Isolation level of transactions that name none."""
     zone: str = ""
     """The zone in which the program runs. Follower reads go to a replica in this zone."""
+    seed_keys: tuple[str, ...] = ()
+    """CURVE public key of each seed, if their keys differ."""
 
     def __post_init__(self) -> None:
         """Check all settings, so that a bad value is reported where it is given."""
@@ -79,12 +82,22 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
         _require(self.read == "leader", f"read must be 'leader', not {self.read!r}")
         checked_isolation(self.isolation)
         _require(not label_fault(self.zone), f"zone: {label_fault(self.zone)}")
+        for key in (self.server_key, *self.seed_keys):
+            _require(
+                len(key) in (0, SERVER_KEY_CHARS),
+                f"server_key has {len(key)} characters instead of {SERVER_KEY_CHARS}; {_QUOTING}",
+            )
         _require(
-            len(self.server_key) in (0, SERVER_KEY_CHARS),
-            f"server_key has {len(self.server_key)} characters instead of {SERVER_KEY_CHARS}; {_QUOTING}",
+            len(self.seed_keys) in (0, len(self.seeds)),
+            f"server_key is given {len(self.seed_keys)} times for {len(self.seeds)} hosts: give one for each host",
         )
-        with_key = not self.curve or bool(self.server_key) or not self.seeds
+        with_key = not self.curve or all(self.keyed_seeds.values())
         _require(with_key, "the nokv+curve URL lacks the node's public key: add ?server_key=...")
+
+    @property
+    def keyed_seeds(self) -> dict[str, str]:
+        """Each seed with its public key; "" without encryption."""
+        return dict(zip(self.seeds, self.seed_keys or [self.server_key] * len(self.seeds), strict=True))
 
     @property
     def address(self) -> str:
@@ -114,6 +127,8 @@ def config_of(
         TypeError: an argument has the wrong type.
     """
     arguments = {name: _argument(name, value) for name, value in given.items() if value is not None}
+    if "server_key" in arguments:
+        arguments["seed_keys"] = ()
     if isinstance(url, ClientConfig):
         return structs.replace(url, **arguments)
     if url is None:
@@ -139,7 +154,8 @@ def parse_url(url: str) -> dict[str, object]:
     place, _, query = rest.partition("?")
     hosts, _, path = place.partition("/")
     _require(not path, f"the URL has the path {_shown(path)}: remove the path")
-    fields: dict[str, object] = {"seeds": tuple(_address(host) for host in hosts.split(",") if host)}
+    seeds = tuple(_address(host) for host in hosts.split(",") if host)
+    fields: dict[str, object] = {"seeds": seeds}
     if scheme == "nokv+curve":
         fields["curve"] = True
     # Z85 contains "+", "&" and "%", among others. quote() writes them into a URL. "+" never means a space here.
@@ -149,6 +165,9 @@ def parse_url(url: str) -> dict[str, object]:
         raise UsageError(f"the URL has an option that is not name=value; {_QUOTING}") from None
     for name, value in options:
         fields[_CURVE.get(name, name)] = _option(name, value, scheme)
+    keys = tuple(value for name, value in options if name == "server_key")
+    if len(seeds) > 1 and len(set(keys)) > 1:
+        fields["seed_keys"] = keys
     return fields
 
 

@@ -274,7 +274,7 @@ class _Node:
         if self._config.node.join:
             with suppress(ConfigError):  # a store that has joined starts even if this setting is invalid
                 named = joining.target_of(self._config.node.join)
-                seeds = [Address(seed, named.server_key) for seed in named.seeds]
+                seeds = [Address(seed, key) for seed, key in named.keyed_seeds.items()]
         return SeedDiscovery(self._address(), seeds, self._run_dir, self._keys)
 
     def _supervisor(self, children: list[ChildSpec], data: DataDir) -> Supervisor:

@@ -107,6 +107,17 @@ def test_the_error_for_an_unquoted_key_explains_the_quoting(key: str) -> None:
         config_of(f"nokv+curve://h?server_key={key}&key=/k", {}, {})
 
 
+def test_the_hosts_of_an_encrypted_url_have_one_key_or_a_key_each() -> None:
+    first, second = "1" * 40, "2" * 40
+    url = f"nokv+curve://a:1,b:2?server_key={first}"
+    both = f"{url}&server_key={second}"
+    assert config_of(url, {}).keyed_seeds == {"a:1": first, "b:2": first}
+    assert config_of(both, {}).keyed_seeds == {"a:1": first, "b:2": second}
+    assert config_of(both, {"server_key": second}).keyed_seeds == {"a:1": second, "b:2": second}
+    with pytest.raises(nokv.UsageError, match="3 times for 2 hosts"):
+        config_of(f"{both}&server_key={first}", {})
+
+
 def test_arguments_override_the_url_and_the_environment() -> None:
     environ = {"NOKV_URL": "nokv://env?timeout=9s"}
     assert config_of(None, {}, {}).seeds == ("127.0.0.1:6658",)

@@ -53,16 +53,16 @@ class Reach:
             raise CommandError(str(error), EXIT_USAGE) from error
         except (ConfigError, KeyFileError, TokenFileError) as error:
             raise CommandError(str(error), EXIT_CONFIG) from error
-        self.seeds = config.seeds
+        self.seeds = config.keyed_seeds
+        """The hosts of the URL, with their public keys."""
         self.admin = AdminClient(keys)
-        self.seed_stores: Final = tuple(StoreInfo(StoreId(0), seed, "", "", config.server_key) for seed in config.seeds)
+        self.seed_stores: Final = tuple(StoreInfo(StoreId(0), seed, "", "", key) for seed, key in self.seeds.items())
         """The hosts of the URL as stores without further details."""
         self._known = stores or self.seed_stores
         self._ask_order = self._known
         self._pages: dict[str, str] = {}
         self.listed: Final = stores
         """The stores of the topology file, if there is one."""
-        self.server_key = config.server_key
 
     def __enter__(self) -> "Reach":
         return self

@@ -36,13 +36,12 @@ GREETING_S: Final = 1.0
 
 def cluster_facts(
     admin: AdminClient,
-    seeds: Sequence[str],
+    seeds: Sequence[StoreInfo],
     known: Sequence[StoreInfo],
     *,
     timeout_ms: int,
     replicas: bool,
     tso_window_ms: int = 3000,
-    server_key: str = "",
 ) -> ClusterFacts:
     """Ask every store of the directory. The addresses of a topology file (`known`) have priority.
 
@@ -51,13 +50,13 @@ def cluster_facts(
     Raises:
         CommandError: the key lacks the right to monitor.
     """
-    seen = [*(Address(seed, server_key) for seed in seeds), *map(_address, known)]
+    seen = [_address(store) for store in (*seeds, *known)]
     directory = stable_directory(lambda: _directory(admin, seen, timeout_ms))
     stores = with_listed_addresses(directory.stores, known) if directory is not None else tuple(known)
     addresses = {store.client_addr: _address(store) for store in stores}
     if not known:
         for seed in seeds:
-            addresses.setdefault(seed, Address(seed, server_key))
+            addresses.setdefault(seed.client_addr, _address(seed))
     requests = {at: status_request(address, regions=True) for at, address in addresses.items()}
     asked = admin.request_all(requests, StatusReply, timeout_ms=timeout_ms)
     raise_denial(asked.values())
@@ -67,7 +66,7 @@ def cluster_facts(
     answering = {store.id: _address(store) for store in stores if isinstance(answers[store.client_addr], StatusReply)}
     advertised = [address for store in stores for address in (store.client_addr, store.peer_addr)]
     return ClusterFacts(
-        seeds=tuple(seeds),
+        seeds=tuple(seed.client_addr for seed in seeds),
         stores=stores,
         routes=routes,
         answers=answers,

@@ -198,11 +198,10 @@ def bundle(file: Path, url: str, topology: str, timeout: float) -> int:
     with Reach(url, topology) as reach:
         facts = cluster_facts(
             reach.admin,
-            () if topology else reach.seeds,
+            () if topology else reach.seed_stores,
             reach.listed,
             timeout_ms=int(timeout * 1000),
             replicas=False,
-            server_key=reach.server_key,
         )
     version = {"nokv": __version__, "python": platform.python_version(), "system": platform.platform()}
     content = {

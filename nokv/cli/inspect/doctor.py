@@ -84,12 +84,11 @@ def doctor(
         with Reach(url or f"nokv://{config.listen.client}", topology) as reach:
             cluster = cluster_facts(
                 reach.admin,
-                () if topology else reach.seeds,
+                () if topology else reach.seed_stores,
                 reach.listed,
                 timeout_ms=int(timeout * 1000),
                 replicas=replicas,
                 tso_window_ms=config.manifest.tso_window_ms,
-                server_key=reach.server_key,
             )
     places = data_dirs or (Path(config.node.data_dir),)
     answers = cluster.answers if cluster is not None else {}

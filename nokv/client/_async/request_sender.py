@@ -63,7 +63,7 @@ class RequestSender:
         self.dial: Final = dial
         self.random: Final = random
         self.session: Final = Session(client_name=config.client_name, cluster_id=config.cluster_id)
-        self.cache: Final = RegionCache([Endpoint(seed, config.server_key) for seed in config.seeds])
+        self.cache: Final = RegionCache([Endpoint(seed, key) for seed, key in config.keyed_seeds.items()])
         if config.topology:
             learn_topology(config.topology, self.cache, self.session)
         self.net: Final = AsyncNet(NetSettings.of(config, random), self.session, dial)

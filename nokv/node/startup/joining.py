@@ -99,7 +99,7 @@ def _is_another_cluster(join: str, own: ClusterId, admin: AdminClient) -> bool:
     nodes that have left may be in use by others.
     """
     target = target_of(join)
-    requests = {seed: status_request(Address(seed, target.server_key)) for seed in target.seeds}
+    requests = {seed: status_request(Address(seed, key)) for seed, key in target.keyed_seeds.items()}
     answers = admin.request_all(requests, StatusReply, timeout_ms=CHECK_TIMEOUT_MS).values()
     cluster_ids = [answer.node.cluster_id if isinstance(answer, StatusReply) else 0 for answer in answers]
     return target.cluster_id not in (0, own) or all(id_ not in (0, own) for id_ in cluster_ids)
@@ -230,9 +230,9 @@ def ask_leader(
 
 def _directory(admin: AdminClient, target: ClientConfig) -> RoutesReply:
     last = "no address"
-    for seed in target.seeds:
+    for seed, key in target.keyed_seeds.items():
         try:
-            return admin.routes(Address(seed, target.server_key), timeout_ms=REQUEST_TIMEOUT_MS)
+            return admin.routes(Address(seed, key), timeout_ms=REQUEST_TIMEOUT_MS)
         except AdminError as error:
             last = f"{seed}: {error.reason}"
     raise JoinError(last)

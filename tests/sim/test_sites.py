@@ -93,7 +93,7 @@ def test_a_move_completes_despite_two_crashes(name: str, how: str) -> None:
 @pytest.mark.parametrize("how", DEATHS)
 @pytest.mark.parametrize("name", REHOME_SITES)
 def test_a_start_with_another_number_of_workers_completes_despite_two_crashes(name: str, how: str) -> None:
-    world = calm(workers=2, regions=4)
+    world = calm(workers=2, regions=4, seconds=9)
     cluster = world.cluster
     wanted = [3, 1, 2] * 5
 

@@ -22,7 +22,16 @@ from ops.cluster_tests.program import SKIPPED
 
 ROOT = Path(__file__).parents[1]
 INSTALL_S_MAX = 300
-TEST_TOOLS = ("pytest", "pytest-xdist", "pytest-timeout", "pytest-asyncio", "hypothesis", "packaging", "redis")
+TEST_TOOLS = (
+    "pytest",
+    "pytest-xdist",
+    "pytest-timeout",
+    "pytest-asyncio",
+    "hypothesis",
+    "packaging",
+    "redis",
+    "pydantic",
+)
 TESTS = (
     "tests/client/connections",
     "tests/client/spaces",

@@ -59,12 +59,10 @@ def bit_rot(cluster: "Cluster", rng: Random) -> Undo | None:
     cluster.damaged_store = store_id
     node.kill()
     part = node.parts[rng.choice(node.names[1:])]
-    name, size = part.disk.names()[0], 0
-    size = part.disk.size(name)
-    middle = part.durable_middle(name)
-    if middle:
+    name = next(iter(part.disk.names()), "")  # a node that has just joined has no log yet
+    if name and (middle := part.durable_middle(name)):
         node.damaged = True
         at = rng.randrange(middle)
         part.disk.flip_bit(name, at, rng.randrange(8))
-        cluster.trace.event(f"n{store_id} bit flipped in {name} at {at} of {size}")
+        cluster.trace.event(f"n{store_id} bit flipped in {name} at {at} of {part.disk.size(name)}")
     return lambda: cluster.start_again(store_id)

@@ -21,6 +21,8 @@ T = TypeVar("T")
 
 STATUS_S: Final = 0.5
 """How long to wait for the formats of the nodes. They only complete the text of an error."""
+STATUS_PAUSE_S: Final = 0.1
+"""Pause before a node is asked again. The first request to a restarted node may meet its old connection."""
 
 _decode_reply: Final = msgspec.msgpack.Decoder(RaiseFormatReply).decode
 _decode_status: Final = msgspec.msgpack.Decoder(StatusReply).decode
@@ -63,15 +65,20 @@ async def call_with_format(
 async def _outdated_stores(sender: RequestSender, ctx: CallContext, data_format: int) -> tuple[StoreId, ...]:
     """The stores that say in their status that they do not know a format. A node of the first format cannot name them,
     because it does not know the request."""
-    stores, body = sender.cache.stores(), encode_body(StatusRequest())
-    due = min(ctx.deadline, sender.net.now() + STATUS_S)
-    requests: list[Request] = [
-        (Endpoint(store.client_addr, store.server_key), Kind.STATUS, GROUP_ZERO, body, due, ctx.trace)
-        for store in stores
-    ]
+    body, due = encode_body(StatusRequest()), min(ctx.deadline, sender.net.now() + STATUS_S)
+    unanswered: dict[StoreId, Request] = {
+        store.id: (Endpoint(store.client_addr, store.server_key), Kind.STATUS, GROUP_ZERO, body, due, ctx.trace)
+        for store in sender.cache.stores()
+    }
     outdated = []
-    for store, (code, reply) in zip(stores, await sender.net.request_many(requests), strict=True):
-        with suppress(msgspec.MsgspecError):
-            if code == Kind.OK and 0 < _decode_status(reply).node.formats.known < data_format:
-                outdated.append(store.id)
-    return tuple(sorted(outdated))
+    while True:
+        replies = await sender.net.request_many(list(unanswered.values()))
+        for store_id, (code, reply) in zip(list(unanswered), replies, strict=True):
+            if code == Kind.OK:
+                del unanswered[store_id]
+                with suppress(msgspec.MsgspecError):
+                    if 0 < _decode_status(reply).node.formats.known < data_format:
+                        outdated.append(store_id)
+        if not unanswered or sender.net.now() + STATUS_PAUSE_S >= due:
+            return tuple(sorted(outdated))
+        await sender.net.sleep(STATUS_PAUSE_S)

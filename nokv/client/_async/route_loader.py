@@ -192,7 +192,7 @@ def _failure(endpoint: Endpoint, code: int, body: bytes) -> NokvError:
         return ProtocolError(f"{endpoint.address}: unreadable refusal: {error}")
     if is_denial(detail):
         return error_of(detail)
-    return ConnectError(f"{endpoint.address}: {detail}", address=endpoint.address)
+    return ConnectError(f"{endpoint.address}: {error_of(detail)}", address=endpoint.address)
 
 
 def _most_informative(failures: dict[str, NokvError]) -> NokvError:

@@ -626,6 +626,18 @@ def test_a_seed_that_does_not_answer_leaves_time_for_the_others() -> None:
     sim.run(scenario())
 
 
+def test_the_refusal_of_routes_is_shown_as_text() -> None:
+    sim = Simulation()
+    sim.cluster.rule(lambda received: ServerIsBusy("it is starting") if received.kind == Kind.ROUTES else None)
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            with pytest.raises(nokv.ConnectError, match="the node is busy: it is starting"):
+                await db.connect()
+
+    sim.run(scenario())
+
+
 def test_calls_fail_while_all_nodes_are_down_and_succeed_afterwards() -> None:
     sim = Simulation()
 

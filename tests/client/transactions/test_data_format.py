@@ -97,6 +97,7 @@ def test_a_commit_fails_at_once_and_names_the_nodes_that_prevent_the_format(tran
 @transactions
 def test_older_nodes_are_named_although_they_do_not_know_the_requests(transaction: Transaction) -> None:
     sim = cluster()
+    sim.cluster.fail_next(Kind.STATUS, ServerIsBusy("starting"))
 
     @sim.cluster.rule
     def older_nodes(received: ReceivedRequest) -> object:

@@ -47,7 +47,7 @@ _LEAST_MS: Final = {
     "limits.command_timeout_ms": (100, "a write waits for the disks of a majority"),
     "limits.read_timeout_ms": (100, "a read may wait for a round trip between nodes"),
 }
-"""Lower values would stop requests in the whole cluster, and are usually meant as seconds. Each has its reason."""
+"""Setting -> its minimum for the cluster, and the reason. A lower value would make requests fail on all nodes."""
 
 
 class Effective(Struct, frozen=True):

@@ -100,7 +100,7 @@ async def restore(
         replace: like `overwrite`, but keys that are not in the backup are deleted.
         reset_clock: do not move the oracle above the timestamp of the backup.
         progress: is first called before any key changes.
-        warn: is told before the first write what the cluster lacks of the setup of the backup's cluster.
+        warn: is called before the first write if the cluster lacks access rights or settings that the backup notes.
         files: gets the temporary files, so that a signal handler can remove them. It is closed at the end.
 
     Raises:

@@ -44,7 +44,7 @@ async def setup_of(db: "nokv.AsyncClient") -> Setup:
 
 
 def restore_warnings(directory: Path, target: Setup) -> Iterator[str]:
-    """What a cluster lacks of the setup in the directory of a backup. A damaged file does not prevent a restore."""
+    """Warnings about access rights and settings that `target` lacks. A damaged file does not prevent a restore."""
     try:
         source = msgspec.json.decode((directory / SETUP_NAME).read_bytes(), type=Setup)
     except FileNotFoundError:

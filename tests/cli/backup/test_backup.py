@@ -164,6 +164,7 @@ def test_a_backup_of_another_cluster_is_not_continued(source: LocalCluster, tmp_
 
     asyncio.run(begin(source.url))
     done = command("backup", str(folder), "--url", source.url)
+    assert "choose another directory" in done.stderr
     assert done.returncode == 3 and "already has a backup" in done.stderr, (
         "otherwise a daily backup would always be the first one"
     )

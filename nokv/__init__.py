@@ -95,7 +95,7 @@ if TYPE_CHECKING:
     from nokv.tables.results import Page as Page
     from nokv.tables.schema import Index as Index
 
-__version__ = "0.3.0.dev0"
+__version__ = "0.4.0.dev0"
 
 _HOMES: Final = {
     "nokv.client._async.client": ("AsyncClient",),

@@ -34,7 +34,7 @@ from ops.cluster_tests.load import POLL_S, SHOWN, WAIT_S, unequal_regions
 from ops.cluster_tests.program import Log, Program, Skipped
 from ops.cluster_tests.upgrade import new_features
 
-LAST_RELEASE: Final = "23f98acde70f967349f86cfa4264c5455f946386"
+LAST_RELEASE: Final = "9df431ee532ccb5e75a379a88a3fa9b4d03b13cb"
 """The commit of version 0.2.0. Each release replaces this commit with its own."""
 ROOT: Final = Path(__file__).parents[3]
 CLIENT: Final = Path(__file__).with_name("client.py")

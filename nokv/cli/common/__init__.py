@@ -3,6 +3,8 @@
 entry       runs a command, and turns results and errors into exit codes
 arguments   lets options stand before or after subcommands
 options     options that several commands have
+quantities  the types of options that take a duration or a size
+questions   warnings, and questions on a terminal
 reach       finds the nodes that a command asks
 output      JSON, tables and bytes
 hints       completes the commands in printed remedies

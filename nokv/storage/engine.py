@@ -53,8 +53,8 @@ class OtherVersionError(StorageError):
 
 
 class UnfinishedError(StorageError):
-    """A crash has interrupted a commit. No data are lost: the node undoes the commit when it starts. Tools must not
-    undo it."""
+    """A crash has interrupted a commit, and a tool has no space for a copy without that commit. No data are lost: the
+    node undoes the commit when it starts."""
 
 
 REJOIN_REMEDY: Final = (

@@ -22,8 +22,9 @@ ACCESS_REMEDY: Final = "run the command as the user who owns the data directory,
 _METAS: Final = tuple(Layout(f"<{header_bytes}xI4x16xI44x48xQQ") for header_bytes in (16, 24))
 
 
-def check_file(data_file: Path, head: bytes = b"") -> None:
-    """Check that a data file has all pages that it refers to. A missing file is fine: LMDB creates it.
+def check_file(data_file: Path, head: bytes = b"") -> int:
+    """Check that a data file has all pages that it refers to, and return the bytes up to the end of the last page. A
+    missing file is fine: LMDB creates it.
 
     Args:
         data_file: the file that LMDB is going to map.
@@ -39,7 +40,7 @@ def check_file(data_file: Path, head: bytes = b"") -> None:
             file.seek(0)
             head = head or file.read(2 * PAGE_BYTES_MAX)
     except FileNotFoundError:
-        return
+        return 0
     except OSError as error:
         raise StorageError(f"{data_file} cannot be read: {error.strerror}; {ACCESS_REMEDY}") from error
     needed_bytes = max(_needed_bytes(head, meta) for meta in _METAS)
@@ -50,6 +51,7 @@ def check_file(data_file: Path, head: bytes = b"") -> None:
     if file_bytes < needed_bytes:
         text = f"{data_file} was cut off: it has {file_bytes:,} bytes, and its data need {needed_bytes:,}"
         raise CorruptionError(f"{text}; {REJOIN_REMEDY}")
+    return needed_bytes
 
 
 def _needed_bytes(head: bytes, meta: Layout) -> int:

@@ -4,20 +4,24 @@ transaction, grows the file and clears reader slots. A tool must change nothing,
 - The environment is opened read-only and without locks. So the caller must hold the data directory's lock
   (nokv.storage.datadir), which ensures that no process writes to it.
 - Values with a wrong checksum raise CorruptionError, as in the engine.
-- After a power failure in the middle of a commit nothing is read: the node must start first and undo the commit.
+- A reader sees the state with which the node would start. A commit that is not known to be synced may lack pages, and
+  nothing on the disk tells whether it does. So the reader then opens a temporary copy without that commit.
 
 `reader_table` also works for a running environment, through LMDB's own lock file.
 """
 
+import errno
 import os
 import re
-import time
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import IO, Any, Final, NamedTuple
 
 import lmdb
 
-from nokv.storage.disk import raise_os_error
+from nokv.storage.disk import free_bytes, raise_os_error
 from nokv.storage.engine import ColumnFamily, StorageError, UnfinishedError
 from nokv.storage.lmdb_engine.engine import DATA_FILE
 from nokv.storage.lmdb_engine.file_check import check_file
@@ -48,44 +52,42 @@ class LmdbReader(LmdbReads):
     Raises:
         StorageError: it does not exist, cannot be opened, or lacks a column family.
         CorruptionError: its structure is damaged.
-        UnfinishedError: a power failure came in the middle of a commit.
+        UnfinishedError: its newest commit must be undone, and no temporary copy can be made.
     """
 
-    __slots__ = ("_env", "_file_bytes")
+    __slots__ = ("_env", "_file_bytes", "_resources")
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         super().__init__(())
         where = Path(path)
-        head = head_to_restore(where, where / DATA_FILE)
-        if head and _older_than_the_machine(where / DATA_FILE):
-            raise UnfinishedError(
-                f"{where}: the machine went down during a commit: start the node, which rolls the commit back"
-            )
-        check_file(where / DATA_FILE)
-        try:
-            self._file_bytes = (where / DATA_FILE).stat().st_size
-            self._env: Any = lmdb.open(
-                os.fsencode(where),
-                max_dbs=len(ColumnFamily),
-                subdir=True,
-                readonly=True,
-                create=False,
-                lock=False,
-                map_size=0,
-            )
-        except OSError as error:
-            raise_os_error(error, f"opening {where}")
-        except lmdb.Error as error:
-            raise translate(error, f"opening {where}") from error
-        try:
-            self._dbs = tuple(self._env.open_db(cf.name.lower().encode(), create=False) for cf in ColumnFamily)
-            self._use(self._env.begin(write=False, buffers=False))
-        except lmdb.NotFoundError as error:
-            self._env.close()
-            raise StorageError(f"{where} has no column families: the database was never used") from error
-        except lmdb.Error as error:
-            self._env.close()
-            raise translate(error, f"opening {where}") from error
+        data_file = where / DATA_FILE
+        head = head_to_restore(where, data_file)
+        used_bytes = check_file(data_file, head)
+        with ExitStack() as stack:
+            try:
+                self._file_bytes = data_file.stat().st_size
+                if head:
+                    copy = stack.enter_context(_copy_with_head(data_file, head, used_bytes))
+                    data_file = Path(f"/proc/self/fd/{copy.fileno()}")
+                self._env: Any = lmdb.open(
+                    os.fsencode(data_file),
+                    max_dbs=len(ColumnFamily),
+                    subdir=False,
+                    readonly=True,
+                    create=False,
+                    lock=False,
+                    map_size=0,
+                )
+                stack.callback(self._env.close)
+                self._dbs = tuple(self._env.open_db(cf.name.lower().encode(), create=False) for cf in ColumnFamily)
+                self._use(self._env.begin(write=False, buffers=False))
+            except OSError as error:
+                raise_os_error(error, f"opening {where}")
+            except lmdb.NotFoundError as error:
+                raise StorageError(f"{where} has no column families: the database was never used") from error
+            except lmdb.Error as error:
+                raise translate(error, f"opening {where}") from error
+            self._resources = stack.pop_all()
 
     def __enter__(self) -> "LmdbReader":
         return self
@@ -104,16 +106,35 @@ class LmdbReader(LmdbReads):
         txn = self._take(AssertionError("the reader is closed"))
         if hasattr(txn, "abort"):
             txn.abort()
-            self._env.close()
+            self._resources.close()
 
 
-def _older_than_the_machine(path: Path) -> bool:
-    """Whether a file was last written before the machine started. If it was written later, no power failure has
-    happened since, so the page cache has all of its writes."""
-    try:
-        return path.stat().st_mtime < time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
-    except OSError as error:
-        raise_os_error(error, f"looking at {path}")
+@contextmanager
+def _copy_with_head(data_file: Path, head: bytes, used_bytes: int) -> Iterator[IO[bytes]]:
+    """A copy of the used pages of a file that begins with `head`. It has no name, so a killed tool leaves nothing.
+
+    Raises:
+        UnfinishedError: the copy cannot be made.
+    """
+    with ExitStack() as stack:
+        try:
+            directory = Path(tempfile.gettempdir())
+            if free_bytes(directory) < used_bytes:  # do not fill a disk that others use
+                raise OSError(errno.ENOSPC, f"{directory} does not have {used_bytes:,} free bytes")
+            copy = stack.enter_context(tempfile.TemporaryFile(dir=directory))
+            copy.write(head)
+            copy.flush()
+            with open(data_file, "rb") as source:
+                at = len(head)
+                while at < used_bytes and (sent := os.sendfile(copy.fileno(), source.fileno(), at, used_bytes - at)):
+                    at += sent
+        except OSError as error:
+            raise UnfinishedError(
+                f"{data_file}: a crash has interrupted a commit, and a temporary copy without it cannot be made "
+                f"({error.strerror}): set TMPDIR to a directory with enough space, or start the node, which rolls the "
+                "commit back"
+            ) from error
+        yield copy
 
 
 def reader_table(path: str | os.PathLike[str]) -> list[ReaderSlot]:

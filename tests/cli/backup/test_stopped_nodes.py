@@ -164,7 +164,6 @@ async def test_a_commit_that_a_power_failure_left_unfinished_is_undone_in_a_copy
     with open(database / "data.mdb", "r+b") as file:
         keep_head(database, file.fileno(), page_bytes)
         file.write(b"torn" * 64)
-    os.utime(database / "data.mdb", (1, 1))
     before = contents([data_dir])
     assert back_up(tmp_path / "backup", data_dir) == 0
     assert contents([data_dir]) == before

@@ -24,7 +24,6 @@ def lose_power_in_a_commit(part: Path) -> None:
         engine.checkpoint()
     engine.close()
     (part / "lmdb" / "head").write_bytes(kept)
-    os.utime(part / "lmdb" / "data.mdb", (1, 1))
 
 
 def complaints(node: Path) -> list[Finding]:
@@ -36,10 +35,20 @@ def test_healthy_data_on_disk_have_no_findings(node: Path) -> None:
 
 
 @pytest.mark.parametrize("part", ["manifest", "worker-00"])
-def test_a_node_that_lost_power_during_a_commit_only_has_to_be_started(node: Path, part: str) -> None:
+def test_a_node_that_lost_power_during_a_commit_has_no_findings(node: Path, part: str) -> None:
     lose_power_in_a_commit(node / part)
+    assert complaints(node) == []
+
+
+@pytest.mark.parametrize("part", ["manifest", "worker-00"])
+def test_an_interrupted_commit_is_no_damage_if_there_is_no_space_for_a_copy(
+    node: Path, part: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lose_power_in_a_commit(node / part)
+    monkeypatch.setattr("nokv.storage.lmdb_engine.reader.free_bytes", lambda _path: 0)
     (found,) = complaints(node)
     assert found.level is Level.UNKNOWN
+    assert "set TMPDIR" in found.text
     assert found.text.endswith("start the node, which rolls the commit back")
     assert found.fix == ()
 

@@ -195,28 +195,41 @@ def test_commits_of_other_programs_after_a_crash_are_not_undone(tmp_path: Path) 
     engine.close()
 
 
-def test_a_reader_refuses_an_interrupted_commit_and_changes_no_file(tmp_path: Path) -> None:
-    """Everything that a killed process has written is complete."""
-    engine = small_engine(tmp_path / "db")
-    for value in (b"1", b"2"):
-        kept = (tmp_path / "db" / "head").read_bytes()
-        engine.put(CF.WRITE, b"k", value)
+def interrupt_a_commit(place: Path) -> tuple[bytes, bytes]:
+    """Leave 200 keys with the value "synced", and a written commit of other values. Returns the data file before and
+    after that commit."""
+    engine, files = small_engine(place), []
+    for value in (b"oldest", b"old", b"synced", b"unsynced"):
+        kept = (place / "head").read_bytes()
+        for number in range(200):
+            engine.put(CF.WRITE, b"%03d" % number, value.ljust(50))
         engine.checkpoint()
+        files.append((place / "data.mdb").read_bytes())
     engine.close()
-    data, head = tmp_path / "db" / "data.mdb", tmp_path / "db" / "head"
-    whole = data.read_bytes()
-    head.write_bytes(kept)
-    with LmdbReader(tmp_path / "db") as reader:
-        assert reader.get(CF.WRITE, b"k") == b"2"
-    os.utime(data, (1, 1))
-    with pytest.raises(StorageError, match="start the node"):
-        LmdbReader(tmp_path / "db")
-    assert (data.read_bytes(), head.read_bytes()) == (whole, kept)
-    engine = small_engine(tmp_path / "db")
-    assert engine.get(CF.WRITE, b"k") == b"1"
-    engine.close()
-    os.utime(data, (1, 1))
-    LmdbReader(tmp_path / "db").close()
+    (place / "head").write_bytes(kept)
+    return files[-2], files[-1]
+
+
+@pytest.mark.parametrize("file_time", [1, 4_000_000_000])
+def test_a_reader_sees_the_synced_state_whichever_page_of_a_later_commit_is_lost(
+    tmp_path: Path, file_time: int
+) -> None:
+    old, new = interrupt_a_commit(tmp_path)
+    data, kept, size = tmp_path / "data.mdb", (tmp_path / "head").read_bytes(), os.sysconf("SC_PAGE_SIZE")
+    written = [at for at in range(0, len(new), size) if new[at : at + size] != old[at : at + size]]
+    for left in (new, *(new[:at] + old[at : at + size] + new[at + size :] for at in written)):
+        data.write_bytes(left)
+        os.utime(data, (file_time, file_time))
+        with LmdbReader(tmp_path) as reader:
+            assert [value.strip() for _key, value in reader.scan(CF.WRITE, b"", b"")] == [b"synced"] * 200
+        assert (data.read_bytes(), (tmp_path / "head").read_bytes()) == (left, kept)
+
+
+def test_readers_of_several_interrupted_commits_are_open_at_the_same_time(tmp_path: Path) -> None:
+    for name in "ab":
+        interrupt_a_commit(tmp_path / name)
+    with LmdbReader(tmp_path / "a") as one, LmdbReader(tmp_path / "b") as other:
+        assert one.get(CF.WRITE, b"000") == other.get(CF.WRITE, b"000") == b"synced".ljust(50)
 
 
 def test_a_reader_opens_a_path_that_is_not_utf_8(tmp_path: Path) -> None:

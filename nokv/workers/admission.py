@@ -93,6 +93,8 @@ BEGINNINGS: Final = frozenset(
     {OnePhaseRequest, ExtendedOnePhaseRequest, PrewriteRequest, PrewriteUpdatesRequest, AtomicRequest}
 )
 """Requests that begin a write. All other writes end transactions or clean up."""
+ENDINGS: Final = frozenset({CommitRequest, BatchRollbackRequest, ResolveLockRequest, CheckTxnStatusRequest})
+"""Requests that remove locks."""
 
 _transfer_decoder: Final = msgspec.msgpack.Decoder(TransferLeaderRequest)
 
@@ -276,6 +278,7 @@ class Admission:
         write.observes = not is_blind(request)
         write.refreshes = type(request) is ExtendedOnePhaseRequest and bool(request.reads)
         write.work_bytes = work_bytes_of(request)
+        write.is_awaited = type(request) in ENDINGS or (bool(queues.regions) and queues.has_queued(address, frame))
         overtaken: list[PendingWrite] = []
         if not prefetched and (earlier := replica.proposals.prefetched_of(address)):
             if write.observes:
@@ -285,6 +288,7 @@ class Admission:
         if prefetched:
             write.prefetched, write.keys = True, keys_of(request)
         if (refusal := replica.offer_write(write)) is not None:
+            queues.note_refused(address, frame)
             return refusal
         if prefetched:
             self._timestamps.waiting[replica.region_id] = replica

@@ -153,9 +153,13 @@ class Proposals:
         self._limits, self._gathered_bytes_max = config.limits, config.raft.uncommitted_bytes
 
     def add(self, write: PendingWrite) -> errors.ErrorDetail | None:
-        """Gather a write for the next entry, or return why it is refused."""
+        """Gather a write for the next entry, or return why it is refused.
+
+        `proposals_max` does not apply to a write for which other calls wait, because a refusal would delay all of them.
+        `requests_waiting_max` limits the number of such writes.
+        """
         frame_bytes = len(write.frame)
-        if len(self) >= self._limits.proposals_max:
+        if len(self) >= self._limits.proposals_max and not write.is_awaited:
             return errors.ServerIsBusy("proposals_max")
         if self._gathered_bytes + self._prefetched_bytes >= self._gathered_bytes_max:
             return errors.ServerIsBusy("uncommitted_bytes")

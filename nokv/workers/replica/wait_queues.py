@@ -246,6 +246,10 @@ class _RegionQueues:
             self._exempt_until_ms[address] = now_ms + EXEMPT_MS
         return b""
 
+    def forget_write(self, address: bytes, frame: Frame) -> None:
+        """Forget a write that `blocked_key` has admitted, so that its answer ends no reservation."""
+        self._writes.pop((address, frame.request_id), None)
+
     def note_unlock(self, address: bytes, frame: Frame, start_ts: Ts) -> None:
         """Record a request that removes the locks of a transaction. Later requests follow it in the log."""
         self._has_requests = True
@@ -428,6 +432,17 @@ class WaitQueues:
             key = queues.blocked_key(address, frame, keys_of(write), began_ts, now_ms)
             return errors.ServerIsBusy(RESERVED, 0, key) if key else None
         return None
+
+    def has_queued(self, address: bytes, frame: Frame) -> bool:
+        """Whether the call of a write has waited in a queue of the write's region."""
+        queues = self.regions.get(RegionId(frame.region_id))
+        return queues is not None and queues.priority_of(address, frame) != LATEST
+
+    def note_refused(self, address: bytes, frame: Frame) -> None:
+        """Record that the replica has refused an admitted write. Its call keeps the reservation for the repetition."""
+        queues = self.regions.get(RegionId(frame.region_id))
+        if queues is not None:
+            queues.forget_write(address, frame)
 
     def step(self, effects: Effects, now_ms: int) -> None:
         """Answer the requests that need not wait any longer. REQUIRES: the engine is not blocked."""

@@ -35,3 +35,5 @@ class PendingWrite(Waiter, gc=False):
     """Cost of applying the write, as extra bytes that count towards the size limit of an entry."""
     cost_bytes: int = 0
     """Length of the frame plus `work_bytes`. Set when the write is gathered."""
+    is_awaited: bool = False
+    """Whether other calls may wait for this write: it ends a transaction, or its call has queued for its keys."""

@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from nokv.config import LimitsSection, NodeConfig, RaftSection
 from nokv.proto import errors, kv
 from nokv.proto.frame import HEADER, HEADER_BYTES, Kind
 from nokv.proto.ids import StoreId, Ts
@@ -47,10 +48,13 @@ def waits(cluster: Cluster, token: Token) -> bool:
     return token not in cluster.answers
 
 
-def put(cluster: Cluster, key: bytes, *, trace: int, start_ts: int = 0, client: bytes = b"Cy") -> Answer:
+def write_of(cluster: Cluster, key: bytes, start_ts: int = 0) -> kv.OnePhaseRequest:
     mutation = kv.Mutation(kv.MutationOp.PUT, key, b"v")
-    request = kv.OnePhaseRequest(FIRST_EPOCH, (mutation,), Ts(start_ts) or cluster.timestamp(), blind=True)
-    return cluster.answer(send(cluster, Kind.KV_ONE_PHASE, request, trace, client))
+    return kv.OnePhaseRequest(FIRST_EPOCH, (mutation,), Ts(start_ts) or cluster.timestamp(), blind=True)
+
+
+def put(cluster: Cluster, key: bytes, *, trace: int, start_ts: int = 0, client: bytes = b"Cy") -> Answer:
+    return cluster.answer(send(cluster, Kind.KV_ONE_PHASE, write_of(cluster, key, start_ts), trace, client))
 
 
 def lock(cluster: Cluster, key: bytes) -> Ts:
@@ -285,3 +289,35 @@ def test_a_range_stays_reserved_after_the_prewrite_of_its_holder() -> None:
     assert not cluster.answer(send(cluster, Kind.KV_PREWRITE, request, 1)).refused
 
     assert reserved_key(put(cluster, b"r1", trace=2).detail) == b"r1"
+
+
+def test_a_full_region_accepts_the_writes_for_which_other_calls_wait() -> None:
+    cluster = Cluster(config=NodeConfig(limits=LimitsSection(proposals_max=1)))
+    locked_ts = lock(cluster, b"locked")
+    assert reply(cluster, reserve(cluster, cluster.timestamp(), b"reserved", trace=1)).granted
+    first, surplus, holder = (write_of(cluster, key) for key in (b"a", b"b", b"reserved"))
+
+    sent = [
+        send(cluster, Kind.KV_ONE_PHASE, first, 2),
+        send(cluster, Kind.KV_ONE_PHASE, surplus, 3),
+        send(cluster, Kind.KV_ONE_PHASE, holder, 1),
+        send(cluster, Kind.KV_BATCH_ROLLBACK, kv.BatchRollbackRequest(FIRST_EPOCH, (b"locked",), locked_ts), 4),
+    ]
+
+    assert [cluster.answer(token).refused for token in sent] == [False, True, False, False]
+
+
+def test_a_call_keeps_its_reservation_if_the_replica_refuses_its_write_as_busy() -> None:
+    cluster = Cluster(config=NodeConfig(raft=RaftSection(uncommitted_bytes=1)))
+    older, younger = cluster.timestamp(), cluster.timestamp()
+    assert reply(cluster, reserve(cluster, older, b"k", trace=1)).granted
+    behind = reserve(cluster, younger, b"k", trace=2)
+    other, own = write_of(cluster, b"other"), write_of(cluster, b"k")
+
+    send(cluster, Kind.KV_ONE_PHASE, other, 3)
+    refusal = cluster.answer(send(cluster, Kind.KV_ONE_PHASE, own, 1)).detail
+
+    assert refusal == errors.ServerIsBusy("uncommitted_bytes")
+    assert waits(cluster, behind)
+    assert not put(cluster, b"k", trace=1).refused
+    assert reply(cluster, behind).granted

@@ -1,10 +1,9 @@
-"""Runs a part of the tests with other versions than those in .venv. `./run soak` runs both variants once.
+"""Runs a part of the tests with other versions than those in .venv. `./run soak` runs each variant once.
 
-    python -m tests.other_versions newest   the newest Python of this machine, with the newest dependencies
+    python -m tests.other_versions PYTHON   this interpreter, with the newest dependencies
     python -m tests.other_versions oldest   the oldest dependencies that pyproject.toml allows
 
-Further arguments replace the choice of tests. `newest` looks for python3.N in PATH, and considers $PYTHON, too.
-If there is no newer Python than that of .venv, or no package index, the exit code is SKIPPED.
+Further arguments replace the choice of tests. If there is no package index, the exit code is SKIPPED.
 """
 
 import os
@@ -17,6 +16,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 
 from ops.cluster_tests.program import SKIPPED
 
@@ -34,6 +34,7 @@ TEST_TOOLS = (
 )
 TESTS = (
     "tests/client/connections",
+    "tests/client/package/test_other_systems.py",
     "tests/client/spaces",
     "tests/client/conformance",
     "tests/client/test_cli.py",
@@ -53,15 +54,30 @@ def oldest(requirement: str) -> str:
     return f"{parsed.name}=={bound}" + (f"; {parsed.marker}" if parsed.marker else "")
 
 
-def newest_python(candidates: Iterable[str]) -> str | None:
-    """The newest of these interpreters that works, if it is newer than the running one."""
-    best, best_minor = None, sys.version_info.minor
-    for python in filter(None, map(shutil.which, candidates)):
-        code = "import ensurepip, sys; print(sys.version_info.minor)"
+def installed_pythons() -> list[Path]:
+    """The interpreters in PATH and those of pyenv, and $PYTHON."""
+    pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
+    directories = [*map(Path, os.get_exec_path()), *sorted(pyenv.glob("versions/*/bin"))]
+    found = [path for directory in directories for path in sorted(directory.glob("python3.[0-9][0-9]"))]
+    return [Path(chosen), *found] if (chosen := os.environ.get("PYTHON")) else found
+
+
+def other_pythons(candidates: Iterable[Path]) -> list[Path]:
+    """One interpreter for each supported version besides the running one, the newest first."""
+    code = "import ensurepip, sys; print(*sys.version_info[:3])"
+    by_version: dict[tuple[int, ...], Path] = {}
+    for python in filter(shutil.which, candidates):
         done = subprocess.run([python, "-c", code], capture_output=True, text=True, check=False)
-        if done.returncode == 0 and int(done.stdout) > best_minor:
-            best, best_minor = python, int(done.stdout)
-    return best
+        if done.returncode == 0:
+            by_version.setdefault(tuple(map(int, done.stdout.split())), python)
+    supported = SpecifierSet(project()["requires-python"])
+    versions = sorted(by_version.keys() - {sys.version_info[:3]}, reverse=True)
+    return [by_version[version] for version in versions if ".".join(map(str, version)) in supported]
+
+
+def project() -> dict:
+    """The table `project` of pyproject.toml."""
+    return tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
 def skip(reason: str) -> int:
@@ -92,16 +108,11 @@ def run(python: str, dependencies: list[str], tests: Iterable[str]) -> int:
 def main(variant: str = "", *tests: str) -> int:
     """Run the command line."""
     if variant == "oldest":
-        dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
         if sys.version_info >= (3, 13):
             return skip("some of the oldest dependencies have no wheels for Python 3.13 and later")
-        return run(sys.executable, [oldest(one) for one in dependencies], tests or TESTS)
-    if variant == "newest":
-        names = [f"python3.{minor}" for minor in range(sys.version_info.minor + 1, 30)]
-        python = newest_python([os.environ.get("PYTHON", ""), *names])
-        if python is None:
-            return skip(f"no Python newer than 3.{sys.version_info.minor} is in PATH or in $PYTHON")
-        return run(python, [], tests or TESTS)
+        return run(sys.executable, [oldest(one) for one in project()["dependencies"]], tests or TESTS)
+    if shutil.which(variant):
+        return run(variant, [], tests or TESTS)
     sys.exit(__doc__)
 
 

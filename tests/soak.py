@@ -3,7 +3,7 @@ the same seeds, so that only the commit itself can cause a failure. New seeds fi
 
 - One lane runs real processes, and the other lanes run simulations and random tests.
 - Each lane alternates between kinds of tests, so that a short run does some of each.
-- A rolling upgrade from the last release, the newest Python and the oldest dependencies are tested once. Each of these
+- A rolling upgrade from the last release, each other Python and the oldest dependencies are tested once. Each of these
   runs is skipped if its version is not available.
 - No command starts after the time of the run is over.
 - A failure prints the command that repeats it.
@@ -25,6 +25,7 @@ from random import Random
 from msgspec import Struct
 
 from ops.cluster_tests.program import SKIPPED
+from tests.other_versions import installed_pythons, other_pythons
 
 ROOT = Path(__file__).parents[1]
 SEED_MAX = 1_000_000_000
@@ -168,8 +169,8 @@ def long_tests(rng: Random) -> Iterator[Command]:
 
 
 def other_versions(_rng: Random) -> Iterator[Command]:
-    """Run a part of the tests with the newest Python, and with the oldest dependencies."""
-    for variant in ("newest", "oldest"):
+    """Run a part of the tests with the oldest dependencies, and with each other Python of this machine."""
+    for variant in ("oldest", *map(str, other_pythons(installed_pythons()))):
         yield ".venv/bin/python", "-m", "tests.other_versions", variant
 
 

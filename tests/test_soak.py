@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Iterator
 from itertools import islice, repeat
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -50,8 +51,14 @@ def test_the_oldest_dependency_is_the_lower_bound() -> None:
     assert other_versions.oldest("lmdb>=1.5,!=2.2.0; os_name == 'posix'") == 'lmdb==1.5; os_name == "posix"'
 
 
-def test_only_a_newer_python_that_works_is_the_newest() -> None:
-    assert other_versions.newest_python(["", "false", "no-such-python", sys.executable]) is None
+def test_other_pythons_are_the_supported_versions_that_work_and_are_not_running(tmp_path: Path) -> None:
+    versions = {"old": "3 10 13", "next": "3 98 1", "same": "3 98 1", "newest": "3 99 0"}
+    for name, version in versions.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\necho {version}\n")
+        (tmp_path / name).chmod(0o755)
+    candidates = [*map(Path, ("false", "no-such-python", sys.executable)), *(tmp_path / name for name in versions)]
+
+    assert other_versions.other_pythons(candidates) == [tmp_path / "newest", tmp_path / "next"]
 
 
 def test_a_run_without_any_work_is_a_failure() -> None:

@@ -20,7 +20,8 @@ from tests.client.fakes.fake_nodes import FakeNodes
 ROOT = Path(__file__).parents[3]
 
 CLIENT = """
-import asyncio, os, socket, subprocess, sys, threading
+# These modules of the standard library choose their imports by os.name, which stays "posix" here.
+import asyncio, os, pathlib, shutil, socket, subprocess, sys, threading
 
 missing = set(sys.argv[2].split(","))
 for name in missing:

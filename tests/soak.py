@@ -14,14 +14,17 @@ import os
 import shlex
 import subprocess
 import sys
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
 from random import Random
 
+import psutil
 from msgspec import Struct
 
 from ops.cluster_tests.program import SKIPPED
@@ -227,31 +230,36 @@ def run(kind: str, command: Command) -> bool | None:
     """Run a command and print one line about it. If the command fails, print its output and how to repeat it. Returns
     whether it passed, or None if it was skipped."""
     began = time.monotonic()
-    try:
-        done = subprocess.run(
-            command,
-            cwd=ROOT,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            timeout=STEP_S_MAX,
-            check=False,
-        )
-        if done.returncode == SKIPPED:
-            reason = done.stdout.decode(errors="replace").strip().rpartition("\n")[2]
-            print(f"skip   {kind}: {shlex.join(command)}: {reason}", flush=True)
-            return None
-        passed, output = done.returncode in (0, NO_TESTS), done.stdout
-    except subprocess.TimeoutExpired as error:
-        passed, output = False, (error.stdout or b"") + b"\nstopped after %d s" % STEP_S_MAX
+    code, output = run_limited(command, STEP_S_MAX)
+    if code == SKIPPED:
+        reason = output.strip().rpartition("\n")[2]
+        print(f"skip   {kind}: {shlex.join(command)}: {reason}", flush=True)
+        return None
+    passed = code in (0, NO_TESTS)
     lines = [f"{'ok    ' if passed else 'FAILED'} {kind}: {shlex.join(command)} ({time.monotonic() - began:.0f} s)"]
     if not passed:
-        lines += [
-            *output.decode(errors="replace").splitlines()[-SHOWN_LINES:],
-            f"repeat it with: {shlex.join(command)}",
-        ]
+        lines += [*output.splitlines()[-SHOWN_LINES:], f"repeat it with: {shlex.join(command)}"]
     print("\n".join(lines), flush=True)
     return passed
+
+
+def run_limited(command: Command, limit_s: float) -> tuple[int, str]:
+    """The exit code and the output of a command. After the limit, the command is killed with all its processes, which
+    would otherwise slow down the later commands."""
+    with tempfile.TemporaryFile("w+", errors="replace") as file:
+        process = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=file, stderr=subprocess.STDOUT)
+        note = ""
+        try:
+            process.wait(limit_s)
+        except subprocess.TimeoutExpired:
+            note = f"\nstopped after {limit_s:g} s"
+            parent = psutil.Process(process.pid)
+            for one in (parent, *parent.children(recursive=True)):
+                with suppress(psutil.NoSuchProcess):
+                    one.kill()
+        code = process.wait()
+        file.seek(0)
+        return code, file.read() + note
 
 
 def summary(outcomes: list[Outcome], seconds: float) -> str:

@@ -1,7 +1,10 @@
 """`./run soak` alternates kinds of work, ends in time, and reports failures with the command that repeats them."""
 
+import os
+import signal
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from itertools import islice, repeat
 from pathlib import Path
 from random import Random
@@ -45,6 +48,16 @@ def test_a_skipped_command_is_reported_and_is_no_failure(capsys: pytest.CaptureF
     assert soak.soak([{"a": lambda _rng: iter(commands)}], minutes=1, seed=1) == 0
     printed = capsys.readouterr().out
     assert ": no index\n" in printed and "skipped a: sh" in printed and "1 passed, 0 failed" in printed
+
+
+def test_a_command_that_exceeds_its_limit_is_killed_with_its_children(tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    with ThreadPoolExecutor() as threads:
+        written = threads.submit(pipe.read_text)  # ends when no process has the pipe open any more
+
+        code, output = soak.run_limited(("sh", "-c", f"sleep 200 >{pipe} & wait"), limit_s=1)
+
+        assert (code, output, written.result(timeout=60)) == (-signal.SIGKILL, "\nstopped after 1 s", "")
 
 
 def test_the_oldest_dependency_is_the_lower_bound() -> None:

@@ -14,7 +14,6 @@ import gzip
 import io
 import os
 import re
-import shutil
 import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -30,6 +29,8 @@ import nokv
 from nokv.cli.common.entry import CommandError, client_failure, standard_input, standard_output, unread
 from nokv.cli.common.output import TextError as CodedTextError
 from nokv.cli.common.output import coded, decode, encode, one_line
+from nokv.cli.common.questions import warn
+from nokv.cli.ownership import copy_owner
 from nokv.cli.tables.cells import line_of, unmarked
 from nokv.cli.tables.json_rows import read_json_rows
 from nokv.cli.tables.rows import HeaderError, is_blank, read_table
@@ -58,6 +59,8 @@ _STDIN: Final = frozenset({"-", "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0"})
 _STDOUT: Final = frozenset({"-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"})
 _DESCRIPTORS: Final = ("/dev/fd/", "/proc/self/fd/", "/dev/stderr")
 """Paths of files that are open already, and so cannot be replaced."""
+_ROW_ERRORS: Final = (nokv.LimitError, nokv.UsageError, nokv.PermissionDeniedError)
+"""Errors that a single row can cause."""
 
 
 class Source(NamedTuple):
@@ -133,7 +136,8 @@ def _ending(path: Path | None) -> str:
 
 @contextmanager
 def opened(path: Path | None) -> Iterator[IO[str]]:
-    """Open a file for writing, or stdout. An existing file is replaced once the new one is complete.
+    """Open a file for writing, or stdout. An existing file is replaced once the new one is complete, and keeps its
+    owner and mode.
 
     Raises:
         CommandError: the file cannot be written.
@@ -156,7 +160,7 @@ def opened(path: Path | None) -> Iterator[IO[str]]:
         try:
             with _new_file(part, packed=path.name.lower().endswith(".gz")) as file:
                 if whole.exists():
-                    shutil.copymode(whole, part)
+                    copy_owner(whole.stat(), file.fileno())
                 yield file
             os.replace(part, whole)
         finally:
@@ -313,9 +317,11 @@ class _Import:
 
     def run(self, entries: Iterable[Entry]) -> int:
         """Write all rows."""
-        batch_bytes = 0
+        batch_bytes, rows = 0, iter(entries)
         try:
-            for line, pair, fault in islice(entries, self._skip, None):
+            if (skipped := sum(1 for _row in islice(rows, self._skip))) < self._skip:
+                warn(f"--skip {self._skip} is more than the number of rows, {skipped}")
+            for line, pair, fault in rows:
                 if pair is None:
                     raise _bad(line, fault)
                 self._batch.append((line, pair))
@@ -341,14 +347,11 @@ class _Import:
         try:
             self._put([pair for _, pair in self._batch])
             self._written += len(self._batch)
-        except (
-            nokv.LimitError,
-            nokv.UsageError,
-        ):  # a batch is written completely or not at all, so the rows are tried one by one to find the refused one
+        except _ROW_ERRORS:  # a batch is written completely or not at all, so each row is tried alone
             for line, pair in self._batch:
                 try:
                     self._put([pair])
-                except (nokv.LimitError, nokv.UsageError) as error:
+                except _ROW_ERRORS as error:
                     raise self._stopped(f"line {line}: {error}", EXIT_DEGRADED) from error
                 self._written += 1
         self._batch.clear()
@@ -367,7 +370,7 @@ class _Import:
             try:
                 self._db.put_many(pairs, ttl=self._ttl)
                 return
-            except (nokv.LimitError, nokv.UsageError):
+            except _ROW_ERRORS:
                 raise
             except nokv.NokvError as error:
                 passing = error.retryable or error.outcome == "unknown"

@@ -18,6 +18,7 @@ from nokv.cli.backup.files import Directory
 from nokv.cli.backup.restore import restore
 from nokv.cli.backup.setup import SETUP_NAME
 from nokv.cli.common import entry
+from nokv.cli.selection import Selection
 from nokv.proto import kv
 from nokv.proto.access import is_denial
 from nokv.proto.control import HoldSafePointRequest, RoutesRequest, StatusRequest
@@ -140,6 +141,9 @@ def test_an_application_exports_and_imports_its_prefix(users: Users, tmp_path: P
         db.delete(b"a/exported")
         assert entry.run(data.data, "nokv", ["import", file, *url]) == 0
         assert db.get(b"a/exported") == b"1"
+        Path(file).write_text("".join(f'{{"key": "{key}", "value": "2"}}\n' for key in ("a/exported", "b/", "a/after")))
+        assert entry.run(data.data, "nokv", ["import", file, *url]) == EXIT_DENIED
+        assert db.get_many([b"a/exported", b"a/after"]) == {b"a/exported": b"2"}
 
 
 def test_an_application_backs_up_and_restores_its_prefix(users: Users, tmp_path: Path) -> None:
@@ -156,8 +160,11 @@ def test_an_application_backs_up_and_restores_its_prefix(users: Users, tmp_path:
         assert run("reader", "backup", more, "--prefix", "a/", "--since", full) == 0
         saved = list(db.scan(prefix=b"a/"))
         db.put_many({b"a/backup": b"changed", b"a/new": b"3"})
-        assert run("a", "restore", more, "--prefix", "a/", "--replace") == 0
+        assert run("reader", "restore", more, "--replace", "--dry-run") == EXIT_DENIED
+        assert run("a", "restore", more, "--replace") == 0
         assert list(db.scan(prefix=b"a/")) == saved
+        assert run("a", "backup", tmp_path / "two", "--prefix", "a/", "--prefix", "_table/a.") == 0
+        assert run("a", "restore", tmp_path / "two", "--replace") == 0
     users.admin.put(b"b/kept", b"4")
     run("admin", "restore", more, "--replace")
     assert users.admin.get(b"b/kept") == b"4"
@@ -175,7 +182,7 @@ def test_a_backup_of_protected_keys_is_private_and_its_restore_warns_without_rig
 
     async def check() -> None:
         async with nokv.AsyncClient(users.url("reader")) as db:
-            await back_up(db, tmp_path / "prefix", prefix=b"a/")
+            await back_up(db, tmp_path / "prefix", selection=Selection([b"a/"]))
         async with nokv.AsyncClient(users.url("admin")) as db, following(db, tmp_path / "live") as follower:
             await follower.until(lambda: list(tmp_path.glob(f"live/span-*/{SETUP_NAME}")))
         for path in (tmp_path / "prefix", tmp_path / "live"):

@@ -16,7 +16,8 @@ Backup
 - `continuous/` adds a log of all later commits, and `stopped.py` reads stopped nodes instead of a cluster.
 
 Restore
-- All blocks are checked before anything is written. An incremental backup is restored together with its parents.
+- Blocks, rights and limits are checked before anything is written (restore_plan.py).
+- An incremental backup is restored together with its parents.
 - source.py finds the backups that have the wanted moment and keys.
 - The cluster creates and places the regions for the data before the first write (layout.py).
 - Each batch contains keys of one region, and several batches are written at once. An interrupted restore continues when

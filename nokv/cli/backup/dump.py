@@ -8,6 +8,7 @@ the same number of blocks of its parents.
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -26,9 +27,11 @@ from nokv.cli.backup.index import (
     Parent,
     Part,
     parts_of,
+    ranges_in,
 )
 from nokv.cli.backup.setup import Setup, setup_of
-from nokv.client.routing.key_range import EVERYTHING, KeyRange, prefix_end, successor
+from nokv.cli.selection import ALL, Selection, Warn, first_key_in
+from nokv.client.routing.key_range import successor
 
 PAGE: Final = 1_000
 """Pairs in a scan page, and about the number in a block."""
@@ -49,20 +52,23 @@ async def back_up(
     *,
     since: Path | None = None,
     at: ClusterTime | None = None,
-    prefix: bytes = b"",
+    selection: Selection = ALL,
     jobs: int = 4,
     progress: Progress | None = None,
+    warn: Warn = lambda _text: None,
 ) -> BackupIndex:
     """Back up the cluster into a directory, or continue an interrupted backup. Returns the complete index.
 
     Args:
         since: an earlier backup of this cluster; only the differences to it are stored.
         at: the moment of a new backup, by default now.
-        prefix: back up only the keys with this prefix.
+        selection: the keys to back up.
         jobs: number of ranges read at once.
+        warn: is called before a new backup begins if the selection is implausible.
 
     Raises:
         BackupRefusedError: the directory contains a complete backup, or one of another cluster or with another parent.
+        SelectionError: the selection is misspelt; nothing was written.
         BackupDamagedError: the directory or the parent is damaged.
         nokv.NokvError: the cluster failed; SnapshotTooOldError if the versions of the timestamp were collected.
         OSError: the disk failed.
@@ -76,7 +82,7 @@ async def back_up(
     if len(parents) >= CHAIN_MAX:
         raise BackupRefusedError(f"--since ends a chain of {CHAIN_MAX} backups, the limit: make a full backup")
     setup = await setup_of(db)
-    index = await _index(db, directory, setup, parents, at, KeyRange(prefix, prefix_end(prefix)))
+    index = await _index(db, directory, setup, parents, at, selection, warn)
     setup.write(path)
     indexes = asyncio.Lock()
     queue = [part for part in index.parts if not part.done]
@@ -103,28 +109,37 @@ async def back_up(
 
 
 async def _index(
-    db: "nokv.AsyncClient", directory: Directory, setup: Setup, parents: Chain, at: ClusterTime | None, keys: KeyRange
+    db: "nokv.AsyncClient",
+    directory: Directory,
+    setup: Setup,
+    parents: Chain,
+    at: ClusterTime | None,
+    selection: Selection,
+    warn: Warn,
 ) -> BackupIndex:
     """The index in the directory, or a new one."""
     cluster_id = await db.cluster.id()
+    keys, ranges = selection.keys, ranges_in(selection.keys)
     parent = None
     if parents:
         base_dir, base = parents[-1]
         if base.cluster_id != cluster_id:
             raise BackupRefusedError(f"{base_dir.path} is a backup of cluster {base.cluster_id}, not {cluster_id}")
-        if keys != EVERYTHING and base.keys != keys:
-            raise BackupRefusedError(f"{base_dir.path} is not a backup of this prefix: give the same --prefix as then")
+        if not keys.is_everything and base.ranges != ranges:
+            raise BackupRefusedError(f"{base_dir.path} has other keys: give the same --prefix and --table as then")
         parent = Parent(os.path.relpath(base_dir.path, directory.path.resolve()), base.ts)
     index = directory.read_index()
     if index is None:
-        setup.make_directory(directory.path)
-        if any(entry != directory.new_index_path for entry in directory.path.iterdir()):
+        if directory.has_other_files():
             raise BackupRefusedError(f"{directory.path} is not empty and holds no backup: choose an empty directory")
         # A user without the right to read the keys must not leave a begun backup, which only these keys can continue.
-        await anext(db.scan(keys.start, keys.end or None, limit=1, keys_only=True), None)
+        for wanted in ranges:
+            await first_key_in(db, wanted)
+        await selection.check("the cluster", partial(first_key_in, db), warn)
+        setup.make_directory(directory.path)
         regions = [route.region for route in await db.cluster.regions()]
         now = at or await cluster_time(db)
-        number = FORMAT if keys == EVERYTHING else PARTIAL_FORMAT
+        number = FORMAT if keys.is_everything else PARTIAL_FORMAT
         index = BackupIndex(number, cluster_id, now.ts, now.made, nokv.__version__, parts_of(regions, keys), parent)
         directory.write_index(index)
     if index.format == CONTINUOUS_FORMAT:
@@ -135,10 +150,10 @@ async def _index(
         raise BackupRefusedError(
             f"{directory.path} was begun with another parent: give the same --since, or another directory"
         )
-    if index.complete or (index.format == PARTIAL_FORMAT and keys == EVERYTHING):
+    if index.complete or (index.format == PARTIAL_FORMAT and keys.is_everything):
         raise BackupRefusedError(f"{directory.path} already has a backup of {index.made}: choose another directory")
-    if index.keys != keys:
-        raise BackupRefusedError(f"{directory.path} was begun with other keys: give the same --prefix as then")
+    if index.ranges != ranges:
+        raise BackupRefusedError(f"{directory.path} was begun with other keys: give the same --prefix and --table")
     return msgspec.structs.replace(index, parent=parent)  # the parent's directory may have moved, or be a link
 
 

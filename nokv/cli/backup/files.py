@@ -7,7 +7,7 @@ import os
 import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import reduce
 from hashlib import sha256
 from mmap import ACCESS_READ, mmap
@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from nokv.access.rights import KeySet
 from nokv.cli.backup.blocks import (
     FILE_HEAD,
     BackupDamagedError,
@@ -26,12 +27,14 @@ from nokv.cli.backup.blocks import (
     encode_end,
     in_blocks,
 )
-from nokv.cli.backup.index import BOOK_NAME, CHAIN_MAX, BackupIndex, Part, decode, encode
-from nokv.client.routing.key_range import EVERYTHING, KeyRange
+from nokv.cli.backup.index import ALL_KEYS, BOOK_NAME, CHAIN_MAX, BackupIndex, Part, decode, encode, ranges_in
+from nokv.cli.ownership import copy_owner
 
 HASH_BYTES: Final = 1 << 20
 POSITION_BYTES: Final = 1 << 20
 """Distance between the remembered positions in a file."""
+VOLUME_ENTRIES: Final = frozenset({"lost+found", ".snapshot", ".snapshots", ".zfs"})
+"""File systems put these directories into the root of an empty volume."""
 
 
 class Directory:
@@ -51,6 +54,11 @@ class Directory:
     def new_index_path(self) -> Path:
         """The path of an index while it is written. An interrupted backup may leave this file."""
         return self.index_path.with_suffix(".new")
+
+    def has_other_files(self, *expected: str) -> bool:
+        """Whether a directory without a backup has entries besides these names. Raises OSError."""
+        harmless = {*VOLUME_ENTRIES, self.new_index_path.name, *expected}
+        return self.path.exists() and not harmless.issuperset(os.listdir(self.path))
 
     def read_index(self) -> BackupIndex | None:
         """Read the index; None if there is none.
@@ -127,9 +135,16 @@ Chain = list[tuple[Directory, BackupIndex]]
 
 
 def replace_file(path: Path, content: bytes) -> None:
-    """Replace a file atomically and durably, by way of a file with the suffix .new. Raises OSError."""
+    """Replace a file atomically and durably, by way of a file with the suffix .new. It keeps its owner and mode.
+
+    Raises:
+        OSError: the disk failed.
+    """
     fresh = path.with_suffix(".new")
-    with open(fresh, "wb") as file:
+    fresh.unlink(missing_ok=True)  # another user may have left it
+    with open(fresh, "xb") as file:
+        with suppress(FileNotFoundError):
+            copy_owner(path.stat(), file.fileno())
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
@@ -240,7 +255,7 @@ def chain(directory: Directory) -> Chain:
     return found
 
 
-def verify_chain(backups: Chain, keys: KeyRange = EVERYTHING) -> None:
+def verify_chain(backups: Chain, keys: KeySet = ALL_KEYS) -> None:
     """Check the parts that have some of `keys` against their hashes and checksums.
 
     Raises:
@@ -249,7 +264,7 @@ def verify_chain(backups: Chain, keys: KeyRange = EVERYTHING) -> None:
     """
     for directory, index in backups:
         for part in index.parts:
-            if not keys.within(*part.bounds()).is_empty:
+            if ranges_in(keys, *part.bounds()):
                 directory.verify(part)
 
 

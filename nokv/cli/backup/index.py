@@ -13,19 +13,21 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from nokv.access.rights import KeySet
 from nokv.cli.backup.blocks import BackupDamagedError
-from nokv.client.routing.key_range import EVERYTHING, KeyRange
+from nokv.client.routing.key_range import KeyRange
 from nokv.proto.region import Region
 
 FORMAT: Final = 1
 PARTIAL_FORMAT: Final = 2
-"""The backup may lack ranges: it has only a prefix, or it was read from stopped nodes (stopped.py)."""
+"""The backup may lack ranges: it has only some prefixes, or it was read from stopped nodes (stopped.py)."""
 CONTINUOUS_FORMAT: Final = 3
 """The directory has a continuous backup (continuous/). It has parts only if it continues an ordinary backup."""
 BOOK_NAME: Final = "backup.json"
 CHAIN_MAX: Final = 64
 """Maximum number of increments on a full backup: more would make a restore slow. The limit also detects a cycle of
 parents."""
+ALL_KEYS: Final = KeySet([b""])
 
 
 class Part(Struct, frozen=True, forbid_unknown_fields=True):
@@ -74,17 +76,12 @@ class BackupIndex(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def missing(self) -> list[KeyRange]:
         """The ranges without a part."""
-        found, start = [], b""
-        for low, high in map(Part.bounds, self.parts):
-            if start < low:
-                found.append(KeyRange(start, low))
-            start = high
-        return [*found, KeyRange(start, b"")] if start or not self.parts else found
+        return outside([KeyRange(*part.bounds()) for part in self.parts])
 
     @property
-    def keys(self) -> KeyRange | None:
-        """The range from the first part to the last. None if there are no parts."""
-        return KeyRange(self.parts[0].bounds()[0], self.parts[-1].bounds()[1]) if self.parts else None
+    def ranges(self) -> list[KeyRange]:
+        """The ranges that the parts cover, with adjacent parts joined."""
+        return outside(self.missing)
 
     def with_part(self, part: Part) -> "BackupIndex":
         """A copy with one part replaced."""
@@ -92,12 +89,27 @@ class BackupIndex(Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.structs.replace(self, parts=parts)
 
 
-def parts_of(regions: Sequence[Region], keys: KeyRange = EVERYTHING) -> tuple[Part, ...]:
-    """One part for each region with some of the keys, in key order, so that ranges can be read in parallel."""
+def ranges_in(keys: KeySet, start: bytes = b"", end: bytes = b"") -> list[KeyRange]:
+    """The ranges of a set that lie between two bounds, in key order."""
+    return [KeyRange(low, high or b"") for low, high in keys.parts_of(start, end or None)]
+
+
+def outside(ranges: Sequence[KeyRange]) -> list[KeyRange]:
+    """The ranges below, between and above some ranges, which are in key order."""
+    found, start = [], b""
+    for keys in ranges:
+        if start < keys.start:
+            found.append(KeyRange(start, keys.start))
+        start = keys.end
+    return [*found, KeyRange(start, b"")] if start or not ranges else found
+
+
+def parts_of(regions: Sequence[Region], keys: KeySet = ALL_KEYS) -> tuple[Part, ...]:
+    """One part for each range of the keys in each region, in key order, so that they can be read in parallel."""
     assert regions
     ordered = sorted(regions, key=lambda region: region.start)
     assert all(left.end == right.start for left, right in pairwise(ordered)), "regions tile the key space"
-    ranges = [inside for region in ordered if not (inside := keys.within(region.start, region.end)).is_empty]
+    ranges = [inside for region in ordered for inside in ranges_in(keys, region.start, region.end)]
     return tuple(Part(f"part-{at:05d}.nkb", one.start.hex(), one.end.hex()) for at, one in enumerate(ranges, start=1))
 
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from nokv.access.rights import KeySet
 from nokv.cli.backup.continuous.archive import Archive, covered
 from nokv.cli.backup.continuous.moments import time_of
 from nokv.cli.backup.continuous.replay import chain_at, span_at
@@ -15,7 +16,6 @@ from nokv.cli.backup.dump import BackupRefusedError
 from nokv.cli.backup.files import Chain, Directory, chain, verify_chain
 from nokv.cli.backup.index import BackupIndex
 from nokv.cli.backup.setup import SETUP_NAME
-from nokv.client.routing.key_range import KeyRange
 from nokv.proto.ids import Ts
 
 
@@ -36,7 +36,7 @@ class Source(NamedTuple):
     follower has recorded the mistake that is to be undone, or the state before a gap may be the wanted one."""
 
 
-def open_source(files: ExitStack, directory: Directory, at: Ts | None, keys: KeyRange) -> Source:
+def open_source(files: ExitStack, directory: Directory, at: Ts | None, keys: KeySet) -> Source:
     """The state of `keys` at a timestamp, by default the newest one. Its files exist until `files` is closed.
 
     Raises:
@@ -58,7 +58,7 @@ def open_source(files: ExitStack, directory: Directory, at: Ts | None, keys: Key
     return Source(found, newest, setup_directory, state.origin, state.lead_ms, covered(spans) if needs_choice else "")
 
 
-def _ordinary(directory: Directory, at: Ts | None, keys: KeyRange) -> Source:
+def _ordinary(directory: Directory, at: Ts | None, keys: KeySet) -> Source:
     found = chain(directory)
     newest = found[-1][1]
     if at not in (None, newest.ts):

@@ -5,14 +5,16 @@ repeated soon. Exit code 3: the backup is damaged or was refused. Exit code 4: t
 """
 
 import asyncio
+import re
 import signal
 import sys
 import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import click
 
@@ -23,12 +25,15 @@ from nokv.cli.backup.continuous.moments import parse_moment, time_of
 from nokv.cli.backup.dump import BackupRefusedError, back_up
 from nokv.cli.backup.files import Directory
 from nokv.cli.backup.index import BackupIndex
-from nokv.cli.backup.restore import restore as restore_backup
-from nokv.cli.backup.restore import verify
+from nokv.cli.backup.restore import carry_out, verify
+from nokv.cli.backup.restore_plan import Restored, RestorePlan, plan_restore
 from nokv.cli.cluster import continuous_backup
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import NODES, json_option, timeout_option
-from nokv.cli.common.output import duration, emit_json, encode, key_from_argument, range_text
+from nokv.cli.common.output import duration, emit_json, encode, escaped, key_from_argument, range_text
+from nokv.cli.common.paths import LocalPath
+from nokv.cli.common.questions import ask_to_continue, warn, yes_option
+from nokv.cli.selection import Selection, SelectionError
 from nokv.client.routing.key_range import KeyRange
 from nokv.proto.ids import Ts
 from nokv.proto.stats import WALL_OFF_MS_MAX
@@ -43,11 +48,43 @@ url_option = click.option("--url", help=f"{NODES}  [default: $NOKV_URL, else the
 jobs_option = click.option(
     "--jobs", type=click.IntRange(1, 64), default=4, show_default=True, help="Parallel requests."
 )
-TIME = "an ISO 8601 time (local time without a zone), an age such as 15m or 7d, or a timestamp"
+prefix_option = click.option(
+    "--prefix",
+    "prefixes",
+    multiple=True,
+    metavar="TEXT",
+    help="Only keys with this prefix; hex:... or b64:... for bytes. May be repeated.",
+)
+table_option = click.option(
+    "--table", "tables", multiple=True, metavar="NAME", help="Only this table with its indexes. May be repeated."
+)
+TIME = "an ISO 8601 time (local time without a zone), an age such as 15min or 7d, or a timestamp"
 
 
 def _moment(text: str) -> Ts:
     return parse_moment(text, clocks.wall_ms())
+
+
+class _PruneTime(NamedTuple):
+    """The value of --prune. `months`: the number in an age such as 1m that is also a usual number of months, else 0."""
+
+    ts: Ts
+    months: int
+
+
+def _prune_time(text: str) -> _PruneTime:
+    like_months = re.fullmatch(r"0*([1-9]|1[0-2]|18|24|36) *m *", text)
+    return _PruneTime(_moment(text), int(like_months[1]) if like_months else 0)
+
+
+def _selection(prefixes: Sequence[str], tables: Sequence[str], verb: str) -> Selection:
+    wanted = [key_from_argument(prefix, as_hex=False) for prefix in prefixes]
+    if not all(wanted):  # perhaps a variable of a script is not set
+        raise click.UsageError(f"--prefix is empty: omit it to {verb} all keys")
+    try:
+        return Selection(wanted, tables)
+    except nokv.UsageError as error:
+        raise click.UsageError(f"--table: {error}") from error
 
 
 def _address(text: str) -> str:
@@ -58,14 +95,15 @@ def _address(text: str) -> str:
 
 
 @click.command("backup")
-@click.argument("folder", metavar="DIRECTORY", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("folder", metavar="DIRECTORY", type=LocalPath(file_okay=False, path_type=Path))
 @url_option
 @click.option(
     "--since",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=LocalPath(exists=True, file_okay=False, path_type=Path),
     help="Store only the differences from this earlier backup.",
 )
-@click.option("--prefix", metavar="TEXT", help="Only keys with this prefix; hex:... or b64:... for bytes.")
+@prefix_option
+@table_option
 @click.option(
     "--verify",
     "verify_only",
@@ -80,15 +118,17 @@ def _address(text: str) -> str:
     "--data-dir",
     "data_dirs",
     multiple=True,
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=LocalPath(exists=True, file_okay=False, path_type=Path),
     help="Read this directory of a stopped node instead of a cluster; may be repeated.",
 )
 @click.option(
     "--prune",
-    type=_moment,
+    type=_prune_time,
     metavar="TIME",
     help=f"Only remove the moments before TIME from a continuous backup. TIME is {TIME}.",
 )
+@click.option("--dry-run", is_flag=True, help="With --prune: make all checks, and show what would be removed.")
+@yes_option
 @jobs_option
 @timeout_option(30.0)
 @json_option
@@ -96,14 +136,17 @@ def backup(
     folder: Path,
     url: str | None,
     since: Path | None,
-    prefix: str | None,
+    prefixes: tuple[str, ...],
+    tables: tuple[str, ...],
     verify_only: bool,
     follow: bool,
     metrics_addr: str | None,
     metrics_hosts: str,
     status: bool,
     data_dirs: tuple[Path, ...],
-    prune: Ts | None,
+    prune: _PruneTime | None,
+    dry_run: bool,
+    yes: bool,
     jobs: int,
     timeout: float,
     as_json: bool,
@@ -129,11 +172,13 @@ def backup(
         raise click.UsageError(f"{given[0]} cannot be combined with {given[1]}: run two commands")
     if (metrics_addr or metrics_hosts) and not follow:
         raise click.UsageError("--metrics-addr and --metrics-hosts need --follow")
-    if prefix is not None and given not in ([], ["--since"]):
-        raise click.UsageError(f"--prefix cannot be combined with {given[0]}")
-    wanted = key_from_argument(prefix or "", as_hex=False)
-    if prefix is not None and not wanted:  # perhaps a variable of a script is not set
-        raise click.UsageError("--prefix is empty: omit it to back up all keys")
+    if (prefixes or tables) and given not in ([], ["--since"]):
+        raise click.UsageError(f"{'--prefix' if prefixes else '--table'} cannot be combined with {given[0]}")
+    if dry_run and prune is None:
+        raise click.UsageError("--dry-run needs --prune")
+    if verify_only and since is not None:
+        warn("--verify ignores --since: it checks the backups that DIRECTORY was made from")
+    selection = _selection(prefixes, tables, "back up")
     if data_dirs and url:
         raise click.UsageError("--data-dir reads no cluster: omit --url")
     if len({path.resolve() for path in data_dirs}) < len(data_dirs):
@@ -152,13 +197,15 @@ def backup(
         if follow:
             run_or_refuse(run_follower())
         elif prune is not None:
-            continuous_backup.run_pruner(archive, prune, as_json=as_json)
+            continuous_backup.run_pruner(
+                archive, prune.ts, months=prune.months, dry_run=dry_run, yes=yes, as_json=as_json
+            )
         elif status or (verify_only and archive.exists()):
             continuous_backup.show(archive, verify=verify_only, as_json=as_json)
         elif verify_only:
             _verify(folder, as_json=as_json)
         else:
-            _back_up(folder, url, since, wanted, jobs=jobs, timeout=timeout, as_json=as_json)
+            _back_up(folder, url, since, selection, jobs=jobs, timeout=timeout, as_json=as_json)
     return EXIT_FINE
 
 
@@ -173,11 +220,11 @@ def _verify(folder: Path, *, as_json: bool) -> None:
 
 
 def _back_up(
-    folder: Path, url: str | None, since: Path | None, prefix: bytes, *, jobs: int, timeout: float, as_json: bool
+    folder: Path, url: str | None, since: Path | None, keys: Selection, *, jobs: int, timeout: float, as_json: bool
 ) -> None:
     async def work(progress: "Bars") -> Any:
         async with nokv.AsyncClient(url, timeout=timeout, client_name="nokv-backup") as db:
-            return await back_up(db, folder, since=since, prefix=prefix, jobs=jobs, progress=progress)
+            return await back_up(db, folder, since=since, selection=keys, jobs=jobs, progress=progress, warn=warn)
 
     began = time.monotonic()
     with Bars("backup") as bars:
@@ -211,7 +258,7 @@ def _report(folder: Path, index: BackupIndex, began: float, more_json: Mapping[s
 
 
 @click.command("restore")
-@click.argument("folder", metavar="DIRECTORY", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("folder", metavar="DIRECTORY", type=LocalPath(exists=True, file_okay=False, path_type=Path))
 @url_option
 @click.option(
     "--at",
@@ -219,7 +266,8 @@ def _report(folder: Path, index: BackupIndex, began: float, more_json: Mapping[s
     metavar="TIME",
     help=f"The moment of a continuous backup: {TIME}.  [default: the newest]",
 )
-@click.option("--prefix", metavar="TEXT", help="Only keys with this prefix; hex:... or b64:... for bytes.")
+@prefix_option
+@table_option
 @click.option(
     "--overwrite",
     is_flag=True,
@@ -231,6 +279,8 @@ def _report(folder: Path, index: BackupIndex, began: float, more_json: Mapping[s
     is_flag=True,
     help="Keep this cluster's time even if the backup is ahead. Timestamps and fencing tokens then decrease.",
 )
+@click.option("--dry-run", is_flag=True, help="Make all checks, and show what would be written and deleted.")
+@yes_option
 @jobs_option
 @timeout_option(30.0)
 @json_option
@@ -238,34 +288,43 @@ def restore(
     folder: Path,
     url: str | None,
     at: Ts | None,
-    prefix: str | None,
+    prefixes: tuple[str, ...],
+    tables: tuple[str, ...],
     overwrite: bool,
     replace: bool,
     reset_clock: bool,
+    dry_run: bool,
+    yes: bool,
     jobs: int,
     timeout: float,
     as_json: bool,
 ) -> int:
-    """Verify a backup and the backups that it builds on, then write them into a cluster."""
-    wanted = key_from_argument(prefix or "", as_hex=False)
-    if prefix is not None and not wanted:  # perhaps a variable of a script is not set
-        raise click.UsageError("--prefix is empty: omit it to restore all keys")
+    """Verify a backup and the backups that it builds on, then write them into a cluster.
 
-    async def work(progress: "Bars") -> Any:
-        async with nokv.AsyncClient(url, timeout=timeout, client_name="nokv-restore") as db:
-            return await restore_backup(
+    On a terminal, --replace shows what it overwrites and deletes, and asks.
+    """
+    selection = _selection(prefixes, tables, "restore")
+    if overwrite and replace:
+        warn("--overwrite has no effect beside --replace, which deletes the keys that the backup lacks")
+    connect = partial(nokv.AsyncClient, url, timeout=timeout, client_name="nokv-restore")
+
+    async def check() -> RestorePlan:
+        async with connect() as db:
+            return await plan_restore(
                 db,
+                files,
                 Directory(folder),
                 at=at,
-                prefix=wanted,
-                jobs=jobs,
+                selection=selection,
                 overwrite=overwrite,
                 replace=replace,
                 reset_clock=reset_clock,
-                progress=progress,
-                warn=lambda text: click.echo(f"warning: {text}", err=True),
-                files=files,
+                warn=warn,
             )
+
+    async def write(plan: RestorePlan) -> Restored:
+        async with connect() as db:
+            return await carry_out(db, plan, jobs=jobs, progress=bars)
 
     def tell_unfinished() -> None:
         if bars.has_begun:
@@ -273,34 +332,75 @@ def restore(
             click.echo(f"the cluster may have only a part of the keys: repeat the restore{option}", err=True)
 
     began, files, bars = time.monotonic(), ExitStack(), Bars("restore")
-    with _unless_finished(tell_unfinished, files.close), bars:
-        done = run_or_refuse(work(bars))
+    with _unless_finished(tell_unfinished, files.close), files:
+        plan = run_or_refuse(check())
+        if dry_run:
+            if as_json:
+                _emit_restored(folder, plan.expected, plan, dry_run=True)
+            else:
+                click.echo(f"{_plan_text(plan)}\ndry run: nothing was changed")
+            return EXIT_FINE
+        if replace and (plan.overwritten or plan.expected.deleted):
+            asked = time.monotonic()
+            ask_to_continue(f"{_plan_text(plan)}\nRestore?", yes=yes)
+            began += time.monotonic() - asked
+        with bars:
+            done = run_or_refuse(write(plan))
     if as_json:
-        fields = {"folder": str(folder), "keys": done.keys, "expired": done.expired, "chain": done.chain}
-        counts = {"kept": done.kept, "deleted": done.deleted, "jump_ms": done.jump_ms, "delayed": done.delayed}
-        moment = {"at": done.chain[-1], "time": time_of(done.chain[-1]), "missing": _ranges_json(done.missing)}
-        emit_json("nokv.restore.v1", {**fields, **counts, **moment})
+        _emit_restored(folder, done, plan, dry_run=False)
     else:
-        gone = f", {done.expired:,} skipped because they expired" if done.expired else ""
-        took = time.monotonic() - began
-        click.echo(f"{done.keys:,} keys, {done.value_bytes / MIB:.1f} MiB restored in {took:.1f} s{gone}")
-        click.echo(f"the state is that of {time_of(done.chain[-1])}, timestamp {done.chain[-1]}")
-        if done.lead_ms > WALL_OFF_MS_MAX:
-            click.echo(f"this is the time of the backup's cluster, which was {duration(done.lead_ms)} ahead")
-        for keys in done.missing:
-            click.echo(f"not restored, because the backup lacks them: {range_text(keys.start, keys.end)}")
-        if done.kept:
-            click.echo(f"kept {_keys(done.kept)} that the backup lacks; --replace deletes such keys")
-        if done.deleted:
-            click.echo(f"deleted {_keys(done.deleted)} that the backup lacks")
-        if done.delayed:
-            click.echo(
-                f"the expiry of {_keys(done.delayed)} is slightly late, because other programs used the cluster; "
-                "if they belong to tables, stop these programs and repeat the restore with --overwrite"
-            )
-        if done.jump_ms:
-            click.echo(f"moved the cluster's time {duration(done.jump_ms)} forward, past the timestamps of the backup")
+        _print_restored(done, time.monotonic() - began)
     return EXIT_FINE
+
+
+def _plan_text(plan: RestorePlan) -> str:
+    expected = plan.expected
+    lines = [
+        f"would restore the state of {time_of(expected.chain[-1])}, timestamp {expected.chain[-1]}",
+        f"would write {_keys(expected.keys)}, of which the cluster has {plan.overwritten:,} now",
+    ]
+    if expected.expired:
+        lines.append(f"would skip {_keys(expected.expired)} whose values have expired")
+    lines += [f"would leave alone {range_text(keys.start, keys.end)}" for keys in expected.missing]
+    if expected.jump_ms:
+        lines.append(f"would move the cluster's time {duration(expected.jump_ms)} forward")
+    if expected.kept:
+        lines.append(f"would keep {_keys(expected.kept)} that the backup lacks")
+    if expected.deleted:
+        lines.append(f"would delete {_keys(expected.deleted)} that the backup lacks:")
+        lines += [f"  {escaped(key)}" for key in plan.first_deleted]
+        if more := expected.deleted - len(plan.first_deleted):
+            lines.append(f"  and {more:,} more")
+    return "\n".join(lines)
+
+
+def _emit_restored(folder: Path, done: Restored, plan: RestorePlan, *, dry_run: bool) -> None:
+    fields = {"folder": str(folder), "keys": done.keys, "expired": done.expired, "chain": done.chain}
+    counts = {"kept": done.kept, "deleted": done.deleted, "jump_ms": done.jump_ms, "delayed": done.delayed}
+    moment = {"at": done.chain[-1], "time": time_of(done.chain[-1]), "missing": _ranges_json(done.missing)}
+    planned = {"overwritten": plan.overwritten, "first_deleted": list(map(encode, plan.first_deleted))}
+    emit_json("nokv.restore.v1", {**fields, **counts, **moment, **planned, "dry_run": dry_run})
+
+
+def _print_restored(done: Restored, took_s: float) -> None:
+    gone = f", {done.expired:,} skipped because they expired" if done.expired else ""
+    click.echo(f"{done.keys:,} keys, {done.value_bytes / MIB:.1f} MiB restored in {took_s:.1f} s{gone}")
+    click.echo(f"the state is that of {time_of(done.chain[-1])}, timestamp {done.chain[-1]}")
+    if done.lead_ms > WALL_OFF_MS_MAX:
+        click.echo(f"this is the time of the backup's cluster, which was {duration(done.lead_ms)} ahead")
+    for keys in done.missing:
+        click.echo(f"not restored, because the backup lacks them: {range_text(keys.start, keys.end)}")
+    if done.kept:
+        click.echo(f"kept {_keys(done.kept)} that the backup lacks; --replace deletes such keys")
+    if done.deleted:
+        click.echo(f"deleted {_keys(done.deleted)} that the backup lacks")
+    if done.delayed:
+        click.echo(
+            f"the expiry of {_keys(done.delayed)} is slightly late, because other programs used the cluster; "
+            "if they belong to tables, stop these programs and repeat the restore with --overwrite"
+        )
+    if done.jump_ms:
+        click.echo(f"moved the cluster's time {duration(done.jump_ms)} forward, past the timestamps of the backup")
 
 
 @contextmanager
@@ -362,7 +462,7 @@ def explained_failures() -> Iterator[None]:
     """Turn every expected failure into a CommandError."""
     try:
         yield
-    except (BackupDamagedError, BackupRefusedError) as error:
+    except (BackupDamagedError, BackupRefusedError, SelectionError) as error:
         raise CommandError(str(error), EXIT_DEGRADED) from error
     except (nokv.ConnectError, nokv.TimeoutError, nokv.UnavailableError) as error:
         raise CommandError(f"{error}; repeat the command to continue", EXIT_UNREACHABLE) from error

@@ -16,16 +16,19 @@ from nokv.cli.backup.continuous.archive import Archive, Span, covered, interval
 from nokv.cli.backup.continuous.follow import follow
 from nokv.cli.backup.continuous.metrics import FollowerMetrics
 from nokv.cli.backup.continuous.moments import last_time_up_to, time_of
-from nokv.cli.backup.continuous.prune import prune
+from nokv.cli.backup.continuous.prune import PrunePlan, plan_pruning, prune
 from nokv.cli.backup.continuous.replay import verify_span
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import duration, emit_json
-from nokv.proto.ids import Ts
+from nokv.cli.common.questions import ask_to_continue, on_terminal, warn
+from nokv.proto.ids import Ts, physical_ms
 from nokv.runtime import clocks
-from nokv.runtime.exit_codes import EXIT_PORT
+from nokv.runtime.exit_codes import EXIT_PORT, EXIT_USAGE
 from nokv.status.server.http import HttpServer
 
 MIB: Final = 1 << 20
+DOUBTFUL_LOSS_MS: Final = 3_600_000
+"""A script that really keeps only some minutes runs often, and so removes less than this at a time."""
 
 
 async def run_follower(
@@ -96,11 +99,34 @@ def _span_fields(span: Span) -> dict[str, object]:
     }
 
 
-def run_pruner(archive: Archive, before: Ts, *, as_json: bool) -> None:
-    """Prune and print the result. Raises like `prune`."""
+def run_pruner(archive: Archive, before: Ts, *, months: int, dry_run: bool, yes: bool, as_json: bool) -> None:
+    """Prune and print the result.
+
+    Args:
+        months: `before` was given as this number of minutes, which may have been meant as months.
+
+    Raises:
+        CommandError: the operator has not confirmed. Also the errors of `prune`.
+    """
+
+    def approve(plan: PrunePlan) -> None:
+        lost_ms = sum(physical_ms(last) - physical_ms(first) for first, last in plan.lost)
+        if months and lost_ms > DOUBTFUL_LOSS_MS and not (yes or on_terminal()):
+            text = f"--prune {months}m is ambiguous and would remove {duration(lost_ms)}, so nothing was removed"
+            raise CommandError(text, EXIT_USAGE)
+        if plan.files:
+            ask_to_continue(f"{_plan_text(plan)}\nPrune?", yes=yes)
+
+    if months:
+        unit = "minute" if months == 1 else "minutes"
+        warn(f"--prune {months}m keeps {months} {unit}: write {months}min for minutes, or {31 * months}d for months")
     archive.index()
+    if dry_run:
+        with archive.reading():
+            _print_plan(archive, plan_pruning(archive, before, clocks.wall_ms()), as_json=as_json)
+        return
     size_before = _size_bytes(archive.path)
-    prune(archive, before, clocks.wall_ms())
+    prune(archive, before, clocks.wall_ms(), approve)
     with archive.reading():
         spans, size_bytes = archive.spans(), _size_bytes(archive.path)
         if as_json:
@@ -109,6 +135,30 @@ def run_pruner(archive: Archive, before: Ts, *, as_json: bool) -> None:
         else:
             sizes_text = f"{size_before / MIB:,.1f} MiB before, {size_bytes / MIB:,.1f} MiB now"
             click.echo(f"{archive.path}: {sizes_text}; covers {covered(spans)}")
+
+
+def _print_plan(archive: Archive, plan: PrunePlan, *, as_json: bool) -> None:
+    if as_json:
+        moments = {
+            name: [{"first": first, "last": last} for first, last in intervals]
+            for name, intervals in (("removed", plan.lost), ("kept", plan.kept))
+        }
+        files = list(map(str, plan.files))
+        emit_json("nokv.cli.backup-prune-plan.v1", {"folder": str(archive.path), **moments, "files": files})
+    else:
+        click.echo(f"{_plan_text(plan)}\ndry run: nothing was changed")
+
+
+def _plan_text(plan: PrunePlan) -> str:
+    size_bytes = sum(file.stat().st_size for file in plan.files)
+    lines = [
+        f"would remove the moments from {time_of(first)} to {time_of(last)} "
+        f"({duration(physical_ms(last) - physical_ms(first))})"
+        for first, last in plan.lost
+    ]
+    lines.append(f"would remove {len(plan.files):,} files with {size_bytes / MIB:,.1f} MiB")
+    lines += [f"would keep {interval(first, last)}" for first, last in plan.kept]
+    return "\n".join(lines)
 
 
 def _size_bytes(path: Path) -> int:

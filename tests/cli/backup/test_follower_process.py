@@ -100,9 +100,8 @@ def test_a_restore_that_stops_half_way_says_how_to_continue(
             await back_up(db, tmp_path)
 
     asyncio.run(make_backup())
-    target = AsyncMemoryClient()
-    monkeypatch.setattr(target, "put_many", Mock(side_effect=nokv.LimitError("value_bytes_max", 1, 5)))
-    monkeypatch.setattr(nokv, "AsyncClient", Mock(return_value=target))
+    monkeypatch.setattr(AsyncMemoryClient, "put_many", Mock(side_effect=nokv.LimitError("value_bytes_max", 1, 5)))
+    monkeypatch.setattr(nokv, "AsyncClient", lambda _url, **_options: AsyncMemoryClient())
     assert entry.run(node_cli.node, "nokv-node", ["restore", str(tmp_path)]) == 3
     assert "repeat the restore with --overwrite" in capsys.readouterr().err
 

@@ -17,6 +17,7 @@ from nokv.cli.backup.index import CHAIN_MAX, FORMAT, BackupIndex, Parent, Part, 
 from nokv.cli.backup.restore import BATCH_KEYS, batches, verify
 from nokv.cli.cluster.backup import run_or_refuse
 from nokv.cli.common.entry import CommandError
+from nokv.client.limits import Limits
 from nokv.runtime.exit_codes import EXIT_DEGRADED
 from nokv.runtime.topology import presplit
 from nokv.testing import AsyncMemoryClient
@@ -223,12 +224,12 @@ async def test_a_backup_with_too_many_parents_is_refused_before_it_begins(tmp_pa
 
 def test_each_batch_belongs_to_one_region_and_respects_the_limits() -> None:
     pairs = [(b"%04d" % at, b"v", 0) for at in range(2000)]
-    found = list(batches(iter(pairs), [b"", b"0700", b"1300"]))
+    found = list(batches(iter(pairs), [b"", b"0700", b"1300"], Limits()))
     assert [pair for batch in found for pair in batch] == pairs
     assert all(len(batch) <= BATCH_KEYS for batch in found)
     for border in (b"0700", b"1300"):
         assert not any(batch[0][0] < border <= batch[-1][0] for batch in found)
-    big = list(batches(iter([(b"a", bytes(400 << 10), 0), (b"b", bytes(400 << 10), 0)]), [b""]))
+    big = list(batches(iter([(b"a", bytes(400 << 10), 0), (b"b", bytes(400 << 10), 0)]), [b""], Limits()))
     assert [len(batch) for batch in big] == [1, 1]
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import re
 import shutil
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -25,10 +26,11 @@ from nokv.cli.backup.continuous.prune import prune
 from nokv.cli.backup.continuous.replay import verify_span
 from nokv.cli.backup.dump import BackupRefusedError, back_up
 from nokv.cli.backup.files import Directory, state_in
+from nokv.cli.backup.index import ALL_KEYS
 from nokv.cli.backup.restore import restore
 from nokv.cli.backup.source import open_source
 from nokv.cli.cluster.continuous_backup import show
-from nokv.client.routing.key_range import EVERYTHING
+from nokv.cli.selection import Selection
 from nokv.client.watching import tail
 from nokv.proto.ids import TS_STEP, Ts, physical_ms, ts_of
 from nokv.runtime.clocks import wall_ms
@@ -67,7 +69,7 @@ async def history(db: AsyncMemoryClient, path: Path, steps: int = 6) -> Moments:
 
 def state_at(path: Path, at: Ts | None) -> State:
     with ExitStack() as files:
-        source = open_source(files, Directory(path), at, EVERYTHING)
+        source = open_source(files, Directory(path), at, ALL_KEYS)
         return {key: value for key, value, _expire_ms in state_in(source.chain, b"", b"")}
 
 
@@ -123,11 +125,15 @@ async def test_a_prefix_is_restored_into_the_live_cluster_and_other_keys_stay(
         others = {b"k0": b"new", b"k2": b"old", b"k2a": b"new"}
 
         with pytest.raises(BackupRefusedError, match="choose a moment with --at"):
-            await restore(db, Directory(tmp_path), prefix=b"k1", replace=True)
+            await restore(db, Directory(tmp_path), selection=Selection([b"k1"]), replace=True)
         with pytest.raises(BackupRefusedError, match=r"keys with this prefix.*--replace"):
-            await restore(db, Directory(tmp_path), at=before, prefix=b"k1")
-        assert (await restore(db, Directory(tmp_path), at=before, prefix=b"k1", overwrite=True)).kept == 1
-        assert (await restore(db, Directory(tmp_path), at=before, prefix=b"k1", replace=True)).deleted == 1
+            await restore(db, Directory(tmp_path), at=before, selection=Selection([b"k1"]))
+        assert (
+            await restore(db, Directory(tmp_path), at=before, selection=Selection([b"k1"]), overwrite=True)
+        ).kept == 1
+        assert (
+            await restore(db, Directory(tmp_path), at=before, selection=Selection([b"k1"]), replace=True)
+        ).deleted == 1
         assert await state_of(db) == {**others, b"k1a": b"old", b"k1b": b"old"}
 
 
@@ -138,8 +144,8 @@ async def test_a_prefix_of_an_ordinary_backup_is_restored_but_no_other_moment(
     index = await back_up(db, tmp_path)
     await db.delete_range(prefix=b"\xff")
     with pytest.raises(BackupRefusedError, match="only the moment"):
-        await restore(db, Directory(tmp_path), at=Ts(index.ts + 1), prefix=b"\xff")
-    assert (await restore(db, Directory(tmp_path), prefix=b"\xff")).keys == 2
+        await restore(db, Directory(tmp_path), at=Ts(index.ts + 1), selection=Selection([b"\xff"]))
+    assert (await restore(db, Directory(tmp_path), selection=Selection([b"\xff"]))).keys == 2
 
 
 async def test_values_keep_their_time_of_expiry(tmp_path: Path) -> None:
@@ -457,6 +463,20 @@ async def test_pruning_keeps_all_later_moments_after_a_crash_at_any_step(
     assert step > 5
 
 
+@pytest.mark.parametrize("damaged", ["span-00002/base-*/part-*", "span-00002/log-*"])
+async def test_pruning_removes_nothing_if_a_file_that_stays_is_damaged(tmp_path: Path, damaged: str) -> None:
+    async with AsyncMemoryClient(clock=ManualClock(time.time() - 1000)) as lost:
+        moments = await history(lost, tmp_path, 1)
+    async with AsyncMemoryClient() as db, following(db, tmp_path, wait=False) as follower:
+        await follower.until(lambda: follower.metrics.gaps)
+        await db.put(b"new", b"x")
+        await follower.caught_up()
+    flip(max(tmp_path.glob(damaged)), -1)
+    with pytest.raises(BackupDamagedError):
+        prune(Archive(tmp_path), ts_of(wall_ms() - 500_000), wall_ms())
+    assert state_at(tmp_path, moments[0][0]) == moments[0][1]
+
+
 async def test_pruning_waits_for_readers_and_the_follower_continues(db: AsyncMemoryClient, tmp_path: Path) -> None:
     moments = await history(db, tmp_path, 3)
     async with following(db, tmp_path) as follower:
@@ -491,7 +511,12 @@ NOW_MS = 1_800_000_000_000
         ("2027-01-15T08:00:00Z", NOW_MS),
         ("2027-01-15T09:00:00.250+01:00", NOW_MS + 250),
         (datetime.fromtimestamp(NOW_MS // 1000).isoformat(" "), NOW_MS),
+        ("20270115T030000,25-0500", NOW_MS + 250),
+        ("2027-01-15_03:00-05", NOW_MS),
+        ("2027-01-15 09:00:00 +0100", NOW_MS),
+        ("2027-W02-5T08Z", NOW_MS),
         ("90s", NOW_MS - 90_000),
+        ("1h30min", NOW_MS - 5_400_000),
         ("7d", NOW_MS - 7 * 86_400_000),
         ("999999999d", 0),
     ],
@@ -503,6 +528,38 @@ def test_a_time_means_the_last_timestamp_of_its_millisecond(text: str, moment_ms
 @pytest.mark.parametrize("text", ["", "yesterday", "1800000000", "-5m", "1969-01-01", "9" * 20, "9999-12-31"])
 def test_other_texts_are_no_moments(text: str) -> None:
     with pytest.raises(ValueError, match="give a time such as"):
+        parse_moment(text, NOW_MS)
+
+
+@pytest.fixture
+def _berlin() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+@pytest.mark.usefixtures("_berlin")
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ("2027-01-15 08.30", "write 2027-01-15T08:30:00"),
+        ("2027-01-15_08-10", "write 2027-01-15T08:10:00"),
+        ("2027-01-15T08:30.15Z", "write 2027-01-15T08:30:15Z"),
+        ("2027-01-15T08:30-45", "write 2027-01-15T08:30:45"),
+        ("2027-01-15T8,30+01:00", "write 2027-01-15T08:30:00+01:00"),
+        ("2027-01-15T08.5", "invalid time of day"),
+        ("2027-01-15+01:00", "write 2027-01-15T00:00+01:00"),
+        ("2027-01-15-05:00", "write 2027-01-15T00:00-05:00 for midnight, or 2027-01-15T05:00"),
+        ("2026-10-25 02:30", "twice in the local zone, because the clocks change: write 2026-10-25T02:30:00+02:00 or"),
+        ("2027-03-28 02:30", "does not occur"),
+        ("1M", "minutes or months"),
+        ("7", "has no unit"),
+    ],
+)
+def test_an_ambiguous_moment_is_refused_with_its_likely_spelling(text: str, advice: str) -> None:
+    with pytest.raises(ValueError, match=re.escape(advice)):
         parse_moment(text, NOW_MS)
 
 

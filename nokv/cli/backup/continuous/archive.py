@@ -3,6 +3,8 @@
 One follower, one pruner and any number of readers can work at the same time. Only the follower writes span.json and
 adds spans. Only the pruner removes what readers use, and it waits for them. A directory gets its final name when it is
 complete, and loses this name before its files are removed.
+
+All files belong to the user of the follower, even if root prunes or follows once.
 """
 
 import fcntl
@@ -11,9 +13,9 @@ import os
 import shutil
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 import msgspec
 from google_crc32c import extend
@@ -25,7 +27,8 @@ from nokv.cli.backup.continuous.log import Log, LogEnd
 from nokv.cli.backup.continuous.moments import last_time_up_to, time_of
 from nokv.cli.backup.dump import BackupRefusedError
 from nokv.cli.backup.files import Chain, Directory, chain, numbered, replace_file, sync_directory
-from nokv.cli.backup.index import CONTINUOUS_FORMAT, BackupIndex
+from nokv.cli.backup.index import BOOK_NAME, CONTINUOUS_FORMAT, BackupIndex
+from nokv.cli.ownership import copy_owner, copy_owner_to_tree
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import KeyChange
 
@@ -36,6 +39,8 @@ LOCK_ATTEMPTS: Final = 20
 LOCK_PAUSE_S: Final = 0.05
 """A lock is tried for a second, because `is_followed` and a process that was just killed hold it for a moment."""
 STATE_NAME: Final = "span.json"
+_OWN_ENTRIES: Final = (BOOK_NAME, "*.lock", "span*")
+"""The entries of the directory that a follower or pruner creates or replaces, and that stay."""
 
 
 class Witness(Struct, frozen=True, forbid_unknown_fields=True):
@@ -175,6 +180,24 @@ class Archive:
         sync_directory(self.path)
         return self._span(number)
 
+    # ---- owner ------------------------------------------------------------------------------------------------------
+
+    def give_to_owner(self, path: Path) -> None:
+        """Give a new file or directory, with its content, the owner and mode of the backup's files."""
+        copy_owner_to_tree(self._model(), path)
+
+    def _model(self) -> os.stat_result:
+        """A file with the owner and mode of the backup. The follower's lock is the only one that is never replaced."""
+        lock = self.path / FOLLOW_LOCK
+        return (lock if lock.exists() else self.directory.index_path).stat()
+
+    def _return_files(self) -> None:
+        """Give the owner all files that this user has, including those that an interrupted command has left."""
+        if (model := self._model()).st_uid != os.geteuid():
+            for pattern in _OWN_ENTRIES:
+                for path in self.path.glob(pattern):
+                    copy_owner_to_tree(model, path)
+
     # ---- locks ------------------------------------------------------------------------------------------------------
 
     def following(self) -> AbstractContextManager[None]:
@@ -187,15 +210,32 @@ class Archive:
 
     @contextmanager
     def _alone(self, name: str, other: str) -> Iterator[None]:
-        (self.path / READ_LOCK).touch()
-        with open(self.path / name, "ab") as file:
+        self._open_lock(READ_LOCK).close()
+        with self._open_lock(name) as file:
             for _ in range(LOCK_ATTEMPTS):
                 if _try_lock(file.fileno(), fcntl.LOCK_EX):
                     break
                 time.sleep(LOCK_PAUSE_S)
             else:
                 raise BackupRefusedError(f"{self.path} is in use: {other}")
-            yield
+            try:
+                yield
+            finally:
+                with suppress(OSError):  # must not hide the cause of a failure
+                    self._return_files()
+
+    def _open_lock(self, name: str) -> BinaryIO:
+        """Open or create the file of an exclusive lock."""
+        path = self.path / name
+        if not path.exists():
+            model = self._model() if self.directory.index_path.exists() else None
+            with suppress(FileExistsError), open(path, "xb") as file:
+                if model is not None:
+                    copy_owner(model, file.fileno())
+        try:
+            return open(path, "r+b")  # NFS needs write access for the lock
+        except PermissionError:
+            return open(path, "rb")
 
     def is_followed(self) -> bool:
         """Whether a follower runs."""
@@ -218,7 +258,7 @@ class Archive:
     @contextmanager
     def removing(self) -> Iterator[None]:
         """Wait until all readers have ended, and keep new ones waiting."""
-        with open(self.path / READ_LOCK, "ab") as file:
+        with self._open_lock(READ_LOCK) as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
 

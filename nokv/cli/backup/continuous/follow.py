@@ -111,12 +111,11 @@ def _usable_index(archive: Archive) -> BackupIndex | None:
     """The index of a backup that can be continued; None if the directory is empty."""
     index = archive.directory.read_index()
     if index is None:
-        harmless = {FOLLOW_LOCK, READ_LOCK, archive.directory.new_index_path.name}
-        if archive.path.exists() and any(entry.name not in harmless for entry in archive.path.iterdir()):
+        if archive.directory.has_other_files(FOLLOW_LOCK, READ_LOCK):
             raise BackupRefusedError(f"{archive.path} is not empty and holds no backup: choose an empty directory")
     elif index.format == PARTIAL_FORMAT:
         raise BackupRefusedError(
-            f"{archive.path} has only a prefix, or was read from stopped nodes: use a new directory"
+            f"{archive.path} has only some prefixes, or was read from stopped nodes: use a new directory"
         )
     elif index.format != CONTINUOUS_FORMAT:
         chain(archive.directory)

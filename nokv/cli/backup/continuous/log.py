@@ -122,12 +122,10 @@ class Log:
         os.truncate(path, end.offset)
         return open(path, "ab")
 
-    def remove_up_to(self, ts: int, end: LogEnd) -> None:
-        """Remove the segments that have no commit above `ts`."""
+    def files_up_to(self, ts: int, end: LogEnd) -> list[Path]:
+        """The segments that have no commit above `ts`, the oldest first."""
         first = self._needed(ts, end)[0]
-        for segment in self._segments():
-            if segment < first:
-                self._file(segment).unlink()
+        return [self._file(segment) for segment in self._segments() if segment < first]
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 

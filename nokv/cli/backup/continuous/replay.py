@@ -14,13 +14,13 @@ from typing import Final
 
 import msgspec
 
+from nokv.access.rights import KeySet
 from nokv.cli.backup.blocks import Change
 from nokv.cli.backup.continuous.archive import Archive, Span, covered
 from nokv.cli.backup.continuous.moments import time_of
 from nokv.cli.backup.dump import BackupRefusedError
 from nokv.cli.backup.files import Chain, Directory, verify_chain, write_part
 from nokv.cli.backup.index import Part
-from nokv.client.routing.key_range import KeyRange
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import KeyChange
 
@@ -68,7 +68,7 @@ def _place(spans: Sequence[Span], at: Ts) -> str:
     return "before the beginning of the backup" if later is spans[0] else f"in a gap ({later.state.gap})"
 
 
-def chain_at(span: Span, at: Ts, keys: KeyRange, scratch: Path) -> Chain:
+def chain_at(span: Span, at: Ts, keys: KeySet, scratch: Path) -> Chain:
     """A verified chain with the state of `keys` at a timestamp of a span. Its last backup is written to `scratch`.
 
     Raises:
@@ -84,13 +84,13 @@ def chain_at(span: Span, at: Ts, keys: KeyRange, scratch: Path) -> Chain:
     return [*base, (directory, index)]
 
 
-def verify_span(span: Span) -> None:
-    """Check all bases of a span, and the log from the first base on.
+def verify_span(span: Span, since: int = 0) -> None:
+    """Check the bases of a span that are at or above a timestamp, and the log from the first of these bases on.
 
     Raises:
         BackupDamagedError, OSError.
     """
-    bases = span.bases()
+    bases = [ts for ts in span.bases() if ts >= since]
     for ts in bases:
         verify_chain(span.base_for(ts))
     for _change in span.log.changes(next(iter(bases), span.state.end.segment), LATEST, span.state.end):

@@ -1,0 +1,274 @@
+"""Finds out what a restore changes, and makes all its checks, without changing the cluster.
+
+A fault that is found half way would leave a cluster that has neither its old state nor that of the backup. So the plan
+checks the moment, all blocks, the selection, and each key against the user's rights and the cluster's limits.
+
+A restore concerns only the ranges that are both selected and in the backup. Other keys need no rights.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+import nokv
+from nokv.access.rights import ALL_RIGHTS, KeySet, Rights, rights_of
+from nokv.cli.backup.blocks import BackupDamagedError
+from nokv.cli.backup.clocks import cluster_time, source_time_ms
+from nokv.cli.backup.dump import PAGE, BackupRefusedError, Pair
+from nokv.cli.backup.files import Chain, Directory, state_in
+from nokv.cli.backup.index import outside, ranges_in
+from nokv.cli.backup.setup import restore_warnings, setup_of
+from nokv.cli.backup.source import Source, open_source
+from nokv.cli.common.output import duration, escaped
+from nokv.cli.selection import ALL, Selection, Warn, first_key_in
+from nokv.client.limits import Limits
+from nokv.client.routing.key_range import EVERYTHING, KeyRange
+from nokv.client.watching.tail import history_of
+from nokv.proto.ids import Ts, physical_ms
+
+JUMP_MS_MAX: Final = 3_000
+"""Longest jump of the oracle that values of the cluster must tolerate. A crash of its leader causes the same jump."""
+KEYS_SHOWN_MAX: Final = 10
+
+
+class Restored(Struct, frozen=True):
+    """The result of a restore: how many values were written, how many had expired and were skipped, and the timestamps
+    of the backups, beginning with the full backup.
+
+    `kept`, `deleted`: keys of the cluster that the backup lacks. `jump_ms`: how far the oracle was moved forward.
+    `delayed`: values that expire later than in the backup, by the duration of a commit.
+    `missing`: ranges about which the backup knows nothing. `lead_ms`: see Source.
+    """
+
+    keys: int
+    value_bytes: int
+    expired: int
+    chain: tuple[int, ...]
+    kept: int
+    deleted: int
+    jump_ms: int
+    delayed: int
+    missing: tuple[KeyRange, ...]
+    lead_ms: int
+
+
+class RestorePlan(NamedTuple):
+    """A restore that has passed all checks."""
+
+    source: Source
+    ranges: list[KeyRange]
+    is_own: bool
+    """The backup is from the present history of this cluster, so both have the same clock."""
+    reset_clock: bool
+    expected: Restored
+    """The result if no program writes meanwhile."""
+    overwritten: int
+    """The number of keys that are both in the cluster and in the backup."""
+    first_deleted: list[bytes]
+
+
+class Timing(NamedTuple):
+    """The present time of the backup's cluster, what is added to expiry times, and how far the oracle must jump."""
+
+    source_ms: int
+    shift_ms: int
+    jump_ms: int
+
+
+class LivePairs:
+    """The pairs of a backup in some ranges, without those that have expired at `now_ms`."""
+
+    def __init__(self, chain: Chain, ranges: Sequence[KeyRange], now_ms: int) -> None:
+        self.ranges: Final = ranges
+        self.expired = 0
+        """Counts the pairs that were left out."""
+        self._chain: Final = chain
+        self._now_ms: Final = now_ms
+
+    def between(self, start: bytes = b"", end: bytes = b"") -> Iterator[Pair]:
+        """The pairs between two bounds, in key order."""
+        for inside in (keys.within(start, end) for keys in self.ranges):
+            for pair in () if inside.is_empty else state_in(self._chain, inside.start, inside.end):
+                if 0 < pair[2] <= self._now_ms:
+                    self.expired += 1
+                else:
+                    yield pair
+
+
+async def plan_restore(
+    db: "nokv.AsyncClient",
+    files: ExitStack,
+    directory: Directory,
+    *,
+    at: Ts | None = None,
+    selection: Selection = ALL,
+    overwrite: bool = False,
+    replace: bool = False,
+    reset_clock: bool = False,
+    warn: Warn = lambda _text: None,
+) -> RestorePlan:
+    """Check a restore, and count its changes.
+
+    Args:
+        files: gets the locks and temporary files. The plan is valid until it is closed.
+        at: the moment to restore, by default the newest one in the backup.
+        selection: only these keys are restored, deleted, or a reason to refuse.
+        overwrite: replace existing keys, and continue an interrupted restore. Keys that are not in the backup stay.
+        replace: like `overwrite`, but keys that are not in the backup are deleted.
+        reset_clock: do not move the oracle above the timestamp of the backup.
+        warn: is called if the selection is implausible, or the cluster lacks rights or settings that the backup notes.
+
+    Raises:
+        BackupRefusedError: the backup lacks the moment, the cluster contains keys, or its oracle must not be moved.
+        BackupDamagedError: the backup is damaged.
+        SelectionError: the selection is misspelt.
+        nokv.NokvError: the cluster failed, the user lacks a right, or a key or value is above a limit.
+        OSError: the disk failed.
+    """
+    source = await asyncio.to_thread(open_source, files, directory, at, selection.keys)
+    origin, now = await history_of(db)
+    is_own = bool(origin) and origin == source.origin and now > source.newest.ts
+    if at is None and is_own and source.choices:
+        raise BackupRefusedError(
+            "the newest moment of the backup is from this cluster, and may have the mistake or loss that you want "
+            f"to undo: choose a moment with --at; the backup covers {source.choices}"
+        )
+    index = source.chain[-1][1]
+    ranges = [inside for keys in index.ranges for inside in ranges_in(selection.keys, keys.start, keys.end)]
+    missing = [inside for keys in index.missing for inside in ranges_in(selection.keys, keys.start, keys.end)]
+    in_cluster = partial(_first_in_cluster, db, ranges)
+
+    async def in_backup(keys: KeyRange) -> bytes | None:
+        return await asyncio.to_thread(_first_in_backup, directory, source, selection.keys, keys)
+
+    await selection.check("the backup", in_backup, warn, target=in_cluster)
+    if not (overwrite or replace) and await in_cluster(EVERYTHING) is not None:
+        raise BackupRefusedError(
+            f"the cluster holds keys {'with this prefix ' if outside(ranges) else ''}already: restore into an empty "
+            "cluster, or give --overwrite (keeps keys that the backup lacks) or --replace (deletes them)"
+        )
+    if not is_own:
+        for warning in restore_warnings(source.setup_directory, await setup_of(db)):
+            warn(warning)
+
+    rights = await _rights(db)
+    source_ms, _shift_ms, jump_ms = await timing_of(db, source, is_own=is_own, reset_clock=reset_clock)
+    if jump_ms and not rights.admin:
+        raise nokv.PermissionDeniedError(
+            f"the backup's clock is {duration(jump_ms)} ahead of this cluster's clock, and advancing the clock needs "
+            "the right admin: restore as an administrator, or give --reset-clock (fencing tokens then decrease)"
+        )
+    live = LivePairs(source.chain, ranges, source_ms)
+    keys, value_bytes = await asyncio.to_thread(_check_pairs, live.between(), rights.write, db.limits)
+    expired, overwritten, lacking, first_deleted = live.expired, 0, 0, list[bytes]()
+    async for found, is_in_backup in cluster_keys(db, live):
+        if is_in_backup:
+            overwritten += 1
+            continue
+        lacking += 1
+        if not replace:
+            _check_life(found, jump_ms)
+        elif not rights.write.has(found.key):
+            raise _denied("delete", found.key)
+        elif lacking <= KEYS_SHOWN_MAX:
+            first_deleted.append(found.key)
+    for untouched in outside(ranges) if jump_ms > JUMP_MS_MAX else ():
+        async for found in _keys_in(db, untouched):
+            _check_life(found, jump_ms)
+    kept, deleted = (0, lacking) if replace else (lacking, 0)
+    timestamps = tuple(index.ts for _directory, index in source.chain)
+    expected = Restored(
+        keys, value_bytes, expired, timestamps, kept, deleted, jump_ms, 0, tuple(missing), source.lead_ms
+    )
+    return RestorePlan(source, ranges, is_own, reset_clock, expected, overwritten, first_deleted)
+
+
+async def timing_of(db: "nokv.AsyncClient", source: Source, *, is_own: bool, reset_clock: bool) -> Timing:
+    """Compare the clocks of the backup and the cluster. Raises NokvError and BackupDamagedError."""
+    now = await cluster_time(db)
+    target_ms = physical_ms(now.ts)
+    source_ms = target_ms if is_own else source_time_ms(source.newest, now.wall_ms)
+    jump_ms = source_ms - target_ms + 1 if now.ts <= source.newest.ts and not reset_clock else 0
+    return Timing(source_ms, 0 if jump_ms else target_ms - source_ms, jump_ms)
+
+
+async def cluster_keys(db: "nokv.AsyncClient", live: LivePairs) -> AsyncIterator[tuple["nokv.KV", bool]]:
+    """The keys of the cluster in the ranges of `live`, each with whether it is among the pairs."""
+    pairs, known = live.between(), b""  # lower than every key
+    for keys in live.ranges:
+        async for found in _keys_in(db, keys):
+            if known < found.key:
+                known = next((key for key, _value, _expire_ms in pairs if key >= found.key), b"")
+            yield found, known == found.key
+
+
+def _keys_in(db: "nokv.AsyncClient", keys: KeyRange) -> AsyncIterator["nokv.KV"]:
+    return aiter(db.scan(keys.start, keys.end or None, keys_only=True, page=PAGE))
+
+
+# ---- the selection --------------------------------------------------------------------------------------------------
+
+
+async def _first_in_cluster(db: "nokv.AsyncClient", ranges: Sequence[KeyRange], keys: KeyRange) -> bytes | None:
+    for inside in (keys.within(wanted.start, wanted.end) for wanted in ranges):
+        if not inside.is_empty and (found := await first_key_in(db, inside)) is not None:
+            return found
+    return None
+
+
+def _first_in_backup(directory: Directory, source: Source, selected: KeySet, keys: KeyRange) -> bytes | None:
+    """A source has only the selected keys, so the backup is opened again for the range of another prefix."""
+    if selected.has_range(keys.start, keys.end):
+        return next((key for key, _value, _expire_ms in state_in(source.chain, keys.start, keys.end)), None)
+    with suppress(BackupDamagedError), ExitStack() as files:
+        other, at = KeySet([keys.start]), Ts(source.chain[-1][1].ts)
+        return _first_in_backup(directory, open_source(files, directory, at, other), other, keys)
+    return None
+
+
+# ---- rights and limits ----------------------------------------------------------------------------------------------
+
+
+async def _rights(db: "nokv.AsyncClient") -> Rights:
+    """The rights of the client. A key that has no user and was not refused so far is that of a node."""
+    reply = await db.access.read()
+    user = reply.policy.user(reply.user)
+    return rights_of(reply.policy, user) if reply.policy.enabled and user is not None else ALL_RIGHTS
+
+
+def _check_pairs(pairs: Iterator[Pair], writable: KeySet, limits: Limits) -> tuple[int, int]:
+    """Returns the number and size of the pairs. A LimitError has the largest size, so one change of a limit helps."""
+    count = size_bytes = key_bytes_max = value_bytes_max = 0
+    for key, value, _expire_ms in pairs:
+        if not writable.has(key):
+            raise _denied("write", key)
+        count += 1
+        size_bytes += len(key) + len(value)
+        key_bytes_max, value_bytes_max = max(key_bytes_max, len(key)), max(value_bytes_max, len(value))
+    if key_bytes_max > limits.key_bytes_max:
+        raise nokv.LimitError("key_bytes_max", limits.key_bytes_max, key_bytes_max)
+    if value_bytes_max > limits.value_bytes_max:
+        raise nokv.LimitError("value_bytes_max", limits.value_bytes_max, value_bytes_max)
+    return count, size_bytes
+
+
+def _denied(verb: str, key: bytes) -> "nokv.PermissionDeniedError":
+    return nokv.PermissionDeniedError(
+        f"this user may not {verb} the key {escaped(key):.80}, so nothing was restored: select the user's keys with "
+        "--prefix or --table, or restore as another user"
+    )
+
+
+def _check_life(kept: "nokv.KV", jump_ms: int) -> None:
+    """Raises BackupRefusedError if the jump of the oracle would cut the life of a key short."""
+    if kept.expire_ms and jump_ms > JUMP_MS_MAX:
+        raise BackupRefusedError(
+            f"the backup's clock is {duration(jump_ms)} ahead of this cluster's clock, and advancing the clock "
+            f"would expire keys that the backup lacks, such as {kept.key!r:.80}: restore into an empty cluster, "
+            "or give --replace (deletes such keys in the restored range) or --reset-clock (fencing tokens then "
+            "decrease)"
+        )

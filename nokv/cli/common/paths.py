@@ -1,0 +1,54 @@
+"""The type of arguments that name a file or directory of this machine.
+
+s3://bucket/daily, host:/backup and an unexpanded ~/backup are valid relative paths. A backup to them would succeed, and
+lie in the working directory.
+"""
+
+import os
+import re
+from typing import Any, Final
+
+import click
+
+from nokv.cli.common.questions import warn
+
+_URL: Final = re.compile(r"\s*([A-Za-z][A-Za-z0-9+.-]+)://")
+_REMOTE: Final = re.compile(r"[\w.-]+@[\w.-]+:|[\w.-]{2,}:/")
+
+
+class LocalPath(click.Path):
+    """Refuses a URL. Other misleading paths are refused too, unless their first directory exists: a script may have
+    used it for a long time."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Check the text, and convert it as click.Path does."""
+        text = os.fsdecode(value)
+        if not text:  # perhaps a variable of a script is not set
+            self.fail("the path is empty", param, ctx)
+        if url := _URL.match(text):  # the rest may have a password
+            self.fail(f"{url[1]}://... is a URL, not a path: {_instead_of(url[1])}", param, ctx)
+        if fault := self._fault(text):
+            if not os.path.exists(text.partition("/")[0]):
+                self.fail(f"{text!r:.80} {fault}; for a local path of this name, begin it with ./", param, ctx)
+            warn(f"{text!r:.80} means the local path {os.path.abspath(text)}")
+        return super().convert(value, param, ctx)
+
+    def _fault(self, text: str) -> str:
+        if _REMOTE.match(text):
+            return "looks like a path on another machine: give a local path, or mount the storage"
+        if text == "~" or text.startswith("~/"):
+            return f"was not expanded by a shell: write {os.path.expanduser(text)}"
+        if text == "-" and not self.file_okay:
+            return "looks like a standard stream, but the command needs a directory"
+        return ""
+
+
+def _instead_of(scheme: str) -> str:
+    if scheme == "nokv":
+        return "give the cluster with --url"
+    if scheme == "file":
+        return "omit file://"
+    return (
+        "give a local path and copy the files with another program, or mount the storage. "
+        f"Files that an earlier version has written for this URL are in ./{scheme}:"
+    )

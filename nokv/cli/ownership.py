@@ -1,0 +1,49 @@
+"""Gives new files the owner and mode of an existing file. Without this, a command that root runs once would leave files
+that the usual user can neither read nor remove."""
+
+import os
+import stat
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+_READ_BITS: Final = 0o444
+
+
+def copy_owner(model: os.stat_result, handle: int) -> None:
+    """Give an open file the owner, group and mode of a file, as far as this user and the file system may. Users who may
+    read the model may also enter a directory. Raises OSError."""
+    if sys.platform == "win32":
+        return
+    mode, present = model.st_mode & 0o777, os.fstat(handle)
+    if stat.S_ISDIR(present.st_mode):
+        mode |= (mode & _READ_BITS) >> 2 | present.st_mode & stat.S_ISGID
+    with suppress(OSError):
+        os.fchown(handle, -1, model.st_gid)  # a member of the group may do this, too
+    with suppress(OSError):
+        os.fchmod(handle, mode)
+    with suppress(OSError):
+        os.fchown(handle, model.st_uid, -1)
+
+
+def copy_owner_to_tree(model: os.stat_result, path: Path) -> None:
+    """`copy_owner` for all files and directories of this user at and below a path. Links are left alone, because they
+    may lead to other files of root. Raises OSError."""
+    _copy_to_entry(model, str(path), None)
+
+
+def _copy_to_entry(model: os.stat_result, name: str, directory: int | None) -> None:
+    try:
+        handle = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
+    except OSError:  # a symbolic link, a file of another user, or one that was removed meanwhile
+        return
+    try:
+        present = os.fstat(handle)
+        is_directory = stat.S_ISDIR(present.st_mode)
+        for entry in os.listdir(handle) if is_directory else ():
+            _copy_to_entry(model, entry, handle)
+        if present.st_uid == os.geteuid() and (is_directory or present.st_nlink == 1):
+            copy_owner(model, handle)
+    finally:
+        os.close(handle)

@@ -1,0 +1,142 @@
+"""The keys that --prefix and --table select for a backup, a restore or an export.
+
+A misspelt prefix is valid and selects nothing, so the command would succeed without doing its job. `Selection.check`
+compares each prefix with the keys that exist:
+
+- A table that does not exist is refused. So is a prefix without keys if a likely spelling of it has keys.
+- Any other prefix without keys gets a warning, because it may be right and only be empty today.
+- A prefix that covers tables in part, or by the beginning of their names, gets a warning.
+"""
+
+import re
+import shlex
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+import nokv
+from nokv.access.rights import KeySet
+from nokv.cli.common.output import encode
+from nokv.client.routing.key_range import KeyRange, prefix_end
+from nokv.tables.definition import TABLES, Layout
+
+Warn = Callable[[str], None]
+FirstKey = Callable[[KeyRange], Awaitable[bytes | None]]
+"""Finds the lowest key in a range; None if the range has no key."""
+
+TABLES_SHOWN_MAX: Final = 5
+
+_WILDCARD: Final = re.compile(rb"\.?\*|[?%\[]")
+_QUOTED: Final = re.compile(rb"""b?(["'])(.*)\1""")
+
+
+class SelectionError(Exception):
+    """A prefix or table is misspelt. The text has the likely spelling."""
+
+
+class Selection:
+    """Some prefixes and tables. Without any, it has all keys."""
+
+    def __init__(self, prefixes: Iterable[bytes] = (), tables: Iterable[str] = ()) -> None:
+        """Raises nokv.UsageError if the name of a table is invalid."""
+        self._prefixes: Final = list(dict.fromkeys(prefixes))
+        self._tables: Final = {Layout(name).definition: name for name in tables}
+        self.keys: Final = KeySet([*self._prefixes, *self._tables] or [b""])
+
+    async def check(self, name: str, source: FirstKey, warn: Warn, *, target: FirstKey | None = None) -> None:
+        """Compare the selection with the keys that exist.
+
+        Args:
+            name: of the source, for messages.
+            source: has the keys that the command reads.
+            target: has the keys that a restore replaces.
+
+        Raises:
+            SelectionError: see the module.
+        """
+        for prefix, table in self._tables.items():
+            if await source(_range_of(prefix)) is None:
+                likely = await _likely_option([prefix.lower()], source) or "a name that `nokv table list` shows"
+                raise SelectionError(f"{name} has no table {table}: give {likely}")
+        for prefix in self._prefixes:
+            if not prefix:  # perhaps a variable of a script is not set
+                warn("--prefix is empty, so it selects all keys")
+                continue
+            if await source(_range_of(prefix)) is not None:
+                await _check_tables(prefix, [source] if target is None else [source, target], warn)
+                continue
+            fault = f"{name} has no key with the prefix {_shown(prefix)}"
+            fault += ", and a prefix is no pattern" if _WILDCARD.search(prefix) else ""
+            fault += ", and --prefix is repeated for several prefixes" if b"," in prefix else ""
+            likely = await _likely_option(_spellings(prefix), source)
+            if likely and (target is None or await target(_range_of(prefix)) is None):
+                raise SelectionError(f"{fault}: give {likely}")
+            warn(f"{fault}; you may have meant {likely}" if likely else fault)
+
+
+ALL: Final = Selection()
+
+
+async def first_key_in(db: "nokv.AsyncClient", keys: KeyRange) -> bytes | None:
+    """The FirstKey of a cluster. Raises NokvError."""
+    async for found in db.scan(keys.start, keys.end or None, limit=1, keys_only=True):
+        return found.key
+    return None
+
+
+def _range_of(prefix: bytes) -> KeyRange:
+    return KeyRange(prefix, prefix_end(prefix))
+
+
+def _shown(prefix: bytes) -> str:
+    return shlex.quote(encode(prefix))
+
+
+def _spellings(prefix: bytes) -> Iterator[bytes]:
+    """Other prefixes that the user may have meant."""
+    quoted = _QUOTED.fullmatch(prefix.strip())
+    stem = _WILDCARD.split(quoted[2] if quoted else prefix.strip().removeprefix(b"^"))[0]
+    if stem or _WILDCARD.fullmatch(prefix):
+        others = (stem, stem.lower(), stem.partition(b",")[0] or stem, b"%s%s/" % (TABLES, stem.rstrip(b"/")))
+        yield from (other for other in dict.fromkeys(others) if other != prefix)
+
+
+async def _likely_option(prefixes: Iterable[bytes], source: FirstKey) -> str:
+    """The option for the first of these prefixes that has keys; "" if none has."""
+    for prefix in prefixes:
+        with suppress(nokv.PermissionDeniedError, nokv.LimitError):
+            if await source(_range_of(prefix)) is not None:
+                table = _table_of(prefix)
+                if prefix == b"%s%s/" % (TABLES, table):
+                    return f"--table {_shown(table)}"
+                return f"--prefix {_shown(prefix)}" if prefix else "no --prefix, for all keys"
+    return ""
+
+
+def _table_of(key: bytes) -> bytes:
+    return key.removeprefix(TABLES).partition(b"/")[0]
+
+
+async def _check_tables(prefix: bytes, places: Sequence[FirstKey], warn: Warn) -> None:
+    if not prefix.startswith(TABLES) or prefix == TABLES:
+        return
+    table, slash, inside = prefix.removeprefix(TABLES).partition(b"/")
+    if inside:
+        warn(f"--prefix {_shown(prefix)} has only a part of a table and its indexes: give --table {_shown(table)}")
+    elif not slash:
+        covered = {name for place in places for name in await _tables_in(_range_of(prefix), place)}
+        if others := sorted(covered - {table})[:TABLES_SHOWN_MAX]:
+            also, names = "also " if table in covered else "", ", ".join(map(_shown, others))
+            warn(
+                f"--prefix {_shown(prefix)} {also}covers every table with a longer name, such as {names}: "
+                f"--table {_shown(table) if table in covered else 'NAME'} selects a single table"
+            )
+
+
+async def _tables_in(keys: KeyRange, place: FirstKey) -> list[bytes]:
+    """The names of the first tables in a range, enough to show TABLES_SHOWN_MAX besides the wanted table."""
+    names: list[bytes] = []
+    while len(names) <= TABLES_SHOWN_MAX and not keys.is_empty and (key := await place(keys)) is not None:
+        names.append(_table_of(key))
+        keys = KeyRange(prefix_end(b"%s%s/" % (TABLES, names[-1])), keys.end)
+    return names

@@ -1,0 +1,284 @@
+"""The commands refuse ambiguous input, warn about implausible input, and check before they delete."""
+
+import asyncio
+import json
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+
+import nokv
+from nokv.cli import node as node_cli
+from nokv.cli.backup.continuous.archive import Archive
+from nokv.cli.backup.index import PARTIAL_FORMAT
+from nokv.cli.common import entry, questions
+from nokv.cli.data import data
+from nokv.client.limits import Limits
+from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
+from tests.cli.backup.following import following, restored
+
+Run = Callable[..., tuple[int, str]]
+KEYS = {b"item:1": b"old", b"order:1": b"old", b"user:1": b"old", b"user:2": b"old"}
+NOBODY = 65534
+
+
+@pytest.fixture
+def clock() -> ManualClock:
+    return ManualClock(time.time() - 3 * 86_400)
+
+
+@pytest.fixture
+def db(monkeypatch: pytest.MonkeyPatch, clock: ManualClock) -> Iterator[MemoryClient]:
+    """The store that the commands use."""
+    with MemoryClient(splits=[b"p", b"user:2"], clock=clock) as db:
+        monkeypatch.setattr(nokv, "AsyncClient", lambda _url, **_options: AsyncMemoryClient(db.store))
+        monkeypatch.setattr(nokv, "Client", lambda _url, **_options: MemoryClient(db.store))
+        db.put_many(KEYS)
+        yield db
+
+
+@pytest.fixture
+def run(db: MemoryClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+    """Run a command in an empty directory. Returns the exit code and all output."""
+    monkeypatch.chdir(tmp_path)
+
+    def run(line: str, *more: str) -> tuple[int, str]:
+        group = data if line.startswith(("export", "import", "watch")) else node_cli.node
+        return entry.run(group, "nokv", [*line.split(), *more]), "".join(capsys.readouterr())
+
+    return run
+
+
+def answer(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    """Be a person at a terminal."""
+
+    def ask(prompt: str) -> str:
+        sys.stdout.write(prompt)
+        return text
+
+    monkeypatch.setattr(questions, "on_terminal", lambda: True)
+    monkeypatch.setattr("click.termui.visible_prompt_func", ask)
+
+
+def files() -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in Path().rglob("*") if path.is_file() and path.suffix != ".lock"}
+
+
+def add_table(db: MemoryClient, name: str) -> "nokv.Table[dict[str, int]]":
+    table = nokv.Table(db, name, nokv.Json(dict[str, int]), key="id")
+    table.create()
+    table.put({"id": 1})
+    return table
+
+
+# ---- paths ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("line", ["backup {}", "backup b --since {}", "backup b --data-dir {}", "restore {}"])
+@pytest.mark.parametrize(
+    ("path", "cause"),
+    [("s3://key:secret@b/x", "is a URL"), ("me@host:/x", "another machine"), ("~/x", "not expanded"), ("", "empty")],
+)
+def test_a_path_that_is_not_local_is_refused(run: Run, line: str, path: str, cause: str) -> None:
+    code, output = run(line.removesuffix("{}"), path)
+    assert (code, cause in output, "secret" in output, os.listdir()) == (2, True, False, [])
+
+
+def test_an_odd_local_path_can_be_used(run: Run) -> None:
+    assert run("backup ./host:/monday")[0] == 0
+    code, output = run("backup host:/tuesday")
+    assert (code, "warning: 'host:/tuesday' means the local path" in output) == (0, True)
+
+
+def test_the_root_of_a_new_volume_is_an_empty_directory(run: Run, db: MemoryClient) -> None:
+    async def follow() -> None:
+        async with AsyncMemoryClient(db.store) as client, following(client, Path("live")):
+            pass
+
+    for name in ("full", "live"):
+        Path(name, "lost+found").mkdir(parents=True)
+    assert run("backup full")[0] == 0
+    asyncio.run(follow())
+    assert asyncio.run(restored(Path("full"))).keys() == asyncio.run(restored(Path("live"))).keys() == KEYS.keys()
+
+
+# ---- prefixes and tables --------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("selecting", ["backup", "restore"])
+def test_every_prefix_counts_and_the_keys_between_them_stay(run: Run, db: MemoryClient, selecting: str) -> None:
+    options = {"backup": "", "restore": "", selecting: "--prefix user: --prefix item: --prefix user:1"}
+    assert run(f"backup b {options['backup']}")[0] == 0
+    db.put_many(dict.fromkeys([*KEYS, b"item:2", b"order:2", b"user:3"], b"new"))
+    assert run(f"restore b --replace {options['restore']}")[0] == 0
+    assert dict(db.scan()) == KEYS | {b"order:1": b"new", b"order:2": b"new"}
+
+
+def test_an_increment_needs_the_same_prefixes_and_has_the_format_that_may_lack_ranges(
+    run: Run, db: MemoryClient
+) -> None:
+    assert run("backup full --prefix item: --prefix order: --prefix user:")[0] == 0
+    db.delete(b"order:1")
+    assert run("backup more --since full --prefix item: --prefix user:")[0] == 3
+    assert run("backup more --since full --prefix user: --prefix order: --prefix item:")[0] == 0
+    assert json.loads(Path("more/backup.json").read_text())["format"] == PARTIAL_FORMAT
+    assert asyncio.run(restored(Path("more"))) == dict(db.scan())
+
+
+@pytest.mark.parametrize("line", ["backup new", "restore b --replace"])
+def test_a_misspelt_selection_is_refused_with_the_likely_spelling(run: Run, db: MemoryClient, line: str) -> None:
+    add_table(db, "users")
+    run("backup b")
+    before = files()
+    for option, value, likely in (
+        ("--prefix", "users", "--table users"),
+        ("--table", "Users", "--table users"),
+        ("--table", "user", "a name that"),
+        ("--prefix", "*", "no --prefix"),
+        *(("--prefix", value, "--prefix user:") for value in ("user:*", "^user:.*", "'user:'", "USER:", "user:,item:")),
+    ):
+        code, output = run(line, "--prefix", "order:", option, value)
+        assert (code, f": give {likely}" in output) == (3, True), output
+    assert files() == before
+
+
+@pytest.mark.parametrize("line", ["backup new", "restore b --replace"])
+@pytest.mark.parametrize(
+    ("prefix", "warning"),
+    [
+        ("nobody:", "no key with the prefix nobody:"),
+        ("_table/users", "also covers every table with a longer name, such as users_archive: --table users"),
+        ("_table/users/r/", "only a part of a table"),
+    ],
+)
+def test_an_implausible_prefix_gets_a_warning(run: Run, db: MemoryClient, line: str, prefix: str, warning: str) -> None:
+    add_table(db, "users")
+    if line.startswith("restore"):  # the restore would delete the other table
+        run("backup b")
+    add_table(db, "users_archive")
+    code, output = run(line, "--prefix", prefix)
+    assert (code, warning in output) == (0, True), output
+
+
+def test_a_table_is_restored_without_tables_that_have_a_longer_name(run: Run, db: MemoryClient) -> None:
+    tables = add_table(db, "users"), add_table(db, "users_archive")
+    run("backup b")
+    for table in tables:
+        table.put({"id": 2})
+    code, output = run("restore b --table users --replace")
+    assert (code, "warning" in output, [table.get(2) for table in tables]) == (0, False, [None, {"id": 2}])
+
+
+# ---- restore --replace ----------------------------------------------------------------------------------------------
+
+
+def test_a_replacement_shows_its_deletes_and_waits_for_consent(
+    run: Run, db: MemoryClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run("backup b")
+    db.put_many({b"new:%02d" % number: b"" for number in range(12)})
+    before = dict(db.scan())
+    planned = json.loads(run("restore b --replace --dry-run --json")[1])
+    assert (planned["keys"], planned["overwritten"], planned["deleted"]) == (4, 4, 12)
+    answer(monkeypatch, "n")
+    for options, expected_code in (("--dry-run", 0), ("", 1)):
+        code, output = run(f"restore b --replace {options}")
+        assert (code, dict(db.scan())) == (expected_code, before)
+        assert "would delete 12 keys that the backup lacks:\n  new:00\n" in output and "and 2 more" in output
+    assert (run("restore b --replace --yes")[0], dict(db.scan())) == (0, KEYS)
+
+
+def test_a_value_above_the_limit_is_found_before_any_change(
+    run: Run, db: MemoryClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    db.put_many({b"x": bytes(300), b"y": bytes(400)})
+    run("backup b")
+    db.put_many({b"item:1": b"new", b"item:2": b"new"})
+    before = dict(db.scan())
+    monkeypatch.setattr(AsyncMemoryClient, "limits", Limits(value_bytes_max=200))
+    code, output = run("restore b --replace")
+    assert (code, "limits.value_bytes_max 400" in output, dict(db.scan())) == (3, True, before)
+
+
+def test_a_restore_whose_writes_fail_deletes_nothing_and_says_how_to_continue(
+    run: Run, db: MemoryClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run("backup b")
+    db.put(b"new", b"x")
+    monkeypatch.setattr(AsyncMemoryClient, "put_many", AsyncMock(side_effect=nokv.NokvError("the disk is full")))
+    code, output = run("restore b --replace")
+    assert (code, "repeat the restore" in output, db.get(b"new")) == (3, True, b"x")
+
+
+# ---- backup --prune -------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def live(run: Run, db: MemoryClient, clock: ManualClock) -> Archive:
+    """A continuous backup of the last three days."""
+
+    async def follow() -> None:
+        async with AsyncMemoryClient(db.store) as client, following(client, Path("live")):
+            await client.put(b"later", b"x")
+            clock.advance(3 * 86_400)
+
+    asyncio.run(follow())
+    return Archive(Path("live"))
+
+
+def test_pruning_shows_what_it_removes_and_waits_for_consent(
+    run: Run, live: Archive, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = files()
+    planned = json.loads(run("backup live --prune 1d --dry-run --json")[1])
+    answer(monkeypatch, "n")
+    for options, expected_code in (("--dry-run", 0), ("", 1)):
+        code, output = run(f"backup live --prune 1d {options}")
+        assert (code, "would remove the moments from" in output, files()) == (expected_code, True, before)
+    assert run("backup live --prune 1d --yes")[0] == 0
+    assert before.keys() - files().keys() == set(map(Path, planned["files"]))
+
+
+def test_minutes_that_may_mean_months_remove_days_only_with_consent(run: Run, live: Archive) -> None:
+    before = files()
+    code, output = run("backup live --prune 1m")
+    assert (code, "write 1min for minutes, or 31d for months" in output, files()) == (2, True, before)
+    assert run("backup live --prune 30min")[0] == 0
+    code, output = run("backup live --prune 1m")
+    assert (code, "warning: --prune 1m keeps 1 minute" in output) == (0, True)
+
+
+@contextmanager
+def as_user(uid: int) -> Iterator[None]:
+    os.seteuid(uid)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")
+def test_the_owner_can_use_a_backup_that_root_has_pruned(run: Run, live: Archive) -> None:
+    Path().chmod(0o755)
+    for path in (live.path, *live.path.rglob("*")):
+        os.chown(path, NOBODY, NOBODY)
+        path.chmod(0o750 if path.is_dir() else 0o640)
+    assert run("backup live --prune 2d")[0] == 0
+    owners = {(found.st_uid, found.st_gid, found.st_mode & 0o777) for found in map(Path.stat, live.path.rglob("*"))}
+    assert owners == {(NOBODY, NOBODY, 0o750), (NOBODY, NOBODY, 0o640)}
+
+    for path in (live.path / "prune.lock", *live.path.glob("span-*/base-*")):  # as version 0.3 has left them
+        os.chown(path, 0, 0)
+        path.chmod(0o755)
+    before = files()
+    with as_user(NOBODY):
+        code, output = run("backup live --prune 1d")
+    assert (code, "prune once as root" in output, files()) == (3, True, before)
+    assert run("backup live --prune 7d")[0] == 0
+    with as_user(NOBODY):
+        assert run("backup live --prune 1d")[0] == 0

@@ -245,6 +245,7 @@ PURE = [
     "manifest.catalog",
     "manifest.stores.membership",
     "manifest.group_zero.access",
+    "manifest.group_zero.clock_mark",
     "manifest.group_zero.grants",
     "manifest.compaction",
     "manifest.core",

@@ -25,6 +25,7 @@ from nokv.control.heartbeats import HeartbeatDelta, Heartbeats, RoundTrips
 from nokv.manifest.bootstrap import Started
 from nokv.manifest.compaction import CompactionRelay
 from nokv.manifest.group_zero.access import AccessDriver
+from nokv.manifest.group_zero.clock_mark import ClockMark
 from nokv.manifest.group_zero.data_format import FormatDriver, RaiseDirectory
 from nokv.manifest.group_zero.grants import ANSWERS, Grants, Relays
 from nokv.manifest.group_zero.oracle import OracleDriver
@@ -191,6 +192,7 @@ class ManifestCore:
         self._relays: Final = Relays(self.store_id, incarnation)
         self._grants: Final = Grants(self.store_id, replica, self.host.touch, self._relays, clock_ms)
         self._oracle_driver: Final = OracleDriver(self.store_id, machine, replica, self.heartbeats, self.host.touch)
+        self._clock_mark: Final = ClockMark(engine, state)
         self._scheduler: Final = SchedulerDriver(config, state, replica, self.heartbeats, self.moves)
         self._safe_point: Final = SafePointDriver(
             config.gc, self.store_id, incarnation, state, machine.oracle, workers=workers
@@ -308,6 +310,8 @@ class ManifestCore:
         self._access.tick(now_ms)
         self.processes.set_freshness(self._access.freshness, self.host.effects)
         self._oracle_driver.tick(wall_ms, now_ms)
+        if not self.host.checkpoint.blocks_engine:
+            self._clock_mark.tick(wall_ms, has_leader=bool(self._replica.leader))
         self._status.set_problems("oracle", self._oracle_driver.problems(self._config.manifest.tso_window_ms))
         self._propose_all(self._safe_point.tick(self.host.effects, now_ms))
         self.processes.tick(self.host.effects, now_ms)

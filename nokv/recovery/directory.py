@@ -5,18 +5,17 @@ changes too: it undoes a commit of a database that a crash has left unsynced.
 """
 
 import os
-import shutil
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from nokv.config import NodeConfig, NodeSection
 from nokv.manifest.catalog import read_entries
+from nokv.manifest.group_zero.clock_mark import window_age_ms
 from nokv.manifest.identity import StoreIdentity, read_identity
 from nokv.mvcc.scan_index.range_index import index_of
 from nokv.proto.ids import WorkerId
@@ -28,18 +27,15 @@ from nokv.recovery.survey import NodeFacts, Survey, survey_store
 from nokv.runtime import clocks
 from nokv.storage import datadir
 from nokv.storage.datadir import MANIFEST_PART, DataDir, DirectoryKind, MissingDataError, worker_directory
-from nokv.storage.disk import OverlayDisk, raise_os_error
-from nokv.storage.engine import Engine, UnfinishedError
+from nokv.storage.disk import OverlayDisk
+from nokv.storage.engine import Engine
 from nokv.storage.lmdb_engine.engine import DATA_FILE
-from nokv.storage.lmdb_engine.head import HEAD_FILE, restore_head
+from nokv.storage.lmdb_engine.head import restore_head
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from nokv.storage.overlay_engine import OverlayEngine
 from nokv.storage.sizes.buckets import buckets_of
 from nokv.storage.wal.log import Wal
 from nokv.workers.process_setup import open_part
-
-OLDEST_FILE_MS: Final = 1_600_000_000_000
-"""No log was written before this time (2020). Some archives and images set the times of all files to 1970."""
 
 
 class OpenPart(Struct, frozen=True):
@@ -76,7 +72,7 @@ def read_node(path: Path, *, untouched: bool = False) -> Iterator[StoppedNode]:
                 raise MissingDataError(part, lacks)
             if not untouched:
                 restore_head(part / "lmdb", part / "lmdb" / DATA_FILE)
-            reader = _reader(stack, part / "lmdb")
+            reader = stack.enter_context(LmdbReader(part / "lmdb"))
             return OpenPart(OverlayEngine(reader), Wal(OverlayDisk(part / "wal")))
 
         _lock(stack, path, DirectoryKind.NODE)
@@ -114,19 +110,6 @@ def write_node(path: Path) -> Iterator[StoppedNode]:
         yield StoppedNode(path, StoppedStore(manifest, workers), identity, datadir.read_start(path), progress)
 
 
-def facts_of(node: StoppedNode) -> NodeFacts:
-    """The facts for a survey. Raises StorageError."""
-    stamp, now_ms = datadir.inspect(node.path, DirectoryKind.NODE), clocks.wall_ms()
-    assert stamp is not None
-    log = node.path / MANIFEST_PART / "wal"
-    try:
-        written_ms = max(file.stat().st_mtime_ns for file in log.iterdir()) // 1_000_000
-    except OSError as error:
-        raise_os_error(error, f"looking at {log}")
-    idle_ms = max(0, now_ms - written_ms) if written_ms >= OLDEST_FILE_MS else 0
-    return NodeFacts(node.start, stamp.format, now_ms, idle_ms)
-
-
 def survey_node(node: StoppedNode) -> Survey:
     """The survey of a node from `read_node`. Its databases then have the result of the replay.
 
@@ -138,18 +121,13 @@ def survey_node(node: StoppedNode) -> Survey:
         raise RecoveryRefusedError(
             f"the recovery of {node.path} was interrupted: finish it with nokv-node recover --data-dir DIR --yes"
         )
-    return survey_store(node.store, node.identity, facts_of(node))
-
-
-def _reader(stack: ExitStack, database: Path) -> LmdbReader:
-    """Open a database. If a power failure has left a commit unfinished, open a temporary copy without this commit."""
-    with suppress(UnfinishedError):
-        return stack.enter_context(LmdbReader(database))
-    copy = Path(stack.enter_context(TemporaryDirectory(prefix="nokv-database-")))
-    for name in (DATA_FILE, HEAD_FILE):
-        shutil.copyfile(database / name, copy / name)
-    restore_head(copy, copy / DATA_FILE)
-    return stack.enter_context(LmdbReader(copy))
+    stamp, now_ms = datadir.inspect(node.path, DirectoryKind.NODE), clocks.wall_ms()
+    assert stamp is not None
+    survey = survey_store(node.store, node.identity, NodeFacts(node.start, stamp.format, now_ms, 0))
+    if survey.control is None:
+        return survey
+    idle_ms = window_age_ms(node.store.manifest.engine, survey.control.tso_ahead, now_ms)
+    return replace(survey, facts=replace(survey.facts, control_idle_ms=idle_ms))
 
 
 def _lock(stack: ExitStack, path: Path, holds: DirectoryKind) -> None:

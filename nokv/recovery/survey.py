@@ -54,7 +54,7 @@ class NodeFacts(Struct, frozen=True):
     data_format: int
     wall_ms: int
     control_idle_ms: int
-    """Time since the log of group 0 was last written, 0 if it is unknown."""
+    """Time since the store learned of the oracle's last window, 0 if it is unknown."""
 
 
 class Commit(Struct, array_like=True, frozen=True):

@@ -18,6 +18,7 @@ Grammar (column family: key):
               "C" "c"                   group 0: the cluster records
               "C" name, "P" name        other state of group 0, of the manifest process
               "P" "r" u64(region_id)    catalog: a local replica's description and worker
+              "P" "w"                   the oracle's time and this node's clock (nokv.manifest.group_zero.clock_mark)
               "P" "y"                   the progress of the store's last recovery (nokv.recovery.rewrite)
               "R" u64(region_id)        region state
               "A" u64(region_id)        apply state

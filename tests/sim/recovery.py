@@ -219,7 +219,7 @@ class RecoveryWorld(World):
             self.cluster.start_again(store_id)
 
     def _note_control_writes(self) -> None:
-        """Record what the modification times of files would tell."""
+        """Record how long each store has not heard of the oracle."""
         for store_id, node in self.cluster.nodes.items():
             appends = node.parts[MANIFEST].disk.appends
             if appends != self._control_written.get(store_id, (0, 0))[0]:

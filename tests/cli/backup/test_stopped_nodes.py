@@ -170,6 +170,14 @@ async def test_a_commit_that_a_power_failure_left_unfinished_is_undone_in_a_copy
     assert await restored(tmp_path / "backup") == stopped.state
 
 
+async def test_the_times_of_the_files_do_not_expire_values(stopped: Stopped, tmp_path: Path) -> None:
+    data_dir = shutil.copytree(stopped.data_dirs[0], tmp_path / "node")
+    for path in data_dir.rglob("*"):
+        os.utime(path, (1_700_000_000, 1_700_000_000))
+    assert back_up(tmp_path / "backup", data_dir) == 0
+    assert await restored(tmp_path / "backup") == stopped.state
+
+
 def test_a_directory_that_cannot_be_written_is_read(
     stopped: Stopped, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

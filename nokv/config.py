@@ -107,6 +107,9 @@ class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     routers: int = 0
     """Number of router processes, which share the ports for clients and nodes. 0: one for each worker, but only
     one if there are two workers."""
+    found_without: str = ""
+    """Ids of stores in the topology file for which a new cluster does not wait, such as 3 or 4,5. Remove it once the
+    cluster runs: with it, nodes that have lost their data may found a second, empty cluster."""
 
 
 class LabelsSection(Struct, frozen=True, forbid_unknown_fields=True):

@@ -66,7 +66,8 @@ def answer_hello(
         for store_id, nonce in routing.nonces
         if nonce.startswith(LOST_NONCE_PREFIX)
     )
-    own = _digest(dict(routing.nonces).get(routing.store_id, b""))
+    # A recovery renews the nonces. Without a digest, the clients of a separate recovery recognise this store by its id.
+    own = b"" if lost else _digest(dict(routing.nonces).get(routing.store_id, b""))
     return HelloReply(VERSION, routing.cluster_id, routing.store_id, version, routing.limits or dict(limits), own, lost)
 
 

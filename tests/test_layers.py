@@ -87,13 +87,14 @@ ALLOWED: dict[str, frozenset[str]] = {
             *STATUS,
         }
     ),
-    "status": frozenset({"proto", "config", "region.route_table", "region.spread", "runtime.clocks"}),
+    "status": frozenset({"proto", "config", "region.route_table", "region.spread", "runtime.clocks", "runtime.ports"}),
     "client": frozenset(
         {
             "proto",
             "region.route_table",
             "runtime.topology",
             "config",
+            "settings.units",
             "runtime.io_threads",
             "runtime.socket_events",
             "router.curve",
@@ -103,7 +104,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "tables": frozenset({"client", "proto"}),
     "node": OUTSIDE | {"storage.datadir", "storage.engine"},
     "testing": OUTSIDE,
-    "gateway": frozenset({"client", "proto", "access", "router.refusals", "status"}),
+    "gateway": frozenset({"client", "proto", "access", "router.refusals", "runtime.ports", "status"}),
     "cli.doctor": OUTSIDE | {"storage", "mvcc.records", "manifest.catalog", "manifest.identity"},
     "cli.recover": OUTSIDE | {"recovery", "storage", "manifest.identity", "control.tso"},
     "cli": OUTSIDE | {"tables"},

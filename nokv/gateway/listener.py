@@ -14,6 +14,7 @@ from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.resp import ErrorReply, encode
 from nokv.gateway.security.refusals import Refusals
 from nokv.gateway.security.tls import Tls, reason_of
+from nokv.runtime.ports import addresses_of
 
 BACKLOG: Final = 511
 """Number of connections that may wait to be accepted, as in Redis."""
@@ -52,12 +53,10 @@ class Listener:
         Raises:
             OSError: an address cannot be bound.
         """
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        found = await asyncio.to_thread(addresses_of, host)
         listening = []
         with ExitStack() as opened:
-            for family, address in dict.fromkeys((info[0], info[4][0]) for info in found):
-                if family == socket.AF_INET6 and len(found) > 1 and not socket.has_dualstack_ipv6():
-                    continue  # localhost on a machine without IPv6
+            for family, address in found:
                 bound = opened.enter_context(socket.create_server((address, port), family=family, backlog=BACKLOG))
                 bound.setblocking(False)
                 port = bound.getsockname()[1]

@@ -1,4 +1,5 @@
-"""Lets the routers of a node listen on the same TCP port, and keeps other processes off that port.
+"""Finds the addresses on which a server can listen. Lets the routers of a node listen on the same TCP port, and keeps
+other processes off that port.
 
 Each router has its own listening socket with SO_REUSEPORT, and the kernel spreads new connections evenly over the
 routers that run. But that option would also admit the routers of a second node of the same user. So the supervisor of
@@ -11,7 +12,31 @@ a node with several routers first claims the port:
    socket with SO_REUSEADDR that does not listen would admit a second claim.
 """
 
+import errno
 import socket
+
+
+def addresses_of(host: str) -> list[tuple[socket.AddressFamily, str]]:
+    """The addresses on which a server for `host` listens. This blocks while the name is resolved.
+
+    IPv6 addresses that this machine lacks are left out if others remain: /etc/hosts lists ::1 for localhost even if
+    IPv6 is switched off.
+
+    Raises:
+        OSError: the name is unknown.
+    """
+    infos = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+    found = list(dict.fromkeys((info[0], str(info[4][0])) for info in infos))
+    return [one for one in found if one[0] != socket.AF_INET6 or _has_ipv6_address(one[1])] or found
+
+
+def _has_ipv6_address(address: str) -> bool:
+    try:
+        with socket.socket(socket.AF_INET6) as trial:
+            trial.bind((address, 0))
+    except OSError as error:
+        return error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT)
+    return True
 
 
 def listen(address: tuple[str, int], *, backlog: int, shared: bool) -> socket.socket:

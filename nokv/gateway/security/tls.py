@@ -3,14 +3,20 @@
 - New connections get the context of the last valid files, and open connections continue.
 - Certificate and key are replaced one after the other, so they may not match for a moment. Invalid files are logged
   and change nothing.
+- A certificate that has expired or is not valid yet does not replace a valid one. At the start it causes a warning,
+  because clients that do not verify it still work.
 - Each version of the files gets a new context. So a client whose authority was removed cannot resume a TLS session.
 """
 
 import asyncio
 import logging
 import ssl
+from collections.abc import Callable
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
+
+from nokv.gateway.security.validity import Validity, validities
 
 log = logging.getLogger("nokv.gateway")
 
@@ -32,6 +38,15 @@ class TlsFiles(NamedTuple):
     """The authorities whose certificates clients need. "": clients need no certificate."""
 
 
+class _Version(NamedTuple):
+    """What was read from the files at one time."""
+
+    context: ssl.SSLContext
+    own: Validity
+    others: list[Validity]
+    """Those of intermediate certificates and authorities. Clients may not need them, so they only cause warnings."""
+
+
 class Tls:
     """The current context.
 
@@ -39,29 +54,52 @@ class Tls:
         TlsFileError: a file cannot be used.
     """
 
-    def __init__(self, files: TlsFiles) -> None:
+    def __init__(self, files: TlsFiles, clock: Callable[[], datetime] = lambda: datetime.now(UTC)) -> None:
         self.files: Final = files
+        self._clock: Final = clock
         self._stamp = _stamp_of(files)
-        self.context = _context_of(files)
+        self._used = _read(files)
+        self._waiting: _Version | None = None
+        """Changed files whose certificate is not valid now."""
+        self._logged: list[str] = []
+
+    @property
+    def context(self) -> ssl.SSLContext:
+        """The context for new connections."""
+        return self._used.context
 
     async def follow(self) -> NoReturn:
         """Use the files whenever they change, until the task is cancelled."""
+        self._log_faults(self._clock())
         while True:
             await asyncio.sleep(CHECK_S)
             await asyncio.to_thread(self.refresh)
 
     def refresh(self) -> None:
-        """Read the files if they have changed. This blocks."""
-        stamp = _stamp_of(self.files)
-        if stamp == self._stamp:
-            return
-        self._stamp = stamp
-        try:
-            self.context = _context_of(self.files)
-        except TlsFileError as error:
-            log.error("TLS continues with the previous files: %s", error)
-        else:
-            log.info("TLS uses the changed files for new connections")
+        """Read the files if they have changed, and log certificates that have expired. This blocks."""
+        stamp, now = _stamp_of(self.files), self._clock()
+        is_changed = stamp != self._stamp
+        if is_changed:
+            self._stamp, self._waiting = stamp, None
+            try:
+                self._waiting = _read(self.files)
+            except TlsFileError as error:
+                log.error("TLS continues with the previous files: %s", error)
+        if self._waiting is not None:
+            fault = self._waiting.own.fault(now)
+            if not fault or self._used.own.fault(now):
+                self._used, self._waiting = self._waiting, None
+                log.info("TLS uses the changed files for new connections")
+            elif is_changed:
+                log.error("TLS continues with the previous files: %s", fault)
+        self._log_faults(now)
+
+    def _log_faults(self, now: datetime) -> None:
+        faults = [fault for one in (self._used.own, *self._used.others) if (fault := one.fault(now))]
+        for fault in faults:
+            if fault not in self._logged:
+                log.warning("%s: handshakes that verify it fail; replace the file", fault)
+        self._logged = faults
 
 
 def _stamp_of(files: TlsFiles) -> list[tuple[int, ...]]:
@@ -75,6 +113,26 @@ def _stamp_of(files: TlsFiles) -> list[tuple[int, ...]]:
         else:
             stamps.append((found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns))
     return stamps
+
+
+def _read(files: TlsFiles) -> _Version:
+    context = _context_of(files)
+    own, *others = _validities_in("TLS certificate", files.certificate)
+    if files.client_ca:
+        others += _validities_in("TLS client CA", files.client_ca)
+    return _Version(context, own, others)
+
+
+def _validities_in(what: str, path: str) -> list[Validity]:
+    try:
+        found = validities(f"{what} {path}", Path(path).read_bytes())
+    except OSError as error:
+        raise TlsFileError(f"{what} {path}: {error.strerror}") from error
+    except ValueError as error:
+        raise TlsFileError(f"{what} {path} contains a certificate whose dates cannot be read") from error
+    if not found:
+        raise TlsFileError(f"{what} {path} contains no certificate in PEM format")
+    return found
 
 
 def _context_of(files: TlsFiles) -> ssl.SSLContext:
@@ -100,6 +158,7 @@ def _context_of(files: TlsFiles) -> ssl.SSLContext:
     if files.client_ca:
         _load_certificates(context, "TLS client CA", files.client_ca)
         context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an authority in the file need not be a root
     return context
 
 

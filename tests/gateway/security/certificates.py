@@ -4,20 +4,21 @@ import ssl
 import subprocess
 from pathlib import Path
 
-_NEW = "openssl req -x509 -days 2 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256"
+_NEW = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256"
 
 
 class Authority:
     """A certificate authority whose files are in `directory`."""
 
-    def __init__(self, directory: Path, name: str) -> None:
+    def __init__(self, directory: Path, name: str, parent: "Authority | None" = None) -> None:
         self._directory = directory
-        self.certificate, self._key = self._make(name, "-addext", "keyUsage=keyCertSign")
+        issuer = [] if parent is None else ["-CA", parent.certificate, "-CAkey", parent._key]
+        self.certificate, self._key = self._make(name, *issuer, "-days", "2", "-addext", "keyUsage=keyCertSign")
 
-    def issue(self, name: str) -> tuple[str, str]:
+    def issue(self, name: str, *, days: int = 2) -> tuple[str, str]:
         """The paths of a new certificate for localhost and of its key."""
         extensions = ["-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]
-        return self._make(name, "-CA", self.certificate, "-CAkey", self._key, *extensions)
+        return self._make(name, "-CA", self.certificate, "-CAkey", self._key, "-days", str(days), *extensions)
 
     def client_context(self, identity: tuple[str, str] | None = None) -> ssl.SSLContext:
         """The context of a client that trusts this authority."""

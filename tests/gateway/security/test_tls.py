@@ -5,6 +5,7 @@ import shutil
 import ssl
 import subprocess
 from collections.abc import Callable, Coroutine
+from datetime import UTC, datetime, timedelta
 from functools import wraps
 from pathlib import Path
 from typing import Any, ParamSpec
@@ -18,6 +19,7 @@ from nokv.cli.node import node
 from nokv.gateway import listener, server
 from nokv.gateway.security import tls as tls_module
 from nokv.gateway.security.tls import Tls, TlsFileError, TlsFiles
+from nokv.gateway.security.validity import validities
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_USAGE
 from tests.gateway.memory_gateway import serving
 from tests.gateway.security.certificates import Authority
@@ -95,6 +97,57 @@ async def test_clients_need_a_certificate_of_the_client_ca(
         assert await talk(port, authority.client_context(authority.issue("stranger"))) == b""
         assert await talk(port, authority.client_context(clients.issue("app"))) == b"+PONG\r\n+OK\r\n"
         assert metrics.accepted == 1
+
+
+@on_uvloop
+async def test_a_client_ca_need_not_be_a_root_and_admits_only_its_own_clients(
+    authority: Authority, files: TlsFiles, tmp_path: Path
+) -> None:
+    team = Authority(tmp_path, "team", parent=authority)
+    async with serving(tls=Tls(files._replace(client_ca=team.certificate))) as (port, _metrics):
+        assert await talk(port, authority.client_context(team.issue("app"))) == b"+PONG\r\n+OK\r\n"
+        assert await talk(port, authority.client_context(authority.issue("stranger"))) == b""
+
+
+def test_an_expired_certificate_does_not_replace_a_valid_one(
+    authority: Authority, caplog: pytest.LogCaptureFixture
+) -> None:
+    files = TlsFiles(*authority.issue("gateway", days=20_000))  # dates from 2050 on have another encoding
+    tls = Tls(files, lambda: datetime.now(UTC) + timedelta(days=3))
+    first = tls.context
+    authority.issue("gateway", days=2)
+    tls.refresh()
+    tls.refresh()
+    (message,) = caplog.messages
+    assert tls.context is first and f"previous files: TLS certificate {files.certificate} has expired at" in message
+
+
+def test_a_certificate_that_is_not_valid_yet_is_used_when_its_time_comes(files: TlsFiles, authority: Authority) -> None:
+    def begin() -> datetime:
+        return validities("", Path(files.certificate).read_bytes())[0].begin
+
+    now = begin()
+    tls = Tls(files, lambda: now)
+    first = tls.context
+    while begin() == now:  # the dates of certificates are whole seconds
+        authority.issue("gateway")
+    tls.refresh()
+    assert tls.context is first
+    now = begin()
+    tls.refresh()
+    assert tls.context is not first
+
+
+def test_certificates_that_expire_while_they_are_used_are_logged_once(
+    files: TlsFiles, authority: Authority, caplog: pytest.LogCaptureFixture
+) -> None:
+    now = datetime.now(UTC) + timedelta(hours=1)
+    tls = Tls(files._replace(client_ca=authority.certificate), lambda: now)
+    for _ in range(3):
+        tls.refresh()
+        now += timedelta(days=3)
+    expected = [f"TLS certificate {files.certificate}", f"TLS client CA {authority.certificate}"]
+    assert [message.partition(" has expired at ")[0] for message in caplog.messages] == expected
 
 
 @on_uvloop

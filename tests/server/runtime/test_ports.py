@@ -1,0 +1,23 @@
+"""The addresses on which a server for a host name listens."""
+
+import errno
+import socket
+from unittest.mock import Mock
+
+import pytest
+
+from nokv.runtime.ports import addresses_of
+
+V4, V6 = (socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")
+
+
+@pytest.mark.parametrize("number", [errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT])
+@pytest.mark.parametrize(("listed", "expected"), [([V6, V4, V4], [V4]), ([V6], [V6])])
+def test_without_ipv6_its_addresses_are_left_out_if_others_remain(
+    number: int, listed: list[tuple[int, str]], expected: list[tuple[int, str]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    infos = [(family, socket.SOCK_STREAM, 0, "", (address, 0)) for family, address in listed]
+    with monkeypatch.context() as patch:
+        patch.setattr(socket, "getaddrinfo", Mock(return_value=infos))
+        patch.setattr(socket, "socket", Mock(side_effect=OSError(number, "no IPv6")))
+        assert addresses_of("localhost") == expected

@@ -9,6 +9,7 @@ contains.
 - An unknown setting is an error in every source. The error names the most similar known setting.
 - Spaces and carriage returns around a text are dropped. Quotes around the value of an environment variable are dropped,
   too, because `docker run --env-file` keeps them.
+- A value that is valid but probably not meant causes a warning, and so does a setting that flags give twice.
 - Variables that Kubernetes sets for a service called nokv or nokv-... are not settings.
 """
 
@@ -34,11 +35,12 @@ from nokv.config import (
     http_addr,
 )
 from nokv.node.runtime_settings import CHANGEABLE
-from nokv.proto.labels import NO_LABELS
+from nokv.proto.labels import NO_LABELS, label_doubts
 from nokv.proto.region import PeerRole
 from nokv.runtime.text_files import NotTextError, bare, decode_text
 from nokv.runtime.topology import REPLICAS_DEFAULT, Topology, TopologyError, parse
 from nokv.settings.dependent_defaults import RULES, defaults_of_switches, following, refuse_large_values
+from nokv.settings.useful_ranges import doubt
 from nokv.settings.values import (
     DEFAULT_ORIGIN,
     DEPENDENT_ORIGIN,
@@ -54,6 +56,8 @@ ENV_PREFIX: Final = "NOKV_"
 ENV_RESERVED: Final = frozenset({"NOKV_URL", "NOKV_CONFIG", "NOKV_STATUS_TOKEN_FILE"})
 """Variables with our prefix that are not settings: the client's URL and the path of the configuration file."""
 FILE_DEFAULT: Final = "nokv.toml"
+_CREATED_PATHS: Final = ("node.data_dir", "node.run_dir")
+"""Settings with a directory that a node creates, so that a wrong path causes no error."""
 
 
 class Layer(Struct, frozen=True):
@@ -67,6 +71,8 @@ class Layer(Struct, frozen=True):
     misnamed: tuple[str, ...] = ()
     """A message for each variable that has no effect but whose name resembles a setting, such as NOKV_DATA_DIR."""
     is_file: bool = False
+    replaced: tuple[tuple[str, object], ...] = ()
+    """The values that a later value of the same source has replaced, with their paths."""
 
 
 class Settings(Struct, frozen=True):
@@ -119,7 +125,26 @@ def load(
         if env.misnamed:
             raise ConfigError("", env.misnamed[0])
         _check_join(config)
-    return Settings(config, origins, topology, tuple(sources), env.misnamed)
+    warnings = (*env.misnamed, *doubts_of(layers), *label_doubts(topology.labels if topology else {}))
+    return Settings(config, origins, topology, tuple(sources), warnings)
+
+
+def doubts_of(layers: Sequence[Layer]) -> list[str]:
+    """A warning for each value in force that is probably not meant. REQUIRES: `merge` accepts the layers."""
+    found = [
+        f"{path} is given more than once: {layer.values[path]!r:.80} counts, and {raw!r:.80} is ignored"
+        for layer in layers
+        for path, raw in layer.replaced
+    ]
+    last_layer_of = {path: layer for layer in layers for path in layer.values}
+    for path, layer in last_layer_of.items():
+        raw, origin = layer.values[path], layer.origins[path]
+        if text := doubt(path, raw):
+            found.append(f"{text} ({origin})")
+        if path in _CREATED_PATHS and re.match(r"~|\$|\w+://", str(raw)):
+            top = Path(str(raw)).parts[0]
+            found.append(f"{path} {raw!r:.80} is in a local directory named {top!r:.40}: give the full path ({origin})")
+    return found
 
 
 def _with_existing_data_dir(config: NodeConfig, layers: Sequence[Layer], cwd: Path) -> NodeConfig:
@@ -285,13 +310,15 @@ def flag_layer(flags: Mapping[str, object], sets: Iterable[str]) -> Layer:
     """
     values: dict[str, object] = dict(flags)
     origins = dict.fromkeys(values, "flag")
+    replaced = []
     for text in sets:
-        path, mark, value = text.partition("=")
+        path, mark, value = (part.strip() for part in text.partition("="))
         if not mark:
             raise ConfigError("", f"--set {text!r} has no '=': write section.key=value")
-        values[path.strip()] = value.strip()
-        origins[path.strip()] = "--set"
-    return Layer(values, origins)
+        if values.get(path, value) not in (value, value == "true"):  # a flag without a value is True
+            replaced.append((path, values[path]))
+        values[path], origins[path] = value, "--set"
+    return Layer(values, origins, replaced=tuple(replaced))
 
 
 def topology_layer(topology: Topology, store_id: int) -> Layer:

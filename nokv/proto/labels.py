@@ -5,6 +5,7 @@ are different racks. nokv.region.spread has the rules that follow from labels.
 """
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
 from msgspec import Struct
@@ -61,6 +62,22 @@ def label_fault(value: str) -> str:
     if value and not _LABEL.fullmatch(value):
         return f"{value!r} is not a label: use letters, digits, '.', '_' and '-', and begin with a letter or digit"
     return ""
+
+
+def label_doubts(labels: Mapping[StoreId, Labels]) -> list[str]:
+    """A warning for each group of failure domains whose names differ only in case or punctuation. If they are one
+    place, its loss can take a majority of a region's replicas."""
+    spellings: dict[tuple[str, ...], dict[str, StoreId]] = {}
+    for store_id, one in sorted(labels.items()):
+        for depth, name in enumerate(one.path):
+            domain = (*one.path[:depth], re.sub("[._]", "-", name.lower()))
+            spellings.setdefault(domain, {}).setdefault(name, store_id)
+    return [
+        f"the {LEVELS[len(domain) - 1]}s {' and '.join(f'{name} (node {at})' for name, at in names.items())} count as "
+        "different places: if they are the same, start their nodes with the same spelling"
+        for domain, names in spellings.items()
+        if len(names) > 1
+    ]
 
 
 def labels_text(given: dict[str, str]) -> str:

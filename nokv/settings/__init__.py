@@ -3,6 +3,7 @@ settings of a node (nokv.node.settings), and the manifest process for those of t
 
     units.py               the syntax of durations and sizes, which the options of commands share
     values.py              settings by dotted path, and their conversion from text
+    useful_ranges.py       warnings about values that are probably not meant
     dependent_defaults.py  defaults that follow other settings
     cluster.py             settings that are stored in the control plane
 """

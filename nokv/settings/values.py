@@ -1,25 +1,24 @@
 """The settings of a NodeConfig by dotted path, such as "raft.tick_ms", and their conversion from text.
 
 If the name of a setting ends in a unit, its value may have one: "200ms" for `tick_ms`, "64MiB" for `segment_bytes`.
+nokv.settings.units has the syntax.
 """
 
 import difflib
 import types
 from collections.abc import Mapping
 from functools import cache
-from typing import Any, Final, Union, get_args, get_origin, get_type_hints
+from typing import Any, Final, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from nokv.config import ConfigError, NodeConfig
+from nokv.settings.units import UnitError, parse_duration, parse_size
 
 DEFAULT_ORIGIN: Final = "default"
 DEPENDENT_ORIGIN: Final = "follows other settings"
 CLUSTER_ORIGIN: Final = "cluster"
 RUN_TIME_ORIGIN: Final = "config set"
-
-_MS: Final = {"ms": 1.0, "s": 1000.0, "m": 60_000.0, "h": 3_600_000.0}
-_BYTES: Final = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "kB": 10**3, "MB": 10**6, "GB": 10**9}
 
 
 @cache
@@ -63,10 +62,12 @@ def convert(path: str, raw: object, wanted: Any, origin: str) -> object:
         ConfigError: the value does not have this type.
     """
     value = 0 if raw == "auto" and path in ("node.workers", "node.routers", "router.io_threads") else raw
-    if isinstance(value, str) and not accepts_text(wanted):
-        value = _with_unit(path, value.strip())
     try:
+        if isinstance(value, str) and not accepts_text(wanted):
+            value = _with_unit(path, value.strip(), wanted)
         converted: object = msgspec.convert(value, wanted, strict=not isinstance(value, str))
+    except UnitError as error:
+        raise ConfigError(path, f"{error} ({origin})") from error
     except (msgspec.ValidationError, UnicodeEncodeError) as error:
         raise ConfigError(path, f"{raw!r} ({origin}): {error}") from error
     return converted
@@ -79,29 +80,31 @@ def accepts_text(wanted: Any) -> bool:
     return wanted is str
 
 
-def _with_unit(path: str, text: str) -> object:
-    """The number in "200ms" or "64MiB", converted to the unit in the setting's name. Other texts are returned
-    unchanged."""
-    digits = text.rstrip("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ")
-    unit = text[len(digits) :]
-    if not unit or not digits.strip():
-        return text
+def unit_of(path: str) -> Literal["B", "ms", "s"] | None:
+    """The unit in the name of a setting. None: it is no size and no duration."""
     name = path.rpartition(".")[2].removesuffix("_max").removesuffix("_min")
-    try:
-        number = float(digits)
-    except ValueError:
+    if "_bytes" in name:
+        return "B"
+    if name.endswith("_ms"):
+        return "ms"
+    return "s" if name.endswith("_s") and not name.endswith("_per_s") else None
+
+
+def _with_unit(path: str, text: str, wanted: Any) -> object:
+    """The number in "200ms" or "64MiB", in the unit of the setting. The text of another setting stays as it is.
+
+    Raises:
+        UnitError: the text is no such number.
+    """
+    unit = unit_of(path)
+    if unit is None:
         return text
-    if name.endswith("_ms") and unit in _MS:
-        return _whole(number * _MS[unit])
-    if name.endswith("_s") and unit in _MS:
-        return _whole(number * _MS[unit] / 1000)
-    if "_bytes" in name and unit in _BYTES:
-        return _whole(number * _BYTES[unit])
-    return text
-
-
-def _whole(number: float) -> int | float:
-    return int(number) if number.is_integer() else number
+    if unit == "B":
+        return parse_size(text.removesuffix("/s") if path.endswith("_per_s") else text)
+    number = parse_duration(text, unit)
+    if wanted is int and not isinstance(number, int):
+        raise UnitError(f"{text!r:.80} is not a whole number of {unit}: round it, or give a larger unit")
+    return number
 
 
 def hint(path: str) -> str:

@@ -12,6 +12,7 @@ import click
 
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import emit_json, table
+from nokv.cli.common.questions import warn
 from nokv.cli.common.reach import Reach, address_of
 from nokv.node.admin import AdminError, AdminRequest
 from nokv.proto.errors import UnknownKind
@@ -125,7 +126,7 @@ def _report_conflicts(answers: Answers) -> int:
     replies = [(store_id, answer) for store_id, answer in answers.items() if isinstance(answer, SettingsReply)]
     conflicts = [f"node {store_id}: {conflict}" for store_id, reply in replies for conflict in reply.conflicts]
     for conflict in conflicts:
-        click.echo(f"warning: {conflict}", err=True)
+        warn(conflict)
     return EXIT_DEGRADED if conflicts else EXIT_FINE
 
 

@@ -14,19 +14,22 @@ import msgspec
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, table
+from nokv.cli.common.questions import ask_to_continue, warn, yes_option
 from nokv.config import ConfigError, NodeConfig, check, from_json
 from nokv.node import runtime_settings
 from nokv.node.local_nodes import LocalNodeProcess, run_dir_of
 from nokv.node.rundir import EFFECTIVE_NAME
-from nokv.node.settings import Settings, file_layer, load, merge, read_topology, with_changes
+from nokv.node.settings import Settings, doubts_of, file_layer, load, merge, read_topology, with_changes
 from nokv.proto.key_text import hex_text, key_text
-from nokv.proto.labels import NO_LABELS, labels_text
+from nokv.proto.labels import NO_LABELS, label_doubts, labels_text
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_FINE, EXIT_UNREACHABLE
 from nokv.runtime.process import load_origins
 from nokv.runtime.text_files import NotTextError, decode_text
 from nokv.runtime.topology import Topology
-from nokv.settings.cluster import effective
-from nokv.settings.values import CLUSTER_ORIGIN, DEFAULT_ORIGIN, RUN_TIME_ORIGIN, flatten
+from nokv.settings.cluster import effective, is_cluster_wide
+from nokv.settings.useful_ranges import doubt
+from nokv.settings.values import CLUSTER_ORIGIN, DEFAULT_ORIGIN, RUN_TIME_ORIGIN, convert, flatten, unit_of
+from nokv.settings.values import schema as setting_types
 
 SET_POLL_S = 0.05
 
@@ -64,10 +67,12 @@ def show(
             )
         return of_cluster.show_nodes(url, topology, as_json=as_json)
     own = _load(config_path, sets)
+    for text in own.warnings:
+        warn(text)
     try:
         stored = of_cluster.stored_settings(url, topology) or {}
     except CommandError as error:  # a wrong $NOKV_URL must not hide the settings of this machine
-        click.echo(f"warning: the settings of the cluster are left out: {error.message}", err=True)
+        warn(f"the settings of the cluster are left out: {error.message}")
         stored = {}
     settings = effective(own.config, own.origins, stored)
     values = flatten(settings.config)
@@ -91,14 +96,18 @@ def check_file(file: Path) -> None:
     try:
         if file.suffix == ".json":
             topology = read_topology(file)
+            for text in label_doubts(topology.labels):
+                warn(text)
             click.echo(f"{file}: {len(topology.stores)} stores, {len(topology.regions)} regions", err=True)
             return
-        merged, _origins = merge([file_layer(decode_text(file.read_bytes()), str(file))])
-        check(merged)
+        layers = [file_layer(decode_text(file.read_bytes()), str(file))]
+        check(merge(layers)[0])
     except (OSError, NotTextError) as error:
         raise CommandError(f"{file}: {error}", EXIT_CONFIG) from error
     except ConfigError as error:
         raise CommandError(str(error), EXIT_CONFIG) from error
+    for text in doubts_of(layers):
+        warn(text)
     click.echo(f"{file}: sound", err=True)
 
 
@@ -167,16 +176,37 @@ def struct_fields(value: msgspec.Struct) -> dict[str, object]:
 @click.argument("path")
 @click.argument("value")
 @click.option("--cluster", is_flag=True, help="Store it in the control plane, for all nodes and all later starts.")
+@yes_option
 @reach_options
 @timeout_option(5.0)
-def set_value(path: str, value: str, cluster: bool, url: str, topology: str, timeout: float) -> int:
+def set_value(path: str, value: str, cluster: bool, yes: bool, url: str, topology: str, timeout: float) -> int:
     """Change a setting of the running nodes on this machine until they stop, or with --cluster that of the cluster.
 
     On this machine, log levels, intervals and thresholds can be changed, and all settings of schedule.*; for others the
     command prints the list and exits with code 5. The node that leads the control plane applies gc.* and schedule.*, so
     change them on all nodes. --cluster does that, for all settings of gc.*, limits.* and schedule.*.
+
+    A value far outside the useful range causes a warning, and a question on a terminal.
     """
+    if is_cluster_wide(path) if cluster else path in runtime_settings.CHANGEABLE:
+        value = _confirmed_value(path, value, CLUSTER_ORIGIN if cluster else RUN_TIME_ORIGIN, yes=yes)
     return _change_all(path, value, url, topology, timeout, cluster=cluster)
+
+
+def _confirmed_value(path: str, value: str, origin: str, *, yes: bool) -> str:
+    """The value to send. A duration or size loses its unit, because nodes of older versions know fewer units.
+
+    Raises:
+        CommandError: the value does not have the type of the setting, or the operator has not confirmed it.
+    """
+    try:
+        converted = convert(path, value, setting_types()[path], origin)
+    except ConfigError as error:
+        raise CommandError(str(error), EXIT_CONFIG) from error
+    if text := doubt(path, value):
+        warn(text)
+        ask_to_continue("Set it anyway?", yes=yes)
+    return str(converted) if unit_of(path) else value
 
 
 @config.command("unset")

@@ -1,6 +1,6 @@
 """`nokv-node keygen`: create CURVE keys for nodes and clients, and allow keys to connect."""
 
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 
 import click
@@ -8,7 +8,18 @@ import click
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
-from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW, KeyFileError, KeyPair, allow, make_key_file, make_node_dir
+from nokv.cli.common.questions import warn
+from nokv.proto.public_keys import NOT_PUBLIC, is_secret_or_mistyped
+from nokv.router.curve import (
+    CLIENTS_ALLOW,
+    NODE_KEY,
+    PEERS_ALLOW,
+    KeyFileError,
+    KeyPair,
+    allow,
+    make_key_file,
+    make_node_dir,
+)
 from nokv.runtime.exit_codes import EXIT_CONFIG
 
 
@@ -58,6 +69,12 @@ def allow_key(directory: Path, public_key: str, plane: str, until: datetime | No
     A node that joins a cluster must be in both lists (client and peer) of every node.
     """
     name = CLIENTS_ALLOW if plane == "client" else PEERS_ALLOW
+    if is_secret_or_mistyped(public_key):
+        raise CommandError(NOT_PUBLIC, EXIT_CONFIG)
+    if not any((directory / one).exists() for one in (NODE_KEY, CLIENTS_ALLOW, PEERS_ALLOW)):
+        warn(f"{directory} has no {NODE_KEY} and no allow list: a node reads only the lists in its --curve-dir")
+    if until is not None and until.date() < datetime.now(UTC).date():
+        warn(f"--until {until.date()} is in the past, so the key is not allowed, even if an earlier line lists it")
     try:
         allow(directory / name, public_key, until=until.date() if until else None, note=note)
     except (KeyFileError, OSError) as error:

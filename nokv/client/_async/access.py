@@ -12,7 +12,7 @@ from nokv.client._async.request_sender import RequestSender
 from nokv.client.call_context import CallContext
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.net import Request
-from nokv.client.errors import ProtocolError, error_of
+from nokv.client.errors import ProtocolError, UsageError, error_of
 from nokv.client.limits import BytesLike, as_bytes
 from nokv.proto.access import (
     AccessChange,
@@ -35,6 +35,7 @@ from nokv.proto.cluster_records import RECORDS_FORMAT, RecordsChanged
 from nokv.proto.errors import FormatTooLow
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO
+from nokv.proto.public_keys import NOT_PUBLIC, is_secret_or_mistyped
 
 APPLIED_S: Final = 1.0
 """Longest wait until the other nodes apply a change. They need one round trip, unless they are down."""
@@ -97,7 +98,10 @@ class AsyncAccess:
         await self._change("enable_access", SwitchAccess(True))
 
     async def disable(self) -> None:
-        """Give all rights to the keys in `clients.allow` again, and none to other keys. Users and roles stay stored."""
+        """Give all rights to the keys in `clients.allow` again, and none to other keys. Users and roles stay stored.
+
+        The list must have the key of an administrator, unless the client's key is that of a node.
+        """
         await self._change("disable_access", SwitchAccess(False))
 
     # ---- roles ------------------------------------------------------------------------------------------------------
@@ -161,7 +165,8 @@ class AsyncAccess:
 
     async def add_user(self, name: str, *, keys: Iterable[str] = (), roles: Iterable[str] = ()) -> None:
         """Create a user with public CURVE keys and existing roles. It is no error if the same user exists."""
-        await self._change("add_user", AddUser(User(_text("name", name), _texts("keys", keys), _texts("roles", roles))))
+        user = User(_text("name", name), _public_keys("keys", keys), _texts("roles", roles))
+        await self._change("add_user", AddUser(user))
 
     async def change_user(
         self,
@@ -173,7 +178,7 @@ class AsyncAccess:
         remove_roles: Iterable[str] = (),
     ) -> None:
         """Change the keys and roles of a user in one step."""
-        keys = _texts("add_keys", add_keys), _texts("remove_keys", remove_keys)
+        keys = _public_keys("add_keys", add_keys), _texts("remove_keys", remove_keys)
         roles = _texts("add_roles", add_roles), _texts("remove_roles", remove_roles)
         await self._change("change_user", ChangeUser(_text("name", name), *keys, *roles))
 
@@ -230,6 +235,14 @@ def _prefixes(argument: str, prefixes: Iterable[BytesLike]) -> tuple[bytes, ...]
     if isinstance(prefixes, str | bytes | bytearray | memoryview):
         raise TypeError(f"{argument} must be a list of prefixes, not {type(prefixes).__name__}")
     return tuple(as_bytes("prefix", prefix) for prefix in prefixes)
+
+
+def _public_keys(argument: str, keys: Iterable[str]) -> tuple[str, ...]:
+    """The client checks this, because a secret key must not reach the nodes, which store and log the keys of users."""
+    texts = _texts(argument, keys)
+    if any(map(is_secret_or_mistyped, texts)):
+        raise UsageError(NOT_PUBLIC)
+    return texts
 
 
 def _texts(argument: str, texts: Iterable[str]) -> tuple[str, ...]:

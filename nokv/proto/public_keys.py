@@ -1,0 +1,43 @@
+"""Tells public CURVE keys from secret and mistyped ones, which have the same form of 40 characters.
+
+A public key is a point of Curve25519 in the group of its base point (RFC 7748). A secret key is 32 random bytes, and
+only one in 32 of these is such a point.
+"""
+
+import struct
+from typing import Final
+
+from zmq.utils import z85
+
+_PRIME: Final = 2**255 - 19
+_GROUP_ORDER: Final = 2**252 + 27742317777372353535851937790883648493
+_A24: Final = 121665
+NOT_PUBLIC: Final = (
+    "the key is a secret key or is mistyped: give the public key, which is in the line `public` of the key file"
+)
+"""The message for such a key. It omits the key."""
+
+
+def is_secret_or_mistyped(text: str) -> bool:
+    """Whether a text has the form of a key, but cannot be the public key of any key pair."""
+    try:
+        key = z85.decode(text)
+    except (KeyError, ValueError, struct.error):
+        return False
+    u = int.from_bytes(key, "little")
+    return len(key) == 32 and not (0 < u < _PRIME and _is_in_group(u))
+
+
+def _is_in_group(u: int) -> bool:
+    """Whether the point times the order of the group is the point at infinity, by the ladder of RFC 7748."""
+    x2, z2, x3, z3 = 1, 0, u, 1
+    for bit in f"{_GROUP_ORDER:b}":
+        if bit == "1":
+            x2, z2, x3, z3 = x3, z3, x2, z2
+        aa, bb = (x2 + z2) ** 2, (x2 - z2) ** 2
+        da, cb = (x3 - z3) * (x2 + z2), (x3 + z3) * (x2 - z2)
+        x3, z3 = (da + cb) ** 2 % _PRIME, u * (da - cb) ** 2 % _PRIME
+        x2, z2 = aa * bb % _PRIME, (aa - bb) * (aa + _A24 * (aa - bb)) % _PRIME
+        if bit == "1":
+            x2, z2, x3, z3 = x3, z3, x2, z2
+    return z2 == 0

@@ -17,9 +17,13 @@ from typing import TYPE_CHECKING
 import click
 
 import nokv
+from nokv.cli.common.doubts import warn_of_key, warn_of_prefix
 from nokv.cli.common.entry import EXIT_CODES, CommandError, client_failure, run, standard_input, unread
 from nokv.cli.common.options import NODES
 from nokv.cli.common.output import from_argument, in_json, key_from_argument, write_line, write_value
+from nokv.cli.common.quantities import YEAR_S, Duration, timeout_type
+from nokv.cli.common.questions import warn
+from nokv.proto.key_text import B64, HEX
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 
 if TYPE_CHECKING:
@@ -27,6 +31,8 @@ if TYPE_CHECKING:
     from nokv.client.limits import ReadModeName
 
 FROM_STDIN = "-"
+DOUBTED_TTL_S = 10 * YEAR_S
+"""A longer --ttl without a unit is probably a Unix time or milliseconds."""
 
 
 @click.group(epilog=EXIT_CODES, context_settings={"help_option_names": ["-h", "--help"]})
@@ -39,11 +45,7 @@ def _reaching(command: Callable[..., int]) -> Callable[..., int]:
     """Options of every command."""
     options = (
         click.option("--url", help=f"{NODES}  [default: $NOKV_URL, else the local node]"),
-        click.option(
-            "--timeout",
-            type=click.FloatRange(min=0.001),
-            help="Longest time to wait, in seconds.  [default: the URL's, else 5]",
-        ),
+        click.option("--timeout", type=timeout_type(5), help="Longest time to wait.  [default: the URL's, else 5]"),
         click.option("--json", "as_json", is_flag=True, help="Print JSON, one object on each line."),
     )
     for option in reversed(options):
@@ -82,6 +84,7 @@ def get(
     elif value is not None:
         write_value(value, as_hex=as_hex)
     if value is None:
+        warn_of_key(key)
         raise CommandError("not found", EXIT_DEGRADED)
     return EXIT_FINE
 
@@ -89,9 +92,7 @@ def get(
 @data.command()
 @click.argument("key")
 @click.argument("value", default=FROM_STDIN)
-@click.option(
-    "--ttl", type=click.FloatRange(min=0, min_open=True), metavar="SECONDS", help="Time until the value expires."
-)
+@click.option("--ttl", type=Duration(doubt_s=DOUBTED_TTL_S), help="Time until the value expires.")
 @_common
 def put(
     key: str, value: str, ttl: float | None, url: str | None, timeout: float | None, as_json: bool, as_hex: bool
@@ -104,6 +105,8 @@ def put(
             content = from_argument(os.fsdecode(content), as_hex=True)
     else:
         content = from_argument(value, as_hex=as_hex)
+        if value.startswith((HEX, B64)):
+            warn(f"the value is stored as text, with its {value[: len(HEX)]} at the start: for bytes, use --hex")
     with _client(url, timeout) as db:
         db.put(wanted, content, ttl=ttl)
     if as_json:
@@ -117,6 +120,8 @@ def put(
 def delete(keys: tuple[str, ...], url: str | None, timeout: float | None, as_json: bool, as_hex: bool) -> int:
     """Delete keys, one after the other. A key without a value is not an error."""
     wanted = [key_from_argument(key, as_hex=as_hex) for key in keys]
+    for text in keys:
+        warn_of_key(text)
     with _client(url, timeout) as db:
         for key in wanted:
             db.delete(key)
@@ -146,10 +151,17 @@ def scan(
     as_hex: bool,
 ) -> int:
     """Print keys and values from START to END (exclusive) in key order, separated by a tab."""
+    low = key_from_argument(start, as_hex=as_hex)
+    high = None if end is None else key_from_argument(end, as_hex=as_hex)
+    warn_of_key(start)
+    warn_of_key(end or "")
+    warn_of_prefix(prefix or "")
+    if high and high <= low:
+        warn("the range has no keys, because END is not above START: give the lower key first, also with --reverse")
     with _client(url, timeout) as db:
         pairs = db.scan(
-            key_from_argument(start, as_hex=as_hex),
-            None if end is None else key_from_argument(end, as_hex=as_hex),
+            low,
+            high,
             prefix=None if prefix is None else key_from_argument(prefix, as_hex=as_hex),
             limit=limit,
             reverse=reverse,
@@ -194,6 +206,7 @@ def watch(
     are available (gc.lifetime_ms).
     """
     wanted = key_from_argument(prefix, as_hex=as_hex)
+    warn_of_prefix(prefix)
     with _client(url, timeout) as db, db.watch(prefix=wanted, since=since) as changes:
         for change in islice(changes, limit):
             if as_json:
@@ -246,7 +259,7 @@ def _encoding(_ctx: click.Context, _param: click.Parameter, name: str | None) ->
 @data.command("import")
 @click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
 @click.option("--format", "form", type=click.Choice(["ndjson", "csv"]), help="[default: by the content and the name]")
-@click.option("--ttl", type=click.FloatRange(min=0.001), help="Time until the values expire, in seconds.")
+@click.option("--ttl", type=Duration(0.001, doubt_s=DOUBTED_TTL_S), help="Time until the values expire.")
 @click.option("--skip", type=click.IntRange(min=0), default=0, metavar="ROWS", help="Rows to skip at the start.")
 @click.option("--key-column", default="key", show_default=True, help="Column or JSON field that has the keys.")
 @click.option("--value-column", default="value", show_default=True, help="Column or JSON field that has the values.")

@@ -26,7 +26,7 @@ def addresses_of(host: str) -> list[tuple[socket.AddressFamily, str]]:
         OSError: the name is unknown.
     """
     infos = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
-    found = list(dict.fromkeys((info[0], str(info[4][0])) for info in infos))
+    found: list[tuple[socket.AddressFamily, str]] = list(dict.fromkeys((info[0], str(info[4][0])) for info in infos))
     return [one for one in found if one[0] != socket.AF_INET6 or _has_ipv6_address(one[1])] or found
 
 

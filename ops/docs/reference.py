@@ -18,6 +18,7 @@ from typing import Any, Final
 import click
 
 from nokv import config
+from nokv.cli.common.quantities import Duration, Size
 from nokv.cli.data import data
 from nokv.cli.node import node
 from nokv.config import NodeConfig
@@ -78,9 +79,9 @@ workers = 8
 level = "debug"
 ```
 
-Times and sizes may have a unit: `"200ms"`, `"30s"`, `"10m"`, `"1h"`, `"64KiB"`, `"64MiB"`, `"1GiB"`. Numbers without
-one are in the unit that the name of the setting ends in. Unknown settings and contradictory values are refused with
-exit code 5.
+[Durations and sizes](commands.md#durations-and-sizes) may have a unit: `"200ms"`, `"10min"`, `"7d"`, `"512M"`. Numbers
+without one are in the unit that the name of the setting ends in. Unknown settings and contradictory values are refused
+with exit code 5. A value [far outside the useful range](../operate/settings.md#implausible-values) causes a warning.
 
 | command | purpose |
 |---|---|
@@ -208,6 +209,21 @@ for a shell.
 | `--json` | Print JSON. Each object has `schema`, the name of its format with a version, and `ts`, the time |
 | `-h`, `--help` | Describe the command |
 
+A command warns and continues if an option is repeated with different values (the last one counts), has an empty value,
+has another option as its value, or has no effect. It also warns about a prefix that looks like a pattern, such as
+`app:*`. Commands ask questions only on a terminal, and `--yes` skips them.
+
+## Durations and sizes
+
+Options, settings and the timeouts in a URL have the same syntax.
+
+| value | units | a number without a unit |
+|---|---|---|
+| `DURATION` | `ms`, `s`, `m` or `min`, `h`, `d`, `w`; several as in `2h30m` | seconds; for a setting, the unit in its name |
+| `SIZE` | `B`; `K`, `M`, `G`, `T` and `KiB` to `TiB` are powers of 1024; `kB`, `MB`, `GB`, `TB` are powers of 1000 | bytes |
+
+Texts with two meanings are refused: the duration `1M`, the size `100Mb`, and numbers with a comma.
+
 ## Exit codes
 
 | code | meaning |
@@ -303,6 +319,8 @@ def value_name(kind: click.ParamType) -> str:
     """What a value of this type is called."""
     if isinstance(kind, click.Choice):
         return "|".join(map(str, kind.choices))
+    if isinstance(kind, Duration | Size):
+        return kind.name.upper()
     if isinstance(kind, click.Path):
         return "FILE" if not kind.dir_okay else "DIR"
     return "N" if isinstance(kind, click.types.IntParamType | click.types.FloatParamType) else "TEXT"

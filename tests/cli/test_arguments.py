@@ -3,7 +3,7 @@
 import click
 import pytest
 
-from nokv.cli.common.arguments import arranged
+from nokv.cli.common.arguments import arranged, doubts
 from nokv.cli.common.entry import run
 from nokv.cli.data import data
 from nokv.cli.node import node
@@ -50,3 +50,36 @@ def test_a_malformed_address_is_a_usage_error(
 ) -> None:
     assert run(group, "nokv", arguments) == 2
     assert "neither an IPv4 address nor a host name" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("group", "given", "expected"),
+    [
+        (data, "--url A get k --url=B", "--url 'B' counts, not --url 'A'"),
+        (data, "scan --prefix a --prefix b --prefix c", "--prefix 'c' counts, not --prefix 'a' or --prefix 'b'"),
+        (node, "start --data-dir a --workdir b", "--workdir 'b' counts, not --data-dir 'a'"),
+        (node, "regions --timeout 1 show 1 --timeout 2", "--timeout '2' counts, not --timeout '1'"),
+        (node, "top -bn1 -n 2", "-n '2' counts, not -n '1'"),
+        (node, "demo --chaos --no-chaos", "--no-chaos counts, not --chaos"),
+        (node, "start --data-dir --insecure-bind", "--data-dir takes the next option, --insecure-bind, as its value"),
+        (node, "redis --tls-client-ca=", "the value of --tls-client-ca is empty"),
+    ],
+)
+def test_a_dropped_or_lost_value_causes_a_warning(group: click.Group, given: str, expected: str) -> None:
+    (warning,) = doubts(group, given.split())
+    assert expected in warning
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        "status --timeout 60 --timeout 1min --json --json",
+        "regions split --key a --key b",
+        "redis --metrics-addr=",
+        "top -s -cpu",
+        "config set -- --url=a --url=b",
+        "status --url",
+    ],
+)
+def test_a_line_that_loses_nothing_causes_no_warning(given: str) -> None:
+    assert not doubts(node, given.split())

@@ -5,6 +5,7 @@ the run is void. Errors and wrong answers are counted and make the run fail. The
 between the keys that are there already, and are deleted at the end if the run may have created them.
 """
 
+import math
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -19,9 +20,11 @@ from nokv.cli.bench.clients import fill_keys, measure
 from nokv.cli.bench.histogram import Histogram
 from nokv.cli.bench.load import BATCHES, KEYS_CHECKED, SIMPLE, LoadResult, LoadSpec, key_of
 from nokv.cli.bench.ycsb import MIXES
+from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import NODES, json_option
 from nokv.cli.common.output import emit_json, table
+from nokv.cli.common.quantities import Duration, Size, timeout_type
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 
 PERCENTILES = (50.0, 90.0, 99.0, 99.9)
@@ -108,11 +111,11 @@ class BenchResult(Struct, frozen=True):
     help="Requests per second, regardless of replies; 0: as fast as --clients allow.",
 )
 @click.option("--keys", type=click.IntRange(min=1), default=10_000, show_default=True, help="Number of keys.")
-@click.option("--value", "value_bytes", type=click.IntRange(0, 1 << 20), default=128, show_default=True)
-@click.option("--duration", type=click.FloatRange(min=0.1), default=10.0, show_default=True, help="Seconds to measure.")
+@click.option("--value", "value_bytes", type=Size(0, 1 << 20), default=128, show_default=True, help="Size of a value.")
 @click.option(
-    "--warmup", type=click.FloatRange(min=0), default=2.0, show_default=True, help="Seconds before measuring begins."
+    "--duration", type=Duration(0.1, doubt_s=10_000), default=10.0, show_default=True, help="Time to measure."
 )
+@click.option("--warmup", type=timeout_type(2, 0), default=2.0, show_default=True, help="Time before measuring begins.")
 @click.option("--procs", type=click.IntRange(1, 64), default=1, show_default=True, help="Client processes.")
 @click.option("--seed", type=int, default=7, show_default=True)
 @click.option(
@@ -146,6 +149,12 @@ def bench(
     """
     if workload in ("get-many", "put-many") and batch > keys:
         raise click.UsageError(f"--batch {batch} is larger than --keys {keys}: lower --batch or raise --keys")
+    if not math.isfinite(rate):
+        raise click.BadParameter(f"{rate} is not a rate: give 0 for no limit", param_hint="--rate")
+    if workload != "mixed":
+        warn_of_ignored(f"with the workload {workload}: add --workload mixed", "--reads")
+    if workload not in BATCHES:
+        warn_of_ignored(f"with the workload {workload}", "--batch")
     spec = LoadSpec(
         url, workload, keys, value_bytes, clients, rate, 0.0, warmup, duration, seed, reads=reads / 100, batch=batch
     )

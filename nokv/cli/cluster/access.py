@@ -5,19 +5,25 @@ the user is no administrator. A refused change changes nothing.
 """
 
 import os
+import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from nokv.access.policy import rights_text
+from nokv.cli.common.doubts import warn_of_prefix
 from nokv.cli.common.entry import CommandError, client_failure
 from nokv.cli.common.options import Command, json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, in_json, key_from_argument, table
+from nokv.cli.common.questions import ask_to_continue, warn, yes_option
+from nokv.client.config import config_of
 from nokv.gateway.security.passwords import PASSWORD_BYTES_MAX, hash_password
 from nokv.proto.access import Role, User
+from nokv.router.curve import read_key_file
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_USAGE
 
 if TYPE_CHECKING:
@@ -43,6 +49,23 @@ def connected(url: str, topology: str, timeout: float) -> Iterator["Access"]:
         raise CommandError(str(error), EXIT_DEGRADED) from error
     except nokv.NokvError as error:
         raise client_failure(error) from error
+
+
+def _confirm_own_loss(cluster: "Access", loses_admin: Callable[[User, set[str]], bool], *, yes: bool) -> None:
+    """Warn and ask if the administrator who makes a change could not take it back. `loses_admin` gets this user and its
+    roles with the right admin."""
+    reply = cluster.read()
+    own = reply.policy.user(reply.user)
+    if own is None or not reply.policy.enabled:
+        return
+    admin_roles = {one.name for one in reply.policy.roles if one.admin and one.name in own.roles}
+    if admin_roles and loses_admin(own, admin_roles):
+        warn(f"your key (user {own.name}) loses the right admin: first check that another administrator has access")
+        ask_to_continue("Give up the right?", yes=yes)
+
+
+def _is_own_key(url: str, topology: str, keys: Collection[str]) -> bool:
+    return read_key_file(Path(config_of(url, {"topology": topology or None}).key_file)).public.decode() in keys
 
 
 @click.group("access")
@@ -91,10 +114,19 @@ def enable(**place: Any) -> None:
 
 
 @access.command("disable")
+@yes_option
 @cluster_options
-def disable(**place: Any) -> None:
-    """Give all rights to the keys in clients.allow again, and none to other keys. Users and roles stay stored."""
+def disable(yes: bool, **place: Any) -> None:
+    """Give all rights to the keys in clients.allow again, and none to other keys. Users and roles stay stored.
+
+    The command is refused if that list has no key of an administrator, unless you use the key of a node.
+    """
     with connected(**place) as cluster:
+        policy = cluster.policy()
+        names = [one.name for one in policy.users if one.keys]
+        if policy.enabled and names:
+            warn(f"users lose all access to each node whose clients.allow lacks their keys: {', '.join(names):.500}")
+            ask_to_continue("Disable the access rights?", yes=yes)
         cluster.disable()
     click.echo("access rights are disabled")
 
@@ -107,10 +139,15 @@ def role() -> None:
     """Create, change and delete roles."""
 
 
-def _prefixes(_ctx: click.Context, _param: click.Parameter, texts: tuple[str, ...]) -> list[bytes]:
-    if "" in texts:  # often a variable that is not set
+def _prefixes(ctx: click.Context, _param: click.Parameter, texts: tuple[str, ...]) -> list[bytes]:
+    prefixes = [key_from_argument(text, as_hex=False) for text in texts]
+    if b"" in prefixes:  # often a variable that is not set
         raise click.BadParameter("the prefix is empty: give --read-all or --write-all for all keys")
-    return [key_from_argument(text, as_hex=False) for text in texts]
+    for text in () if ctx.command is revoke_rights else texts:
+        warn_of_prefix(text)
+        if re.fullmatch(r"_table/[^/]*[A-Za-z0-9]", text):
+            warn(f"{text} covers all tables whose names begin like this: for one table, give {text}/")
+    return prefixes
 
 
 def _prefix_option(name: str, text: str) -> Callable[[Command], Command]:
@@ -169,11 +206,14 @@ def grant_rights(name: str, **given: Any) -> None:
 @role.command("revoke")
 @click.argument("name")
 @_rights_options
+@yes_option
 @cluster_options
-def revoke_rights(name: str, **given: Any) -> None:
+def revoke_rights(name: str, yes: bool, **given: Any) -> None:
     """Take rights from the role NAME. Give prefixes exactly as they were granted."""
     rights = _take_rights(given, required=True)
     with connected(**given) as cluster:
+        if rights["admin"]:
+            _confirm_own_loss(cluster, lambda _own, admin_roles: admin_roles == {name}, yes=yes)
         cluster.revoke(name, **rights)
     click.echo(f"changed role {name}")
 
@@ -234,11 +274,17 @@ def grant_to_user(name: str, keys: tuple[str, ...], roles: tuple[str, ...], **pl
 @user.command("revoke")
 @click.argument("name")
 @_user_options
+@yes_option
 @cluster_options
-def revoke_from_user(name: str, keys: tuple[str, ...], roles: tuple[str, ...], **place: Any) -> None:
+def revoke_from_user(name: str, keys: tuple[str, ...], roles: tuple[str, ...], yes: bool, **place: Any) -> None:
     """Take keys or roles from the user NAME. This also applies to open connections."""
     _require_any(keys, roles)
+
+    def loses_admin(own: User, admin_roles: set[str]) -> bool:
+        return own.name == name and (admin_roles <= set(roles) or _is_own_key(place["url"], place["topology"], keys))
+
     with connected(**place) as cluster:
+        _confirm_own_loss(cluster, loses_admin, yes=yes)
         cluster.change_user(name, remove_keys=keys, remove_roles=roles)
     click.echo(f"changed user {name}")
 
@@ -273,10 +319,12 @@ def _read_password() -> bytes:
 
 @user.command("remove")
 @click.argument("name")
+@yes_option
 @cluster_options
-def remove_user(name: str, **place: Any) -> None:
+def remove_user(name: str, yes: bool, **place: Any) -> None:
     """Delete the user NAME. Its open connections lose their access."""
     with connected(**place) as cluster:
+        _confirm_own_loss(cluster, lambda own, _admin_roles: own.name == name, yes=yes)
         cluster.remove_user(name)
     click.echo(f"removed user {name}")
 

@@ -44,6 +44,8 @@ def operations(url: str, topology: str, history: int, timeout: float, as_json: b
     """List the operations on regions with plan, progress, and what they wait for."""
     import nokv
 
+    if history < 0:
+        raise click.BadParameter(f"{history} is negative: give 0 or more", param_hint="--history")
     try:
         with nokv.Client(url, topology=topology or None, timeout=timeout) as db:
             found = db.cluster.operations(history=history)

@@ -9,6 +9,7 @@ import click
 import msgspec
 from msgspec import Struct
 
+from nokv.cli.common.doubts import warn_of_ignored, warn_of_key
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option, wait_option
 from nokv.cli.common.output import emit_json, key_from_argument, table
@@ -79,6 +80,11 @@ class RegionRow(Struct, frozen=True):
 @click.pass_context
 def regions(ctx: click.Context, url: str, topology: str, data_dir: Path | None, timeout: float, as_json: bool) -> None:
     """List, split, merge and move regions. With --data-dir: list those of a stopped node."""
+    if data_dir is not None:
+        warn_of_ignored("with --data-dir", "--url", "--topology")
+    subcommand = regions.commands.get(ctx.invoked_subcommand or "ls")
+    if subcommand is not None and any(param.name == "wait" for param in subcommand.params):
+        warn_of_ignored(f"on {subcommand.name}: use --wait", "--timeout")
     ctx.obj = (lambda: read(url, topology, data_dir, timeout_ms=int(timeout * 1000)), as_json)
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_all)
@@ -162,6 +168,8 @@ def split(ctx: click.Context, region_id: int | None, keys: tuple[str, ...], as_h
     if place["data_dir"] is not None:
         raise CommandError("a stopped node's regions cannot be split: give --url or --topology", EXIT_USAGE)
     cuts = [key_from_argument(key, as_hex=as_hex) for key in keys]
+    for key in keys:
+        warn_of_key(key)
     import nokv
 
     try:

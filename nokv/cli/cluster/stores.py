@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING
 
 import click
 
+from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import duration, emit_json, table
-from nokv.proto.labels import labels_text
+from nokv.cli.common.questions import warn
+from nokv.proto.labels import label_doubts, labels_text
 from nokv.proto.stats import RECOVER_REMEDY
 from nokv.proto.stores import StoreState, StoreView
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
@@ -40,6 +42,9 @@ def stores(url: str, topology: str, gone: bool, timeout: float, as_json: bool) -
             found = db.cluster.stores(gone=gone)
     except nokv.NokvError as error:
         raise CommandError(f"cannot list the stores: {error}", EXIT_UNREACHABLE) from error
+    members = {view.info.id: view.labels for view in found if view.state is not StoreState.TOMBSTONE}
+    for text in label_doubts(members):
+        warn(text)
     if as_json:
         emit_json("nokv.stores.v1", {"stores": [row_of(view) for view in found]})
         return EXIT_FINE
@@ -79,6 +84,8 @@ def decommission(
     """Remove a node permanently: its replicas move to other nodes, then the node stops."""
     import nokv
 
+    if cancel:
+        warn_of_ignored("with --cancel", "--force", "--wait")
     began = time.monotonic()
     try:
         with nokv.Client(url, topology=topology or None, timeout=min(timeout, CALL_S_MAX)) as db:

@@ -3,10 +3,14 @@
 click accepts an option only directly behind the command that has it. `arranged` moves each option there before click
 parses the words. An option that is already valid at its position is not moved. Unknown words are not moved either, so
 that click reports them. Negative numbers are arguments.
+
+`doubts` finds what click accepts without a word: it keeps only the last value of a repeated option, and takes any word
+as a value.
 """
 
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import takewhile
 from typing import Final, NamedTuple
 
@@ -25,6 +29,85 @@ class _Level(NamedTuple):
 
 def arranged(root: click.Command, given: Sequence[str]) -> list[str]:
     """The words of a command line, with every option behind the command that has it."""
+    levels, names, parts = _divided(root, given)
+    if not names:
+        return list(given)
+    if any(map(_NUMBER.fullmatch, takewhile(lambda word: word != "--", parts[-1]))):
+        parts[-1] = _with_numbers(parts[-1], levels[-1].options)
+    return [*parts[0], *(word for name, part in zip(names, parts[1:], strict=True) for word in (name, *part))]
+
+
+def doubts(root: click.Command, given: Sequence[str]) -> list[str]:
+    """A warning for each option that is repeated with different values, or whose value seems to be lost."""
+    levels, _names, parts = _divided(root, given)
+    known = {name for level in levels for name in level.options}
+    found = []
+    for level, words in zip(levels, parts, strict=True):
+        uses: dict[click.Option, list[_Use]] = {}
+        for use in _uses(level.context, words):
+            uses.setdefault(use.option, []).append(use)
+            found.append(_lost_value(use, known))
+        for option, (*earlier, last) in uses.items():
+            dropped = [str(use) for use in earlier if use.meaning() != last.meaning()]
+            if dropped and not option.multiple:
+                found.append(f"an option is repeated: {last} counts, not {' or '.join(dict.fromkeys(dropped))}")
+    return [text for text in found if text]
+
+
+class _Use(NamedTuple):
+    """An option in a command line, with the name by which it is given. `value` None: it is a flag."""
+
+    option: click.Option
+    name: str
+    value: str | None
+
+    def __str__(self) -> str:
+        return self.name if self.value is None else f"{self.name} {self.value!r:.80}"
+
+    def meaning(self) -> object:
+        """A value that is equal for two spellings of the same thing, such as 60 and 1m."""
+        if self.value is None:
+            return self.name in self.option.secondary_opts
+        if isinstance(self.option.type, click.types.IntParamType | click.types.FloatParamType):
+            with suppress(click.BadParameter):
+                return self.option.type(self.value)
+        return self.value
+
+
+def _uses(context: click.Context, words: Sequence[str]) -> Iterator[_Use]:
+    """The options in the words of one command, as click reads them."""
+    options = {
+        name: option
+        for option in context.command.get_params(context)
+        if isinstance(option, click.Option)
+        for name in (*option.opts, *option.secondary_opts)
+    }
+    rest = list(reversed(words))
+    while rest and (word := rest.pop()) != "--":
+        is_long = word.startswith("--")
+        name, mark, tail = word.partition("=") if is_long else (word[:2], word[2:], word[2:])
+        if (option := options.get(name)) is None:
+            continue
+        if option.is_flag or option.count:
+            yield _Use(option, name, None)
+            if tail and not is_long:  # -bn1 is -b -n1
+                rest.append(f"-{tail}")
+        elif mark or rest:
+            yield _Use(option, name, tail if mark else rest.pop())
+
+
+def _lost_value(use: _Use, known: set[str]) -> str:
+    """A warning if the value seems to come from a shell variable that is not set, or "". An option whose help text has
+    "" takes the empty value on purpose."""
+    if use.value == "" and '""' not in (use.option.help or ""):
+        return f"the value of {use.name} is empty: give a value, or leave the option out"
+    if use.value is not None and _name(use.value) in known:
+        return f"{use.name} takes the next option, {_name(use.value)}, as its value: give a value after {use.name}"
+    return ""
+
+
+def _divided(root: click.Command, given: Sequence[str]) -> tuple[list[_Level], list[str], list[list[str]]]:
+    """The commands of a line, the names of the subcommands, and the words of each command."""
     levels = [_level(root)]
     names: list[str] = []
     words = list(given)
@@ -35,8 +118,6 @@ def arranged(root: click.Command, given: Sequence[str]) -> list[str]:
         names.append(words.pop(at))
         levels.append(_level(command, levels[-1].context))
         begins.append(at)
-    if not names:
-        return list(given)
     parts: list[list[str]] = [[] for _ in levels]
     at = 0
     while at < len(words):
@@ -50,9 +131,7 @@ def arranged(root: click.Command, given: Sequence[str]) -> list[str]:
         length = _length(word, levels[owner].options)
         parts[owner] += words[at : at + length]
         at += length
-    if any(map(_NUMBER.fullmatch, takewhile(lambda word: word != "--", parts[-1]))):
-        parts[-1] = _with_numbers(parts[-1], levels[-1].options)
-    return [*parts[0], *(word for name, part in zip(names, parts[1:], strict=True) for word in (name, *part))]
+    return levels, names, parts
 
 
 def _with_numbers(words: list[str], options: dict[str, int]) -> list[str]:

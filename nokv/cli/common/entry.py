@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, TextIO
 
 import click
 
-from nokv.cli.common.arguments import arranged
+from nokv.cli.common.arguments import arranged, doubts
 from nokv.runtime.exit_codes import (
     EXIT_DENIED,
     EXIT_FINE,
@@ -232,6 +232,8 @@ def _run(group: click.Group, name: str, given: Sequence[str]) -> int:
         if not given and not completing:
             click.echo(group.get_help(click.Context(group, info_name=name, **group.context_settings)), err=True)
             return EXIT_UNEXPECTED
+        for doubt in doubts(group, given):
+            click.echo(f"warning: {doubt}", err=True)
         result = group.main(args=arranged(group, given), prog_name=name, standalone_mode=False)
     except click.exceptions.NoArgsIsHelpError as error:
         click.echo(error.format_message(), err=True)

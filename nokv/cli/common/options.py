@@ -6,6 +6,8 @@ from typing import Any, Final, TypeVar
 import click
 from click.core import ParameterSource
 
+from nokv.cli.common.quantities import timeout_type
+
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 NODES: Final = "Nodes of the cluster, as nokv://host:port,host:port."
@@ -18,9 +20,8 @@ wait_option = click.option(
     "--wait",
     default=WAIT_S,
     show_default=True,
-    type=click.FloatRange(min=0.1),
-    metavar="S",
-    help="Longest time to wait, in seconds.",
+    type=timeout_type(WAIT_S, 0.1),
+    help="Longest time to wait.",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 
@@ -29,10 +30,10 @@ def timeout_option(default: float) -> Callable[[Command], Command]:
     """--timeout in seconds."""
     return click.option(
         "--timeout",
-        type=click.FloatRange(min=0.001),
+        type=timeout_type(default),
         default=default,
         show_default=True,
-        help="Longest time to wait, in seconds.",
+        help="Longest time to wait.",
     )
 
 

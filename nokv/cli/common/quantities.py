@@ -4,34 +4,57 @@ from typing import Final
 
 import click
 
+from nokv.cli.common.questions import warn
 from nokv.settings.units import UnitError, duration_text, parse_duration, parse_size, size_text
 
-LONGEST_S: Final = 100 * 365 * 86_400.0
+YEAR_S: Final = 365 * 86_400.0
+LONGEST_S: Final = 100 * YEAR_S
 """Longest duration of an option. Longer ones overflow the clocks."""
+WAIT_S_MAX: Final = 999_999.0
+"""Longest wait, about 11 days. It is the limit of a client's timeout."""
 
 
 class Duration(click.types.FloatParamType):
-    """A duration in seconds, such as 2.5, 200ms or 10min. With `endless`, "inf" is the longest duration."""
+    """A duration in seconds, such as 2.5, 200ms or 10min.
+
+    Args:
+        endless: it is a wait. "inf" and other values above WAIT_S_MAX mean that limit.
+        doubt_s: a number without a unit causes a warning from this value on, because it may mean milliseconds.
+    """
 
     name = "duration"
 
-    def __init__(self, min_s: float = 0.0, *, endless: bool = False) -> None:
+    def __init__(self, min_s: float = 0.0, *, endless: bool = False, doubt_s: float = LONGEST_S) -> None:
         self.min_s = min_s
         self.endless = endless
+        self.doubt_s = doubt_s
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float:
         """The seconds of a text or of a default."""
-        text = str(value)
+        text = str(value).strip()
+        if self.endless and text.lower() in ("inf", "infinity"):
+            return WAIT_S_MAX
         try:
-            is_infinite = self.endless and text.lower() in ("inf", "infinity")
-            seconds = LONGEST_S if is_infinite else float(parse_duration(text))
+            seconds = float(parse_duration(text))
         except UnitError as error:
             self.fail(str(error), param, ctx)
         if seconds < self.min_s:
             self.fail(f"{text} is too short: give at least {duration_text(self.min_s * 1000)}", param, ctx)
         if seconds > LONGEST_S and not self.endless:
             self.fail(f"{text} is more than 100 years: a number without a unit means seconds", param, ctx)
-        return min(seconds, LONGEST_S)
+        used_s = min(seconds, WAIT_S_MAX) if self.endless else seconds
+        if param is not None and isinstance(value, str) and not (ctx and ctx.resilient_parsing):
+            given, meaning = f"{param.opts[0]} {text}", duration_text(used_s * 1000)
+            if used_s < seconds:
+                warn(f"{given} is shortened to the longest wait, {meaning}")
+            elif seconds >= self.doubt_s and text[-1].isdigit():
+                warn(f"{given} is {meaning}, because a number without a unit means seconds: write {text}ms or {text}s")
+        return used_s
+
+
+def timeout_type(default_s: float, min_s: float = 0.001) -> Duration:
+    """The type of a timeout or an interval with this default."""
+    return Duration(min_s, endless=True, doubt_s=max(1000.0, 100 * default_s))
 
 
 class Size(click.types.IntParamType):

@@ -18,9 +18,11 @@ import uvloop
 from msgspec import Struct, structs
 
 import nokv
+from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
+from nokv.cli.common.quantities import timeout_type
 from nokv.config import HTTP_AUTO_STEP
 from nokv.node.admin import AdminError
 from nokv.node.startup.summary import counted
@@ -76,10 +78,10 @@ class Report(Struct):
 @click.option(
     "--for",
     "seconds",
-    type=click.FloatRange(min=1),
+    type=timeout_type(15, 1),
     default=15.0,
     show_default=True,
-    help="Duration of the load, in seconds.",
+    help="Duration of the load.",
 )
 @click.option("--keep", is_flag=True, help="Keep the cluster running until Ctrl-C.")
 @click.option("--data-dir", type=click.Path(file_okay=False, path_type=Path), help="Keep the data here.")
@@ -104,6 +106,8 @@ def demo(
 ) -> int:
     """Run a small cluster, kill a leader, check every acknowledged write."""
     say: Callable[[str], None] = (lambda _text: None) if as_json else click.echo
+    if chaos and nodes <= 2:
+        warn_of_ignored("with fewer than 3 nodes", "--chaos")
     began = time.monotonic()
     try:
         pairs = choose_ports(nodes, ports)

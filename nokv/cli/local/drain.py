@@ -60,6 +60,8 @@ def chosen(nodes: list[LocalNodeProcess], store_id: int | None) -> LocalNodeProc
     if len(wanted) == 1:
         return wanted[0]
     here = ", ".join(str(node.store_id) for node in nodes)
+    if store_id is not None:
+        raise CommandError(f"node {store_id} does not run on this machine, which has: {here}", EXIT_USAGE)
     raise CommandError(f"nodes {here} run on this machine: choose a node with --store-id", EXIT_USAGE)
 
 

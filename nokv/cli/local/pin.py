@@ -14,6 +14,7 @@ import click
 import msgspec
 from msgspec import Struct
 
+from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, table
@@ -81,6 +82,7 @@ def plan(workers: int | None, wish: str, script: bool, as_json: bool) -> int:
     places = read_cpu_infos(cpus.numbers)
     advised = choose_on_one_numa_node(places, min(count, len(places)))
     if script:
+        warn_of_ignored("with --script", "--json", "--pin")
         click.echo(machine_script(places, advised), nl=False)
     elif as_json:
         fields = {"note": made.note, "cpu_of": made.cpu_of, "advised": advised, "quota_cpus": cpus.quota}
@@ -164,6 +166,8 @@ def systemd(cpus: str | None) -> int:
     usable = pinning.read_cpus().numbers
     spelled = cpus or ",".join(map(str, usable))
     try:
+        if spelled in ("auto", "none"):
+            raise ConfigError("--cpus", f"systemd needs a list such as 0-3,6, not {spelled}")
         pinning.plan(spelled, 1, pinning.read_cpus())
     except ConfigError as error:
         raise CommandError(str(error), EXIT_CONFIG) from error

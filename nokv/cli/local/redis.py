@@ -12,6 +12,7 @@ import click
 import uvloop
 
 import nokv
+from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import reach_options
 from nokv.config import PORT_MAX, LogSection, is_loopback
@@ -76,6 +77,8 @@ def redis(
     if metrics_addr:
         tokens = _tokens(_place(metrics_addr)[0], metrics_token_file, insecure_bind=insecure_bind)
         page = HttpServer(metrics_addr, metrics_hosts, metrics.page, hosts_setting="--metrics-hosts", tokens=tokens)
+    else:
+        warn_of_ignored("without a --metrics-addr", "--metrics-hosts", "--metrics-token-file")
     try:
         db = nokv.AsyncClient(url, timeout=OPERATION_S, topology=topology or None)
     except nokv.UsageError as error:

@@ -7,6 +7,7 @@ reached in time.
 import codecs
 import os
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
@@ -179,16 +180,19 @@ def scan(
 
 
 def _moment(text: str) -> int | datetime:
-    """A timestamp of the store, or a time such as 2027-01-15T08:30:00Z."""
-    try:
-        return int(text) if text.isdecimal() else datetime.fromisoformat(text)
-    except ValueError:
-        raise ValueError(f"{text!r:.80} is neither a commit_ts nor a time such as 2027-01-15T08:30:00Z") from None
+    """A timestamp of the store, a time such as 2027-01-15T08:30:00Z, or an age such as 5min."""
+    from nokv.cli.backup.continuous.moments import parse_moment, time_of
+
+    if text.isdecimal():
+        return int(text)
+    return datetime.fromisoformat(time_of(parse_moment(text, time.time_ns() // 1_000_000)))
 
 
 @data.command()
 @click.argument("prefix", default="")
-@click.option("--since", type=_moment, metavar="TS", help="Begin after this commit_ts or ISO 8601 time instead of now.")
+@click.option(
+    "--since", type=_moment, metavar="TS", help="Begin after this commit_ts, ISO 8601 time or age instead of now."
+)
 @click.option("--limit", type=click.IntRange(min=1), help="End after this number of changes.")
 @_common
 def watch(

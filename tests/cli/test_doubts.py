@@ -55,6 +55,7 @@ def test_doubtful_input_causes_one_warning(group: click.Group, given: str, expec
     [
         (data, "put k v --ttl 7d --timeout 5000s"),
         (data, "scan a z"),
+        (data, "watch --since 5min"),
         (node, "access role add app --write app: --read _table/shop."),
         (node, "access role revoke app --write app:*"),
         (node, "regions merge 1 2 --wait 10min"),
@@ -81,6 +82,11 @@ def test_usual_input_causes_no_warning(group: click.Group, given: str, capsys: C
 def test_unclear_input_is_refused(given: str, cause: str, capsys: Capture) -> None:
     assert run(node, "nokv-node", given.split()) in (2, 5)
     assert cause in capsys.readouterr().err
+
+
+def test_a_watch_refuses_an_unclear_time(capsys: Capture) -> None:
+    assert run(data, "nokv", ["watch", "--since", "2027-01-15 08.30", *NO_NODE]) == 2
+    assert "write 2027-01-15T08:30:00" in capsys.readouterr().err
 
 
 def test_only_a_wait_may_be_endless() -> None:

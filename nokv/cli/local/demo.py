@@ -22,6 +22,7 @@ from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
+from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.quantities import timeout_type
 from nokv.config import HTTP_AUTO_STEP
 from nokv.node.admin import AdminError
@@ -84,7 +85,7 @@ class Report(Struct):
     help="Duration of the load.",
 )
 @click.option("--keep", is_flag=True, help="Keep the cluster running until Ctrl-C.")
-@click.option("--data-dir", type=click.Path(file_okay=False, path_type=Path), help="Keep the data here.")
+@click.option("--data-dir", type=LocalPath(file_okay=False, path_type=Path), help="Keep the data here.")
 @click.option(
     "--ports",
     type=click.Choice(["fixed", "auto"]),

@@ -8,6 +8,7 @@ import click
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
+from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.questions import warn
 from nokv.proto.public_keys import NOT_PUBLIC, is_secret_or_mistyped
 from nokv.router.curve import (
@@ -29,7 +30,7 @@ def keygen() -> None:
 
 
 @keygen.command("node")
-@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("directory", type=LocalPath(file_okay=False, path_type=Path))
 @json_option
 def node(directory: Path, as_json: bool) -> None:
     """Create DIRECTORY with a node's keys and two empty allow lists, for --curve-dir."""
@@ -41,7 +42,7 @@ def node(directory: Path, as_json: bool) -> None:
 
 
 @keygen.command("client")
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=LocalPath(dir_okay=False, path_type=Path))
 @json_option
 def client(file: Path, as_json: bool) -> None:
     """Create FILE with a client's keys, for nokv+curve://host?server_key=...&key=FILE."""

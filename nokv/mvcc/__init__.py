@@ -95,8 +95,8 @@ has requested after the write arrived (nokv.control).
 
 A conflict (a commit above start_ts) refuses the request, unless it is blind. All mutations of a blind request are
 committed at max(commit_ts, newest commit + 1), as long as the result is at most `ts_limit`. Up to `ts_limit`, the
-leader guarantees the third rule above. Two more rules handle duplicates: a request that finds its own commit on any key
-returns it and writes nothing; one that finds its own rollback record on any key is refused.
+leader guarantees the third rule above. Two more rules handle duplicates: a request that finds its own commit on all
+keys returns it and writes nothing; one that finds it on only some keys, or a rollback record on any key, is refused.
 
 Transactions over several regions: the primary's region decides
 ---------------------------------------------------------------

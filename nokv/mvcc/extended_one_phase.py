@@ -19,6 +19,7 @@ from nokv.mvcc.one_phase import (
     are_short_puts,
     commit_short_puts,
     existence_refusal,
+    repeated_outcome,
     ts_above_commits,
     write_commit,
     write_mutation,
@@ -54,9 +55,8 @@ def extended_one_phase(
     if is_simple and commit_short_puts(engine, request, commit_ts):
         return OnePhaseReply(commit_ts)
     states = [read_key_state(engine, mutation.key, start_ts) for mutation in request.mutations]
-    for state in states:
-        if state.outcome:
-            return OnePhaseReply(state.outcome)
+    if (repeated := repeated_outcome(request, states, safe_point)) is not None:
+        return repeated
     if start_ts < safe_point:
         return SnapshotTooOld(start_ts, safe_point)
     for state in states:

@@ -2,7 +2,7 @@
 transactions write to one region only, and need neither locks nor a second round trip.
 
 - A repeated request finds the first outcome and writes nothing, whatever has happened to the keys since. A
-  repeated request may also contain only some of the mutations.
+  repeated request may also contain only some of the mutations, but no others (`repeated_outcome`).
 - A refused request changes nothing, with one exception: a *blind* request that is refused for good leaves a
   rollback record, because the conflict alone would not refuse a repeated request.
 - Puts of short values to keys without conflicts take a shorter path: three lookups and one write for each key,
@@ -60,9 +60,8 @@ def one_phase(
     if are_short_puts(request) and request.start_ts >= safe_point and commit_short_puts(engine, request, commit_ts):
         return OnePhaseReply(commit_ts)
     states = [read_key_state(engine, mutation.key, request.start_ts) for mutation in request.mutations]
-    for state in states:
-        if state.outcome:
-            return OnePhaseReply(state.outcome)
+    if (repeated := repeated_outcome(request, states, safe_point)) is not None:
+        return repeated
     if request.start_ts < safe_point:
         # This check comes before the check for conflicts. WriteConflict tells the client that nothing was written. But
         # the transaction may have committed, and garbage collection may have removed its record.
@@ -86,6 +85,31 @@ def one_phase(
     for mutation, state in zip(request.mutations, states, strict=True):
         write_mutation(engine, mutation, state, effective_ts)
     return OnePhaseReply(effective_ts)
+
+
+def repeated_outcome(
+    request: OnePhaseRequest, states: Sequence[KeyState], safe_point: Ts
+) -> OnePhaseReply | WriteConflict | SnapshotTooOld | None:
+    """The reply if a key has a commit with the request's start_ts. None if no key has such a commit.
+
+    Clients choose the start_ts, so the commit may belong to another request, even of another user. The request is a
+    repetition only if all keys that it writes have the same commit, or a lock that this commit decides.
+
+    The caller must write nothing, not even a rollback record: replicas of version 0.3 write nothing for such a request,
+    and differ only in their reply. The refusal is final nevertheless, because the commit refuses every duplicate.
+    """
+    committed = next((state for state in states if state.outcome), None)
+    if committed is None:
+        return None
+    assert committed.outcome
+    if all(
+        state.outcome == committed.outcome or state.locked_by_self or mutation.op is MutationOp.CHECK_NOT_EXISTS
+        for mutation, state in zip(request.mutations, states, strict=True)
+    ):
+        return OnePhaseReply(committed.outcome)
+    if request.start_ts < safe_point:  # garbage collection may have removed the other records
+        return SnapshotTooOld(request.start_ts, safe_point)
+    return WriteConflict(committed.key, b"", request.start_ts, request.start_ts, committed.outcome)
 
 
 def write_mutation(engine: Engine, mutation: Mutation, state: KeyState, commit_ts: Ts) -> None:

@@ -377,11 +377,13 @@ class PeerTxnStatusRequest(Struct, array_like=True, frozen=True):
 
 class PeerTxnStatusReply(Struct, array_like=True, frozen=True):
     """The outcome of a transaction. With commit_ts > 0, the transaction is committed. With commit_ts 0, the
-    transaction was rolled back, unless it is `alive`."""
+    transaction was rolled back, unless it is `alive`. `primary`: that of the request, because transactions of different
+    users may have the same start_ts. Nodes of version 0.3 and older do not send it."""
 
     start_ts: Ts
     commit_ts: Ts
     alive: bool = False
+    primary: bytes = b""
 
 
 class StoreHeartbeat(Struct, array_like=True, frozen=True):

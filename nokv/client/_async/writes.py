@@ -270,8 +270,7 @@ class Writes:
         """Commit writes of keys of one region, whatever the keys held before. Returns the commit timestamp.
 
         `pending_writes` is called for each attempt. It may leave out writes whose callers have ended, but never adds
-        one. So every earlier attempt had the keys of the last one, and the store recognises a retry by any of these
-        keys.
+        one. So every earlier attempt had the keys of the last one, and the store recognises a retry by these keys.
 
         Raises:
             ManyRegionsError: the keys lie in several regions, and nothing was written.
@@ -279,8 +278,10 @@ class Writes:
         """
         first = _last_mutations(pending_writes())
         write = _Attempts(first[0].key, has_ttl=any(mutation.ttl_ms for mutation in first))
+        writes: Sequence[PendingWrite] = ()
 
         def build(region: Region) -> bytes:
+            nonlocal writes
             writes = pending_writes()
             mutations = _last_mutations(writes)
             write.key = mutations[0].key
@@ -293,7 +294,7 @@ class Writes:
         try:
             return (await self._commit(ctx, Kind.KV_ONE_PHASE, write, build, _decode_one_phase, on_refusal)).commit_ts
         except ManyRegionsError:
-            if ctx.maybe_applied and (commit_ts := await self._find_outcome(ctx, write.key, write.start_ts)):
+            if ctx.maybe_applied and (commit_ts := await self._find_outcome(ctx, writes, write.start_ts)):
                 return commit_ts
             raise
 
@@ -383,15 +384,20 @@ class Writes:
         keys = [mutation.key for write in pending_writes() for mutation in write.mutations]
         return dict.fromkeys(keys, await self._one_phase(ctx, pending_writes, on_refusal))
 
-    async def _find_outcome(self, ctx: CallContext, key: bytes, start_ts: Ts) -> Ts:
-        """The commit timestamp of a one-phase write that cannot be repeated. 0: it was not applied and never will
-        be."""
-        now_ts = await self._oracle.get_timestamp(ctx)
-        status = await self._resolver.ask(
-            ctx, primary=key, start_ts=start_ts, read_ts=Ts(0), now_ts=now_ts, rollback_if_missing=True
-        )
-        assert status is not None, "rollback_if_missing makes the status known"
-        return status.commit_ts
+    async def _find_outcome(self, ctx: CallContext, writes: Sequence[PendingWrite], start_ts: Ts) -> Ts:
+        """The commit timestamp of a one-phase request that cannot be repeated. 0: it was not applied and never will be.
+
+        A key of each call is checked, because another user may have committed one of them with the same start_ts.
+        """
+        now_ts, commit_ts = await self._oracle.get_timestamp(ctx), Ts(0)
+        for key in dict.fromkeys(write.mutations[0].key for write in writes):
+            status = await self._resolver.ask(
+                ctx, primary=key, start_ts=start_ts, read_ts=Ts(0), now_ts=now_ts, rollback_if_missing=True
+            )
+            if status is None or not status.commit_ts or commit_ts not in (0, status.commit_ts):
+                return Ts(0)
+            commit_ts = status.commit_ts
+        return commit_ts
 
     async def _delete_page(self, ctx: CallContext, cursor: Cursor, start_ts: Ts) -> int:
         requested = KeyRange(cursor.start, cursor.end)

@@ -14,6 +14,8 @@ of a round also share one request for timestamps and one message to each node (`
 - A call is sent separately if it is the only call for its region, or if its deadline is near.
 - If the key of a call is locked, conflicts or is throttled, the call leaves the batch and is retried separately. After
   a refusal that concerns the whole batch, such as a full disk, all calls are retried separately.
+- Writes of different tenants never share a request. After a lost answer a batch must stay together, so a lock on the
+  key of one tenant would block the others.
 - A write is in one request at a time. It leaves a batch only after the store has answered that nothing was written.
 - A call that has ended is not sent again, whether its outcome is known or not: it could undo a later write.
 - Each call keeps its own deadline and gets its own error.
@@ -34,6 +36,7 @@ from nokv.client.errors import ClientClosedError, NokvError
 from nokv.client.routing.key_range import ManyRegionsError
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
+from nokv.client.transactions.contention import tenant
 from nokv.proto.errors import DiskFull, ErrorDetail, KeyIsLocked, ServerIsBusy, WriteConflict
 from nokv.proto.ids import RegionId
 
@@ -107,13 +110,14 @@ class _Round:
 class _Call(Generic[T, R]):
     """A call that waits for its result."""
 
-    __slots__ = ("ctx", "item", "key", "round", "waiter")
+    __slots__ = ("ctx", "item", "key", "round", "tenant", "waiter")
 
     def __init__(self, ctx: CallContext, key: bytes, item: T, waiter: "asyncio.Future[R | _NoResult]") -> None:
         self.ctx = ctx
         self.key = key
         self.item = item
         self.waiter = waiter
+        self.tenant = tenant.get()
         self.round: _Round | None = None
 
 
@@ -284,14 +288,15 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         self._round = _Round(self._net.now(), len(calls))
         for call in calls:
             call.round = self._round
-        groups: dict[RegionId | None, list[_Call[T, R]]] = {}
+        groups: dict[tuple[RegionId, str] | None, list[_Call[T, R]]] = {}
         lookup = self._cache.lookup
         if len(calls) == 1:
             groups[None] = calls
         else:
             for call in calls:
                 route = lookup(call.key)
-                groups.setdefault(None if route is None else route.region.id, []).append(call)
+                shared = None if route is None else (route.region.id, call.tenant if self._writes else "")
+                groups.setdefault(shared, []).append(call)
         _send_separately(groups.pop(None, ()))
         for group in groups.values():
             for at in range(0, len(group), BATCH_CALLS_MAX):

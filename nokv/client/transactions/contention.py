@@ -181,7 +181,7 @@ class HotKeys:
 
 tenant: Final[ContextVar[str]] = ContextVar("nokv_tenant", default="")
 """Set by a program that runs the same functions for several users. The hot keys of one user are then not reserved for
-the calls of another."""
+the calls of another, and their writes do not share requests."""
 
 
 def identity_of(function: Callable[..., object]) -> Hashable:

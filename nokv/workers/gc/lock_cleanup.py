@@ -6,6 +6,8 @@ commits or rolls back its locks.
 - A region is cleared when a complete scan finds no lock from below the safe point.
 - Requests are sent through a manifest, which knows the routes. Lost requests are repeated.
 - Each region has at most QUERIES_MAX pending status queries, one per transaction.
+- A transaction is identified by its start_ts and its primary. One user could otherwise decide the transaction of
+  another user by reusing its start_ts.
 """
 
 from collections.abc import Callable, Mapping
@@ -49,7 +51,7 @@ need. Readers resolve expired locks at once."""
 
 REPLY_ADDRESS: Final = Layout(">cQQQ")
 """The reply address of a CheckTxnStatus request from another region, instead of a client's address: b"G", store,
-region, start_ts."""
+region, start_ts. The primary follows."""
 
 _status_request: Final = msgspec.msgpack.Decoder(PeerTxnStatusRequest)
 _status_reply: Final = msgspec.msgpack.Decoder(PeerTxnStatusReply)
@@ -106,15 +108,22 @@ class _LockScans:
         self.cleared_ts = Ts(0)
         self.cleared_epoch = RegionEpoch(0, 0)
 
-        self.queries: dict[Ts, _TxnQuery] = {}
+        self.queries: dict[tuple[Ts, bytes], _TxnQuery] = {}
         self.unanswered = 0  # number of queries that have timed out since the last reply
 
     def drop_expired_queries(self, now_ms: int) -> None:
         """Forget queries without a reply. The next scan repeats unanswered queries, and sends them to another
         manifest."""
-        kept = {ts: query for ts, query in self.queries.items() if query.expires_ms > now_ms}
+        kept = {txn: query for txn, query in self.queries.items() if query.expires_ms > now_ms}
         self.unanswered += len(kept) < len(self.queries)
         self.queries = kept
+
+    def take_query(self, status: PeerTxnStatusReply) -> _TxnQuery | None:
+        """Remove and return the query that a reply answers. A reply without a primary must fit exactly one query."""
+        if status.primary:
+            return self.queries.pop((status.start_ts, status.primary), None)
+        fitting = [txn for txn in self.queries if txn[0] == status.start_ts]
+        return self.queries.pop(fitting[0]) if len(fitting) == 1 else None
 
 
 class LockCleanup:
@@ -230,18 +239,13 @@ class LockCleanup:
     def _inquire(
         self, replica: Replica, scans: _LockScans, key: bytes, lock: LockRecord, effects: Effects, now_ms: int
     ) -> None:
-        """Request the status of a lock's transaction. One request covers all locks of the transaction.
-
-        A lock with the same start_ts and another primary is left to a later scan. One user could otherwise decide the
-        transaction of another user by reusing its start_ts.
-        """
-        query = scans.queries.get(lock.start_ts)
+        """Request the status of a lock's transaction. One request covers all locks of the transaction."""
+        query = scans.queries.get((lock.start_ts, lock.primary))
         if query is not None:
-            is_same = query.locks[0][1].primary == lock.primary
-            if is_same and len(query.locks) < QUERIES_MAX and all(known != key for known, _ in query.locks):
+            if len(query.locks) < QUERIES_MAX and all(known != key for known, _ in query.locks):
                 query.locks.append((key, lock))
             return
-        scans.queries[lock.start_ts] = _TxnQuery(now_ms + RETRY_MS, [(key, lock)])
+        scans.queries[lock.start_ts, lock.primary] = _TxnQuery(now_ms + RETRY_MS, [(key, lock)])
         self.queries_sent += 1
         current_ts = max(scans.old_ts, replica.proposals.max_known_ts)
         body = PeerTxnStatusRequest(self._store_id, replica.region_id, lock.primary, lock.start_ts, current_ts)
@@ -253,7 +257,7 @@ class LockCleanup:
         scans = self._scans.get(replica.region_id)
         if scans is None:
             return
-        query, scans.unanswered = scans.queries.pop(status.start_ts, None), 0
+        query, scans.unanswered = scans.take_query(status), 0
         if query is None or status.alive:
             return
         # Clients must commit at or above the min_commit_ts of each of their locks. If a client has committed lower, the
@@ -289,7 +293,7 @@ class LockCleanup:
         log entry, because an expired transaction is rolled back."""
         if not request.primary or not request.start_ts or not replica.region.covers(request.primary):
             return False
-        address = REPLY_ADDRESS.pack(b"G", request.store_id, request.region_id, request.start_ts)
+        address = REPLY_ADDRESS.pack(b"G", request.store_id, request.region_id, request.start_ts) + request.primary
         if address in self._reply_addresses:
             return True
         command = CheckTxnStatusRequest(
@@ -313,9 +317,9 @@ class LockCleanup:
         # Use the order of the replies, because the order of a set of bytes differs between processes.
         for address in [address for address in effects.replies if address in self._reply_addresses]:
             self._reply_addresses.discard(address)
-            _mark, store_id, region_id, start_ts = REPLY_ADDRESS.unpack(address)
+            _mark, store_id, region_id, start_ts = REPLY_ADDRESS.unpack_from(address)
             for frame in split(b"".join(effects.replies.pop(address))):
-                status = status_in(frame, Ts(start_ts))
+                status = status_in(frame, Ts(start_ts), address[REPLY_ADDRESS.size :])
                 if status is None:
                     continue
                 message = encode(Kind.PEER_TXN_STATUS_REPLY, 0, region_id, encode_body(status))
@@ -325,7 +329,7 @@ class LockCleanup:
                     effects.to_store(StoreId(store_id), message)
 
 
-def status_in(frame: Frame, start_ts: Ts) -> PeerTxnStatusReply | None:
+def status_in(frame: Frame, start_ts: Ts, primary: bytes) -> PeerTxnStatusReply | None:
     """Extract the transaction's status from the result of a CheckTxnStatus request. Returns None if the result has no
     status, in which case the inquiry is repeated.
 
@@ -335,8 +339,8 @@ def status_in(frame: Frame, start_ts: Ts) -> PeerTxnStatusReply | None:
     """
     if frame.kind == Kind.OK:
         reply = _check_reply.decode(frame.body)
-        return PeerTxnStatusReply(start_ts, reply.commit_ts, alive=bool(reply.lock_ttl_ms))
+        return PeerTxnStatusReply(start_ts, reply.commit_ts, alive=bool(reply.lock_ttl_ms), primary=primary)
     detail = errors.decode_error(frame.body)
     if isinstance(detail, errors.KeyIsLocked) and detail.start_ts == start_ts:
-        return PeerTxnStatusReply(start_ts, Ts(0))
+        return PeerTxnStatusReply(start_ts, Ts(0), primary=primary)
     return None

@@ -16,6 +16,8 @@ timestamp of the call, so all regions serve the calls in the same order, and no 
 - A serializable transaction also reserves the ranges that it reads. While its reservation is granted, younger writes of
   these ranges are refused, and their reservations wait. After a prewrite it lasts until the release, because the
   transaction has yet to refresh its reads.
+- Clients choose priorities and start timestamps. So a request replaces or releases only a reservation that was made
+  with the same CURVE key, and announces only the end of locks on the keys that it names.
 - The queues exist only in the leader's memory and are dropped when the leadership or the region changes. Isolation
   depends only on the checks of nokv.mvcc.
 """
@@ -40,6 +42,7 @@ from nokv.proto.kv import (
     PrewriteRequest,
     ResolveLockRequest,
 )
+from nokv.proto.link import CALLER_TAG_BYTES, CLIENT_PREFIX_BYTES, parse_caller_tag
 from nokv.proto.region import RegionEpoch
 from nokv.proto.reservations import (
     CONTENDED_KEYS_MAX,
@@ -71,6 +74,9 @@ EXPIRY_CHECK_MS: Final = 25
 
 _PREWRITES: Final = (Kind.KV_PREWRITE, Kind.KV_PREWRITE_UPDATES)
 
+_Place = tuple[Ts, str]
+"""Identifies a reservation and orders it in the queues: its priority, and the CURVE key of its caller."""
+
 
 class _Request:
     """A request that waits for its reply until `due_ms`."""
@@ -95,6 +101,7 @@ class _Reservation:
         "hold_ms",
         "keys",
         "lock",
+        "place",
         "priority",
         "ranges",
         "request",
@@ -102,8 +109,9 @@ class _Reservation:
         "trace",
     )
 
-    def __init__(self, priority: Ts, keys: tuple[bytes, ...], trace: int) -> None:
-        self.priority: Final = priority
+    def __init__(self, place: _Place, keys: tuple[bytes, ...], trace: int) -> None:
+        self.place: Final = place
+        self.priority: Final = place[0]
         self.keys: Final = keys
         self.trace: Final = trace
         self.ranges: tuple[tuple[bytes, bytes], ...] = ()
@@ -140,11 +148,12 @@ class _RegionQueues:
         self._term: Final[Term] = replica.term
         self._epoch: Final[RegionEpoch] = replica.region.epoch
 
-        self._reservations: Final[dict[Ts, _Reservation]] = {}
-        self._queues: Final[dict[bytes, list[Ts]]] = {}  # key -> ascending priorities
-        self._readers: Final[dict[Ts, _Reservation]] = {}  # granted reservations with ranges
+        self._reservations: Final[dict[_Place, _Reservation]] = {}
+        self._queues: Final[dict[bytes, list[_Place]]] = {}  # key -> ascending places
+        self._readers: Final[dict[_Place, _Reservation]] = {}  # granted reservations with ranges
         self._writes: Final[dict[tuple[bytes, int], _Reservation]] = {}  # unanswered writes of holders
-        self._unlocks: Final[dict[tuple[bytes, int], Ts]] = {}  # unanswered requests that end a transaction's locks
+        # unanswered requests that end a transaction's locks -> (start_ts, keys); no keys: all of the region
+        self._unlocks: Final[dict[tuple[bytes, int], tuple[Ts, frozenset[bytes]]]] = {}
         self._lock_waits: list[tuple[_Request, AwaitUnlockRequest]] = []
         # (connection, trace id) -> (first key, number of keys) of the writes that were refused since the call queued
         self._refused: Final[dict[tuple[bytes, int], set[tuple[tuple[bytes, ...], int]]]] = {}
@@ -178,7 +187,9 @@ class _RegionQueues:
         self._priorities[request.address, trace] = body.priority
         if len(self._priorities) > WAITING_MAX:
             del self._priorities[next(iter(self._priorities))]
-        keys, reservation = tuple(dict.fromkeys(body.keys)), self._reservations.get(body.priority)
+        caller, _ = parse_caller_tag(request.address[CLIENT_PREFIX_BYTES:][:CALLER_TAG_BYTES])
+        place = body.priority, caller
+        keys, reservation = tuple(dict.fromkeys(body.keys)), self._reservations.get(place)
         if reservation is not None:
             if reservation.request is not None:
                 self._reply(reservation.request, ReserveReply(False), effects)
@@ -188,24 +199,24 @@ class _RegionQueues:
         if not keys:
             self._reply(request, ReserveReply(False), effects)
             return
-        reservation = reservation or self._add(body.priority, keys, trace)
+        reservation = reservation or self._add(place, keys, trace)
         reservation.request, reservation.expires_ms = request, request.due_ms
         reservation.hold_ms, reservation.strict, reservation.lock = body.hold_ms, body.strict, None
         reservation.ranges = body.ranges
-        self._readers.pop(body.priority, None)
+        self._readers.pop(place, None)
         pending = effects.pending.items() if body.strict else ()
         reservation.earlier = [write for write, (kind, *_) in pending if kind in _PREWRITES]
         reservation.earlier_until_ms = now_ms + LOCK_REPORT_MS
 
-    def _add(self, priority: Ts, keys: tuple[bytes, ...], trace: int) -> _Reservation:
-        reservation = self._reservations[priority] = _Reservation(priority, keys, trace)
+    def _add(self, place: _Place, keys: tuple[bytes, ...], trace: int) -> _Reservation:
+        reservation = self._reservations[place] = _Reservation(place, keys, trace)
         contended: list[bytes] = []
         for key in keys:
             queue = self._queues.setdefault(key, [])
             if queue:
                 contended.append(key)
-                self._reservations[max(priority, queue[0])].behind += 1
-            insort(queue, priority)
+                self._reservations[max(place, queue[0])].behind += 1
+            insort(queue, place)
         reservation.contended = tuple(contended[:CONTENDED_KEYS_MAX])
         self.reserved_keys += len(keys)
         return reservation
@@ -250,10 +261,10 @@ class _RegionQueues:
         """Forget a write that `blocked_key` has admitted, so that its answer ends no reservation."""
         self._writes.pop((address, frame.request_id), None)
 
-    def note_unlock(self, address: bytes, frame: Frame, start_ts: Ts) -> None:
+    def note_unlock(self, address: bytes, frame: Frame, start_ts: Ts, keys: tuple[bytes, ...]) -> None:
         """Record a request that removes the locks of a transaction. Later requests follow it in the log."""
         self._has_requests = True
-        self._unlocks[address, frame.request_id] = start_ts
+        self._unlocks[address, frame.request_id] = start_ts, frozenset(keys)
 
     def _note_refusal(self, address: bytes, trace: int, keys: tuple[bytes, ...]) -> None:
         self._refused.setdefault((address, trace), set()).add((keys[:1], len(keys)))
@@ -292,15 +303,13 @@ class _RegionQueues:
 
     def _grant(self, effects: Effects, now_ms: int) -> None:
         """Answer the reservations that are the oldest on all their keys."""
-        for priority in sorted(self._reservations):
-            reservation = self._reservations[priority]
+        for place in sorted(self._reservations):
+            reservation = self._reservations[place]
             if reservation.behind or reservation.request is None:
                 continue
             if now_ms < reservation.earlier_until_ms and any(write in effects.pending for write in reservation.earlier):
                 continue
-            older = (
-                one for one in self._readers.values() if one.priority < priority and one.trace != reservation.trace
-            )
+            older = (one for one in self._readers.values() if one.place < place and one.trace != reservation.trace)
             if any(one.first_read(reservation.keys) for one in older):
                 continue
             lock = self._lock_of(reservation)
@@ -335,9 +344,12 @@ class _RegionQueues:
         """A lock that is not being removed. The key that was locked before comes first, because it usually still is."""
         for key in reservation.keys if reservation.lock is None else (reservation.lock[0], *reservation.keys):
             lock = read_lock(self._engine, key)
-            if lock is not None and lock.start_ts not in self._unlocks.values():
+            if lock is not None and not self._is_being_removed(lock):
                 return lock
         return None
+
+    def _is_being_removed(self, lock: errors.KeyIsLocked) -> bool:
+        return any(ts == lock.start_ts and (not keys or lock.key in keys) for ts, keys in self._unlocks.values())
 
     def _answer(self, reservation: _Reservation, reply: ReserveReply, effects: Effects, now_ms: int) -> None:
         assert reservation.request is not None
@@ -346,22 +358,22 @@ class _RegionQueues:
         if not reservation.hold_ms:
             self._remove(reservation)
         elif reply.granted and reservation.ranges:
-            self._readers[reservation.priority] = reservation
+            self._readers[reservation.place] = reservation
 
     def _remove(self, reservation: _Reservation) -> None:
-        if self._reservations.get(reservation.priority) is not reservation:
+        if self._reservations.get(reservation.place) is not reservation:
             return  # it has expired or was replaced while its write was in progress
-        del self._reservations[reservation.priority]
-        self._readers.pop(reservation.priority, None)
+        del self._reservations[reservation.place]
+        self._readers.pop(reservation.place, None)
         self.reserved_keys -= len(reservation.keys)
         for key in reservation.keys:
             queue = self._queues[key]
             if len(queue) == 1:
                 del self._queues[key]
                 continue
-            if queue[0] == reservation.priority:
+            if queue[0] == reservation.place:
                 self._reservations[queue[1]].behind -= 1
-            queue.remove(reservation.priority)
+            queue.remove(reservation.place)
 
     def _reply(self, request: _Request, reply: msgspec.Struct, effects: Effects) -> None:
         frame = encode(Kind.OK, request.request_id, self._replica.region_id, encode_body(reply))
@@ -426,7 +438,7 @@ class WaitQueues:
         if queues is None:
             return None
         if isinstance(write, CommitRequest | BatchRollbackRequest | ResolveLockRequest):
-            queues.note_unlock(address, frame, write.start_ts)
+            queues.note_unlock(address, frame, write.start_ts, keys_of(write))
         elif isinstance(write, OnePhaseRequest | PrewriteRequest | AtomicRequest):
             began_ts = queues.priority_of(address, frame) if prefetched else write.start_ts
             key = queues.blocked_key(address, frame, keys_of(write), began_ts, now_ms)

@@ -5,14 +5,17 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 import nokv
 from nokv.client.batching.async_coalescer import WAIT_CALLS_MIN, WAIT_LIMIT_S_MIN
 from nokv.client.batching.write_ids import BLOCK_SIZE
+from nokv.client.transactions.contention import tenant
+from nokv.mvcc.evaluate import evaluate
 from nokv.proto.errors import DiskFull, KeyIsLocked, ServerIsBusy
 from nokv.proto.frame import Kind
 from nokv.proto.ids import StoreId
-from nokv.proto.kv import BatchGetRequest, MutationOp
+from nokv.proto.kv import BatchGetRequest, Mutation, MutationOp
 from tests.client.fakes.fake_cluster import FakeCluster, Fault, ReceivedRequest
 from tests.client.fakes.simulation import LATENCY_S, Simulation
 
@@ -504,8 +507,50 @@ def test_the_outcome_is_checked_with_a_key_that_is_still_in_the_batch() -> None:
             assert await db.get_many([b"a", b"i", b"j"]) == {b"i": b"other", b"j": b"other"}
 
     sim.run(scenario())
-    assert sim.cluster.count(Kind.KV_CHECK_TXN_STATUS) == 1
+    assert sim.cluster.count(Kind.KV_CHECK_TXN_STATUS) == 2
     assert [b"i"] not in written(sim), "no call was repeated separately"
+
+
+@pytest.mark.parametrize("is_split", [False, True], ids=["answered", "lost before a split"])
+def test_a_foreign_commit_with_the_start_ts_of_a_batch_loses_none_of_its_writes(is_split: bool) -> None:
+    sim = Simulation()
+
+    def commit_first_key(received: ReceivedRequest) -> Fault | None:
+        if received.kind != Kind.KV_ONE_PHASE or sim.cluster.count(Kind.KV_ONE_PHASE) > 1:
+            return None
+        request = sim.cluster.requests(Kind.KV_ONE_PHASE)[0]
+        foreign = replace(request, mutations=(Mutation(MutationOp.PUT, b"a", b"foreign"),))
+        evaluate(sim.cluster.engine, foreign, commit_ts=request.start_ts + 1)
+        if not is_split:
+            return None
+        sim.cluster.split(b"m")
+        return Fault.LOSE_REQUEST
+
+    async def scenario() -> dict[bytes, bytes]:
+        async with sim.client() as db:
+            await db.connect()
+            sim.cluster.rule(commit_first_key)
+            await asyncio.gather(db.put(b"a", b"own"), db.put(b"z", b"own"))
+            return await db.get_many([b"a", b"z"])
+
+    assert sim.run(scenario()) == {b"a": b"own", b"z": b"own"}
+    assert written(sim)[0] == [b"a", b"z"]
+
+
+def test_writes_of_different_tenants_do_not_share_a_request() -> None:
+    sim = Simulation()
+
+    async def put_as(db: nokv.AsyncClient, key: bytes) -> None:
+        tenant.set(key[:1].decode())
+        await db.put(key, b"v")
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            await db.connect()
+            await asyncio.gather(*(put_as(db, key) for key in (b"a1", b"b1", b"a2", b"b2")))
+
+    sim.run(scenario())
+    assert written(sim) == [[b"a1", b"a2"], [b"b1", b"b2"]]
 
 
 @pytest.mark.parametrize("turns", range(6))

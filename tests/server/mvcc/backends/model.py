@@ -377,8 +377,15 @@ class Model:
     def one_phase(self, request: OnePhaseRequest, commit_ts: Ts, ts_limit: Ts) -> KvReply | ErrorDetail:
         commit_ts = max(commit_ts, request.min_commit_ts)
         rows = [(mutation, self.row(mutation.key)) for mutation in request.mutations]
-        for _, row in rows:
+        unlocked = [
+            row
+            for mutation, row in rows
+            if EFFECT[mutation.op] is not None and (row.lock is None or row.lock.start != request.start_ts)
+        ]
+        for mutation, row in rows:
             outcome = row.outcome(request.start_ts)
+            if outcome and any(other.outcome(request.start_ts) != outcome for other in unlocked):
+                return WriteConflict(mutation.key, b"", request.start_ts, request.start_ts, outcome)
             if outcome:
                 return OnePhaseReply(outcome)
         for mutation, row in rows:

@@ -16,6 +16,7 @@ from nokv.proto.ids import Ts
 from nokv.proto.kv import (
     CheckTxnStatusReply,
     CommitReply,
+    ExtendedOnePhaseRequest,
     Mutation,
     OnePhaseReply,
     OnePhaseRequest,
@@ -94,12 +95,30 @@ def test_a_duplicate_finds_the_first_outcome(store: Store, blind: bool) -> None:
     assert store.dump() == before
 
 
-def test_one_committed_key_is_enough_to_recognise_a_duplicate(store: Store) -> None:
+def test_a_duplicate_is_recognised_by_the_keys_that_it_writes(store: Store) -> None:
     """Checks leave no record, so perhaps only the last key of a request has a record."""
     request = one_phase(10, absent(b"a"), absent(b"b"), put(b"c"))
     assert apply(store, request, at=ms(15)) == OnePhaseReply(ms(15))
     store.committed(b"a", b"now there", 20, 30)
     assert apply(store, request, at=ms(90)) == OnePhaseReply(ms(15))
+
+
+@pytest.mark.parametrize("kind", ["blind", "plain", "extended"])
+@pytest.mark.parametrize("foreign", [(b"a",), (b"b",), (b"a", b"b")])
+def test_commits_of_other_requests_with_the_same_start_ts_refuse_a_request_without_a_write(
+    store: Store, kind: str, foreign: tuple[bytes, ...]
+) -> None:
+    """Replicas of version 0.3 write nothing for such a request, so a rollback record would make the replicas differ."""
+    for at, key in enumerate(foreign):
+        apply(store, one_phase(10, put(key, b"foreign")), at=ms(12 + at))
+    request = one_phase(10, put(b"a"), put(b"b"), blind=kind == "blind")
+    if kind == "extended":
+        request = ExtendedOnePhaseRequest(request.epoch, request.mutations, request.start_ts)
+    before = store.dump()
+
+    assert apply(store, request, at=ms(15)) == WriteConflict(foreign[0], b"", ms(10), ms(10), ms(12))
+    assert apply(store, request, at=ms(30), safe_point=20) == SnapshotTooOld(ms(10), ms(20))
+    assert store.dump() == before
 
 
 def test_refusals_have_a_fixed_order(store: Store) -> None:
@@ -256,9 +275,9 @@ def test_a_part_of_a_request_decides_for_the_whole(store: Store, refused: bool) 
     part = one_phase(10, put(b"b"), put(b"c"), blind=True)
     if refused:
         store.committed(b"c", b"newer", 11, 50)
-    for request, at in ((part, 15), (whole, 90)):
-        answer = apply(store, request, at=ms(at))
-        assert isinstance(answer, WriteConflict) if refused else answer == OnePhaseReply(ms(15))
+    answer = apply(store, part, at=ms(15))
+    assert isinstance(answer, WriteConflict) if refused else answer == OnePhaseReply(ms(15))
+    assert isinstance(apply(store, whole, at=ms(90)), WriteConflict)
     assert store.value(b"a", 100) is None
 
 

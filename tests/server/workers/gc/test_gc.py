@@ -7,6 +7,7 @@ import pytest
 
 from nokv.config import GcSection, NodeConfig, RaftSection
 from nokv.mvcc.gc import GcState
+from nokv.mvcc.key_state import read_lock
 from nokv.proto import errors, kv
 from nokv.proto.control import PeerTxnStatusReply, PeerTxnStatusRequest
 from nokv.proto.frame import Kind, encode
@@ -294,6 +295,25 @@ def test_a_lock_that_a_split_has_moved_is_not_resolved_in_the_old_region() -> No
     core.receive(b"P", encode(Kind.PEER_TXN_STATUS_REPLY, 0, 2, verdict), cluster.now_ms)
     cluster.run(1000)
     assert [count(cluster, store_id, ColumnFamily.LOCK) for store_id in cluster.stores] == [1, 1, 1]
+
+
+@pytest.mark.parametrize(("primary", "left"), [(b"a", [b"y"]), (b"c", [b"x", b"y"]), (b"", [b"x", b"y"])])
+def test_a_status_decides_only_the_locks_with_its_primary(primary: bytes, left: list[bytes]) -> None:
+    """Users choose their start_ts, so the transactions of two users may have the same."""
+    cluster = make_cluster()
+    start = cluster.timestamp()
+    lock(cluster, b"x", b"a", start)
+    lock(cluster, b"y", b"b", start)
+    core = cluster.core(cluster.leader(2))
+    cluster.directory_answers = False
+    cluster.push_safe_points(later(cluster))
+    cluster.until(lambda: core.gc.lock_cleanup.queries_sent > 0)
+
+    verdict = msgspec.msgpack.encode(PeerTxnStatusReply(start, Ts(0), primary=primary))
+    core.receive(b"P", encode(Kind.PEER_TXN_STATUS_REPLY, 0, 2, verdict), cluster.now_ms)
+    cluster.run(1000)
+
+    assert [key for key in (b"x", b"y") if read_lock(core.engine, key)] == left
 
 
 def test_two_locks_that_name_each_other_as_primary_are_rolled_back() -> None:

@@ -7,6 +7,7 @@ from nokv.config import LimitsSection, NodeConfig, RaftSection
 from nokv.proto import errors, kv
 from nokv.proto.frame import HEADER, HEADER_BYTES, Kind
 from nokv.proto.ids import StoreId, Ts
+from nokv.proto.link import caller_tag, client_prefix
 from nokv.proto.region import FIRST_EPOCH, RegionEpoch
 from nokv.proto.reservations import (
     RESERVED_KEYS_MAX,
@@ -321,3 +322,31 @@ def test_a_call_keeps_its_reservation_if_the_replica_refuses_its_write_as_busy()
     assert waits(cluster, behind)
     assert not put(cluster, b"k", trace=1).refused
     assert reply(cluster, behind).granted
+
+
+def address_of(user: str, connection: bytes = b"1") -> bytes:
+    return client_prefix(0) + caller_tag(user * 40, is_node=False) + connection
+
+
+@pytest.mark.parametrize("keys", [(), (b"own",)], ids=["release", "replacement"])
+def test_only_its_user_can_end_a_reservation(keys: tuple[bytes, ...]) -> None:
+    cluster = Cluster()
+    held = ReserveRequest(FIRST_EPOCH, (b"a",), cluster.timestamp(), 500, 3000)
+    ending = msgspec.structs.replace(held, keys=keys)
+    assert reply(cluster, send(cluster, Kind.KV_RESERVE, held, 1, address_of("c"))).granted
+    younger = reserve(cluster, cluster.timestamp(), b"a", trace=2)
+
+    reply(cluster, send(cluster, Kind.KV_RESERVE, ending, 1, address_of("s")))
+    assert waits(cluster, younger)
+    reply(cluster, send(cluster, Kind.KV_RESERVE, ending, 1, address_of("c", b"2")))
+    assert reply(cluster, younger).granted
+
+
+def test_a_rollback_of_other_keys_with_the_start_ts_of_a_lock_grants_no_reservation() -> None:
+    cluster = Cluster()
+    start_ts = lock(cluster, b"a")
+    waiting = reserve(cluster, cluster.timestamp(), b"a")
+
+    unlock(cluster, b"other", start_ts)
+
+    assert not reply(cluster, waiting).granted

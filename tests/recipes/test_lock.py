@@ -184,8 +184,9 @@ def test_is_held_follows_the_clock_of_the_store(db: MemoryClient, clock: ManualC
     assert lock.is_held
 
 
-def test_renewals_do_not_conflict_with_a_guarded_transaction(db: MemoryClient, clock: ManualClock) -> None:
-    with Lock(db, KEY, auto_renew=False) as lock, db.begin() as tx:
+@pytest.mark.parametrize("isolation", ["snapshot", "serializable"])
+def test_renewals_do_not_conflict_with_a_guarded_transaction(db: MemoryClient, clock: ManualClock, isolation) -> None:
+    with Lock(db, KEY, auto_renew=False) as lock, db.begin(isolation=isolation) as tx:
         lock.renew()
         lock.guard(tx)
         for _ in range(3):

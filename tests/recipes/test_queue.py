@@ -242,11 +242,12 @@ def test_the_loop_continues_after_a_claim_was_lost(db: MemoryClient, clock: Manu
     assert queue.size() == 1
 
 
-def test_renewals_do_not_conflict_with_finishing_a_job(db: MemoryClient) -> None:
+@pytest.mark.parametrize("isolation", ["snapshot", "serializable"])
+def test_renewals_do_not_conflict_with_finishing_a_job(db: MemoryClient, isolation) -> None:
     queue = queue_in(db, ttl=0.15)
     queue.put("slow")
     with queue.get() as job, nokv.deadline(10):
-        with db.begin() as tx, db.watch(prefix=b"queue:claim:") as renewals:
+        with db.begin(isolation=isolation) as tx, db.watch(prefix=b"queue:claim:") as renewals:
             next(renewals)
             job.finish(tx)
             next(renewals)

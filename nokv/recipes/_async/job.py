@@ -203,7 +203,8 @@ class AsyncJob(Generic[V]):
     async def _is_ours(self, tx: AsyncTxn, *, needs_claim: bool) -> bool:
         """Whether the job is unfinished and no other worker has taken it since."""
         count_key = self._keys.attempts(self._id)
-        found = await tx.get_many((self._claim_key, count_key))
+        # A serializable read would conflict with renewals. Callers write the count, which conflicts with other workers.
+        found = await tx.get_many((self._claim_key, count_key), isolation="snapshot")
         has_claim = found.get(self._claim_key) == self._lease.terms.value
         return found.get(count_key) == self._attempts and (has_claim or not (needs_claim or self._is_given_back))
 

@@ -254,7 +254,8 @@ class AsyncLock:
             NokvError: the cluster does not answer.
         """
         lease, keys = self._taken().lease, self._keys
-        if await tx.get(keys.lock) != lease.terms.value:
+        # Renewals change the key, so a serializable read would conflict with them. `check` protects the read instead.
+        if await tx.get(keys.lock, isolation="snapshot") != lease.terms.value:
             raise lease.lost()
 
         async def check() -> None:

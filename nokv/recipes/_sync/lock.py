@@ -257,7 +257,8 @@ class Lock:
             NokvError: the cluster does not answer.
         """
         lease, keys = self._taken().lease, self._keys
-        if tx.get(keys.lock) != lease.terms.value:
+        # Renewals change the key, so a serializable read would conflict with them. `check` protects the read instead.
+        if tx.get(keys.lock, isolation="snapshot") != lease.terms.value:
             raise lease.lost()
 
         def check() -> None:

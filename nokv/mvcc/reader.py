@@ -76,7 +76,7 @@ def batch_get(
         if size > bytes_max:
             return LimitExceeded("batch_get_bytes_max", bytes_max, size)
     return BatchGetReply(
-        tuple(values), tuple(expires) if ts == LATEST and any(expires) else (), tuple(passed) if any(passed) else ()
+        tuple(values), tuple(expires) if ts != LATEST or any(expires) else (), tuple(passed) if any(passed) else ()
     )
 
 

@@ -85,8 +85,9 @@ class BatchGetRequest(Struct, array_like=True, frozen=True):
 class BatchGetReply(Struct, array_like=True, frozen=True):
     """Values in the order of the request's keys, None if not found.
 
-    `expires`: the expiry of each value for reads at LATEST (see GetReply). Empty if no value expires. `passed`: the
-    `passed_ts` of each key (see GetReply). Empty if all are 0.
+    `expires`: the expiry of each value (see GetReply). At LATEST it is empty if no value expires. At other timestamps
+    it is empty only in replies of version 0.3 and older. `passed`: the `passed_ts` of each key (see GetReply). Empty if
+    all are 0.
     """
 
     values: tuple[bytes | None, ...]

@@ -12,6 +12,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import zip_longest
 from typing import Final
 
 import msgspec
@@ -27,6 +28,7 @@ from nokv.client.fences import Fences
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.retry import OnRefusal
 from nokv.client.timestamps import refuse_before_origin
+from nokv.client.transactions.read_set import ReadSet
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail, InvalidArgument, KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
@@ -137,10 +139,13 @@ class Reads:
         ctx.read_ts = ctx.read_ts or self._oracle.get_timestamp(ctx)
         return self._resolver.resolve_one(ctx, lock)
 
-    def get_many(self, ctx: CallContext, keys: Sequence[bytes], ts: Ts) -> dict[bytes, bytes]:
+    def get_many(
+        self, ctx: CallContext, keys: Sequence[bytes], ts: Ts, reads: ReadSet | None = None
+    ) -> dict[bytes, bytes]:
         """The values of distinct keys, in the order of `keys`. Keys without a value are missing.
 
-        All regions are asked at the same time. Refused requests are also retried in parallel.
+        All regions are asked at the same time. Refused requests are also retried in parallel. The keys are added to
+        `reads`.
 
         Raises:
             NokvError: see RequestSender.call.
@@ -156,8 +161,11 @@ class Reads:
             delay_s = 0.0
             for (route, store_id, group), answer in answers:
                 if answer[0] == Kind.OK:
-                    values = ctx.decode(_decode_batch, answer[1]).values
-                    found.update(zip(group, values, strict=True))
+                    reply = ctx.decode(_decode_batch, answer[1])
+                    found.update(zip(group, reply.values, strict=True))
+                    if reads is not None:
+                        for key, expire_ms in zip_longest(group, reply.expires):  # older nodes send no expiries
+                            reads.add_key(key, 0 if found[key] is None else expire_ms)
                     continue
                 missing += group
                 try:
@@ -176,7 +184,11 @@ class Reads:
         return {key: value for key in keys if (value := found[key]) is not None}
 
     def get_all(
-        self, begin: Callable[[str], CallContext], keys: Sequence[bytes], ts: Ts | None = None
+        self,
+        begin: Callable[[str], CallContext],
+        keys: Sequence[bytes],
+        ts: Ts | None = None,
+        reads: ReadSet | None = None,
     ) -> dict[bytes, bytes]:
         """As `get_many`, for any number of keys, at a new timestamp if none is given. Each batch has its own deadline.
 
@@ -187,7 +199,7 @@ class Reads:
         for at in range(0, max(1, len(keys)), CALL_KEYS):
             with begin("get_many") as ctx:
                 ts = ts or self._timestamp_and_origin(ctx)
-                found.update(self.get_many(ctx, keys[at : at + CALL_KEYS], ts))
+                found.update(self.get_many(ctx, keys[at : at + CALL_KEYS], ts, reads))
         return found
 
     def scan_page(self, ctx: CallContext, cursor: Cursor, *, limit: int, ts: Ts, keys_only: bool) -> ScanReply:

@@ -30,6 +30,7 @@ from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import (
     ConflictError,
     LimitError,
+    LockedError,
     TxnClosedError,
     UsageError,
     WrongThreadError,
@@ -312,11 +313,8 @@ class Txn:
         found: dict[bytes, bytes] = {}
         stored = [key for key in distinct if key not in own]
         if stored:
-            found = self._parts.reads.get_all(self._begin_call, stored, self._start_ts)
+            found = self._parts.reads.get_all(self._begin_call, stored, self._start_ts, reads)
             self._answered_s = self._net.now()
-        if reads is not None:
-            for key in stored:
-                reads.add_key(key, None if key in found else 0)
         if not own:
             return found
         merged = {key: self._own_value(own[key], reads) if key in own else found.get(key) for key in distinct}
@@ -627,7 +625,9 @@ class Txn:
                 # `_expiry_ts` is new, and a later timestamp would delay the expiry of the values.
                 if is_behind and not self._expiry_ts:
                     machine.set_timestamp(parts.oracle.get_timestamp(ctx), self._net.now())
-                parts.commits.commit(ctx, machine)
+                while not self._try_commit(ctx, machine):
+                    start_ts = parts.oracle.get_timestamp(ctx)
+                    machine = CommitMachine(self._buffer.mutations(), start_ts, begun_s=self._net.now())
         except ConflictError as conflict:
             if reads is not None and (scanned := range_with(reads.ranges(), conflict.key)) is not None:
                 conflict.in_range(*scanned)
@@ -639,6 +639,19 @@ class Txn:
             self._outcome = "committed" if machine.committed else "unknown" if unknown else "rolled_back"
             for hook in parts.hooks:
                 hook.commit(self._start_ts, self._outcome, self._net.now() - self._begun_s)
+
+    def _try_commit(self, ctx: CallContext, machine: CommitMachine) -> bool:
+        """Commit, or return False if the commit must be repeated at a new start timestamp. Updates alone do not depend
+        on the snapshot, so their only attempt does not fail because of other transactions."""
+        try:
+            self._parts.commits.commit(ctx, machine)
+        except (ConflictError, LockedError) as conflict:
+            if machine.yields or not machine.has_only_updates:
+                raise
+            delay_s = ctx.backoff()
+            ctx.retrying(conflict, delay_s)
+            self._parts.sender.pause(ctx, delay_s)
+        return machine.committed
 
     def _convert_expiry_times(self) -> None:
         """Give the values of `put_until` the TTL that is left at a new timestamp, which the commit then carries."""

@@ -36,6 +36,8 @@ States::
     TIMESTAMP ── there are reads ──► REFRESH ── all unchanged ──► COMMIT
                                         └── refused, given up ──► ROLLBACK_PRIMARY
 
+    PREWRITE ── an update has failed ──► TIMESTAMP ──► REFRESH ──► ROLLBACK_PRIMARY
+
 Invariants:
 
 1. The commit timestamp is taken after the last prewrite was answered. It comes from the oracle or from the deciding
@@ -54,6 +56,8 @@ Invariants:
    A cycle with other locks ends after DEADLOCK_S. A commit that yields avoids such cycles: while it holds locks, its
    updates yield to other writes.
 8. The reads are refreshed at the commit timestamp, and again whenever that timestamp changes.
+9. An update that fails is reported only if the reads and the other keys are unchanged afterwards, as in one phase.
+   Otherwise its arguments may come from outdated values, and the commit fails with a conflict.
 """
 
 import math
@@ -62,7 +66,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from nokv.client.limits import EXPIRY_TS_AGE_S_MAX
-from nokv.client.transactions.read_set import ReadSpans
+from nokv.client.transactions.read_set import ReadSpans, range_with
 from nokv.client.transactions.refresh_progress import RefreshProgress
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import (
@@ -103,6 +107,7 @@ from nokv.proto.kv import (
     PrewriteUpdatesRequest,
     RefreshReply,
     RefreshRequest,
+    Span,
     TxnHeartbeatRequest,
     WriteRequest,
     are_within,
@@ -172,7 +177,7 @@ _ONE_PHASE: Final = int(Kind.KV_ONE_PHASE)
 _COMMIT: Final = int(Kind.KV_COMMIT)
 _ROLLBACK: Final = int(Kind.KV_BATCH_ROLLBACK)
 _STATUS: Final = int(Kind.KV_CHECK_TXN_STATUS)
-_FINAL_REFUSALS: Final = (WriteConflict, AlreadyExists, ReadConflict, OutOfBounds, TypeMismatch)
+_CONFLICTS: Final = (WriteConflict, AlreadyExists, ReadConflict)
 
 KeyGroup = tuple[RegionRoute, Sequence[bytes]]
 """Keys of one region."""
@@ -200,6 +205,12 @@ def lock_ttl_ms(elapsed_s: float, size_bytes: int) -> int:
     return int(elapsed_s * 1000 + base_ms)
 
 
+def _is_failed_update(detail: ErrorDetail) -> bool:
+    """Whether an update was refused because of the value of its key."""
+    is_too_long = isinstance(detail, LimitExceeded) and detail.what == "append_bytes_max"
+    return is_too_long or isinstance(detail, OutOfBounds | TypeMismatch)
+
+
 class CommitMachine:
     """The commit of one transaction; see the module docstring."""
 
@@ -209,6 +220,7 @@ class CommitMachine:
         "_decision_in_flight",
         "_decision_keys",
         "_decision_unanswered",
+        "_failed_update",
         "_first_expiry",
         "_has_expiring_values",
         "_locked_since_s",
@@ -312,6 +324,8 @@ class CommitMachine:
         self._timestamp_too_low = False
         self._prewrite_unanswered = False
         self._refresh: RefreshProgress | None = None
+        self._failed_update: ErrorDetail | None = None
+        """The refusal with which the commit fails after its refresh."""
         self._first_expiry: tuple[int, bytes] | None = None
         """See PrewriteUpdatesReply."""
         self._younger_locks: dict[tuple[bytes, Ts], float] = {}
@@ -341,6 +355,11 @@ class CommitMachine:
     def has_cleanup(self) -> bool:
         """Whether keys are left to commit or roll back after the decision. The caller need not wait for them."""
         return _LAST_OPEN < self.phase <= _LAST_CLEANUP
+
+    @property
+    def has_only_updates(self) -> bool:
+        """Whether the commit has no other writes and no reads, so that nothing conflicts with it."""
+        return len(self._updates) == len(self._mutations) and self._reads is None
 
     def keys(self) -> Sequence[bytes]:
         """The keys whose regions `requests` needs."""
@@ -543,7 +562,9 @@ class CommitMachine:
             self.commit_ts = self._min_commit_ts
             self.phase = Phase.COMMIT
             self._pending = {self.primary: None} | dict.fromkeys(self._prewritten)
-            if self._first_expiry is not None and physical_ms(self.commit_ts) >= self._first_expiry[0]:
+            if self._failed_update is not None:
+                self.phase = Phase.REFRESH
+            elif self._first_expiry is not None and physical_ms(self.commit_ts) >= self._first_expiry[0]:
                 self._fail(ReadConflict(self._first_expiry[1], self.start_ts))
             elif self._reads is not None and self._reads.spans:
                 self.phase, self._refresh = Phase.REFRESH, RefreshProgress(self._reads.spans)
@@ -701,9 +722,9 @@ class CommitMachine:
 
     def _yields_to(self, reserved: bytes, *, is_strict: bool) -> bool:
         """Whether to give up for the reservation of a key. Its holder may be waiting for a lock of this commit."""
-        if self.yields and reserved not in self._updates:
-            return True
-        return is_strict and (self._holds_locks() if self.yields else any(map(self._has_locked, self._updates)))
+        if reserved in self._updates:  # no conflict: a holder that meets a live lock admits this commit
+            return is_strict and self.yields and not self.has_only_updates and self._holds_locks()
+        return self.yields or (is_strict and any(map(self._has_locked, self._updates)))
 
     def _yield_to_reservation(self, request: RegionRequest, detail: ErrorDetail) -> None:
         if request.kind in _PREWRITES and not self._prewrite_unanswered:
@@ -719,13 +740,12 @@ class CommitMachine:
         if isinstance(detail, CommitTsTooLow):
             self._one_phase_may_succeed = self._timestamp_too_low = True
             return
-        limit = detail.what if isinstance(detail, LimitExceeded) else ""
-        if limit == REFRESH_LIMIT:
+        if isinstance(detail, LimitExceeded) and detail.what == REFRESH_LIMIT:
             self._one_phase_may_succeed = self._needs_two_phases = True
             if not self.may_be_committed:  # otherwise the next request asks for the status
                 self._change_to_two_phases()
             return
-        if limit == "append_bytes_max" or isinstance(detail, _FINAL_REFUSALS):
+        if isinstance(detail, _CONFLICTS) or _is_failed_update(detail):
             # The refusal is permanent, so duplicates of this request are refused as well.
             self._decision_unanswered = False
         self.failure = detail
@@ -741,16 +761,28 @@ class CommitMachine:
             self._met(detail)
             if self.phase is Phase.PREWRITE_OTHERS:
                 self._change_to_two_phases()
-            return
-        self._fail(detail)
+        elif _is_failed_update(detail) and (spans := self._spans_that_conflict()):
+            self.phase, self._refresh, self._failed_update = Phase.TIMESTAMP, RefreshProgress(spans), detail
+        else:
+            self._fail(detail)
+
+    def _spans_that_conflict(self) -> list[Span]:
+        """The reads, and the keys that are written or locked without an update."""
+        spans, ranges = ((), []) if self._reads is None else (self._reads.spans, self._reads.ranges())
+        keys = (key for key in self._mutations if key not in self._updates and range_with(ranges, key) is None)
+        return list(dict.fromkeys((*spans, *((key, None) for key in keys))))
 
     def _refreshed(self, request: RegionRequest, reply: RefreshReply) -> None:
         if self.phase is not Phase.REFRESH:
             return
         assert self._refresh is not None and isinstance(request.request, RefreshRequest)
         self._refresh.confirm(request.request.reads, reply)
-        if not len(self._refresh):
+        if len(self._refresh):
+            return
+        if self._failed_update is None:
             self.phase = Phase.COMMIT
+        else:
+            self._fail(self._failed_update)
 
     def _refresh_refused(self, detail: ErrorDetail) -> None:
         if self.phase is not Phase.REFRESH:

@@ -66,7 +66,7 @@ class ReadSet:
         """Key -> whether its value may expire."""
         self.scans: list[ScannedRange] = []
         self.has_expiring_values = False
-        """Whether the value of one of the keys is known to expire."""
+        """Whether the value of one of the keys may expire."""
         self.dropped = 0
         """Number of reads that the set has forgotten because of its limit."""
 
@@ -75,9 +75,8 @@ class ReadSet:
 
     def add_key(self, key: bytes, expire_ms: int | None) -> None:
         """Add a key with the expiry of its value. 0: it has no value that expires. None: the expiry is not known."""
-        self.keys[key] = expire_ms != 0
-        if expire_ms:
-            self.has_expiring_values = True
+        self.keys[key] = may_expire = expire_ms != 0
+        self.has_expiring_values |= may_expire
         if len(self.keys) > READS_MAX:
             self._drop()
 

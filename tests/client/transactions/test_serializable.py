@@ -7,8 +7,11 @@ import pytest
 
 import nokv
 from nokv.client.transactions import read_set
+from nokv.mvcc import reader
 from nokv.mvcc.limits import APPLY_LIMITS, LIMITS
 from nokv.proto.frame import Kind
+from nokv.proto.ids import ts_of
+from nokv.proto.kv import BatchGetReply
 from nokv.testing import ManualClock, MemoryClient
 from tests.client.fakes.fake_cluster import FakeCluster, Fault
 from tests.client.fakes.memory_stores import CountingStore
@@ -144,7 +147,12 @@ def test_a_range_with_more_keys_than_one_request_reads_is_refreshed_to_its_end(k
 
 EXPIRING_READS = {
     "get": lambda tx: tx.get(b"e"),
+    "exists": lambda tx: tx.exists(b"e"),
+    "written_at": lambda tx: tx.written_at(b"e"),
+    "get_many": lambda tx: tx.get_many([b"c", b"e"]),
+    "get_many for update": lambda tx: tx.get_many([b"e"], for_update=True),
     "scan": lambda tx: list(tx.scan(b"d", b"f")),
+    "scan of keys": lambda tx: list(tx.scan(b"d", b"f", keys_only=True, reverse=True)),
     "get and put": lambda tx: tx.put(b"e", tx.get(b"e") + b"0"),
 }
 
@@ -157,6 +165,26 @@ def test_a_value_that_expires_before_the_commit_is_a_conflict(
     db.put(b"e", b"1", ttl=5)
     conflict = conflict_of(db, EXPIRING_READS[read], lambda: clock.advance(waited_s))
     assert conflict is None if waited_s < 5 else "has expired" in str(conflict)
+
+
+@pytest.mark.parametrize("is_old", [False, True], ids=["node", "node of 0.3"])
+@pytest.mark.parametrize("read", ["get", "get_many", "scan"])
+def test_a_short_transaction_notices_an_expiry(monkeypatch: pytest.MonkeyPatch, read: str, is_old: bool) -> None:
+    """Without a pause before its commit, only the expiry makes the transaction take a new timestamp."""
+    sim = Simulation()
+    if is_old:
+        monkeypatch.setattr(reader, "BatchGetReply", lambda values, *_rest: BatchGetReply(values))
+
+    async def scenario() -> None:
+        async with sim.client(isolation="serializable") as db:
+            await db.put(b"e", b"1", ttl=0.1)
+            with pytest.raises(nokv.ConflictError, match="has expired"):
+                async with db.begin() as tx:
+                    assert await (anext(tx.scan(b"e")) if read == "scan" else READS[read](tx, b"e"))
+                    sim.cluster.last_ts += ts_of(150)
+                    await tx.put(b"z", await tx.get(b"z", b""))
+
+    sim.run(scenario())
 
 
 # ---- levels ---------------------------------------------------------------------------------------------------------

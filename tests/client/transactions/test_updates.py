@@ -7,11 +7,13 @@ import pytest
 
 import nokv
 from nokv.client.transactions.commit_machine import DEADLOCK_S
+from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Kind
+from nokv.proto.reservations import RESERVED
 from nokv.proto.updates import STEPS_MAX
 from nokv.testing import ManualClock, MemoryClient
 from tests.client.fakes.fake_cluster import FakeCluster, Fault
-from tests.client.fakes.simulation import Simulation
+from tests.client.fakes.simulation import LATENCY_S, Simulation
 
 LAYOUTS = {"one phase": (), "two phases": (b"b", b"o")}
 
@@ -91,6 +93,34 @@ def test_an_operation_that_fails_ends_the_transaction_without_a_write(db: Memory
     with pytest.raises(error, match=text) as caught:
         commit(db, step)
     assert (caught.value.outcome, dict(db.scan())) == ("not_applied", {b"n": value})
+
+
+DEPENDENCIES = {
+    "get": ("serializable", lambda tx: tx.get(b"w")),
+    "scan": ("serializable", lambda tx: list(tx.scan(b"p"))),
+    "get and put": ("serializable", lambda tx: tx.put(b"w", tx.get(b"w"))),
+    "one serializable read": ("snapshot", lambda tx: tx.get_many([b"w"], isolation="serializable")),
+    "get for update": ("snapshot", lambda tx: tx.get(b"w", for_update=True)),
+}
+
+
+@pytest.mark.parametrize("read", DEPENDENCIES)
+@pytest.mark.parametrize("name", ["below", "text", "too long"])
+def test_an_operation_that_fails_after_an_outdated_read_is_repeated(db: MemoryClient, name: str, read: str) -> None:
+    (value, step, error, _), (isolation, depend) = REFUSED[name], DEPENDENCIES[read]
+    db.put_many({b"n": value, b"w": b"old"})
+    attempts = []
+
+    def work(tx: nokv.Txn) -> None:
+        attempts.append(depend(tx))
+        if tx.attempt == 1:
+            db.put(b"w", b"new")
+        step(tx)
+        tx.add(b"a")
+
+    with pytest.raises(error):
+        db.run(work, isolation=isolation)
+    assert (len(attempts), dict(db.scan())) == (2, {b"n": value, b"w": b"new"})
 
 
 def test_a_sum_may_reach_its_bound(db: MemoryClient) -> None:
@@ -224,6 +254,30 @@ def test_transactions_that_each_add_to_the_key_that_the_other_puts_do_not_wait_f
     assert sim.cluster.locks() == 0
 
 
+def test_a_transaction_of_operations_commits_after_a_deadlock_with_a_younger_one() -> None:
+    sim = Simulation(FakeCluster(cuts=(b"h", b"p")))
+
+    async def put_and_add(db: nokv.AsyncClient) -> None:
+        async with db.begin() as tx:
+            await tx.put(b"a", b"10")
+            await tx.add(b"z")
+            while not sim.cluster.locks():
+                await asyncio.sleep(LATENCY_S / 4)
+            sim.cluster.fail_next(Kind.KV_PREWRITE_UPDATES, Fault.LOSE_REQUEST)  # delays the older transaction
+            await asyncio.sleep(0.1)
+
+    async def scenario() -> dict[bytes, bytes]:
+        async with sim.client() as db:
+            async with db.begin() as tx:
+                await tx.add(b"a")
+                await tx.add(b"z")
+                younger = asyncio.ensure_future(put_and_add(db))
+            await younger
+            return await db.get_many([b"a", b"z"])
+
+    assert sim.run(scenario()) == {b"a": b"11", b"z": b"2"}
+
+
 @pytest.mark.parametrize("max_attempts", [None, 1])
 def test_transactions_that_wait_for_a_counter_do_not_block_the_refresh_of_its_holder(max_attempts: int | None) -> None:
     sim = Simulation(FakeCluster(cuts=(b"h", b"p")))
@@ -273,3 +327,22 @@ def test_an_operation_takes_effect_once_if_a_message_is_lost(kind: Kind, fault: 
             return await db.get_many(COUNTERS)
 
     assert sim.run(scenario()) == dict.fromkeys(COUNTERS, b"11")
+
+
+@pytest.mark.parametrize(("max_attempts", "puts"), [(None, False), (1, False), (1, True)])
+def test_an_operation_waits_for_the_reservation_of_its_key(max_attempts: int | None, puts: bool) -> None:
+    sim = Simulation(FakeCluster(cuts=(b"h", b"p")))
+    refusals = [ServerIsBusy(RESERVED, 0, b"z")] * 4
+    sim.cluster.rule(lambda one: refusals.pop() if refusals and sim.cluster.locks() else None)
+
+    async def add(tx: nokv.AsyncTxn) -> int:
+        await tx.add(b"a")
+        await tx.add(b"z")
+        await tx.put_many({b"order": b""} if puts else {})
+        return tx.attempt
+
+    async def scenario() -> int:
+        async with sim.client() as db:
+            return await db.attempts(max_attempts=max_attempts).run(add)
+
+    assert (sim.run(scenario()), refusals, sim.cluster.count(Kind.KV_BATCH_ROLLBACK)) == (1, [], 0)

@@ -87,7 +87,7 @@ def test_a_value_is_seen_until_the_last_millisecond(store: Store, value: bytes, 
         read_at = Ts(ms(at) + 5)  # the leader assigned the next free timestamp of the millisecond
         assert store.expect(GetReply, GetRequest(FIRST_EPOCH, b"k", read_at)).value == (value if at < 15 else None)
         asked = BatchGetRequest(FIRST_EPOCH, (b"a", b"k"), read_at)
-        assert store.ask(asked) == BatchGetReply((b"1", value if at < 15 else None))
+        assert store.ask(asked) == BatchGetReply((b"1", value if at < 15 else None), (0, 15 if at < 15 else 0))
         for reverse in (False, True):
             for keys_only in (False, True):
                 request = ScanRequest(FIRST_EPOCH, b"", b"", 100, read_at, reverse, keys_only)

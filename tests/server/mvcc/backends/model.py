@@ -198,7 +198,10 @@ class Model:
                 return self.locked(key)
         values = tuple(self.row(key).value(request.ts) for key in request.keys)
         passed = tuple(self.passed(key, request.ts) for key in request.keys)
-        return BatchGetReply(values, passed=passed if any(passed) else ())
+        found = [self.get(GetRequest(request.epoch, key, request.ts)) for key in request.keys]
+        expires = tuple(one.expire_ms for one in found if isinstance(one, GetReply))
+        is_sent = request.ts != LATEST or any(expires)
+        return BatchGetReply(values, expires if is_sent else (), passed if any(passed) else ())
 
     def scan(self, request: ScanRequest) -> ScanReply | KeyIsLocked:
         pairs: list[tuple[bytes, bytes | None]] = []

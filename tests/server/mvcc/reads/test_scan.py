@@ -222,7 +222,7 @@ def test_batch_get_returns_values_in_the_order_of_the_keys(store: Store) -> None
     def ask(at: int, *keys: bytes) -> Answer:
         return store.ask(BatchGetRequest(FIRST_EPOCH, keys, ms(at)))
 
-    assert ask(19, b"b", b"x", b"a", b"b") == BatchGetReply((b"2", None, b"1", b"2"))
+    assert ask(19, b"b", b"x", b"a", b"b") == BatchGetReply((b"2", None, b"1", b"2"), (0,) * 4)
     assert ask(19) == BatchGetReply(())
     refused = ask(9000, b"a", b"d", b"c")
     assert isinstance(refused, KeyIsLocked)

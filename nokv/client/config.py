@@ -9,7 +9,7 @@ Grammar::
              | "client_name=" text | "cluster_id=" n | "read=leader" | "topology=" path
              | "isolation=" ("snapshot" | "serializable") | "zone=" text
              | "server_key=" Z85 | "key=" path                   with nokv+curve
-    span    := number ["s" | "ms"]                               seconds if no unit is given
+    span    := a duration of nokv.settings.units                 seconds if no unit is given
 
 - Unknown options are errors.
 - `server_key` is given once for all hosts, or once for each host in their order.
@@ -30,6 +30,7 @@ from nokv.client.limits import checked_seconds
 from nokv.client.transactions.read_set import Isolation, checked_isolation
 from nokv.config import ConfigError, parse_address
 from nokv.proto.labels import label_fault
+from nokv.settings.units import UnitError, parse_duration
 
 URL_DEFAULT: Final = "nokv://127.0.0.1:6658"
 PORT_DEFAULT: Final = 6658
@@ -202,15 +203,10 @@ def _option(name: str, value: str, scheme: str) -> object:
 
 
 def _seconds(name: str, text: str) -> float:
-    scale = 1.0
-    if text.endswith("ms"):
-        text, scale = text[:-2], 0.001
-    elif text.endswith("s"):
-        text = text[:-1]
     try:
-        return float(text) * scale
-    except ValueError:
-        raise UsageError(f"{name} must be a time like 5s, 200ms or 0.5, not {text!r:.80}") from None
+        return float(parse_duration(text))
+    except UnitError as error:
+        raise UsageError(f"{name} must be a time: {error}") from None
 
 
 def _shown(text: str) -> str:

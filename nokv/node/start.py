@@ -69,6 +69,8 @@ def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_onl
         if check_only:
             check_allow_files(config.curve.dir)
             preflight.check_ports(config)
+            for warning in settings.warnings:
+                print(f"warning: {warning}", file=sys.stderr)
             print("configuration is sound", file=sys.stderr)
             return EXIT_FINE
         return _Node(settings, config, plan, load, environ).run()
@@ -348,6 +350,8 @@ class _Node:
         except ConfigError as error:
             self._log("error", f"settings not reloaded: {error}")
             return
+        for warning in loaded.warnings:
+            self._log("warning", warning)
         origins = self._settings.origins | {path: loaded.origins[path] for path in CHANGEABLE}
         origins |= {
             path: DEPENDENT_ORIGIN for path, value in flatten(config).items() if value != changes.get(path, value)

@@ -33,6 +33,7 @@ import zmq
 from msgspec import Struct
 from zmq.utils import z85
 
+from nokv.proto.public_keys import is_secret_or_mistyped
 from nokv.router.auth import NEVER, Allowed, decode_key
 
 NODE_KEY: Final = "node.key"
@@ -67,11 +68,16 @@ def new_pair() -> KeyPair:
 
     Other keys cause trouble: a leading "-" looks like an option on a command line, a leading "#" like a comment in a
     list, and "&" and "%" have a meaning in URLs, in which clients name their node's key. Three of ten key pairs are
-    suitable.
+    suitable. The secret key never looks like a public key, so that commands can refuse it in the place of one.
     """
     while True:
         public, secret = zmq.curve_keypair()
-        if public[:1].isalnum() and b"&" not in public and b"%" not in public:
+        if (
+            public[:1].isalnum()
+            and b"&" not in public
+            and b"%" not in public
+            and is_secret_or_mistyped(secret.decode())
+        ):
             return KeyPair(public, secret)
 
 

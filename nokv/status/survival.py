@@ -15,7 +15,7 @@ from typing import Final
 from msgspec import Struct
 
 from nokv.proto.ids import StoreId
-from nokv.proto.labels import LEVELS, Labels, Layout
+from nokv.proto.labels import LEVELS, Labels, Layout, label_doubts
 from nokv.proto.region import Region
 from nokv.region.spread import Domains, Spread, losses_survived
 
@@ -105,7 +105,7 @@ def _stops(quorums: Quorums, before: frozenset[StoreId], after: frozenset[StoreI
 
 
 def _notes(labels: Mapping[StoreId, Labels], leader_zone: str, running: frozenset[StoreId]) -> tuple[str, ...]:
-    notes = []
+    notes = label_doubts(labels)
     for level in LEVELS:
         lacking = [id_ for id_, one in labels.items() if level not in one.given()]
         if len(lacking) < len(labels) and (named := [f"node {id_}" for id_ in lacking if id_ in running]):

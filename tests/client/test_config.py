@@ -20,6 +20,7 @@ KEY = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7"
         ("nokv://h:1,i,j:3/", {"seeds": ("h:1", "i:6658", "j:3")}),
         ("nokv://[::1]:7,[fe80::1]", {"seeds": ("[::1]:7", "[fe80::1]:6658")}),
         ("nokv://h?timeout=250ms&connect_timeout=3s", {"seeds": ("h:6658",), "timeout": 0.25, "connect_timeout": 3.0}),
+        ("nokv://h?txn_timeout=2min", {"seeds": ("h:6658",), "txn_timeout": 120.0}),
         ("nokv://h?timeout=1.5&max_inflight=9", {"seeds": ("h:6658",), "timeout": 1.5, "max_inflight": 9}),
         ("nokv://h?read=leader&client_name=a%20b", {"seeds": ("h:6658",), "read": "leader", "client_name": "a b"}),
         ("nokv://h?cluster_id=5", {"seeds": ("h:6658",), "cluster_id": 5}),

@@ -8,6 +8,7 @@ import click
 import msgspec
 from msgspec.structs import replace
 
+from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.hints import complete, given_place
 from nokv.cli.common.options import NODES, json_option, timeout_option
@@ -79,6 +80,10 @@ def doctor(
         config = load(config_path=config_path, environ=os.environ, flags={}, sets=sets, cwd=Path.cwd()).config
     except ConfigError as error:
         raise CommandError(str(error), EXIT_CONFIG) from error
+    if not data_dirs:
+        warn_of_ignored("without --data-dir", "--deep")
+    elif not url and not topology:
+        warn_of_ignored("with --data-dir, unless you add --url", "--replicas")
     cluster: ClusterFacts | None = None
     if url or topology or not data_dirs:
         with Reach(url or f"nokv://{config.listen.client}", topology) as reach:

@@ -10,6 +10,7 @@ import click
 import msgspec
 from msgspec import Struct
 
+from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, table
@@ -61,6 +62,8 @@ class ManifestRow(Struct, frozen=True):
 @json_option
 def manifest(url: str, topology: str, data_dir: Path | None, timeout: float, as_json: bool) -> int:
     """Show what the nodes store about themselves: identity, regions, sizes of databases and logs."""
+    if data_dir is not None:
+        warn_of_ignored("with --data-dir", "--url", "--topology")
     rows = [stopped(data_dir)] if data_dir is not None else running(url, topology, int(timeout * 1000))
     if as_json:
         emit_json("nokv.manifest.v1", {"nodes": msgspec.to_builtins(rows)})

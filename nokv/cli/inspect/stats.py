@@ -14,6 +14,7 @@ from typing import Any
 import click
 import msgspec
 
+from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json
@@ -66,8 +67,10 @@ def stats(
 ) -> int:
     """Print every counter and gauge of each node, one per line."""
     if run_dir is not None:
+        warn_of_ignored("with --run-dir", "--url", "--topology", "--data-dir")
         found = {"node": file_figures(run_dir)}
     elif data_dir is not None:
+        warn_of_ignored("with --data-dir", "--url", "--topology")
         row = stopped(data_dir)
         found = {str(row.store_id): flat(row)}
     else:

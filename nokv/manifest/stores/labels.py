@@ -8,6 +8,7 @@ writes them to a cluster record, for nodes that start while another one is down.
   no record, and a store that has not sent a heartbeat to this process has no labels.
 """
 
+import logging
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
@@ -19,7 +20,9 @@ from nokv.control.state import ControlState
 from nokv.proto.cluster_records import RECORDS_FORMAT, ChangeRecords
 from nokv.proto.frame import encode_body
 from nokv.proto.ids import StoreId
-from nokv.proto.labels import NO_LABELS, Labels
+from nokv.proto.labels import NO_LABELS, Labels, label_doubts
+
+log = logging.getLogger("nokv.manifest")
 
 RECORD: Final = "labels/stores"
 """The cluster record: a MessagePack map from store id to [zone, rack, host]. It exists only if a store has a label."""
@@ -57,6 +60,8 @@ class StoreLabels:
         if labels == self._recorded():
             return None
         self._next_command_ms = now_ms + RETRY_MS
+        for doubt in label_doubts(labels):
+            log.warning("%s", doubt)
         return ChangeRecords(self._state.records.revision, {RECORD: encode_body(labels) if labels else None})
 
     def _recorded(self) -> Mapping[StoreId, Labels]:

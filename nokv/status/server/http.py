@@ -24,6 +24,7 @@ from typing import Final
 
 import h11
 
+from nokv.runtime.ports import addresses_of
 from nokv.status.server.api import PROBE_PATHS, STREAM_PATH, Response
 from nokv.status.server.tokens import Tokens
 
@@ -108,7 +109,8 @@ class HttpServer:
         Raises:
             OSError: the address cannot be bound.
         """
-        self._server = await asyncio.start_server(self._serve, self._host, self._port, limit=READ_BYTES)
+        hosts = [address for _family, address in await asyncio.to_thread(addresses_of, self._host)]
+        self._server = await asyncio.start_server(self._serve, hosts, self._port, limit=READ_BYTES)
 
     async def close(self) -> None:
         """Stop the server and close all connections."""

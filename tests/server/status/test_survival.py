@@ -101,6 +101,10 @@ def test_a_node_without_a_zone_is_named_and_may_be_in_any_zone() -> None:
     assert found[-1] == "note: no zone is given for node 5: start each node with --label zone=NAME"
 
 
+def test_zones_that_differ_only_in_case_are_named() -> None:
+    assert "note: the zones a (node 1) and A (node 2) count as" in lines(health("a A b b c c", SPREAD))[-1]
+
+
 def test_a_preferred_zone_that_is_mistyped_or_down_is_named() -> None:
     assert lines(health(SIX, SPREAD, leader_zone="B"))[-1].endswith(
         "zone B (schedule.leader_zone); the zones are: a, b, c"

@@ -110,6 +110,9 @@ class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     found_without: str = ""
     """Ids of stores in the topology file for which a new cluster does not wait, such as 3 or 4,5. Remove it once the
     cluster runs: with it, nodes that have lost their data may found a second, empty cluster."""
+    hold_data_format: bool = False
+    """Keep the data format of an upgraded cluster until `nokv-node ctl data-format --raise`, so that nodes can go back
+    to the old version. Calls that need a higher format fail meanwhile. false: the first such call raises the format."""
 
 
 class LabelsSection(Struct, frozen=True, forbid_unknown_fields=True):

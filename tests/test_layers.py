@@ -317,6 +317,8 @@ PURE = [
     "cli.doctor.finding",
     "cli.doctor.host_checks",
     "cli.doctor.record_checks",
+    "status.answers",
+    "status.data_format",
     "status.health",
     "status.survival",
     "status.view",

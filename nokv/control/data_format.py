@@ -10,6 +10,8 @@ log entry would silently differ from the others, so the format is raised only wh
 
 - The formats of directories and of the cluster never decrease. So an old report is still true, and a new leader or a
   repeated request can continue after any step.
+- A store that holds its format prevents step 2, unless an operator has made the request. The hold is a setting of
+  the node, because a record in group 0 would itself need a higher format.
 - Every store that has not left counts, also one without replicas: it may get some.
 - An older program cannot come back with another directory: group 0 refuses its join, and its readmission with an older
   image of a disk.
@@ -39,28 +41,38 @@ class Obstacles(Struct, frozen=True):
     """They send no heartbeats."""
     starting: tuple[StoreId, ...]
     """They have not reported yet which format they know."""
+    holding: tuple[StoreId, ...]
+    """They wait for an operator to raise the format."""
 
     def __bool__(self) -> bool:
-        return bool(self.outdated or self.silent or self.starting)
+        return bool(self.outdated or self.silent or self.starting or self.holding)
 
 
 def obstacles_to(
-    data_format: int, stores: Iterable[StoreId], heartbeats: Heartbeats, *, since_ms: int, now_ms: int
+    data_format: int,
+    stores: Iterable[StoreId],
+    heartbeats: Heartbeats,
+    *,
+    by_operator: bool,
+    since_ms: int,
+    now_ms: int,
 ) -> Obstacles:
     """The stores that keep the cluster below a format. `since_ms`: when this process began to receive heartbeats."""
-    outdated, silent, starting = list[StoreId](), list[StoreId](), list[StoreId]()
+    outdated, silent, starting, holding = (list[StoreId]() for _ in range(4))
     for store_id in stores:
         seen = heartbeats.store(store_id)
         formats, seen_ms = (_NOT_REPORTED, since_ms) if seen is None else (seen.heartbeat.node.formats, seen.seen_ms)
         if formats.directory >= data_format:
             continue
-        if 0 < formats.known < data_format:
+        if 0 < formats.highest < data_format:
             outdated.append(store_id)
         elif now_ms - seen_ms >= SILENT_MS:
             silent.append(store_id)
         elif not formats.known:
             starting.append(store_id)
-    return Obstacles(tuple(outdated), tuple(silent), tuple(starting))
+        elif formats.withheld and not by_operator:
+            holding.append(store_id)
+    return Obstacles(tuple(outdated), tuple(silent), tuple(starting), tuple(holding))
 
 
 def common_format(stores: Iterable[StoreId], heartbeats: Heartbeats) -> int:

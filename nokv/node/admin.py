@@ -4,18 +4,23 @@ Status commands and checks must work while a cluster is half down, and must show
 goes to one address, with one deadline, and, unlike in `nokv.client`, is never retried or routed to another node.
 
 - Each request has a result: the reply, or an `AdminError`. No call waits longer than its timeout.
+- An error tells a node that refuses the connection from one that is silent. A refused key ends a request at once.
 """
 
 import itertools
 import time
 from collections.abc import Hashable, Mapping
+from contextlib import ExitStack
+from enum import Enum
 from math import ceil
 from typing import Final, TypeVar
 
 import msgspec
 import zmq
 from msgspec import Struct
+from zmq.utils.monitor import parse_monitor_message
 
+from nokv.client.connections.zmq_socket import close_socket
 from nokv.proto import frame
 from nokv.proto.access import is_denial
 from nokv.proto.control import (
@@ -25,11 +30,12 @@ from nokv.proto.control import (
     StatusReply,
     StatusRequest,
 )
-from nokv.proto.errors import ErrorDetail, decode_error
+from nokv.proto.errors import REMEDY, DeadlineExceeded, ErrorDetail, Remedy, ServerIsBusy, decode_error
 from nokv.proto.frame import Kind
 from nokv.proto.ids import GROUP_ZERO, RegionId, Ts
 from nokv.router.curve import KeyPair, new_pair
 from nokv.runtime.io_threads import IO_THREADS, affinity_of
+from nokv.runtime.socket_events import has_message
 
 TIMEOUT_MS: Final = 1000
 """Default timeout of a request. A local node answers a status request from memory."""
@@ -45,13 +51,35 @@ class Address(Struct, frozen=True):
     server_key: str = ""
 
 
-class AdminError(Exception):
-    """There is no usable reply. `detail` is the node's error; None if it did not answer."""
+class ConnectionFault(Enum):
+    """Why a request could not be sent, although its node may run."""
 
-    def __init__(self, reason: str, detail: ErrorDetail | None = None) -> None:
+    KEY_REFUSED = "does not accept the client's CURVE key"
+    ONE_SIDED_CURVE = "refuses the connection, because only one side uses CURVE keys"
+    NO_HANDSHAKE = "ends the handshake: the node has another server_key or is starting, or another program answers"
+    NO_NAME = "has a host name that cannot be looked up"
+
+    @property
+    def is_final(self) -> bool:
+        """Whether another connection with the same keys would fail too."""
+        return self in (ConnectionFault.KEY_REFUSED, ConnectionFault.ONE_SIDED_CURVE)
+
+
+class AdminError(Exception):
+    """There is no usable reply. `detail` is the node's error; None if it did not answer. `fault`: why it could not."""
+
+    def __init__(self, reason: str, detail: ErrorDetail | None = None, fault: ConnectionFault | None = None) -> None:
         super().__init__(reason)
         self.reason = reason
         self.detail = detail
+        self.fault = fault
+
+    @property
+    def is_final(self) -> bool:
+        """Whether it is useless to repeat the request."""
+        if self.detail is not None:
+            return REMEDY[type(self.detail)] is Remedy.FAIL and not isinstance(self.detail, DeadlineExceeded)
+        return self.fault is not None and self.fault.is_final
 
 
 class AdminRequest(Struct, frozen=True):
@@ -61,6 +89,60 @@ class AdminRequest(Struct, frozen=True):
     kind: Kind
     body: bytes
     region_id: RegionId = GROUP_ZERO
+
+
+_MONITORED: Final = (
+    zmq.EVENT_CONNECT_DELAYED
+    | zmq.EVENT_CONNECTED
+    | zmq.EVENT_CONNECT_RETRIED
+    | zmq.EVENT_CLOSED
+    | zmq.EVENT_DISCONNECTED
+    | zmq.EVENT_HANDSHAKE_SUCCEEDED
+    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+)
+
+
+class _Connection:
+    """The socket of one request, and what its monitor has reported about the last attempt to connect."""
+
+    def __init__(self, socket: "zmq.Socket[bytes]", host_port: str, request_id: int) -> None:
+        self.socket: Final = socket
+        self.monitor: Final = socket.get_monitor_socket(_MONITORED, f"inproc://monitor-{request_id}")
+        self.host_port: Final = host_port
+        self.request_id: Final = request_id
+        self._last_event = 0
+        self._fault: ConnectionFault | None = None
+
+    def result(self, reply_type: type[Reply]) -> Reply | AdminError | None:
+        """Read all that has arrived. Returns None if the request has no result yet."""
+        while has_message(self.socket):
+            if (answer := _answer(self.socket.recv(), self.request_id, reply_type)) is not None:
+                return answer
+        while has_message(self.monitor):
+            message = parse_monitor_message(self.monitor.recv_multipart())
+            self._note(message["event"], message["value"])
+            if self._fault is not None and self._fault.is_final:
+                return self.failure()
+        return None
+
+    def failure(self) -> AdminError | None:
+        """The error for the fault of the connection, if it has one."""
+        return self._fault and AdminError(f"{self.host_port} {self._fault.value}", fault=self._fault)
+
+    def _note(self, event: int, value: int) -> None:
+        before, self._last_event = self._last_event, event
+        if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+            self._fault = ConnectionFault.KEY_REFUSED
+        elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
+            self._fault = ConnectionFault.ONE_SIDED_CURVE
+        elif event == zmq.EVENT_DISCONNECTED and before != zmq.EVENT_HANDSHAKE_SUCCEEDED:
+            self._fault = ConnectionFault.NO_HANDSHAKE
+        elif event == zmq.EVENT_CONNECT_RETRIED and not before:  # a failed lookup has no event of its own
+            self._fault = ConnectionFault.NO_NAME
+        elif event in (zmq.EVENT_CLOSED, zmq.EVENT_HANDSHAKE_SUCCEEDED):
+            self._fault = None
 
 
 class AdminClient:
@@ -86,28 +168,26 @@ class AdminClient:
     ) -> dict[Key, Reply | AdminError]:
         """Send all requests at once. Returns the result of each by its key, after `timeout_ms` at the latest."""
         poller = zmq.Poller()
-        pending: dict[zmq.Socket[bytes], tuple[Key, int]] = {}
+        pending: dict[Key, _Connection] = {}
         answers: dict[Key, Reply | AdminError] = {}
         deadline = time.monotonic() + timeout_ms / 1000
-        for key, request in requests.items():
-            request_id = next(self._request_ids)
-            socket = self._connect(request.address)
-            socket.send(frame.encode(request.kind, request_id, request.region_id, request.body, deadline_ms=timeout_ms))
-            pending[socket] = (key, request_id)
-            poller.register(socket, zmq.POLLIN)
-        while pending and (left := deadline - time.monotonic()) > 0:
-            for socket, _event in poller.poll(ceil(left * 1000)):
-                key, request_id = pending[socket]
-                answer = _answer(socket.recv(), request_id, reply_type)
-                if answer is None:
-                    continue
-                answers[key] = answer
-                poller.unregister(socket)
-                del pending[socket]
-                socket.close(linger=0)
-        for socket, (key, _request_id) in pending.items():
-            socket.close(linger=0)
-            answers[key] = AdminError(f"no answer from {requests[key].address.host_port} within {timeout_ms} ms")
+        with ExitStack() as opened:
+            for key, request in requests.items():
+                one = pending[key] = self._connect(request.address, opened)
+                kind, region_id = request.kind, request.region_id
+                one.socket.send(frame.encode(kind, one.request_id, region_id, request.body, deadline_ms=timeout_ms))
+                poller.register(one.socket, zmq.POLLIN)
+                poller.register(one.monitor, zmq.POLLIN)
+            while pending and (left := deadline - time.monotonic()) > 0:
+                poller.poll(ceil(left * 1000))
+                for key, one in list(pending.items()):
+                    if (answer := one.result(reply_type)) is not None:
+                        answers[key] = answer
+                        del pending[key]
+                        poller.unregister(one.socket)
+                        poller.unregister(one.monitor)
+        for key, one in pending.items():
+            answers[key] = one.failure() or AdminError(f"no answer from {one.host_port} within {timeout_ms} ms")
         return answers
 
     def request(self, request: AdminRequest, reply_type: type[Reply], *, timeout_ms: int = TIMEOUT_MS) -> Reply:
@@ -149,7 +229,7 @@ class AdminClient:
         regions = tuple(route for page in pages for route in page.regions)
         return RoutesReply(pages[-1].cluster_id, pages[-1].stores, regions)
 
-    def _connect(self, address: Address) -> "zmq.Socket[bytes]":
+    def _connect(self, address: Address, opened: ExitStack) -> _Connection:
         socket = self._context.socket(zmq.DEALER)
         socket.setsockopt(zmq.LINGER, 0)
         socket.setsockopt(zmq.AFFINITY, affinity_of(address.host_port))
@@ -161,8 +241,10 @@ class AdminClient:
             socket.setsockopt(zmq.CURVE_SERVERKEY, address.server_key.encode())
             socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
             socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
+        connection = _Connection(socket, address.host_port, next(self._request_ids))
+        opened.callback(close_socket, socket, connection.monitor)
         socket.connect(f"tcp://{address.host_port}")
-        return socket
+        return connection
 
 
 def status_request(address: Address, *, regions: bool = False, summary: bool = False) -> AdminRequest:
@@ -191,8 +273,9 @@ def _answer(message: bytes, request_id: int, reply_type: type[Reply]) -> Reply |
                 return msgspec.msgpack.decode(part.body, type=reply_type)
             if part.kind == Kind.ERROR:
                 detail = decode_error(part.body)
-                text = f"{detail.field}: {detail.reason}" if is_denial(detail) else f"refused: {detail}"
-                return AdminError(text, detail)
+                if is_denial(detail):
+                    return AdminError(f"{detail.field}: {detail.reason}", detail)
+                return AdminError(f"refused: {detail.reason if isinstance(detail, ServerIsBusy) else detail}", detail)
     except (frame.FrameError, msgspec.DecodeError) as error:
         return AdminError(f"the reply is not in the NoKV protocol: {error}")
     return None

@@ -187,12 +187,14 @@ class FormatTooLow(Struct, array_like=True, frozen=True, tag=25):
     """The request needs a data format that the cluster does not have (nokv.proto.formats).
 
     After the refusal of a worker, the client asks group 0 to raise the format. The refusal of group 0 is final, and
-    names the stores that prevent it: `outdated` ones do not know the format, and `silent` ones send no heartbeats.
+    names the stores that prevent it: `outdated` ones do not know the format, `silent` ones send no heartbeats, and
+    `holding` ones wait for an operator to raise it.
     """
 
     needed: int
     outdated: tuple[StoreId, ...] = ()
     silent: tuple[StoreId, ...] = ()
+    holding: tuple[StoreId, ...] = ()
 
 
 # ---- transactions ---------------------------------------------------------------------------------------------------

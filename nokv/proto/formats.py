@@ -18,28 +18,42 @@ FIRST_FORMAT: Final = 1
 """The default in all messages, because the versions that know only this format do not send it."""
 NEWEST_FORMAT: Final = 3
 """The highest format that this version knows."""
+HOLD_SETTING: Final = "node.hold_data_format"
+RAISE_COMMAND: Final = "nokv-node ctl data-format --raise"
 
 
 class NodeFormats(Struct, array_like=True, frozen=True):
     """The data formats of a node, in its status and its heartbeats."""
 
     known: int = FIRST_FORMAT
-    """The highest format that all its processes know. 0: a worker has not reported yet."""
+    """The highest format that all its processes know. 0: a worker has not reported yet. A node that holds its format
+    reports that of its directory, so that a leader of version 0.3 does not raise the format either."""
     directory: int = FIRST_FORMAT
     """The format in the stamp of its data directory. A version that does not know it refuses to start there."""
     cluster: int = FIRST_FORMAT
     """The format that group 0 has recorded, as far as this node knows."""
     wanted: int = 0
     """This node leads group 0, and asks all nodes to raise their directories to this format. 0: it does not."""
+    withheld: int = 0
+    """The higher format that the node knows, if it holds its format (HOLD_SETTING). 0: it holds nothing back."""
+    released: int = 0
+    """This node leads group 0, and an operator has requested this format, so no hold applies up to it."""
+
+    @property
+    def highest(self) -> int:
+        """The highest format that all processes of the node know, whether it is held back or not."""
+        return self.withheld or self.known
 
 
 class RaiseFormatRequest(Struct, array_like=True, frozen=True):
     """Raise the format of the cluster to at least `data_format`. If the cluster has it, any node replies.
 
     Otherwise group 0's leader refuses with FormatTooLow, or with ServerIsBusy until the format is recorded.
+    `by_operator`: raise the format even if nodes hold it.
     """
 
     data_format: int
+    by_operator: bool = False
 
 
 class RaiseFormatReply(Struct, array_like=True, frozen=True):

@@ -2,8 +2,10 @@
 
 `nokv-node status`, `nokv-node top`, the status page and `/readyz?verbose` show its result.
 
-- A region has a quorum if more than half of its voters are on nodes that answer. It has a leader if the known leader
-  is on such a node. It is under-replicated if the node of any of its replicas does not answer.
+- A node is alive if it answers, or if other nodes hear it. A region has a quorum if more than half of its voters are on
+  such nodes. It has a leader if the known leader is on one. It is under-replicated if any of its nodes is not alive.
+- A node without a status is DOWN only if nothing shows that it runs (answers.py). Otherwise its state is unknown.
+- A remedy gives nodes up only if each node is known to be alive or down, and at least one is alive.
 - HEALTHY: all nodes answer, all their workers are up, the control plane and every region have a leader, and no node
   reports a problem.
 - UNAVAILABLE: no node answers.
@@ -23,6 +25,8 @@ from nokv.proto.ids import StoreId
 from nokv.proto.labels import NO_LABELS, Layout
 from nokv.proto.region import Region
 from nokv.proto.stats import RECOVER_REMEDY, NodeStatus, Problem, has_control_leader
+from nokv.status.answers import KEY_REFUSED, NOT_ASKED, Answers, Unasked, heard_stores, reply_of
+from nokv.status.data_format import FormatState, format_state
 from nokv.status.problems import CAUSED_BY_NODE_DOWN, REFUSES, UNHEARD, UNREACHABLE
 from nokv.status.survival import Placements, Survival, assess_survival, placements_of
 
@@ -39,6 +43,9 @@ DISK_FULL: Final = "disk_full"
 """State of a worker that refuses writes because there is too little free disk space."""
 SETTLED_MS: Final = 10_000
 """A node that has been up for less time is still connecting to the others and catching up."""
+DOWN: Final = "DOWN"
+UNKNOWN: Final = "unknown"
+"""The states of a node without a status."""
 NODE_DOWN: Final = "node-down"
 REPORTS_MAX: Final = 2
 """Maximum number of reported problems in the one-sentence summary. `problems` has all of them."""
@@ -55,7 +62,7 @@ class NodeRow(Struct, frozen=True):
     store_id: int
     address: str
     state: str
-    """up, starting, degraded (it answers, but not all workers are up) or DOWN."""
+    """up, starting, degraded (it answers, but not all workers are up), DOWN, or unknown (it may run)."""
     error: str = ""
     up_ms: int = 0
     workers_up: int = 0
@@ -73,6 +80,11 @@ class NodeRow(Struct, frozen=True):
     labels: dict[str, str] = {}
     reclaimable_bytes: int = 0
     """Disk space that compactions of its data files would return."""
+
+    @property
+    def answers(self) -> bool:
+        """Whether the node has sent its status."""
+        return self.state not in (DOWN, UNKNOWN)
 
 
 class ProblemRow(Struct, frozen=True):
@@ -109,6 +121,8 @@ class ClusterHealth(Struct, frozen=True):
     """All nodes are up, and the control plane and every region have a leader, so all requests are served."""
     survives: Survival | None = None
     """Which further failures the cluster survives. None if the regions or the control plane's voters are unknown."""
+    data_format: FormatState | None = None
+    """None if no node answers."""
 
 
 class UnhealthyRegions(Struct, frozen=True):
@@ -121,7 +135,7 @@ class UnhealthyRegions(Struct, frozen=True):
 
 
 def count_unhealthy(routes: Sequence[RegionRoute], alive: frozenset[int]) -> UnhealthyRegions:
-    """Count the regions with defects. `alive`: the stores whose nodes answer."""
+    """Count the regions with defects. `alive`: the stores whose nodes are alive."""
     short = [route for route in routes if any(peer.store_id not in alive for peer in route.region.peers)]
     no_quorum = sum(not has_quorum(route.region, alive) for route in short)
     leaderless = sum(route.leader_store not in alive for route in routes)
@@ -149,37 +163,66 @@ class CachedUnhealthyCount:
         return self._last
 
 
-def reply_of(store: StoreInfo, answers: Mapping[str, StatusReply | str]) -> StatusReply | str:
-    """The reply of a store. A reply of another store that now uses its address does not count."""
-    answer = answers.get(store.client_addr, "not asked")
-    if isinstance(answer, StatusReply) and store.id and answer.node.store_id != store.id:
-        return f"store {answer.node.store_id} answers at {store.client_addr}"
-    return answer
+class Liveness(Struct, frozen=True):
+    """What is known about the nodes of a cluster."""
+
+    replies: tuple[StatusReply | str, ...]
+    """The reply of each store. The reason of a store that may run is an `Unasked`."""
+    alive: frozenset[int]
+    """The stores that answer, or that others hear."""
+    is_certain: bool
+    """Whether some stores are alive and all others are down. Only then may a remedy give nodes up."""
+
+
+def liveness_of(stores: Sequence[StoreInfo], answers: Answers) -> Liveness:
+    """Combine the answers of the stores with what they say about each other."""
+    replies = [reply_of(store, answers) for store in stores]
+    heard = heard_stores(replies)
+    refusing = {problem.store_id: problem for _by, problem in _reports(stores, answers) if problem.kind == REFUSES}
+    alive, is_certain = set[int](), True
+    for at, (store, reply) in enumerate(zip(stores, replies, strict=True)):
+        if isinstance(reply, StatusReply) or store.id in heard:
+            alive.add(store.id)
+        elif isinstance(reply, Unasked) or store.id in refusing:
+            is_certain = False
+        if isinstance(reply, StatusReply | Unasked):
+            continue
+        if store.id in heard:
+            replies[at] = Unasked(f"{reply}, but other nodes receive its heartbeats", _REACH_IT)
+        elif store.id in refusing:
+            replies[at] = Unasked(reply, refusing[store.id].remedy)
+    return Liveness(tuple(replies), frozenset(alive), is_certain and bool(alive))
 
 
 def assess_health(
     stores: Sequence[StoreInfo],
-    answers: Mapping[str, StatusReply | str],
+    answers: Answers,
     routes: Sequence[RegionRoute],
     count: Count = count_unhealthy,
 ) -> ClusterHealth:
-    """Assess the health of the cluster of `stores`. `answers` maps each client address to the node's status, or to the
-    reason why there is no status."""
-    replies = [reply_of(store, answers) for store in stores]
-    layout = _newest_layout(reply for reply in replies if isinstance(reply, StatusReply))
+    """Assess the health of the cluster of `stores`."""
+    liveness = liveness_of(stores, answers)
+    statuses = [reply for reply in liveness.replies if isinstance(reply, StatusReply)]
+    layout = _newest_layout(statuses)
     labels = {} if layout is None else layout.labels
     rows = tuple(
         structs.replace(_row(store, reply), labels=labels.get(store.id, NO_LABELS).given())
-        for store, reply in zip(stores, replies, strict=True)
+        for store, reply in zip(stores, liveness.replies, strict=True)
     )
-    found = count(routes, frozenset(row.store_id for row in rows if row.state != "DOWN"))
-    health = _assess(rows, _reports(stores, answers), routes, found)
+    found = count(routes, liveness.alive)
+    health = _assess(rows, liveness, _reports(stores, answers), routes, found)
+    health = structs.replace(health, data_format=format_state([reply.node for reply in statuses]))
     if layout is None or not routes:
         return health
     cut_off = {problem.store_id for problem in health.problems if problem.kind in (UNREACHABLE, REFUSES, UNHEARD)}
-    running = (StoreId(row.store_id) for row in rows if row.state == "up" and row.store_id not in cut_off)
+    running = map(StoreId, _sound(rows, liveness) - cut_off)
     survives = assess_survival(layout, found.placements, (store.id for store in stores), running)
     return structs.replace(health, survives=survives)
+
+
+def _sound(rows: Iterable[NodeRow], liveness: Liveness) -> frozenset[int]:
+    """The stores that are alive, and of which no process is known to be missing."""
+    return liveness.alive & {row.store_id for row in rows if row.state in ("up", UNKNOWN)}
 
 
 def _newest_layout(replies: Iterable[StatusReply]) -> Layout | None:
@@ -193,18 +236,27 @@ def _newest_layout(replies: Iterable[StatusReply]) -> Layout | None:
 
 def _assess(
     rows: tuple[NodeRow, ...],
+    liveness: Liveness,
     reported: Sequence[tuple[int, Problem]],
     routes: Sequence[RegionRoute],
     found: UnhealthyRegions,
 ) -> ClusterHealth:
-    alive = frozenset(row.store_id for row in rows if row.state != "DOWN")
+    alive, is_certain = liveness.alive, liveness.is_certain
     no_quorum, leaderless, under = found.without_quorum, found.without_leader, found.under_replicated
-    down = len(rows) - len(alive)
-    no_control_leader = not has_control_leader({row.store_id: row.control_leader for row in rows})
-    lacks_majority = bool(alive) and (no_quorum > 0 or (no_control_leader and down >= len(alive)))
-    problems = [_node_down(row, lacks_majority=lacks_majority) for row in rows if row.store_id not in alive]
+    down, unknown = (sum(row.state == state for row in rows) for state in (DOWN, UNKNOWN))
+    named = {row.store_id: row.control_leader for row in rows if row.answers or row.store_id not in alive}
+    no_control_leader = not has_control_leader(named)
+    lacks_majority = no_quorum > 0 or (no_control_leader and down >= len(alive))
+    problems = [
+        _node_unasked(row, reply)
+        if isinstance(reply, Unasked)
+        else _node_down(row, is_certain=is_certain, lacks_majority=lacks_majority)
+        for row, reply in zip(rows, liveness.replies, strict=True)
+        if not row.answers
+    ]
     if not alive:
-        sentence = f"none of {len(rows)} nodes answers" if rows else "no node is known"
+        verb = "could be asked" if unknown else "answers"
+        sentence = f"none of {len(rows)} nodes {verb}" if rows else "no node is known"
         return ClusterHealth(
             HealthState.UNAVAILABLE, sentence, rows, len(routes), no_quorum, leaderless, under, tuple(problems)
         )
@@ -213,6 +265,8 @@ def _assess(
     faults = []
     if down:
         faults.append(f"{down} of {len(rows)} nodes down")
+    if unknown:
+        faults.append(f"{unknown} of {len(rows)} nodes could not be asked")
     if degraded:
         faults.append(f"node {', '.join(map(str, degraded))} without all of its processes")
         problems += [_degraded_node(row) for row in rows if row.store_id in degraded]
@@ -221,15 +275,15 @@ def _assess(
         problems += [_disk_full(store_id) for store_id in full]
     if no_control_leader:
         faults.append("the control plane has no leader")
-        problems.append(_NO_CONTROL_LEADER)
+        problems.append(_no_control_leader(is_certain=is_certain))
     if no_quorum or down:
         faults.append(f"{no_quorum} regions without quorum, {under} under-replicated")
     if leaderless and not no_quorum:
         faults.append(f"{leaderless} regions without a leader")
     if leaderless:
-        problems.append(_leaderless(leaderless, no_quorum))
+        problems.append(_leaderless(leaderless, no_quorum, is_certain=is_certain))
     ready = not faults
-    reports = combine_reports(reported, {row.store_id: row.up_ms for row in rows if row.store_id in alive})
+    reports = combine_reports(reported, {row.store_id: row.up_ms for row in rows if row.answers})
     faults += [problem.cause for problem in reports[:REPORTS_MAX]]
     if len(reports) > REPORTS_MAX:
         faults.append(f"{len(reports) - REPORTS_MAX} further problem{'s' if len(reports) - REPORTS_MAX > 1 else ''}")
@@ -237,7 +291,7 @@ def _assess(
         regions = f"{len(routes)} region{'s' if len(routes) != 1 else ''}"
         sentence = f"{len(rows)} node{'s' if len(rows) != 1 else ''} up, {regions}, all with a leader"
         return ClusterHealth(HealthState.HEALTHY, sentence, rows, len(routes), 0, 0, 0, ready=True)
-    sound = frozenset(row.store_id for row in rows if row.state == "up")
+    sound = _sound(rows, liveness)
     fail = (
         no_control_leader
         or no_quorum
@@ -302,13 +356,13 @@ def _is_consequence(problem: Problem, by: int, up_ms: Mapping[int, int]) -> bool
 
 
 def _has_reported_cause(problem: ProblemRow, reports: Sequence[ProblemRow]) -> bool:
-    """Whether a reported problem is the reason why the node seems to be down."""
-    return problem.kind == NODE_DOWN and any(
+    """Whether a reported problem is the reason why the node has sent no status."""
+    return problem.kind in (NOT_ASKED, KEY_REFUSED) and any(
         (one.kind, one.store_id) == (REFUSES, problem.store_id) for one in reports if problem.store_id
     )
 
 
-def _reports(stores: Sequence[StoreInfo], answers: Mapping[str, StatusReply | str]) -> list[tuple[int, Problem]]:
+def _reports(stores: Sequence[StoreInfo], answers: Answers) -> list[tuple[int, Problem]]:
     """The problems that the nodes report, as pairs of store id and problem. Problems of nodes outside of `stores` are
     left out."""
     replies = [answer for store in stores if isinstance(answer := answers.get(store.client_addr), StatusReply)]
@@ -320,13 +374,23 @@ def _reports(stores: Sequence[StoreInfo], answers: Mapping[str, StatusReply | st
 # ---- problems that follow from which nodes answer -------------------------------------------------------------------
 
 
-def _node_down(row: NodeRow, *, lacks_majority: bool) -> ProblemRow:
-    name = f"node {row.store_id}" if row.store_id else "the node"
-    cause = f"{name} at {row.address} does not answer: {row.error}"
+_REACH_IT: Final = "check that this machine reaches the node's address for clients (firewall, --advertise), and its log"
+
+
+def _name(row: NodeRow) -> str:
+    return f"{f'node {row.store_id}' if row.store_id else 'the node'} at {row.address}"
+
+
+def _node_unasked(row: NodeRow, why: Unasked) -> ProblemRow:
+    return ProblemRow(why.kind, f"{_name(row)} could not be asked: {why}", why.remedy, row.store_id)
+
+
+def _node_down(row: NodeRow, *, is_certain: bool, lacks_majority: bool) -> ProblemRow:
+    cause = f"{_name(row)} does not answer: {row.error}"
     remedy = "start the node: nokv-node start, with its --data-dir"
-    if lacks_majority:
+    if is_certain and lacks_majority:
         remedy += f"; if too many nodes are lost for good: {RECOVER_REMEDY}"
-    elif row.store_id:
+    elif is_certain and row.store_id:
         remedy += f"; if the node is lost for good: nokv-node decommission {row.store_id}"
     return ProblemRow(NODE_DOWN, cause, remedy, row.store_id)
 
@@ -353,19 +417,20 @@ def _disk_full(store_id: int) -> ProblemRow:
     return ProblemRow("disk-full", f"the disk of node {store_id} is full", remedy, store_id)
 
 
-_NO_CONTROL_LEADER: Final = ProblemRow(
-    "control-leader",
-    "the control plane has no leader: no timestamps, so no transactions",
-    f"start the nodes that are down: a majority of its voters has to run; if they are lost for good: {RECOVER_REMEDY}",
-)
+def _majority_remedy(needed: str, *, is_certain: bool) -> str:
+    if is_certain:
+        return f"start the nodes that are down: {needed}; if they are lost for good: {RECOVER_REMEDY}"
+    return f"resolve the problems of the nodes first: {needed}"
 
 
-def _leaderless(leaderless: int, no_quorum: int) -> ProblemRow:
+def _no_control_leader(*, is_certain: bool) -> ProblemRow:
+    remedy = _majority_remedy("a majority of its voters has to run", is_certain=is_certain)
+    return ProblemRow("control-leader", "the control plane has no leader: no timestamps, so no transactions", remedy)
+
+
+def _leaderless(leaderless: int, no_quorum: int, *, is_certain: bool) -> ProblemRow:
     if no_quorum:
-        remedy = (
-            "start the nodes that are down: more than half of a region's voters have to run; if they are lost for "
-            f"good: {RECOVER_REMEDY}"
-        )
+        remedy = _majority_remedy("more than half of a region's voters have to run", is_certain=is_certain)
         return ProblemRow("no-quorum", f"{no_quorum} regions have lost the majority of their voters", remedy)
     remedy = "wait for the election, a few seconds; then nokv-node doctor"
     return ProblemRow("no-leader", f"{leaderless} regions have no leader", remedy)
@@ -382,7 +447,7 @@ def has_quorum(region: Region, alive: Container[int]) -> bool:
 
 def _row(store: StoreInfo, answer: StatusReply | str) -> NodeRow:
     if isinstance(answer, str):
-        return NodeRow(store.id, store.client_addr, "DOWN", error=answer)
+        return NodeRow(store.id, store.client_addr, UNKNOWN if isinstance(answer, Unasked) else DOWN, str(answer))
     node = answer.node
     states = tuple(worker.state for worker in node.workers)
     if not node.router_pid and node.uptime_ms >= ROUTER_STARTS_MS:

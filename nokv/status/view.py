@@ -148,6 +148,8 @@ def status_document(view: ClusterView) -> Json:
         "under_replicated": health.under_replicated,
         "survives": msgspec.to_builtins(health.survives),
         "survives_lines": [] if health.survives is None else health.survives.lines(),
+        "data_format": msgspec.to_builtins(health.data_format),
+        "data_format_line": "" if health.data_format is None else health.data_format.sentence,
         "reads_per_s": round(sum(worker.reads_per_s for node in view.nodes for worker in node.workers), 1),
         "writes_per_s": round(sum(worker.writes_per_s for node in view.nodes for worker in node.workers), 1),
         "read_p50_us": round(percentile_us(reads, 50)),

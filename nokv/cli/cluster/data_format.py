@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @click.command("data-format")
 @reach_options
-@click.option("--raise", "raises", is_flag=True, help="Raise it to that of this version. No node can go back then.")
+@click.option("--raise", "raises", is_flag=True, help="Raise it, also if it is held. No node can go back then.")
 @timeout_option(10.0)
 @json_option
 def data_format(url: str, topology: str, raises: bool, timeout: float, as_json: bool) -> int:
@@ -43,8 +43,8 @@ def data_format(url: str, topology: str, raises: bool, timeout: float, as_json: 
         emit_json("nokv.data_format.v1", {"data_format": cluster, "nodes": rows})
         return EXIT_FINE
     click.echo(f"the cluster has data format {cluster}")
-    cells = [[value or "?" for value in row.values()] for row in rows]
-    click.echo(table(("NODE", "VERSION", "KNOWS", "DIRECTORY"), cells))
+    cells = [[_cell(value) for value in row.values()] for row in rows]
+    click.echo(table(("NODE", "VERSION", "KNOWS", "DIRECTORY", "HOLDS"), cells))
     return EXIT_FINE
 
 
@@ -54,6 +54,11 @@ def row_of(node: "NodeView") -> dict[str, object]:
     return {
         "store_id": node.store.id,
         "version": status.version if status else None,
-        "known": (status.formats.known or None) if status else None,
+        "known": (status.formats.highest or None) if status else None,
         "directory": status.formats.directory if status else None,
+        "holds": bool(status.formats.withheld) if status else None,
     }
+
+
+def _cell(value: object) -> object:
+    return ("yes" if value else "no") if isinstance(value, bool) else value or "?"

@@ -7,9 +7,12 @@ from typing import Final
 from nokv.cli.doctor.facts import ClusterFacts, ReplicaFacts
 from nokv.cli.doctor.finding import Finding, fail, ok, unknown, warn
 from nokv.proto.control import RegionStatus, StatusReply, StoreInfo
+from nokv.proto.formats import HOLD_SETTING, RAISE_COMMAND
 from nokv.proto.region import PeerRole, Region, printable
 from nokv.proto.stats import ORACLE_CLOCK, RECLAIMABLE_BYTES_NOTED, SERVING, NodeStatus, wall_fault
-from nokv.status.health import assess_health
+from nokv.status.answers import Unasked, heard_stores
+from nokv.status.data_format import format_state
+from nokv.status.health import assess_health, liveness_of
 from nokv.storage.engine import REJOIN_REMEDY
 
 SAME_START_MS: Final = 1_000
@@ -23,8 +26,6 @@ LOG_BYTES_MAX: Final = 1 << 30
 segments, unless a replica is behind."""
 MAP_FULL_SHARE: Final = 0.90
 STALLED_MS: Final = 3_000
-HEARD_MS: Final = 5_000
-"""A store whose last message to the others is older than this is down. It sends one each second."""
 LAG_ENTRIES: Final = 4_096
 """Number of entries that every log keeps anyway (raft.log_retain_entries). If a replica lacks more entries, the logs of
 the other replicas grow."""
@@ -49,7 +50,7 @@ def check_cluster(facts: ClusterFacts) -> list[Finding]:
         *_indexes(facts),
         *_lag(facts),
     ]
-    found += [*_reported(facts), *_workers(facts), *_watches(facts)]
+    found += [*_reported(facts), *_workers(facts), *_watches(facts), *_data_format(facts)]
     return [*found, *_clock(facts), *_node_clocks(facts), *_replicas(facts)]
 
 
@@ -57,9 +58,13 @@ def _answering(facts: ClusterFacts) -> list[Finding]:
     silent = {address: why for address, why in facts.answers.items() if isinstance(why, str)}
     if not facts.answers:
         return [fail("nodes", "no node is known", "nokv-node doctor --url nokv://HOST:PORT")]
+    replies = zip(facts.stores, liveness_of(facts.stores, facts.answers).replies, strict=True)
+    silent |= {store.client_addr: why for store, why in replies if store.client_addr in silent and isinstance(why, str)}
     if silent:
         return [
-            fail("nodes", f"the node at {address} does not answer: {why}", START_IT)
+            fail("nodes", f"the node at {address} could not be asked: {why}", why.remedy)
+            if isinstance(why, Unasked)
+            else fail("nodes", f"the node at {address} does not answer: {why}", START_IT)
             for address, why in sorted(silent.items())
         ]
     return [ok("nodes", f"all {len(facts.answers)} nodes answer")]
@@ -106,9 +111,7 @@ def _is_down(store: StoreInfo, facts: ClusterFacts) -> bool:
     """Whether a store does not answer and has sent no recent heartbeat to other stores. If its heartbeats arrive, only
     its address is wrong."""
     nodes = [answer.node for answer in facts.answers.values() if isinstance(answer, StatusReply)]
-    heard = [age_ms for node in nodes for store_id, age_ms in node.peers_seen_ms if store_id == store.id]
-    answers = any(node.store_id == store.id for node in nodes)
-    return not answers and not any(0 <= age_ms < HEARD_MS for age_ms in heard)
+    return all(node.store_id != store.id for node in nodes) and store.id not in heard_stores(facts.answers.values())
 
 
 def _addresses(facts: ClusterFacts) -> list[Finding]:
@@ -153,12 +156,16 @@ def check_ranges(regions: Sequence[Region], where: str) -> list[Finding]:
 
 
 def _quorum(facts: ClusterFacts) -> list[Finding]:
-    alive = {answer.node.store_id for answer in facts.answers.values() if isinstance(answer, StatusReply)}
+    liveness = liveness_of(facts.stores, facts.answers)
+    alive = liveness.alive | {one.node.store_id for one in facts.answers.values() if isinstance(one, StatusReply)}
     found = []
     for route in facts.routes:
         voters = [peer.store_id for peer in route.region.peers if peer.role is PeerRole.VOTER]
         up = sum(store_id in alive for store_id in voters)
-        if 2 * up <= len(voters):
+        if 2 * up <= len(voters) and not liveness.is_certain:
+            text = f"region {route.region.id}: only {up} of {len(voters)} voters are known to run"
+            found.append(fail("quorum", text, "resolve the problems of the nodes first"))
+        elif 2 * up <= len(voters):
             missing = ", ".join(str(store_id) for store_id in voters if store_id not in alive)
             text = f"region {route.region.id} has {up} of {len(voters)} voters: start store {missing}"
             found.append(fail("quorum", text, f"nokv-node start --store-id {missing.partition(',')[0]} ...", RECOVER))
@@ -207,6 +214,17 @@ def _reported(facts: ClusterFacts) -> list[Finding]:
     problems = assess_health(facts.stores, facts.answers, facts.routes).problems
     found = [warn(problem.kind, problem.sentence, problem.remedy) for problem in problems if problem.told_by]
     return found or [ok("reports", "no node reports a problem")]
+
+
+def _data_format(facts: ClusterFacts) -> list[Finding]:
+    """A format that any call can raise ends the way back at a time that the operator has not chosen."""
+    state = format_state([answer.node for answer in facts.answers.values() if isinstance(answer, StatusReply)])
+    if state is None:
+        return []
+    if state.available and not state.held_by:
+        hold = f"nokv-node start --set {HOLD_SETTING}=true ...   # or: to keep the way back"
+        return [warn("data-format", state.sentence, RAISE_COMMAND, hold)]
+    return [ok("data-format", state.sentence)]
 
 
 def _workers(facts: ClusterFacts) -> list[Finding]:
@@ -312,10 +330,10 @@ def _replicas(facts: ClusterFacts) -> list[Finding]:
     if not facts.replicas_compared:
         return [unknown("replicas", "replicas were not compared: give --replicas to compare them")]
     found: list[Finding] = []
-    by_region: dict[int, list[ReplicaFacts]] = {}
+    by_region: dict[tuple[int, int], list[ReplicaFacts]] = {}
     for replica in facts.replicas:
-        by_region.setdefault(replica.region_id, []).append(replica)
-    for region_id, replicas in sorted(by_region.items()):
+        by_region.setdefault((replica.region_id, replica.version), []).append(replica)
+    for (region_id, _version), replicas in sorted(by_region.items()):
         missing = [replica for replica in replicas if replica.error]
         if missing:
             said = "; ".join(f"store {replica.store_id}: {replica.error}" for replica in missing)
@@ -324,7 +342,8 @@ def _replicas(facts: ClusterFacts) -> list[Finding]:
             found.append(unknown("replicas", f"region {region_id} changed during the comparison; try again"))
         elif len({replica.digest for replica in replicas}) > 1:
             found.append(_diverged(region_id, replicas))
-    return found or [ok("replicas", f"{len(by_region)} regions: all replicas hold the same data")]
+    regions = len({region_id for region_id, _version in by_region})
+    return found or [ok("replicas", f"{regions} regions: all replicas hold the same data")]
 
 
 def _diverged(region_id: int, replicas: list[ReplicaFacts]) -> Finding:

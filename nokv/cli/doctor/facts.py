@@ -69,13 +69,14 @@ class HostFacts(Struct, frozen=True):
 
 class ReplicaFacts(Struct, frozen=True):
     """The hash of a replica's data. Replicas with the same `applied` must have the same hash. `error`: why there is no
-    hash."""
+    hash. `version`: that of the region, which is compared again if it has taken over a merged neighbour."""
 
     region_id: int
     store_id: int
     applied: int = 0
     digest: bytes = b""
     error: str = ""
+    version: int = 0
 
 
 class ClusterFacts(Struct, frozen=True):

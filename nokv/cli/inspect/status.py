@@ -13,6 +13,7 @@ from nokv.cli.common.reach import Reach
 from nokv.proto.labels import labels_text
 from nokv.proto.stats import RECLAIMABLE_BYTES_NOTED
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
+from nokv.status.answers import KEY_REFUSED
 from nokv.status.health import ClusterHealth, HealthState, NodeRow, assess_health, problem_lines
 
 EXIT_OF = {
@@ -21,6 +22,8 @@ EXIT_OF = {
     HealthState.UNAVAILABLE: EXIT_UNREACHABLE,
 }
 WAIT_POLL_S = 0.1
+REFUSED_S = 3.0
+"""How long `wait-ready` asks a node that refuses its key. A node learns of a newly allowed key within a second."""
 
 
 @click.command("status")
@@ -48,13 +51,15 @@ def status(url: str, topology: str, cluster: bool, watch: float | None, timeout:
 def wait_ready(url: str, topology: str, cluster: bool, timeout: float, as_json: bool) -> int:
     """Wait until all nodes are up, and the control plane and every region have a leader.
 
-    Exit code 4 if that takes too long.
+    Exit code 4 if that takes too long, or if a node refuses the key.
     """
-    deadline = time.monotonic() + timeout
+    deadline, unrefused_at = time.monotonic() + timeout, time.monotonic()
     with Reach(url, topology) as reach:
         while True:
             health = ask_health(reach, cluster=cluster, timeout_ms=1000)
-            if health.ready or time.monotonic() >= deadline:
+            if not any(problem.kind == KEY_REFUSED for problem in health.problems):
+                unrefused_at = time.monotonic()
+            if health.ready or time.monotonic() >= min(deadline, unrefused_at + REFUSED_S):
                 show(health, as_json=as_json)
                 return EXIT_FINE if health.ready else EXIT_UNREACHABLE
             time.sleep(WAIT_POLL_S)
@@ -81,7 +86,7 @@ def _note(node: NodeRow) -> str:
 
 
 def show(health: ClusterHealth, *, as_json: bool) -> None:
-    """Print the health as JSON, or as a sentence, a table, the failures that are survived, and the problems."""
+    """Print the health as JSON, or as a sentence, a table, the survived failures, the data format and the problems."""
     if as_json:
         fields: dict[str, object] = msgspec.to_builtins(health)
         emit_json("nokv.status.v1", fields)
@@ -90,7 +95,7 @@ def show(health: ClusterHealth, *, as_json: bool) -> None:
     has_labels = any(node.labels for node in health.nodes)
     rows = []
     for node in health.nodes:
-        down = node.state == "DOWN"
+        down = not node.answers
         rows.append(
             [
                 node.store_id or "?",
@@ -109,4 +114,5 @@ def show(health: ClusterHealth, *, as_json: bool) -> None:
     if has_labels:
         header.insert(2, "LABELS")
     survives = [] if health.survives is None else health.survives.lines()
-    click.echo("\n".join([table(header, rows), *survives, *map(complete, problem_lines(health))]))
+    data_format = [] if health.data_format is None else [complete(health.data_format.sentence)]
+    click.echo("\n".join([table(header, rows), *survives, *data_format, *map(complete, problem_lines(health))]))

@@ -17,8 +17,9 @@ from nokv.proto.control import RegionRoute, RegionStatus, StatusReply, StoreInfo
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region, printable
 from nokv.proto.stats import NodeStatus, NodeSummary, RegionTraffic, Skew, WorkerStats, WorkerStatus, WorkerSummary
+from nokv.status.answers import Unasked, reply_of
 from nokv.status.buckets import percentile_us
-from nokv.status.health import ClusterHealth, assess_health, has_quorum, reply_of, routers_down
+from nokv.status.health import DOWN, UNKNOWN, ClusterHealth, assess_health, has_quorum, liveness_of, routers_down
 
 
 class ClusterSample(Struct, frozen=True):
@@ -187,7 +188,7 @@ class TxnRow(Struct, frozen=True):
 
 
 class NodeRow(Struct, frozen=True):
-    """One node. `state`: up, degraded (not all workers are up) or DOWN."""
+    """One node. `state`: up, degraded (not all workers are up), DOWN, or unknown (it may run)."""
 
     store_id: int
     address: str
@@ -485,7 +486,9 @@ def node_rows(
     for row in workers:
         by_store.setdefault(row.store_id, []).append(row)
     rows = []
-    for store, answer in after.nodes():
+    replies = dict(zip(after.stores, liveness_of(after.stores, after.answers).replies, strict=True))
+    for store, _answer in after.nodes():
+        answer = replies[store]
         if isinstance(answer, StatusReply):
             node = answer.node
             rows.append(_node_row(store, node, old.get(node.store_id), by_store.get(node.store_id, []), seconds))
@@ -525,7 +528,8 @@ def _node_row(
 
 
 def _silent_row(store: StoreInfo, why: str) -> NodeRow:
-    return NodeRow(store.id, store.client_addr, "DOWN", 0, 0, 0, 0, 0, 0.0, 0.0, 0, 0, 0.0, 0.0, "", 0, why)
+    state = UNKNOWN if isinstance(why, Unasked) else DOWN
+    return NodeRow(store.id, store.client_addr, state, 0, 0, 0, 0, 0, 0.0, 0.0, 0, 0, 0.0, 0.0, "", 0, str(why))
 
 
 def with_causes(board: Board, causes: Mapping[tuple[int, int], str]) -> Board:

@@ -35,31 +35,39 @@ class FormatDriver:
         raise_directory: RaiseDirectory,
         format_of_workers: Callable[[], int],
         now_ms: int,
+        *,
+        holds: bool = False,
     ) -> None:
         """`format_of_workers` returns the highest format that all workers know, 0 until each has reported. It can be
-        lower than that of this process, if the process has restarted after a new version was installed."""
+        lower than that of this process, if the process has restarted after a new version was installed.
+        `holds`: only an operator may raise the format."""
         self._state: Final = state
         self._replica: Final = replica
         self._heartbeats: Final = heartbeats
         self._raise_directory: Final = raise_directory
         self._format_of_workers: Final = format_of_workers
         self._since_ms: Final = now_ms
+        self._holds: Final = holds
 
         self._directory = raise_directory(FIRST_FORMAT)
         self._cluster = FIRST_FORMAT
-        self._wanted = 0
-        self._announced = self._directory, self._cluster, self._wanted
+        self._wanted = self._released = 0
+        self._announced = self._directory, self._cluster, self._wanted, self._released
 
     @property
     def formats(self) -> NodeFormats:
         """The formats for the status and the heartbeats of this node."""
-        return NodeFormats(self._known, self._directory, self._cluster, self._wanted)
+        known = self._known
+        known, withheld = (self._directory, known) if self._holds and known > self._directory else (known, 0)
+        return NodeFormats(known, self._directory, self._cluster, self._wanted, withheld, self._released)
 
     @property
     def _known(self) -> int:
         return min(NEWEST_FORMAT, self._format_of_workers())
 
-    def request(self, data_format: int, now_ms: int) -> RaiseFormatReply | errors.ErrorDetail:
+    def request(
+        self, data_format: int, now_ms: int, *, by_operator: bool = False
+    ) -> RaiseFormatReply | errors.ErrorDetail:
         """Answer a RaiseFormatRequest, and begin to raise the format if all stores can."""
         if data_format <= self._cluster:
             return RaiseFormatReply(self._cluster)
@@ -67,26 +75,27 @@ class FormatDriver:
             return self._replica.not_leader()
         if not self._replica.serves_reads:
             return errors.ServerIsBusy("the leader of the control plane has just been elected", RETRY_MS)
-        obstacles = self._obstacles(data_format, now_ms)
-        if obstacles.outdated or obstacles.silent:
-            return errors.FormatTooLow(data_format, obstacles.outdated, obstacles.silent)
+        released = max(self._released, data_format if by_operator else 0)
+        obstacles = self._obstacles(data_format, released, now_ms)
+        if obstacles.outdated or obstacles.silent or obstacles.holding:
+            return errors.FormatTooLow(data_format, obstacles.outdated, obstacles.silent, obstacles.holding)
         if obstacles.starting:
             return errors.ServerIsBusy(f"store {obstacles.starting[0]} has not reported its data format yet", RETRY_MS)
-        self._wanted = max(self._wanted, data_format)
+        self._wanted, self._released = max(self._wanted, data_format), released
         return errors.ServerIsBusy(f"the data format is being raised to {data_format}", RETRY_MS)
 
     def observe(self, other: NodeFormats) -> None:
         """Handle the formats in the heartbeat of another store. Raises StorageError."""
         self._learn(other.cluster)
-        self._follow(other.wanted)
+        self._follow_leader(other.wanted, other.released)
 
     def tick(self, now_ms: int) -> bool:
         """Follow group 0. Returns whether other stores should get a heartbeat at once. Raises StorageError."""
         self._learn(self._state.data_format)
         if self._wanted and not self._can_raise(now_ms):
-            self._wanted = 0
-        self._follow(self._wanted)
-        before, self._announced = self._announced, (self._directory, self._cluster, self._wanted)
+            self._wanted = self._released = 0
+        self._follow_leader(self._wanted, self._released)
+        before, self._announced = self._announced, (self._directory, self._cluster, self._wanted, self._released)
         return self._announced != before
 
     def command(self) -> RaiseFormat | None:
@@ -104,10 +113,14 @@ class FormatDriver:
     def _can_raise(self, now_ms: int) -> bool:
         """Whether the wanted format is still missing, and all stores can get it. Otherwise no further node should lose
         its way back to the old version."""
-        return self._wanted > self._cluster and self._replica.leads and not self._obstacles(self._wanted, now_ms)
+        is_missing = self._wanted > self._cluster and self._replica.leads
+        return is_missing and not self._obstacles(self._wanted, self._released, now_ms)
 
-    def _obstacles(self, data_format: int, now_ms: int) -> Obstacles:
-        return obstacles_to(data_format, self._stores(), self._heartbeats, since_ms=self._since_ms, now_ms=now_ms)
+    def _obstacles(self, data_format: int, released: int, now_ms: int) -> Obstacles:
+        stores, by_operator = self._stores(), data_format <= released
+        return obstacles_to(
+            data_format, stores, self._heartbeats, by_operator=by_operator, since_ms=self._since_ms, now_ms=now_ms
+        )
 
     def _stores(self) -> tuple[StoreId, ...]:
         return tuple(store.id for store in self._state.stores())
@@ -115,6 +128,10 @@ class FormatDriver:
     def _learn(self, recorded: int) -> None:
         self._cluster = max(self._cluster, recorded)
         self._follow(self._cluster)  # the directory is lower if it was restored from an older image
+
+    def _follow_leader(self, wanted: int, released: int) -> None:
+        """The leader may not know yet that this node holds its format."""
+        self._follow(released if self._holds else wanted)
 
     def _follow(self, data_format: int) -> None:
         if self._directory < data_format <= self._known:

@@ -28,6 +28,7 @@ function drawHealth(status) {
   document.querySelector("[data-testid=health-sentence]").textContent = status.sentence;
   document.getElementById("who").textContent = `${status.version} · seen from node ${status.store_id}`;
   document.getElementById("survives").textContent = status.survives_lines.join(" · ");
+  document.getElementById("data-format").textContent = status.data_format_line;
   document.getElementById("problems").hidden = status.problems.length === 0;
   replace("problems", ...status.problems.map((problem) => {
     const others = problem.told_by.filter((id) => id !== problem.store_id);
@@ -46,7 +47,7 @@ function drawHealth(status) {
 
 function nodeCard(node) {
   const id = `node-${node.store_id}`;
-  const down = node.state === "DOWN";
+  const down = node.state === "DOWN" || node.state === "unknown";
   const unlessDown = (text) => (down ? "–" : text);
   const entry = (name, text, value, key) => h("div", {}, h("dt", {}, name), metric(`${id}-${key}`, text, value, "dd"));
   const ended = node.children.filter((child) => child.state !== "running").map((child) => `${child.name} is ${child.state}, ended with ${child.last_end}`);

@@ -99,6 +99,6 @@ def test_the_data_format_is_shown_and_a_refused_raise_names_the_nodes(
     command = ["ctl", "data-format", "--url", f"nokv://{second.address}"]
     assert run(node, "nokv-node", command) == 0
     first, _header, row = capsys.readouterr().out.splitlines()
-    assert (first, row.split()) == ("the cluster has data format 1", ["2", "0.3.0", "2", "1"])
+    assert (first, row.split()) == ("the cluster has data format 1", ["2", "0.3.0", "2", "1", "no"])
     assert run(node, "nokv-node", [*command, "--raise"]) == 3
     assert "an older version runs on store 3" in capsys.readouterr().err

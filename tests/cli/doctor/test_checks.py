@@ -23,8 +23,10 @@ from nokv.cli.doctor.finding import Finding, Level, worst
 from nokv.cli.doctor.host_checks import check_host
 from nokv.cli.inspect.doctor import script
 from nokv.proto.control import RegionRoute, RoutesReply, StatusReply
+from nokv.proto.formats import NodeFormats
 from nokv.proto.ids import ClusterId, LogIndex, StoreId
 from nokv.proto.stats import GcStats, OracleStats
+from nokv.status.answers import Unasked
 from nokv.storage.lmdb_engine.reader import ReaderSlot, parse_reader_table
 from tests.cli.top.sample_maker import REGIONS, STORES, node, replica, worker
 
@@ -190,6 +192,19 @@ def test_a_node_that_is_down_is_to_be_started_and_not_to_get_another_address() -
     findings = check_cluster(cluster(node(1), "no answer", node(3), connects=REFUSED))
     assert found(findings, "advertised").level is Level.OK
     assert found(findings, "nodes").fix[0].startswith("nokv-node start")
+
+
+def test_no_recovery_is_offered_for_nodes_that_refuse_the_key() -> None:
+    refused = Unasked("it refuses the key", "use another key")
+    findings = check_cluster(cluster(node(1), refused, refused))
+    assert found(findings, "nodes").fix == ("use another key",)
+    assert not any("recover" in fix or "nokv-node start" in fix for finding in findings for fix in finding.fix)
+
+
+def test_a_data_format_that_any_call_can_raise_is_a_warning() -> None:
+    held, free = NodeFormats(withheld=3), NodeFormats(known=3)
+    assert found(check_cluster(cluster(node(1, formats=held), node(2, formats=free))), "data-format").level is Level.OK
+    assert found(check_cluster(cluster(node(1, formats=free))), "data-format").level is Level.WARN
 
 
 def test_a_node_that_others_hear_needs_another_address() -> None:

@@ -4,8 +4,10 @@ import msgspec
 import pytest
 
 from nokv.proto.control import RegionRoute, StatusReply
+from nokv.proto.formats import NodeFormats
 from nokv.proto.ids import StoreId, WorkerId
 from nokv.proto.stats import ChildStatus, NodeSummary, Problem, WorkerStats, WorkerStatus
+from nokv.status.answers import NOT_ASKED, Unasked
 from nokv.status.health import (
     NODE_DOWN,
     REPORTS_MAX,
@@ -81,6 +83,62 @@ def test_the_reports_of_others_explain_why_a_store_receives_nothing() -> None:
 def test_a_node_that_refuses_connections_is_not_reported_as_down() -> None:
     """A store with other encryption settings does not answer the others, but it runs."""
     assert [row.kind for row in health({1: (problem(REFUSES, 3),)}, down=(3,)).problems] == [REFUSES]
+
+
+def health_of(*answers: StatusReply | str) -> ClusterHealth:
+    return assess_health(STORES, {one.client_addr: answer for one, answer in zip(STORES, answers, strict=True)}, ROUTES)
+
+
+def status(store_id: int, **changes: object) -> StatusReply:
+    return StatusReply(msgspec.structs.replace(node_status(store_id), **changes))
+
+
+REFUSED = Unasked("it refuses the key", "use another key")
+
+
+@pytest.mark.parametrize(
+    ("answers", "states"),
+    [
+        ((REFUSED, REFUSED, REFUSED), ["unknown"] * 3),
+        ((status(1), REFUSED, REFUSED), ["up", "unknown", "unknown"]),
+        ((status(1, control_leader=0), REFUSED, "no answer"), ["up", "unknown", "DOWN"]),
+        ((status(1, peers_seen_ms=((2, 900), (3, 0))), "no answer", "no answer"), ["up", "unknown", "unknown"]),
+        ((status(1, problems=(problem(REFUSES, 2),)), "no answer", "no answer"), ["up", "unknown", "DOWN"]),
+        (("no answer",) * 3, ["DOWN"] * 3),
+    ],
+)
+def test_no_remedy_gives_up_nodes_that_may_run(answers: tuple[StatusReply | str, ...], states: list[str]) -> None:
+    found = health_of(*answers)
+    assert ([row.state for row in found.nodes], found.ready) == (states, False)
+    assert not any(word in row.remedy for row in found.problems for word in ("decommission", "recover"))
+
+
+def test_nodes_that_only_the_command_cannot_reach_count_for_the_quorum() -> None:
+    found = health_of(status(1, peers_seen_ms=((2, 900), (3, 0)), control_leader=2), "no answer", REFUSED)
+    assert found.sentence == "2 of 3 nodes could not be asked; writes OK"
+    assert [row.kind for row in found.problems] == [NOT_ASKED] * 2
+
+
+def test_a_recovery_is_offered_if_the_other_nodes_confirm_the_silence() -> None:
+    found = health_of(status(1, peers_seen_ms=((2, 60_000), (3, -1))), "no answer", "no answer")
+    assert all("nokv-node recover" in row.remedy for row in found.problems)
+
+
+@pytest.mark.parametrize(
+    ("formats", "words"),
+    [
+        (NodeFormats(3, 3, 3), "data format 3"),
+        (NodeFormats(1, 1, 1), "data format 1"),
+        (NodeFormats(3, 1, 1), "raises it, and no node can go back afterwards"),
+        (
+            NodeFormats(1, 1, 1, withheld=3),
+            "(node.hold_data_format); to allow format 3: nokv-node ctl data-format --raise",
+        ),
+    ],
+)
+def test_the_health_says_whether_the_data_format_can_rise(formats: NodeFormats, words: str) -> None:
+    state = health_of(status(1, formats=formats), status(2, formats=NodeFormats(3, 1, 1)), "no answer").data_format
+    assert state is not None and state.sentence.endswith(words)
 
 
 def test_a_node_that_has_just_started_is_not_reported_as_unreachable_or_lagging() -> None:

@@ -1,0 +1,47 @@
+"""What the answers to status requests prove about the nodes that have sent no status. An operator who takes a running
+node for a lost one may remove it, or give up its data in a recovery.
+
+A node without a status counts as down only if nothing shows that it runs. It may run if it has refused the request or
+the connection, or if other nodes receive its heartbeats.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Final, Self
+
+from nokv.proto.control import StatusReply, StoreInfo
+from nokv.status.events import STORE_DOWN_MS
+
+KEY_REFUSED: Final = "key-refused"
+"""A node does not accept the key of the command, or only one of the two uses CURVE. Waiting does not help."""
+NOT_ASKED: Final = "not-asked"
+"""A node may run, but the command cannot get its status for another reason."""
+
+Answers = Mapping[str, StatusReply | str]
+"""The status of each node by client address, or the reason why there is none."""
+
+
+class Unasked(str):
+    """A reason for a missing status that does not show that the node is down. `kind`: that of the problem."""
+
+    kind: str
+    remedy: str
+
+    def __new__(cls, reason: str, remedy: str, kind: str = NOT_ASKED) -> Self:
+        """The text is `reason`."""
+        made = super().__new__(cls, reason)
+        made.remedy, made.kind = remedy, kind
+        return made
+
+
+def reply_of(store: StoreInfo, answers: Answers) -> StatusReply | str:
+    """The reply of a store. A reply of another store that now uses its address does not count."""
+    answer = answers.get(store.client_addr, "not asked")
+    if isinstance(answer, StatusReply) and store.id and answer.node.store_id != store.id:
+        return f"store {answer.node.store_id} answers at {store.client_addr}"
+    return answer
+
+
+def heard_stores(answers: Iterable[StatusReply | str]) -> frozenset[int]:
+    """The stores from which an answering node has a recent heartbeat."""
+    seen = (pair for answer in answers if isinstance(answer, StatusReply) for pair in answer.node.peers_seen_ms)
+    return frozenset(store_id for store_id, age_ms in seen if 0 <= age_ms < STORE_DOWN_MS)

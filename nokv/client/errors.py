@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol, Self,
 from nokv.client.connections.forks import is_forked
 from nokv.proto import errors as wire
 from nokv.proto.access import is_denial
+from nokv.proto.formats import HOLD_SETTING, RAISE_COMMAND
 from nokv.proto.region import printable
 from nokv.proto.region_changes import ChangeRefusalReason
 from nokv.proto.reservations import reserved_key
@@ -435,18 +436,26 @@ class UpgradeRequiredError(NokvError):
     """The call needs a feature that the cluster can use only when all its nodes are upgraded and running.
 
     `data_format` is the format that the feature needs. As far as they are known, `outdated` has the ids of the stores
-    that run an older version, and `silent` those of the stores that do not answer.
+    that run an older version, `silent` those of the stores that do not answer, and `holding` those of the stores that
+    hold the format until an operator raises it.
     """
 
     default_code = "upgrade_required"
 
     def __init__(
-        self, message: str, *, data_format: int = 0, outdated: tuple[int, ...] = (), silent: tuple[int, ...] = ()
+        self,
+        message: str,
+        *,
+        data_format: int = 0,
+        outdated: tuple[int, ...] = (),
+        silent: tuple[int, ...] = (),
+        holding: tuple[int, ...] = (),
     ) -> None:
         super().__init__(message)
         self.data_format = data_format
         self.outdated = outdated
         self.silent = silent
+        self.holding = holding
 
 
 class MembershipError(NokvError):
@@ -590,12 +599,21 @@ def _busy_error(detail: wire.ServerIsBusy | wire.DiskFull | wire.ShuttingDown) -
 
 
 def _upgrade_error(detail: wire.FormatTooLow) -> UpgradeRequiredError:
-    text = f"this call needs data format {detail.needed}, so all nodes must be upgraded first"
+    text = f"this call needs data format {detail.needed}"
+    if detail.outdated or detail.silent or not detail.holding:
+        text += ", so all nodes must be upgraded first"
     if detail.outdated:
         text += f"; an older version runs on {_stores_text(detail.outdated)}"
     if detail.silent:
         text += f"; no heartbeats come from {_stores_text(detail.silent)}: start or decommission nodes that are down"
-    return UpgradeRequiredError(text, data_format=detail.needed, outdated=detail.outdated, silent=detail.silent)
+    if detail.holding:
+        text += (
+            f"; the setting {HOLD_SETTING} of {_stores_text(detail.holding)} holds the format: when no node has to go "
+            f"back to the old version, run `{RAISE_COMMAND}`"
+        )
+    return UpgradeRequiredError(
+        text, data_format=detail.needed, outdated=detail.outdated, silent=detail.silent, holding=detail.holding
+    )
 
 
 def _protocol_error(

@@ -198,7 +198,13 @@ class ManifestCore:
             config.gc, self.store_id, incarnation, state, machine.oracle, workers=workers
         )
         self._format: Final = FormatDriver(
-            state, replica, self.heartbeats, raise_directory, self._status.format_of_workers, clock_ms()
+            state,
+            replica,
+            self.heartbeats,
+            raise_directory,
+            self._status.format_of_workers,
+            clock_ms(),
+            holds=config.node.hold_data_format,
         )
         self._access: Final = AccessDriver(
             state, replica, self.heartbeats, clock_ms(), has_curve=bool(config.curve.dir)
@@ -461,7 +467,8 @@ class ManifestCore:
             case stores.StoresRequest():
                 self._answer(address, frame, self._store_lifecycle.list_stores(request, now_ms))
             case formats.RaiseFormatRequest():
-                self._answer(address, frame, self._format.request(request.data_format, now_ms))
+                outcome = self._format.request(request.data_format, now_ms, by_operator=request.by_operator)
+                self._answer(address, frame, outcome)
             case SettingsRequest():
                 self._answer(address, frame, self._settings.reply())
             case ChangeSettingsRequest():

@@ -166,15 +166,15 @@ class Cluster:
     def raise_data_format(self) -> int:
         """Let the cluster use the features of this client's version, and return its data format.
 
-        The first call that needs such a feature does the same. Afterwards no node can go back to an older version.
-        `status` shows the formats of each node.
+        The first call that needs such a feature does the same, unless a node has the setting `node.hold_data_format`.
+        Afterwards no node can go back to an older version. `status` shows the formats of each node.
 
         Raises:
             UpgradeRequiredError: a node runs an older version, or is down.
             NokvError: as for a write.
         """
         with self._begin("raise_data_format") as ctx:
-            outcome = raise_format(self._sender, ctx, NEWEST_FORMAT)
+            outcome = raise_format(self._sender, ctx, NEWEST_FORMAT, by_operator=True)
             if isinstance(outcome, FormatTooLow):
                 raise error_of(outcome)
             return outcome.data_format
@@ -198,7 +198,8 @@ class Cluster:
 
         Raises:
             UsageError: a setting is unknown, belongs to each node, or has an invalid value.
-            UpgradeRequiredError: this is the first setting of an upgraded cluster, and a node is old or down.
+            UpgradeRequiredError: this is the first setting of an upgraded cluster, and a node is old, down or holds
+                the data format.
             NokvError: as for a write.
         """
         with self._begin("change_settings") as ctx:

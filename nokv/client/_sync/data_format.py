@@ -4,6 +4,7 @@
 """Asks the cluster to raise its data format (nokv.proto.formats). A commit does this only after a node has refused one
 of its requests, so the usual commit sends no additional request."""
 
+from collections.abc import Container
 from contextlib import suppress
 from typing import Final, TypeVar
 
@@ -16,7 +17,7 @@ from nokv.client.connections.net import Request
 from nokv.client.errors import ProtocolError, UpgradeRequiredError, error_of
 from nokv.proto.control import StatusReply, StatusRequest
 from nokv.proto.errors import FormatTooLow
-from nokv.proto.formats import RaiseFormatReply, RaiseFormatRequest
+from nokv.proto.formats import NodeFormats, RaiseFormatReply, RaiseFormatRequest
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, StoreId
 
@@ -31,21 +32,17 @@ _decode_reply: Final = msgspec.msgpack.Decoder(RaiseFormatReply).decode
 _decode_status: Final = msgspec.msgpack.Decoder(StatusReply).decode
 
 
-def raise_format(sender: RequestSender, ctx: CallContext, data_format: int) -> RaiseFormatReply | FormatTooLow:
-    """Wait until the cluster has at least this format. Returns the refusal if a node prevents that.
+def raise_format(
+    sender: RequestSender, ctx: CallContext, data_format: int, *, by_operator: bool = False
+) -> RaiseFormatReply | FormatTooLow:
+    """Wait until the cluster has at least this format. Returns the refusal if a node prevents that. `by_operator`:
+    nodes that hold the format do not prevent it.
 
     Raises:
         NokvError: the control plane has not answered before the deadline.
     """
-    body = encode_body(RaiseFormatRequest(data_format))
-    try:
-        return sender.call_control(ctx, Kind.RAISE_FORMAT, body, _decode_reply)
-    except UpgradeRequiredError as error:
-        return FormatTooLow(data_format, tuple(map(StoreId, error.outdated)), tuple(map(StoreId, error.silent)))
-    except ProtocolError as error:
-        if error.code != "unknown_kind":
-            raise
-    return FormatTooLow(data_format, _outdated_stores(sender, ctx, data_format))
+    body = encode_body(RaiseFormatRequest(data_format, by_operator))
+    return _call(sender, ctx, data_format, Kind.RAISE_FORMAT, body, _decode_reply)
 
 
 def call_with_format(
@@ -57,31 +54,53 @@ def call_with_format(
         UpgradeRequiredError: a node prevents the format, or the leader's version does not know the request.
         NokvError: as `RequestSender.call`.
     """
+    outcome = _call(sender, ctx, data_format, kind, body, decode)
+    if isinstance(outcome, FormatTooLow):
+        raise ctx.failed(error_of(outcome))
+    return outcome
+
+
+def _call(
+    sender: RequestSender, ctx: CallContext, data_format: int, kind: Kind, body: bytes, decode: Decode[T]
+) -> T | FormatTooLow:
+    """The reply of group 0's leader, or its refusal with the stores that prevent the format.
+
+    The status of the nodes completes the refusal of an older leader: version 0.2 does not know the request, and version
+    0.3 calls a store that holds the format outdated.
+    """
     try:
         return sender.call_control(ctx, kind, body, decode)
+    except UpgradeRequiredError as error:
+        outdated, silent, holding = (tuple(map(StoreId, ids)) for ids in (error.outdated, error.silent, error.holding))
+        formats = _formats_of(sender, ctx, outdated)
     except ProtocolError as error:
         if error.code != "unknown_kind":
             raise
-    raise error_of(FormatTooLow(data_format, _outdated_stores(sender, ctx, data_format)))
+        formats = _formats_of(sender, ctx, [store.id for store in sender.cache.stores()])
+        outdated, silent, holding = tuple(at for at in sorted(formats) if 0 < formats[at].known < data_format), (), ()
+    holding += tuple(at for at in outdated if at in formats and formats[at].withheld >= data_format)
+    return FormatTooLow(data_format, tuple(at for at in outdated if at not in holding), silent, holding)
 
 
-def _outdated_stores(sender: RequestSender, ctx: CallContext, data_format: int) -> tuple[StoreId, ...]:
-    """The stores that say in their status that they do not know a format. A node of the first format cannot name them,
-    because it does not know the request."""
+def _formats_of(
+    sender: RequestSender, ctx: CallContext, store_ids: Container[StoreId]
+) -> dict[StoreId, NodeFormats]:
+    """The formats in the status of these stores, as far as they answer within STATUS_S."""
     body, due = encode_body(StatusRequest()), min(ctx.deadline, sender.net.now() + STATUS_S)
     unanswered: dict[StoreId, Request] = {
         store.id: (Endpoint(store.client_addr, store.server_key), Kind.STATUS, GROUP_ZERO, body, due, ctx.trace)
         for store in sender.cache.stores()
+        if store.id in store_ids
     }
-    outdated = []
-    while True:
+    formats = {}
+    while unanswered:
         replies = sender.net.request_many(list(unanswered.values()))
         for store_id, (code, reply) in zip(list(unanswered), replies, strict=True):
             if code == Kind.OK:
                 del unanswered[store_id]
                 with suppress(msgspec.MsgspecError):
-                    if 0 < _decode_status(reply).node.formats.known < data_format:
-                        outdated.append(store_id)
+                    formats[store_id] = _decode_status(reply).node.formats
         if not unanswered or sender.net.now() + STATUS_PAUSE_S >= due:
-            return tuple(sorted(outdated))
+            break
         sender.net.sleep(STATUS_PAUSE_S)
+    return formats

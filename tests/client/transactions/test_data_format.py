@@ -110,6 +110,19 @@ def test_older_nodes_are_named_although_they_do_not_know_the_requests(transactio
     assert (error.outcome, error.outdated, data) == ("not_applied", (1, 3), {})
 
 
+@pytest.mark.parametrize("refusal", [FormatTooLow(2, holding=(StoreId(2),)), FormatTooLow(2, outdated=(StoreId(2),))])
+def test_the_error_of_a_held_format_names_the_setting_and_the_command(refusal: FormatTooLow) -> None:
+    """The second refusal is that of a leader of version 0.3."""
+    sim = cluster()
+    refuse_new_kinds(sim, refusal)
+    holds = StatusReply(replace(sim.cluster.status(2), formats=NodeFormats(withheld=3)))
+    sim.cluster.rule(lambda received: holds if received.kind == Kind.STATUS else None)
+    error, data = commit(sim, with_updates)
+    assert isinstance(error, nokv.UpgradeRequiredError)
+    assert (error.outcome, error.outdated, error.holding, data) == ("not_applied", (), (2,), {})
+    assert "node.hold_data_format of store 2" in str(error) and "nokv-node ctl data-format --raise" in str(error)
+
+
 def test_the_outcome_is_known_although_an_earlier_attempt_got_no_answer() -> None:
     sim = cluster()
     sim.cluster.fail_next(Kind.KV_EXTENDED_ONE_PHASE, Fault.LOSE_REQUEST)

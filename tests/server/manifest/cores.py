@@ -97,6 +97,8 @@ class Cores:
         self.may_join = may_join
         self.labels: dict[int, Labels] = {**(labels or {})}
         """The labels of stores from their next start on."""
+        self.holding: set[int] = set()
+        """The stores that hold their data format from their next start on."""
         self.now_ms = 1000
         self.manifest = ManifestSection(**manifest)
         self.blocked: set[tuple[int, int]] = set()
@@ -130,7 +132,7 @@ class Cores:
             leases=self.leases,
         )
         config = NodeConfig(
-            node=NodeSection(store_id=store_id, workers=1),
+            node=NodeSection(store_id=store_id, workers=1, hold_data_format=at in self.holding),
             raft=raft,
             manifest=self.manifest,
             gc=self.gc,

@@ -9,6 +9,7 @@ from nokv.proto.errors import ErrorDetail, FormatTooLow, InvalidArgument, Server
 from nokv.proto.formats import RaiseFormat, RaiseFormatReply, RaiseFormatRequest
 from nokv.proto.frame import Kind, encode, encode_body, split
 from nokv.proto.ids import Incarnation, StoreId, WorkerId
+from nokv.proto.settings import ChangeSettingsRequest
 from nokv.proto.stats import WorkerStats
 from nokv.proto.stores import JoinReply, JoinRequest, ReadmitRequest, StoreRefusalReason
 from nokv.workers.effects import Effects
@@ -25,9 +26,18 @@ def report_workers(cores: Cores, *stores: int, known: int = 2) -> None:
         cores.nodes[at].inbox.append((b"W", encode(Kind.WORKER_HEARTBEAT, 0, 0, encode_body(heartbeat))))
 
 
-def upgraded(*, old: tuple[int, ...] = ()) -> Cores:
+def restart_holding(cores: Cores, at: int) -> None:
+    cores.holding.add(at)
+    cores.crash(at)
+    cores.start(at)
+    report_workers(cores, at)
+
+
+def upgraded(*, old: tuple[int, ...] = (), holding: tuple[int, ...] = ()) -> Cores:
     """Three stores with directories of format 1, which have heard from each other."""
     cores = Cores(heartbeat_ms=300)
+    for at in holding:
+        restart_holding(cores, at)
     report_workers(cores, 1, 2, 3)
     report_workers(cores, *old, known=1)
     cores.leader()
@@ -46,10 +56,10 @@ def founded(*running: int) -> Cores:
     return cores
 
 
-def request(cores: Cores) -> RaiseFormatReply | ErrorDetail:
+def request(cores: Cores, *, by_operator: bool = False) -> RaiseFormatReply | ErrorDetail:
     """Request format 2 until the answer is final, as a client does."""
     for _ in range(200):
-        code, body = cores.ask_store(cores.leader(), Kind.RAISE_FORMAT, RaiseFormatRequest(2))
+        code, body = cores.ask_store(cores.leader(), Kind.RAISE_FORMAT, RaiseFormatRequest(2, by_operator))
         if code == Kind.OK:
             return msgspec.msgpack.decode(body, type=RaiseFormatReply)
         if not isinstance(detail := decode_error(body), ServerIsBusy):
@@ -88,6 +98,47 @@ def test_an_older_node_is_named_at_once_and_all_nodes_can_still_go_back() -> Non
     assert cores.refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(2)) == FormatTooLow(2, outdated=(1, 3))
     cores.run(1000)
     assert directories(cores) == recorded(cores) == {1}
+
+
+@pytest.mark.parametrize("holding", [(1,), (2,), (1, 2, 3)])
+def test_only_an_operator_raises_a_format_that_a_node_holds(holding: tuple[int, ...]) -> None:
+    cores = upgraded(holding=holding)
+    assert request(cores) == FormatTooLow(2, holding=holding)
+    cores.run(1000)
+    assert directories(cores) == recorded(cores) == {1}
+    assert request(cores, by_operator=True) == RaiseFormatReply(2)
+    assert directories(cores) == {2}
+
+
+def test_a_setting_of_the_cluster_does_not_raise_a_format_that_a_node_holds() -> None:
+    cores = upgraded(holding=(2,))
+    report_workers(cores, 1, 2, 3, known=3)
+    cores.run(500)
+    change = ChangeSettingsRequest({"gc.lifetime_ms": 60_000})
+    assert cores.refusal(Kind.CHANGE_SETTINGS, change) == FormatTooLow(3, holding=(StoreId(2),))
+
+
+def test_a_node_that_holds_its_format_looks_outdated_to_an_older_leader() -> None:
+    cores = upgraded(holding=(2,))
+    formats = cores.core(2).node_status(cores.now_ms).formats
+    assert (formats.known, formats.highest) == (1, 2)
+
+
+def test_a_node_that_holds_its_format_does_not_follow_a_raise_that_has_begun() -> None:
+    cores = upgraded()
+    away = cores.leader() % 3 + 1
+    assert isinstance(cores.refusal(Kind.RAISE_FORMAT, RaiseFormatRequest(2)), ServerIsBusy)
+    restart_holding(cores, away)
+    cores.run(1000)
+    assert recorded(cores) == {cores.nodes[away].data_format} == {1}
+
+
+def test_the_refused_request_of_an_operator_does_not_end_the_hold() -> None:
+    cores = upgraded(old=(3,), holding=(2,))
+    assert request(cores, by_operator=True) == FormatTooLow(2, outdated=(StoreId(3),))
+    report_workers(cores, 3)
+    cores.run(500)
+    assert request(cores) == FormatTooLow(2, holding=(StoreId(2),))
 
 
 def test_a_format_of_a_later_version_is_refused() -> None:

@@ -206,9 +206,7 @@ class ManifestCore:
             clock_ms(),
             holds=config.node.hold_data_format,
         )
-        self._access: Final = AccessDriver(
-            state, replica, self.heartbeats, clock_ms(), has_curve=bool(config.curve.dir)
-        )
+        self._access: Final = AccessDriver(state, replica, self.heartbeats, has_curve=bool(config.curve.dir))
 
         # Attributes that the loop reads
         self.stores = control.Stores(started.stores)
@@ -441,7 +439,7 @@ class ManifestCore:
         if decoder is None:
             self._answer(address, frame, errors.UnknownKind(frame.kind))
             return
-        if frame.kind != Kind.TSO and self._access.must_wait(address):
+        if self._access.must_wait(address, frame.kind):
             self._answer(address, frame, access.RIGHTS_UNKNOWN)
             return
         try:
@@ -847,7 +845,7 @@ class ManifestCore:
             oracle_steps_back=oracle.steps_back,
             oracle_jumps=oracle.jumps,
             missing=self._scheduler.missing,
-            has_access_rights=self._access.is_enabled,
+            may_have_access_rights=self._access.may_be_enabled,
         )
 
     def _group_zero_status(self) -> GroupZeroStatus:

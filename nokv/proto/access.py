@@ -9,6 +9,7 @@ from typing import Final, TypeGuard
 from msgspec import Struct
 
 from nokv.proto.errors import ErrorDetail, InvalidArgument, ServerIsBusy
+from nokv.proto.frame import Kind
 
 PERMISSION: Final = "permission denied"
 """The field in InvalidArgument for a request that the rights of its sender do not allow. Clients of all versions know
@@ -92,6 +93,11 @@ class Freshness(IntEnum):
     """The manifest process has just started, and has not compared its records with those of group 0's leader."""
     OUTDATED = 2
     """Another store has applied a change that this store has lacked for some seconds."""
+
+
+def is_diagnosis(kind: int, freshness: Freshness) -> bool:
+    """Whether a request asks for the status of a node that waits for group 0's leader."""
+    return kind == Kind.STATUS and freshness is Freshness.UNCONFIRMED
 
 
 class AccessRequest(Struct, array_like=True, frozen=True):

@@ -4,7 +4,7 @@ stands between the client plane and the dispatcher, which is the only way from a
 - Each message is checked against the key of its connection, so a withdrawal also applies to open connections.
 - The guard keeps nothing about connections or requests. The dispatcher gets each identity with the sender's key in
   front of it (proto.link.caller_tag), so replies and the manifest name the sender too.
-- Until the manifest has confirmed the users and roles, only nodes are served.
+- Until the manifest has confirmed the users and roles, only nodes are served. Monitors get a status without keys.
 - A refused request reaches no other process.
 
 nokv.access has the rules. The manifest hides keys in its own replies.
@@ -23,7 +23,7 @@ from nokv.access.requests import ADMIN, ADMIN_READ, JOINING, RULES, Rule, reserv
 from nokv.access.rights import MONITORING, NO_RIGHTS, Caller, Callers, Rights
 from nokv.config import RouterSection
 from nokv.proto import errors
-from nokv.proto.access import RIGHTS_UNKNOWN, AccessPolicy, Freshness, Role, denial
+from nokv.proto.access import RIGHTS_UNKNOWN, AccessPolicy, Freshness, Role, denial, is_diagnosis
 from nokv.proto.control import Routing
 from nokv.proto.frame import DECODE_ERRORS, HEADER, HEADER_BYTES, MAGIC, VERSION, Kind, encode, encode_body
 from nokv.proto.kv import CheckTxnStatusRequest, PrewriteUpdatesReply
@@ -68,15 +68,17 @@ _decode_prewrite_reply: Final = msgspec.msgpack.Decoder(PrewriteUpdatesReply).de
 
 
 class _Sender:
-    """A key with its rights. `joins`: the key is that of a node which is no member yet."""
+    """A key with its rights. `joins`: the key is that of a node which is no member yet. `monitors`: the node's
+    records allow the key to monitor, whether they are confirmed or not."""
 
-    __slots__ = ("is_unchecked", "joins", "rights", "tag", "title")
+    __slots__ = ("is_unchecked", "joins", "monitors", "rights", "tag", "title")
 
-    def __init__(self, caller: Caller, tag: bytes, *, joins: bool, is_enabled: bool) -> None:
+    def __init__(self, caller: Caller, tag: bytes, *, joins: bool, monitors: bool, is_enabled: bool) -> None:
         self.title: Final = caller.title
         self.rights: Final = caller.rights
         self.tag: Final = tag
         self.joins: Final = joins
+        self.monitors: Final = monitors
         self.is_unchecked: Final = caller.rights.admin and not is_enabled
 
 
@@ -92,6 +94,7 @@ class Guard:
 
         self._callers = Callers(AccessPolicy())
         self._freshness = Freshness.UNCONFIRMED if gate.names_senders else Freshness.CURRENT
+        self._has_records = False
         self._now_s = 0
         self._by_key: Final[dict[str, _Sender]] = {}
         self._by_tag: Final[dict[bytes, _Sender]] = {}
@@ -102,6 +105,7 @@ class Guard:
 
     def follow(self, routing: Routing) -> None:
         """Use the users and roles in a new routing."""
+        self._has_records = True
         if routing.freshness is Freshness.UNCONFIRMED and self._freshness is not Freshness.UNCONFIRMED:
             return  # the manifest has restarted, and may begin with older records than it has sent before
         if routing.records.revision == self._callers.policy.revision and routing.freshness is self._freshness:
@@ -124,6 +128,7 @@ class Guard:
         standing = self._gate.standing(key, self._now_s) if key else Standing.CLIENT
         is_node = standing is Standing.NODE
         caller = self._callers.of(key, is_node=is_node)
+        monitors = self._has_records and caller.rights.monitor and standing is not Standing.REFUSED
         if not is_node and self._freshness is not Freshness.CURRENT:
             caller = Caller(caller.title, NO_RIGHTS)
         elif standing is Standing.REFUSED:
@@ -131,7 +136,7 @@ class Guard:
         elif standing is Standing.JOINING and caller.rights.is_empty:
             caller = Caller(f"node key {key} (no member)", MONITORING)
         tag, is_enabled = caller_tag(key, is_node=is_node), self._callers.policy.enabled
-        sender = _Sender(caller, tag, joins=standing is Standing.JOINING, is_enabled=is_enabled)
+        sender = _Sender(caller, tag, joins=standing is Standing.JOINING, monitors=monitors, is_enabled=is_enabled)
         self._by_key[key] = self._by_tag[sender.tag] = sender
         return sender
 
@@ -203,7 +208,7 @@ class Guard:
                 self._log_change(sender, kind, region_id, request, now_ms)
             return None
         if self._freshness is not Freshness.CURRENT:
-            return RIGHTS_UNKNOWN
+            return None if sender.monitors and is_diagnosis(kind, self._freshness) else RIGHTS_UNKNOWN
         if rule is JOINING and sender.joins:
             return None
         return self._denial(sender, kind, request, lacking, now_ms)

@@ -50,8 +50,8 @@ class ClusterState(Struct, frozen=True):
     oracle_jumps: int = 0
     missing: tuple[MissingReplicas, ...] = ()
     """Why regions lack replicas. Only the control plane's leader knows this."""
-    has_access_rights: bool = False
-    """Whether users and roles apply, so that keys must not be shown to everybody."""
+    may_have_access_rights: bool = False
+    """Whether users and roles apply, or the node does not know that yet. Keys must not be shown to everybody then."""
 
 
 class StatusExchange:

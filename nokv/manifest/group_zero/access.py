@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from nokv.access.hiding import shown_report, shown_routes
 from nokv.access.policy import LAST_CHANGE_RECORD, PolicyError, change_text, last_change_of, policy_of, record_changes
-from nokv.access.rights import Caller, Callers, rights_of
+from nokv.access.rights import NO_RIGHTS, Caller, Callers, rights_of
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.safe_point import HOLDERS_MAX
 from nokv.control.state import ControlState
@@ -30,9 +30,10 @@ from nokv.proto.access import (
     LastChange,
     SwitchAccess,
     denial,
+    is_diagnosis,
 )
 from nokv.proto.control import HoldSafePointRequest, RegionRoute, StatusReply
-from nokv.proto.frame import encode_body
+from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import physical_ms
 from nokv.proto.link import CALLER_TAG_BYTES, CLIENT_PREFIX_BYTES, parse_caller_tag
 from nokv.proto.placement.scheduling import OperationsReply
@@ -41,8 +42,6 @@ from nokv.workers.replica.replica import Replica
 
 log = logging.getLogger("nokv.access")
 
-CONFIRM_MS: Final = 3000
-"""Longest wait after the start for a heartbeat of group 0's leader. Without a leader, the rights cannot change."""
 BEHIND_MS: Final = 2000
 """How long a replica may lack a change that another store has applied, before its node stops serving users."""
 HOLDS_MAX: Final = HOLDERS_MAX // 4
@@ -57,14 +56,11 @@ _REPORTS: Final = (StatusReply, OperationsReply, StoresReply)
 class AccessDriver:
     """The users and roles on this node. Times are monotonic milliseconds."""
 
-    def __init__(
-        self, state: ControlState, replica: Replica, heartbeats: Heartbeats, now_ms: int, *, has_curve: bool
-    ) -> None:
+    def __init__(self, state: ControlState, replica: Replica, heartbeats: Heartbeats, *, has_curve: bool) -> None:
         self._state: Final = state
         self._replica: Final = replica
         self._heartbeats: Final = heartbeats
         self._has_curve: Final = has_curve
-        self._started_ms: Final = now_ms
 
         self._callers = Callers(policy_of(state.records))
         self._last_change = last_change_of(state.records)
@@ -72,9 +68,9 @@ class AccessDriver:
         self.freshness = Freshness.UNCONFIRMED if has_curve else Freshness.CURRENT
 
     @property
-    def is_enabled(self) -> bool:
-        """Whether users and roles apply."""
-        return self._callers.policy.enabled
+    def may_be_enabled(self) -> bool:
+        """Whether users and roles apply, or this replica may lack the change that has enabled them."""
+        return self._callers.policy.enabled or self.freshness is not Freshness.CURRENT
 
     @property
     def revision(self) -> int:
@@ -103,7 +99,8 @@ class AccessDriver:
                 self.freshness = Freshness.OUTDATED
             return
         self._behind_since_ms = None
-        if self._replica.serves_reads or leader is not None or now_ms - self._started_ms >= CONFIRM_MS:
+        # The heartbeat of a new leader may lack changes of earlier terms, so this replica must have applied those.
+        if self._replica.serves_reads or (leader is not None and self._replica.applied_term == self._replica.term):
             self.freshness = Freshness.CURRENT
 
     # ---- requests ---------------------------------------------------------------------------------------------------
@@ -117,9 +114,15 @@ class AccessDriver:
         key, is_node = self._key(address)
         return self._callers.of(key, is_node=is_node)
 
-    def must_wait(self, address: bytes) -> bool:
-        """Whether a client's request must be refused for now, because this process may have outdated rights."""
-        return self.freshness is not Freshness.CURRENT and not self._key(address)[1]
+    def must_wait(self, address: bytes, kind: int) -> bool:
+        """Whether a client's request must be refused for now, because this process may have outdated rights.
+
+        A node that finds no leader after its start must be able to say so. So it sends its status, without keys.
+        """
+        return not (kind == Kind.TSO or self._knows_rights(address) or is_diagnosis(kind, self.freshness))
+
+    def _knows_rights(self, address: bytes) -> bool:
+        return self.freshness is Freshness.CURRENT or self._key(address)[1]
 
     def answer(self, address: bytes, request: AccessRequest) -> AccessReply | errors.ErrorDetail:
         """The policy, as far as the client may see it."""
@@ -196,9 +199,9 @@ class AccessDriver:
 
     def shown(self, address: bytes, reply: Struct) -> Struct:
         """A reply without the keys that the client may not read."""
-        if not self.is_enabled or not isinstance(reply, _REPORTS):
+        if not self.may_be_enabled or not isinstance(reply, _REPORTS):
             return reply
-        readable = self._caller(address).rights.read
+        readable = (self._caller(address).rights if self._knows_rights(address) else NO_RIGHTS).read
         return reply if readable.is_everything else shown_report(reply, readable)
 
 

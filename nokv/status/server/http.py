@@ -56,7 +56,10 @@ _HEADERS: Final = [
 ]
 _TEXT: Final = "text/plain; charset=utf-8"
 _PRIVATE: Final = Response(
-    403, _TEXT, b"access rights are enabled, and this page shows keys: set listen.http_token_file on this node\n"
+    403,
+    _TEXT,
+    b"access rights are enabled, or this node has not learned yet whether they are, and this page shows keys: "
+    b"set listen.http_token_file on this node\n",
 )
 _NEEDS_TOKEN: Final = Response(401, _TEXT, b"send the token as a bearer token, or as the password of any user name\n")
 

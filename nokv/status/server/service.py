@@ -63,7 +63,7 @@ class StatusService:
         if self._address:
             token_file = config.listen.http_token_file
             tokens = Tokens(token_file, clocks.boot_ms) if token_file else None
-            hosts, is_private = config.listen.http_hosts, self._has_access_rights
+            hosts, is_private = config.listen.http_hosts, self._may_have_access_rights
             self._server = HttpServer(self._address, hosts, self._api.get, tokens=tokens, is_private=is_private)
 
         self._count_unhealthy: Final = CachedUnhealthyCount()
@@ -87,9 +87,9 @@ class StatusService:
             self._loop.call_soon_threadsafe(self._stopped.set)
             self._thread.join(JOIN_S)
 
-    def _has_access_rights(self) -> bool:
+    def _may_have_access_rights(self) -> bool:
         cluster = self._exchange.cluster
-        return cluster is not None and cluster.has_access_rights
+        return bool(self._config.curve.dir) if cluster is None else cluster.may_have_access_rights
 
     # ---- the thread -------------------------------------------------------------------------------------------------
 

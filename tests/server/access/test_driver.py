@@ -3,18 +3,24 @@
 from types import SimpleNamespace
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from nokv.access.policy import record_changes
 from nokv.control.safe_point import Holder, SafePoint
-from nokv.manifest.group_zero.access import BEHIND_MS, CONFIRM_MS, HOLD_AGE_MS_MAX, HOLDS_MAX, AccessDriver
+from nokv.manifest.group_zero.access import BEHIND_MS, HOLD_AGE_MS_MAX, HOLDS_MAX, AccessDriver
 from nokv.proto.access import AccessChange, AddRole, AddUser, Freshness, Role, SwitchAccess, User
 from nokv.proto.cluster_records import ClusterRecords
-from nokv.proto.control import HoldSafePointRequest
+from nokv.proto.control import HoldSafePointRequest, StatusReply
 from nokv.proto.errors import InvalidArgument, LimitExceeded, NotLeader
+from nokv.proto.frame import Kind
 from nokv.proto.ids import GROUP_ZERO, StoreId, Ts, ts_of
 from nokv.proto.link import caller_tag, client_prefix
+from nokv.proto.stats import Problem
 from nokv.router.curve import new_pair
+from tests.server.status.node_maker import node_status
 
 LEADER: Final = StoreId(2)
+HOUR_MS: Final = 3_600_000
 NOW: Final = ts_of(10 * HOLD_AGE_MS_MAX)
 ADMIN, APP = (new_pair().public.decode() for _ in range(2))
 SETUP: Final[tuple[AccessChange, ...]] = (
@@ -37,11 +43,11 @@ class Follower:
             records = records.changed(record_changes(records, change))
         self.heard: int | None = None
         self.state: Any = SimpleNamespace(records=records, stores=tuple, safe_point=SafePoint(), tso_ahead=NOW)
-        replica: Any = SimpleNamespace(
-            leads=False, serves_reads=False, not_leader=lambda: NotLeader(GROUP_ZERO, LEADER)
+        self.replica: Any = SimpleNamespace(
+            leads=False, serves_reads=False, term=2, applied_term=2, not_leader=lambda: NotLeader(GROUP_ZERO, LEADER)
         )
         heartbeats: Any = SimpleNamespace(store=self._seen)
-        self.driver = AccessDriver(self.state, replica, heartbeats, 0, has_curve=has_curve)
+        self.driver = AccessDriver(self.state, self.replica, heartbeats, has_curve=has_curve)
 
     def _seen(self, _store_id: StoreId) -> object:
         return None if self.heard is None else SimpleNamespace(heartbeat=SimpleNamespace(access_revision=self.heard))
@@ -59,14 +65,33 @@ def test_a_starting_node_serves_users_when_it_has_the_revision_of_the_leader() -
     node = Follower()
     assert node.freshness_at(1) is Freshness.UNCONFIRMED
     node.heard = 1
-    assert node.freshness_at(CONFIRM_MS) is Freshness.UNCONFIRMED
-    assert node.driver.must_wait(address_of(APP))
+    assert node.freshness_at(2) is Freshness.UNCONFIRMED
+    assert node.driver.must_wait(address_of(APP), Kind.ROUTES)
     node.apply(SETUP[0])
-    assert node.freshness_at(CONFIRM_MS + 1) is Freshness.CURRENT
+    assert node.freshness_at(3) is Freshness.CURRENT
 
 
-def test_a_starting_node_without_a_leader_serves_with_the_rights_that_it_has() -> None:
-    assert Follower().freshness_at(CONFIRM_MS) is Freshness.CURRENT
+def test_a_starting_node_without_a_leader_serves_no_user_and_closes_its_page() -> None:
+    node = Follower()
+    assert node.freshness_at(HOUR_MS) is Freshness.UNCONFIRMED
+    assert node.driver.may_be_enabled
+    assert not Follower(has_curve=False).driver.may_be_enabled
+
+
+def test_a_starting_node_does_not_rely_on_a_leader_that_has_committed_nothing_yet() -> None:
+    node = Follower()
+    node.heard, node.replica.applied_term = 0, 1
+    assert node.freshness_at(1) is Freshness.UNCONFIRMED
+    node.replica.applied_term = 2
+    assert node.freshness_at(2) is Freshness.CURRENT
+    assert not node.driver.may_be_enabled
+
+
+def test_a_starting_node_sends_its_status_without_keys() -> None:
+    driver = Follower().driver
+    assert not driver.must_wait(address_of(ADMIN), Kind.STATUS)
+    status = StatusReply(replace(node_status(1), problems=(Problem("kind", 'the key "secret" is hot', ""),)))
+    assert "secret" not in repr(driver.shown(address_of(ADMIN), status))
 
 
 def test_a_node_that_stays_behind_stops_serving_users_until_it_has_caught_up() -> None:

@@ -296,6 +296,8 @@ def test_a_router_serves_only_nodes_until_it_knows_the_current_rights(freshness:
     assert router.refusal("listed", Kind.DECOMMISSION, b"") == RIGHTS_UNKNOWN
     assert router.refusal("admin", Kind.KV_GET, GET) == RIGHTS_UNKNOWN
     assert router.send("own", encode(Kind.STATUS, 1, 0))[0]
+    assert bool(router.send("admin", encode(Kind.STATUS, 1, 0))[0]) == (freshness is Freshness.UNCONFIRMED)
+    assert router.refusal("app", Kind.STATUS, b"") == RIGHTS_UNKNOWN
     assert not router.gate.is_complete
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+import zmq
 
 import nokv
 from nokv.cli.common.entry import CommandError, run
@@ -18,15 +19,17 @@ from nokv.cli.doctor.cluster_checks import check_cluster
 from nokv.cli.doctor.cluster_facts import cluster_facts
 from nokv.cli.doctor.finding import Level
 from nokv.cli.node import node
-from nokv.node.admin import Address, AdminClient, AdminError, AdminRequest, status_request
+from nokv.node.admin import Address, AdminClient, AdminError, AdminRequest, ConnectionFault, status_request
 from nokv.proto.control import HelloReply, RegionRoute, RegionStatus, StatusReply, StoreInfo
 from nokv.proto.frame import VERSION, Frame, Kind
 from nokv.proto.ids import ClusterId, LogIndex, PeerId, StoreId, Term, WorkerId
 from nokv.proto.placement.moves import MoveWorkerReply
 from nokv.proto.region import Peer, PeerRole, Region
 from nokv.proto.stats import NodeStatus, RouterStats, WorkerStats, WorkerStatus
+from nokv.router.curve import new_pair
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNREACHABLE
 from nokv.runtime.topology import encode, presplit
+from nokv.status.answers import KEY_REFUSED, Unasked
 from nokv.status.health import CachedUnhealthyCount, HealthState, assess_health, count_unhealthy
 from tests.cli.fake_node import BUSY, Answer, FakeNode
 
@@ -260,6 +263,31 @@ def test_nodes_are_asked_in_parallel_and_dead_ones_cost_one_timeout(nodes: list[
     assert isinstance(answers[1], AdminError)
     assert "within 300 ms" in answers[1].reason
     assert [answers[at].node.store_id for at in (0, 2)] == [1, 3]  # type: ignore[union-attr]
+
+
+@pytest.fixture
+def encrypted() -> Iterator[str]:
+    """The address of a socket that accepts only CURVE connections."""
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as socket:
+        socket.curve_server, socket.curve_secretkey = True, new_pair().secret
+        yield f"127.0.0.1:{socket.bind_to_random_port('tcp://127.0.0.1')}"
+
+
+def test_a_node_with_other_keys_is_not_down(encrypted: str) -> None:
+    with Reach(f"nokv://{encrypted}", "") as reach:
+        (answer,) = reach.statuses(reach.seed_stores, regions=False, timeout_ms=20_000).values()
+        assert isinstance(answer, Unasked) and answer.kind == KEY_REFUSED
+        with pytest.raises(AdminError) as raised:
+            reach.admin.status(Address(encrypted, new_pair().public.decode()))
+    assert raised.value.fault is ConnectionFault.NO_HANDSHAKE
+
+
+def test_wait_ready_does_not_wait_for_a_node_that_refuses_the_key(
+    encrypted: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("nokv.cli.inspect.status.REFUSED_S", 0.01)
+    assert run(node, "nokv-node", ["wait-ready", "--url", f"nokv://{encrypted}", "--timeout", "3600"]) == 4
+    assert "only one side uses CURVE" in capsys.readouterr().out
 
 
 def test_a_request_without_an_answer_ends_at_its_timeout(nodes: list[FakeNode]) -> None:

@@ -169,4 +169,4 @@ class NodeCompaction:
 
 def _may_pass(error: AdminError) -> bool:
     """Whether the node is down or restarts, and has not refused the request for good."""
-    return error.detail is None or isinstance(error.detail, ServerIsBusy)
+    return not error.is_final if error.detail is None else isinstance(error.detail, ServerIsBusy)

@@ -5,27 +5,37 @@ answer lists all nodes, because stores join and leave. A node that does not answ
 for their status over HTTP, which does not wait behind requests, and over the client port if HTTP fails.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from nokv.cli.common.entry import CommandError
 from nokv.client.config import config_of
 from nokv.client.errors import UsageError
 from nokv.config import ConfigError
-from nokv.node.admin import Address, AdminClient, AdminError, status_request
+from nokv.node.admin import Address, AdminClient, AdminError, ConnectionFault, status_request
 from nokv.node.http_queries import page_address, read_pages, status_of, token_headers
 from nokv.node.settings import read_topology
-from nokv.proto.access import is_denial
+from nokv.proto.access import RIGHTS_UNKNOWN, is_denial
 from nokv.proto.control import RegionRoute, RoutesReply, StatusPage, StatusReply, StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.router.curve import KeyFileError, read_key_file
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DENIED, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.runtime.topology import with_listed_addresses
+from nokv.status.answers import KEY_REFUSED, Unasked, heard_stores
 from nokv.status.server.tokens import TokenFileError
+
+_GIVE_KEYS: Final = (
+    "use keys that the node accepts: --url 'nokv+curve://HOST:PORT?server_key=KEY&key=FILE', or nokv://HOST:PORT for a "
+    "node without keys"
+)
+_AWAIT_RIGHTS: Final = (
+    "the node needs the leader of the control plane for that; until then, ask with its own key: key=DIR/node.key"
+)
 
 
 class Cluster(Struct, frozen=True):
@@ -61,6 +71,8 @@ class Reach:
         self._known = stores or self.seed_stores
         self._ask_order = self._known
         self._pages: dict[str, str] = {}
+        self._failures: dict[str, AdminError] = {}
+        """Why nodes have not returned the directory, by client address."""
         self.listed: Final = stores
         """The stores of the topology file, if there is one."""
 
@@ -103,8 +115,9 @@ class Reach:
         cluster = self.find(timeout_ms=timeout_ms)
         if not cluster.routes:
             known = ", ".join(store.client_addr for store in cluster.stores)
+            why = why_unasked(answers_of(self._failures).values())
             raise CommandError(
-                f"no node returned the list of stores and regions; known addresses: {known}", EXIT_UNREACHABLE
+                f"no node returned the list of stores and regions; known addresses: {known}{why}", EXIT_UNREACHABLE
             )
         return cluster
 
@@ -116,6 +129,15 @@ class Reach:
         Raises:
             CommandError: the key lacks the right to monitor.
         """
+
+        def ask(some: Sequence[StoreInfo]) -> dict[str, StatusReply | str]:
+            return self._statuses(some, regions=regions, timeout_ms=timeout_ms, summary=summary)
+
+        return with_current_heartbeats(stores, ask)
+
+    def _statuses(
+        self, stores: Sequence[StoreInfo], *, regions: bool, timeout_ms: int, summary: bool
+    ) -> dict[str, StatusReply | str]:
         pages = self._read_pages(stores, timeout_ms=timeout_ms // 2)
         requests = {
             store.client_addr: status_request(address_of(store), regions=regions, summary=summary)
@@ -123,12 +145,10 @@ class Reach:
             if store.client_addr not in pages
         }
         asked = self.admin.request_all(requests, StatusReply, timeout_ms=timeout_ms) if requests else {}
-        raise_denial(asked.values())
-        answers = {key: answer.reason if isinstance(answer, AdminError) else answer for key, answer in asked.items()}
-        told = {key: status_of(page) for key, page in pages.items()}
-        return {store.client_addr: (told | answers)[store.client_addr] for store in stores}
+        answers = answers_of(asked | {key: status_of(page) for key, page in pages.items()})
+        return {store.client_addr: answers[store.client_addr] for store in stores}
 
-    def _read_pages(self, stores: tuple[StoreInfo, ...], *, timeout_ms: int) -> dict[str, StatusPage]:
+    def _read_pages(self, stores: Sequence[StoreInfo], *, timeout_ms: int) -> dict[str, StatusPage]:
         """The status pages that answer, by client address. The addresses of other nodes' pages, which each page lists,
         are stored for the next call."""
         addresses = {store.client_addr: self._pages.get(store.client_addr) or page_address(store) for store in stores}
@@ -144,14 +164,54 @@ class Reach:
         except AdminError as error:
             if is_denial(error.detail):
                 raise CommandError(error.reason, EXIT_DENIED) from error
+            self._failures[store.client_addr] = error
             return None
 
 
-def raise_denial(answers: Iterable[object]) -> None:
-    """Raise CommandError if a node has refused the user, so that this node is not reported as down."""
-    for answer in answers:
-        if isinstance(answer, AdminError) and is_denial(answer.detail):
-            raise CommandError(answer.reason, EXIT_DENIED)
+def answers_of(asked: Mapping[str, StatusReply | AdminError]) -> dict[str, StatusReply | str]:
+    """Replace errors by their reasons. A reason is an `Unasked` if its node may run.
+
+    Raises:
+        CommandError: the key lacks the right to monitor.
+    """
+    has_status = any(isinstance(one, StatusReply) for one in asked.values())
+    return {at: _reason(one, has_status) if isinstance(one, AdminError) else one for at, one in asked.items()}
+
+
+def _reason(error: AdminError, others_answer: bool) -> str:
+    if is_denial(error.detail):
+        raise CommandError(error.reason, EXIT_DENIED)
+    if error.detail is not None:
+        return Unasked(error.reason, _AWAIT_RIGHTS if error.detail == RIGHTS_UNKNOWN else "read the log of the node")
+    if error.fault is None:
+        return error.reason
+    if error.fault is ConnectionFault.NO_NAME:
+        # The name of a pod ends with the pod. Other nodes know whether the node runs.
+        return error.reason if others_answer else Unasked(error.reason, "correct the address, or the name service")
+    if error.fault.is_final:
+        return Unasked(error.reason, _GIVE_KEYS, KEY_REFUSED)
+    return Unasked(error.reason, f"check the address, and {_GIVE_KEYS}")
+
+
+def with_current_heartbeats(
+    stores: Sequence[StoreInfo], ask: Callable[[Sequence[StoreInfo]], dict[str, StatusReply | str]]
+) -> dict[str, StatusReply | str]:
+    """Ask the stores. If some say that they hear a store that has stayed silent, ask them about their heartbeats again:
+    that store may have stopped just before their first answer."""
+    answers = ask(stores)
+    heard = heard_stores(answers.values())
+    if all(isinstance(answers[store.client_addr], StatusReply | Unasked) for store in stores if store.id in heard):
+        return answers
+    later = ask([store for store in stores if isinstance(answers[store.client_addr], StatusReply)])
+    for at, new in later.items():
+        if isinstance(old := answers[at], StatusReply) and isinstance(new, StatusReply):
+            answers[at] = replace(old, node=replace(old.node, peers_seen_ms=new.node.peers_seen_ms))
+    return answers
+
+
+def why_unasked(answers: Iterable[StatusReply | str]) -> str:
+    """The end of an error text, with the cause and the remedy for the first node that may run; "" if there is none."""
+    return next((f"; {one}; {one.remedy}" for one in answers if isinstance(one, Unasked)), "")
 
 
 def address_of(store: StoreInfo) -> Address:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from nokv.cli.common.reach import raise_denial
+from nokv.cli.common.reach import answers_of, with_current_heartbeats
 from nokv.cli.doctor.cluster_checks import check_ranges
 from nokv.cli.doctor.facts import ClusterFacts
 from nokv.cli.doctor.finding import Level, worst
@@ -53,15 +53,17 @@ def cluster_facts(
     seen = [_address(store) for store in (*seeds, *known)]
     directory = stable_directory(lambda: _directory(admin, seen, timeout_ms))
     stores = with_listed_addresses(directory.stores, known) if directory is not None else tuple(known)
-    addresses = {store.client_addr: _address(store) for store in stores}
+    asked = {store.client_addr: store for store in stores}
     if not known:
         for seed in seeds:
-            addresses.setdefault(seed.client_addr, _address(seed))
-    requests = {at: status_request(address, regions=True) for at, address in addresses.items()}
-    asked = admin.request_all(requests, StatusReply, timeout_ms=timeout_ms)
-    raise_denial(asked.values())
-    answers = {at: answer.reason if isinstance(answer, AdminError) else answer for at, answer in asked.items()}
-    offset_ms, oracle_error = _clock_offset(admin, addresses.values(), timeout_ms)
+            asked.setdefault(seed.client_addr, seed)
+
+    def ask(some: Sequence[StoreInfo]) -> dict[str, StatusReply | str]:
+        requests = {store.client_addr: status_request(_address(store), regions=True) for store in some}
+        return answers_of(admin.request_all(requests, StatusReply, timeout_ms=timeout_ms))
+
+    answers = with_current_heartbeats(list(asked.values()), ask)
+    offset_ms, oracle_error = _clock_offset(admin, map(_address, asked.values()), timeout_ms)
     routes = directory.regions if directory is not None else ()
     answering = {store.id: _address(store) for store in stores if isinstance(answers[store.client_addr], StatusReply)}
     advertised = [address for store in stores for address in (store.client_addr, store.peer_addr)]

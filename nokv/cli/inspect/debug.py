@@ -21,7 +21,7 @@ from nokv import __version__
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, key_from_argument, table
-from nokv.cli.common.reach import Reach
+from nokv.cli.common.reach import Reach, why_unasked
 from nokv.cli.doctor.cluster_checks import check_cluster
 from nokv.cli.doctor.cluster_facts import cluster_facts
 from nokv.cli.doctor.dump import DUMP_ERRORS, DumpError, key_dump, log_dump, region_dump
@@ -94,7 +94,8 @@ def locals_of(url: str, topology: str, *, timeout_ms: int) -> list[LocalNodeProc
         answers = reach.statuses(cluster.stores, regions=False, timeout_ms=timeout_ms)
     found = find_local(answers)
     if not found:
-        raise CommandError("no node answers on this machine: run the command on a node's machine", EXIT_UNREACHABLE)
+        why = why_unasked(answers.values()) or ": run the command on a node's machine"
+        raise CommandError(f"no node answers on this machine{why}", EXIT_UNREACHABLE)
     return found
 
 

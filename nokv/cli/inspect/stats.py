@@ -18,7 +18,7 @@ from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json
-from nokv.cli.common.reach import Reach
+from nokv.cli.common.reach import Reach, why_unasked
 from nokv.cli.inspect.manifest import stopped
 from nokv.node.http_queries import TOKEN_FILE_VARIABLE, token_headers
 from nokv.node.local_nodes import LocalNodeProcess, find_local, run_dir_of
@@ -135,7 +135,8 @@ def asked_figures(url: str, topology: str, timeout_ms: int) -> dict[str, dict[st
         if isinstance(answer, StatusReply)
     }
     if not found:
-        raise CommandError("no node answers: give --run-dir to read a node on this machine", EXIT_UNREACHABLE)
+        why = why_unasked(answers.values()) or ": give --run-dir to read a node on this machine"
+        raise CommandError(f"no node answers{why}", EXIT_UNREACHABLE)
     return found
 
 

@@ -16,7 +16,7 @@ from nokv.cli.common.entry import CommandError, unread
 from nokv.cli.common.hints import complete
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, table
-from nokv.cli.common.reach import Reach
+from nokv.cli.common.reach import Reach, why_unasked
 from nokv.cli.top.causes import causes
 from nokv.cli.top.events import Event, events
 from nokv.cli.top.poll import take_sample
@@ -104,7 +104,7 @@ def run_batch(reach: Reach, output: "Output", *, delay_s: float, updates: int, t
         time.sleep(delay_s)
         after = take_sample(reach, timeout_ms=timeout_ms)
         if not after.statuses():
-            click.echo("no node answers", err=True)
+            click.echo(f"no node answers{why_unasked(after.answers.values())}", err=True)
             return EXIT_UNREACHABLE
         output.show(before, after)
         before, seen = after, seen + 1

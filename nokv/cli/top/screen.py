@@ -18,6 +18,7 @@ from textual.screen import ModalScreen
 from textual.widgets import DataTable, Footer, Input, Sparkline, Static, Tab, Tabs
 
 from nokv.cli.common.hints import complete
+from nokv.cli.common.reach import why_unasked
 from nokv.cli.top.causes import causes
 from nokv.cli.top.detail import describe
 from nokv.cli.top.events import Event, events
@@ -177,7 +178,7 @@ class Top(App[None]):
         if not self.query(DataTable):
             return  # the application is about to end, and its widgets do not exist any more
         before, self._sample = self._sample, sample
-        self._problem = "" if sample.statuses() else "no node answers"
+        self._problem = "" if sample.statuses() else f"no node answers{why_unasked(sample.answers.values())}"
         self._show_health(sample.health())
         if before is not None and sample.statuses():
             self._note(before, sample)

@@ -6,6 +6,7 @@ Without this comparison, differences between replicas go unnoticed until the lea
 - Otherwise, the versions that a read at a timestamp sees are compared. A read by the leader at that timestamp makes
   these versions final: later commits get higher timestamps, and the comparison waits for locks below it. A replica is
   compared as soon as it has applied the entries that the leader had applied at that read.
+- If a region has changed since it was listed, the regions that have its keys now are compared instead.
 """
 
 import time
@@ -18,7 +19,7 @@ import msgspec
 from nokv.cli.doctor.facts import ReplicaFacts
 from nokv.node.admin import Address, AdminClient, AdminError, AdminRequest, hash_request
 from nokv.proto.control import RegionRoute, ReplicaHashReply, TsoReply, TsoRequest
-from nokv.proto.errors import NotLeader
+from nokv.proto.errors import EpochNotMatch, NotLeader
 from nokv.proto.frame import Kind
 from nokv.proto.ids import StoreId, Ts
 from nokv.proto.kv import GetReply, GetRequest
@@ -30,22 +31,90 @@ IDLE_TIMEOUT_S: Final = 1.0
 SETTLE_S: Final = 15.0
 """Time in which a replica must apply what its leader had applied, and in which locks must be resolved."""
 POLL_S: Final = 0.1
+CHANGES_MAX: Final = 3
+"""Changes of a region that the comparison follows, so that it ends while regions change all the time."""
 DIGEST_SUM_LIMIT: Final = 1 << 256
 
 Reply = TypeVar("Reply", bound=msgspec.Struct)
+
+
+class _RegionChangedError(Exception):
+    """The region was merged, split or moved since it was listed. `routes`: the regions that have its keys now."""
+
+    def __init__(self, routes: Sequence[RegionRoute]) -> None:
+        super().__init__()
+        self.routes = routes
+
+
+class _Nodes:
+    """Sends the requests of a comparison. `addresses`: those of the stores that still answer."""
+
+    def __init__(self, admin: AdminClient, addresses: Mapping[StoreId, Address]) -> None:
+        self.admin: Final = admin
+        self.addresses: Final = dict(addresses)
+
+    def request(self, region: Region, request: AdminRequest, reply_type: type[Reply]) -> Reply:
+        """Send a request for a region once. Raises AdminError and _RegionChangedError."""
+        try:
+            return self.admin.request(request, reply_type, timeout_ms=HASH_TIMEOUT_MS)
+        except AdminError as error:
+            # A replica that is behind refuses in the same way, so only the directory proves a change.
+            if isinstance(error.detail, EpochNotMatch):
+                listed = self.admin.routes(request.address, timeout_ms=HASH_TIMEOUT_MS).regions
+                routes = [route for route in listed if _overlap(route.region, region)]
+                if any(_is_newer(route.region, region) for route in routes):
+                    raise _RegionChangedError(routes) from error
+            raise
+
+    def pause(self, store_id: StoreId, error: AdminError, deadline: float) -> None:
+        """Wait before a failed request is repeated. A store that is silent until the deadline is not asked again.
+
+        Raises:
+            AdminError: `error`, if it is final or the deadline has passed.
+        """
+        if error.is_final or time.monotonic() >= deadline:
+            if error.detail is None:
+                del self.addresses[store_id]
+            raise error
+        time.sleep(POLL_S)
+
+
+def _overlap(one: Region, other: Region) -> bool:
+    return one.covers(other.start) or other.covers(one.start)
+
+
+def _is_newer(one: Region, other: Region) -> bool:
+    """REQUIRES: the regions overlap."""
+    return one.epoch.version > other.epoch.version or (one.id == other.id and one.epoch.conf_ver > other.epoch.conf_ver)
 
 
 def compare_replicas(
     admin: AdminClient, addresses: Mapping[StoreId, Address], routes: Sequence[RegionRoute]
 ) -> Iterable[ReplicaFacts]:
     """A hash of each replica. `addresses`: those of the stores that answer."""
-    for route in routes:
-        lost = [peer.store_id for peer in route.region.peers if peer.store_id not in addresses]
-        if lost:
-            why = "its store does not answer"
-            yield from (ReplicaFacts(route.region.id, store_id, error=why) for store_id in lost)
+    nodes, compared = _Nodes(admin, addresses), set[tuple[int, int]]()
+    stack = [(route, 0) for route in reversed(routes)]
+    while stack:
+        route, changes = stack.pop()
+        region = route.region
+        if (region.id, region.epoch.version) in compared:
             continue
-        yield from _at_one_index(admin, addresses, route) or _at_one_timestamp(admin, addresses, route)
+        try:
+            found = _compare(nodes, route)
+        except _RegionChangedError as changed:
+            if changes < CHANGES_MAX:
+                stack += [(successor, changes + 1) for successor in reversed(changed.routes)]
+                continue
+            found = [ReplicaFacts(region.id, route.leader_store, error="the region changes all the time; try again")]
+        compared.add((region.id, region.epoch.version))
+        yield from (msgspec.structs.replace(facts, version=region.epoch.version) for facts in found)
+
+
+def _compare(nodes: _Nodes, route: RegionRoute) -> list[ReplicaFacts]:
+    lost = [peer.store_id for peer in route.region.peers if peer.store_id not in nodes.addresses]
+    if lost:
+        return [ReplicaFacts(route.region.id, store_id, error="its store does not answer") for store_id in lost]
+    return _at_one_index(nodes, route.region) or _at_one_timestamp(nodes, route)
 
 
 def oracle_ts(admin: AdminClient, addresses: Iterable[Address], *, timeout_ms: int) -> Ts:
@@ -67,26 +136,28 @@ def oracle_ts(admin: AdminClient, addresses: Iterable[Address], *, timeout_ms: i
 # ---- at one applied index -------------------------------------------------------------------------------------------
 
 
-def _at_one_index(admin: AdminClient, addresses: Mapping[StoreId, Address], route: RegionRoute) -> list[ReplicaFacts]:
+def _at_one_index(nodes: _Nodes, region: Region) -> list[ReplicaFacts]:
     """All replicas at the same applied index; an empty list if they do not reach one in time."""
     deadline = time.monotonic() + IDLE_TIMEOUT_S
     while True:
-        found = [_hash_all(admin, addresses[peer.store_id], peer.store_id, route) for peer in route.region.peers]
-        if len({facts.applied for facts in found}) == 1 and not any(facts.error for facts in found):
-            return found
+        try:
+            found = [_hash_all(nodes, peer.store_id, region) for peer in region.peers]
+        except AdminError as error:
+            if error.is_final:
+                return []
+        else:
+            if len({facts.applied for facts in found}) == 1 and not any(facts.error for facts in found):
+                return found
         if time.monotonic() >= deadline:
             return []
         time.sleep(POLL_S)
 
 
-def _hash_all(admin: AdminClient, address: Address, store_id: StoreId, route: RegionRoute) -> ReplicaFacts:
-    region_id = route.region.id
+def _hash_all(nodes: _Nodes, store_id: StoreId, region: Region) -> ReplicaFacts:
+    region_id = region.id
     whole, cursor, applied = sha256(), b"", -1
     while True:
-        try:
-            page = admin.request(hash_request(address, region_id, cursor), ReplicaHashReply, timeout_ms=HASH_TIMEOUT_MS)
-        except AdminError as error:
-            return ReplicaFacts(region_id, store_id, error=error.reason)
+        page = nodes.request(region, hash_request(nodes.addresses[store_id], region_id, cursor), ReplicaHashReply)
         if applied not in (-1, page.applied):
             return ReplicaFacts(region_id, store_id, error="the region changed while the replica was read")
         applied, cursor = page.applied, page.cursor
@@ -98,30 +169,26 @@ def _hash_all(admin: AdminClient, address: Address, store_id: StoreId, route: Re
 # ---- at one timestamp -----------------------------------------------------------------------------------------------
 
 
-def _at_one_timestamp(
-    admin: AdminClient, addresses: Mapping[StoreId, Address], route: RegionRoute
-) -> list[ReplicaFacts]:
+def _at_one_timestamp(nodes: _Nodes, route: RegionRoute) -> list[ReplicaFacts]:
     """The hash of what a read at a new timestamp returns, for each replica, the leader first."""
     region = route.region
-    leader = route.leader_store or region.peers[0].store_id
+    leader = route.leader_store if route.leader_store in nodes.addresses else region.peers[0].store_id
     try:
-        ts = oracle_ts(admin, addresses.values(), timeout_ms=HASH_TIMEOUT_MS)
-        leader = _make_final(admin, addresses, leader, region, ts)
+        ts = oracle_ts(nodes.admin, nodes.addresses.values(), timeout_ms=HASH_TIMEOUT_MS)
+        leader = _make_final(nodes, leader, region, ts)
     except AdminError as error:
         return [ReplicaFacts(region.id, leader, error=error.reason)]
     stores = sorted((peer.store_id for peer in region.peers), key=lambda store_id: store_id != leader)
     found: list[ReplicaFacts] = []
     floor = 0
     for store_id in stores:
-        facts = _hash_visible(admin, addresses[store_id], store_id, route, ts, floor)
+        facts = _hash_visible(nodes, store_id, region, ts, floor)
         floor = floor or facts.applied
         found.append(facts)
     return found
 
 
-def _make_final(
-    admin: AdminClient, addresses: Mapping[StoreId, Address], leader: StoreId, region: Region, ts: Ts
-) -> StoreId:
+def _make_final(nodes: _Nodes, leader: StoreId, region: Region, ts: Ts) -> StoreId:
     """Read at `ts` on the leader, and return its store. From then on, only locks that already exist can still commit at
     or below `ts`. `leader` may be outdated: comparing the earlier regions can take minutes.
 
@@ -131,29 +198,23 @@ def _make_final(
     body = msgspec.msgpack.encode(GetRequest(region.epoch, region.start or b"\0", ts))
     deadline = time.monotonic() + SETTLE_S
     while True:
-        request = AdminRequest(addresses[leader], Kind.KV_GET, body, region.id)
         try:
-            admin.request(request, GetReply, timeout_ms=HASH_TIMEOUT_MS)
+            nodes.request(region, AdminRequest(nodes.addresses[leader], Kind.KV_GET, body, region.id), GetReply)
         except AdminError as error:
-            if time.monotonic() >= deadline:
-                raise
-            if isinstance(error.detail, NotLeader) and error.detail.leader_store in addresses:
+            nodes.pause(leader, error, deadline)
+            if isinstance(error.detail, NotLeader) and error.detail.leader_store in nodes.addresses:
                 leader = error.detail.leader_store
-            time.sleep(POLL_S)
         else:
             return leader
 
 
-def _hash_visible(
-    admin: AdminClient, address: Address, store_id: StoreId, route: RegionRoute, ts: Ts, floor: int
-) -> ReplicaFacts:
-    region = route.region
+def _hash_visible(nodes: _Nodes, store_id: StoreId, region: Region, ts: Ts, floor: int) -> ReplicaFacts:
     cursor, applied, total = b"", 0, 0
     deadline = time.monotonic() + SETTLE_S
     while True:
-        request = hash_request(address, region.id, cursor, ts=ts, version=region.epoch.version)
+        request = hash_request(nodes.addresses[store_id], region.id, cursor, ts=ts, version=region.epoch.version)
         try:
-            page = _request_until_answered(admin, request, ReplicaHashReply)
+            page = _page_when_ready(nodes, store_id, region, request)
         except AdminError as error:
             return ReplicaFacts(region.id, store_id, error=error.reason)
         if page.applied < floor:
@@ -168,7 +229,7 @@ def _hash_visible(
             return ReplicaFacts(region.id, store_id, floor or applied, (total % DIGEST_SUM_LIMIT).to_bytes(32))
 
 
-def _request_until_answered(admin: AdminClient, request: AdminRequest, reply_type: type[Reply]) -> Reply:
+def _page_when_ready(nodes: _Nodes, store_id: StoreId, region: Region, request: AdminRequest) -> ReplicaHashReply:
     """Repeat the request while the region is busy or a key is locked.
 
     Raises:
@@ -177,8 +238,6 @@ def _request_until_answered(admin: AdminClient, request: AdminRequest, reply_typ
     deadline = time.monotonic() + SETTLE_S
     while True:
         try:
-            return admin.request(request, reply_type, timeout_ms=HASH_TIMEOUT_MS)
-        except AdminError:
-            if time.monotonic() >= deadline:
-                raise
-            time.sleep(POLL_S)
+            return nodes.request(region, request, ReplicaHashReply)
+        except AdminError as error:
+            nodes.pause(store_id, error, deadline)

@@ -20,8 +20,9 @@ import click
 import nokv
 from nokv.cli.common.doubts import warn_of_key, warn_of_prefix
 from nokv.cli.common.entry import EXIT_CODES, CommandError, client_failure, run, standard_input, unread
-from nokv.cli.common.options import NODES
+from nokv.cli.common.options import NODES, prefix_option, table_option
 from nokv.cli.common.output import from_argument, in_json, key_from_argument, write_line, write_value
+from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.quantities import YEAR_S, Duration, timeout_type
 from nokv.cli.common.questions import warn
 from nokv.proto.key_text import B64, HEX
@@ -226,14 +227,21 @@ def watch(
 
 
 @data.command("export")
-@click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--prefix", metavar="TEXT", help="Only keys with this prefix; hex:... or b64:... for bytes.")
+@click.argument("file", required=False, type=LocalPath(dir_okay=False, path_type=Path))
+@prefix_option
+@table_option
 @click.option(
     "--format", "form", type=click.Choice(["ndjson", "csv"]), help="[default: by the file's name, else ndjson]"
 )
 @_reaching
 def export_file(
-    file: Path | None, prefix: str | None, form: str | None, url: str | None, timeout: float | None, as_json: bool
+    file: Path | None,
+    prefixes: tuple[str, ...],
+    tables: tuple[str, ...],
+    form: str | None,
+    url: str | None,
+    timeout: float | None,
+    as_json: bool,
 ) -> int:
     """Write all keys and values of one snapshot to FILE or the standard output.
 
@@ -242,11 +250,14 @@ def export_file(
     imported values do not expire. nokv-node backup keeps them.
     """
     from nokv.cli import transfer
+    from nokv.cli.selection import Selection
 
-    start = None if prefix is None else key_from_argument(prefix, as_hex=False)
-    separator = transfer.separator_of(file)
-    with _client(url, timeout) as db, transfer.opened(file) as target:
-        count = transfer.export_pairs(db, start, transfer.form_of(file, form), target, separator=separator)
+    form = transfer.form_of(file, form)
+    with _client(url, timeout) as db:
+        selection = Selection([key_from_argument(prefix, as_hex=False) for prefix in prefixes], tables)
+        transfer.check_export(db, selection, file, form)
+        with transfer.opened(file) as target:
+            count = transfer.export_pairs(db, selection, form, target, separator=transfer.separator_of(file))
     return _told("nokv.export.v1", count, file, as_json=as_json and file is not None)
 
 
@@ -261,7 +272,7 @@ def _encoding(_ctx: click.Context, _param: click.Parameter, name: str | None) ->
 
 
 @data.command("import")
-@click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", required=False, type=LocalPath(dir_okay=False, path_type=Path))
 @click.option("--format", "form", type=click.Choice(["ndjson", "csv"]), help="[default: by the content and the name]")
 @click.option("--ttl", type=Duration(0.001, doubt_s=DOUBTED_TTL_S), help="Time until the values expire.")
 @click.option("--skip", type=click.IntRange(min=0), default=0, metavar="ROWS", help="Rows to skip at the start.")
@@ -293,6 +304,8 @@ def import_file(
     """
     from nokv.cli import transfer
 
+    if key_column.lower() == value_column.lower():
+        warn(f"keys and values are both read from the column {key_column}")
     source = transfer.Source(file, form, (key_column, value_column), encoding)
     try:
         with transfer.opened_source(file) as opened, _client(url, timeout) as db:

@@ -17,7 +17,7 @@ import re
 import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import chain, islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple, cast
@@ -31,11 +31,13 @@ from nokv.cli.common.output import TextError as CodedTextError
 from nokv.cli.common.output import coded, decode, encode, one_line
 from nokv.cli.common.questions import warn
 from nokv.cli.ownership import copy_owner
+from nokv.cli.selection import Selection, SelectionError
 from nokv.cli.tables.cells import line_of, unmarked
 from nokv.cli.tables.json_rows import read_json_rows
 from nokv.cli.tables.rows import HeaderError, is_blank, read_table
 from nokv.cli.tables.text import TextError, read_lines
 from nokv.client._sync.split_ahead import SplitAhead
+from nokv.client.routing.key_range import KeyRange
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNEXPECTED
 
 if TYPE_CHECKING:
@@ -59,6 +61,7 @@ _STDIN: Final = frozenset({"-", "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0"})
 _STDOUT: Final = frozenset({"-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"})
 _DESCRIPTORS: Final = ("/dev/fd/", "/proc/self/fd/", "/dev/stderr")
 """Paths of files that are open already, and so cannot be replaced."""
+_OTHER_FORMATS: Final = frozenset({".xlsx", ".xls", ".ods", ".parquet", ".zip", ".bz2", ".xz", ".zst", ".tar", ".tgz"})
 _ROW_ERRORS: Final = (nokv.LimitError, nokv.UsageError, nokv.PermissionDeniedError)
 """Errors that a single row can cause."""
 
@@ -91,17 +94,38 @@ class ImportStopped(CommandError):
 # ---- export ---------------------------------------------------------------------------------------------------------
 
 
-def export_pairs(db: "Client", prefix: bytes | None, form: str, target: IO[str], *, separator: str = ",") -> int:
-    """Write one snapshot of all keys, or of those with a prefix. Returns their number."""
+def check_export(db: "Client", selection: Selection, path: Path | None, form: str) -> None:
+    """Warn about implausible options before the file is replaced.
+
+    Raises:
+        CommandError: a prefix is misspelt.
+    """
+
+    async def first_key(keys: KeyRange) -> bytes | None:
+        return next((key for key, _value in db.scan(keys.start, keys.end or None, limit=1, keys_only=True)), None)
+
+    ending = _ending(path)
+    if ending in (_OTHER_FORMATS | (_JSON if form == "csv" else _TABLES.keys())):
+        warn(f"the name ends in {ending}, but the file gets the format {form}")
+    try:
+        with suppress(StopIteration):  # `first_key` never suspends, so the check needs no event loop
+            selection.check("the cluster", first_key, warn).send(None)
+    except SelectionError as error:
+        raise CommandError(str(error), EXIT_DEGRADED) from error
+
+
+def export_pairs(db: "Client", selection: Selection, form: str, target: IO[str], *, separator: str = ",") -> int:
+    """Write one snapshot of the selected keys. Returns their number."""
     count = 0
-    pairs = db.scan(prefix=prefix)
     if form == "csv":
         target.write(line_of(HEADER, separator))
-    for key, value in pairs:
-        if unread():
-            break
-        target.write(_table_line(key, value, separator) if form == "csv" else _json_line(key, value))
-        count += 1
+    with db.snapshot() as snapshot:
+        scans = (snapshot.scan(start, end) for start, end in selection.keys.parts_of(b"", None))
+        for key, value in chain.from_iterable(scans):
+            if unread():
+                break
+            target.write(_table_line(key, value, separator) if form == "csv" else _json_line(key, value))
+            count += 1
     return count
 
 

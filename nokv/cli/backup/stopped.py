@@ -94,7 +94,7 @@ def _check_target(directory: Directory, data_dirs: Sequence[Path]) -> None:
             raise BackupRefusedError(f"{path} lies in the data directory {data_dir}: choose another directory")
     if index is not None and index.format == PARTIAL_FORMAT and not index.complete:
         return
-    if path.exists() and any(entry != directory.new_index_path for entry in path.iterdir()):
+    if directory.has_other_files():
         raise BackupRefusedError(f"{path} is not empty: choose an empty directory")
 
 

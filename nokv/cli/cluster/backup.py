@@ -28,8 +28,9 @@ from nokv.cli.backup.index import BackupIndex
 from nokv.cli.backup.restore import carry_out, verify
 from nokv.cli.backup.restore_plan import Restored, RestorePlan, plan_restore
 from nokv.cli.cluster import continuous_backup
+from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
-from nokv.cli.common.options import NODES, json_option, timeout_option
+from nokv.cli.common.options import NODES, json_option, prefix_option, table_option, timeout_option
 from nokv.cli.common.output import duration, emit_json, encode, escaped, key_from_argument, range_text
 from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.questions import ask_to_continue, warn, yes_option
@@ -47,16 +48,6 @@ MIB = 1 << 20
 url_option = click.option("--url", help=f"{NODES}  [default: $NOKV_URL, else the local node]")
 jobs_option = click.option(
     "--jobs", type=click.IntRange(1, 64), default=4, show_default=True, help="Parallel requests."
-)
-prefix_option = click.option(
-    "--prefix",
-    "prefixes",
-    multiple=True,
-    metavar="TEXT",
-    help="Only keys with this prefix; hex:... or b64:... for bytes. May be repeated.",
-)
-table_option = click.option(
-    "--table", "tables", multiple=True, metavar="NAME", help="Only this table with its indexes. May be repeated."
 )
 TIME = "an ISO 8601 time (local time without a zone), an age such as 15min or 7d, or a timestamp"
 
@@ -176,8 +167,8 @@ def backup(
         raise click.UsageError(f"{'--prefix' if prefixes else '--table'} cannot be combined with {given[0]}")
     if dry_run and prune is None:
         raise click.UsageError("--dry-run needs --prune")
-    if verify_only and since is not None:
-        warn("--verify ignores --since: it checks the backups that DIRECTORY was made from")
+    if verify_only or status or prune is not None:
+        warn_of_ignored(f"with {given[0]}, which uses only the files of DIRECTORY", "--url", "--since")
     selection = _selection(prefixes, tables, "back up")
     if data_dirs and url:
         raise click.UsageError("--data-dir reads no cluster: omit --url")

@@ -24,6 +24,16 @@ wait_option = click.option(
     help="Longest time to wait.",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+prefix_option = click.option(
+    "--prefix",
+    "prefixes",
+    multiple=True,
+    metavar="TEXT",
+    help="Only keys with this prefix; hex:... or b64:... for bytes. May be repeated.",
+)
+table_option = click.option(
+    "--table", "tables", multiple=True, metavar="NAME", help="Only this table with its indexes. May be repeated."
+)
 
 
 def timeout_option(default: float) -> Callable[[Command], Command]:

@@ -79,7 +79,9 @@ def add_table(db: MemoryClient, name: str) -> "nokv.Table[dict[str, int]]":
 # ---- paths ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("line", ["backup {}", "backup b --since {}", "backup b --data-dir {}", "restore {}"])
+@pytest.mark.parametrize(
+    "line", ["backup {}", "backup b --since {}", "backup b --data-dir {}", "restore {}", "export {}", "import {}"]
+)
 @pytest.mark.parametrize(
     ("path", "cause"),
     [("s3://key:secret@b/x", "is a URL"), ("me@host:/x", "another machine"), ("~/x", "not expanded"), ("", "empty")],
@@ -130,7 +132,11 @@ def test_an_increment_needs_the_same_prefixes_and_has_the_format_that_may_lack_r
     assert asyncio.run(restored(Path("more"))) == dict(db.scan())
 
 
-@pytest.mark.parametrize("line", ["backup new", "restore b --replace"])
+def test_an_export_has_every_prefix(run: Run) -> None:
+    assert run("export x.csv --prefix user: --prefix item: --prefix user:1") == (0, "3 pairs\n")
+
+
+@pytest.mark.parametrize("line", ["backup new", "restore b --replace", "export x"])
 def test_a_misspelt_selection_is_refused_with_the_likely_spelling(run: Run, db: MemoryClient, line: str) -> None:
     add_table(db, "users")
     run("backup b")
@@ -147,7 +153,7 @@ def test_a_misspelt_selection_is_refused_with_the_likely_spelling(run: Run, db: 
     assert files() == before
 
 
-@pytest.mark.parametrize("line", ["backup new", "restore b --replace"])
+@pytest.mark.parametrize("line", ["backup new", "restore b --replace", "export x"])
 @pytest.mark.parametrize(
     ("prefix", "warning"),
     [
@@ -172,6 +178,23 @@ def test_a_table_is_restored_without_tables_that_have_a_longer_name(run: Run, db
         table.put({"id": 2})
     code, output = run("restore b --table users --replace")
     assert (code, "warning" in output, [table.get(2) for table in tables]) == (0, False, [None, {"id": 2}])
+
+
+def test_implausible_options_of_export_and_import_get_a_warning(run: Run) -> None:
+    assert "warning: the name ends in .xlsx" in run("export x.xlsx")[1]
+    assert "warning: --skip 5 is more than the number of rows, 4" in run("import x.xlsx --skip 5")[1]
+    assert "warning: keys and values are both read" in run("import x.xlsx --value-column Key")[1]
+
+
+def test_an_option_without_an_effect_gets_a_warning(run: Run) -> None:
+    run("backup b")
+    code, output = run("backup b --verify --since b")
+    assert (code, "warning: --since has no effect with --verify" in output) == (0, True)
+
+
+def test_a_watch_refuses_an_ambiguous_time(run: Run) -> None:
+    code, output = run("watch --since 2027-01-15T08.30")
+    assert (code, "write 2027-01-15T08:30:00" in output) == (2, True)
 
 
 # ---- restore --replace ----------------------------------------------------------------------------------------------

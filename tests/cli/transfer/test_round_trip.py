@@ -18,6 +18,7 @@ from nokv.cli import transfer
 from nokv.cli.common.entry import run
 from nokv.cli.common.output import TextError, decode, encode
 from nokv.cli.data import data
+from nokv.cli.selection import ALL
 from nokv.testing import MemoryClient
 from nokv.testing.cluster import LocalCluster
 
@@ -57,7 +58,7 @@ def exported(pairs: dict[bytes, bytes], form: str, separator: str) -> str:
     with MemoryClient() as db:
         db.put_many(pairs)
         target = io.StringIO(newline="")
-        transfer.export_pairs(db, None, form, target, separator=separator)  # type: ignore[arg-type]
+        transfer.export_pairs(db, ALL, form, target, separator=separator)  # type: ignore[arg-type]
     return target.getvalue()
 
 

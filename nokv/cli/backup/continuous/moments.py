@@ -30,7 +30,7 @@ _LOOSE_TIME: Final = re.compile(rf"\D+(\d\d?)[-.,_:h ](\d\d)(?:[-.,_:m](\d\d)s?)
 
 
 def parse_moment(text: str, now_ms: int) -> Ts:
-    """The timestamp for a time (see `parse_time`), an age, or a timestamp.
+    """The timestamp for a time (see `_parse_time`), an age, or a timestamp.
 
     Raises:
         ValueError: it is none of them, or is ambiguous.
@@ -41,7 +41,7 @@ def parse_moment(text: str, now_ms: int) -> Ts:
             raise ValueError(f"{text:.80} {cause}: {_FORMS}")
         return Ts(int(text))
     if _DATE.match(text):
-        moment_ms = (parse_time(text) - _EPOCH) // timedelta(milliseconds=1)
+        moment_ms = (_parse_time(text) - _EPOCH) // timedelta(milliseconds=1)
     elif re.fullmatch(r"[0-9][0-9.,A-Za-z ]*", text):
         try:
             moment_ms = max(0, now_ms - round(parse_duration(text, "ms", needs_unit=True)))
@@ -54,7 +54,7 @@ def parse_moment(text: str, now_ms: int) -> Ts:
     return Ts(ts_of(moment_ms + 1) - TS_STEP)
 
 
-def parse_time(text: str) -> datetime:
+def _parse_time(text: str) -> datetime:
     """An ISO 8601 time with its zone, which is the local one unless the text has a zone. A date means its midnight.
 
     Raises:

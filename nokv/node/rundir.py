@@ -16,13 +16,14 @@ from typing import Final
 
 from nokv.config import COMPACTION_TURN_NAME, IPC_PATH_BYTES_MAX, LINK_NAME, ROUTERS_MAX, ConfigError, link_name
 from nokv.node import runtime_settings
+from nokv.runtime.installation import CODE_NAME
+from nokv.runtime.installation import PID_NAME as PID_NAME
 from nokv.runtime.process import ORIGINS_NAME
 from nokv.runtime.text_files import is_utf8
 from nokv.status import status_file
 from nokv.storage.datadir import FOUND_FILE, JOIN_FILE
 
 EFFECTIVE_NAME: Final = "effective.json"
-PID_NAME: Final = "pid"
 
 
 def choose(run_dir: str, data_dir: Path, environ: Mapping[str, str]) -> Path:
@@ -80,7 +81,7 @@ def make(path: Path) -> int:
 def clear(path: Path) -> None:
     """Remove the node's files from the run directory, and the directory if it is then empty."""
     links = map(link_name, range(ROUTERS_MAX))
-    own = EFFECTIVE_NAME, ORIGINS_NAME, PID_NAME, COMPACTION_TURN_NAME, FOUND_FILE, JOIN_FILE
+    own = EFFECTIVE_NAME, ORIGINS_NAME, PID_NAME, CODE_NAME, COMPACTION_TURN_NAME, FOUND_FILE, JOIN_FILE
     for name in (*own, *links, runtime_settings.FILE_NAME):
         (path / name).unlink(missing_ok=True)
     status_file.clear(path)

@@ -21,6 +21,9 @@ CHILD_OUTDATED: Final = 9
 cluster has recorded for it. No command returns this code."""
 EXIT_DENIED: Final = 10
 """The rights of the user do not allow the command."""
+CHILD_OTHER_CODE: Final = 11
+"""A process of a node exits with this code to tell its supervisor that other code was installed since the node started.
+No command returns this code."""
 EXIT_INTERRUPTED: Final = 130
 
 MEANINGS: Final = {

@@ -25,7 +25,9 @@ import setproctitle
 import zmq
 
 from nokv.config import ConfigError, LogSection, NodeConfig, from_json
+from nokv.runtime import installation
 from nokv.runtime.exit_codes import (
+    CHILD_OTHER_CODE,
     EXIT_CONFIG,
     EXIT_UNEXPECTED,
 )
@@ -66,7 +68,8 @@ def start(title: str, config_path: str) -> NodeConfig:
     """Check the interpreter, read the effective configuration, and set title, logging, signals and limits.
 
     Raises:
-        ProcessRefused: python -O, a libzmq that is too old, or an invalid configuration or fault site (exit code 5).
+        ProcessRefused: python -O, a libzmq that is too old, or an invalid configuration or fault site (exit code 5);
+            or see `check_code`.
     """
     check_interpreter()
     config = load_effective(config_path)
@@ -150,6 +153,29 @@ def check_interpreter() -> None:
         raise ProcessRefused(f"libzmq {zmq.zmq_version()} is too old, {wanted} or later is required")
 
 
+def check_code(config: NodeConfig) -> None:
+    """Ensure that this process runs the same code as the other processes of its node. Call it after all imports.
+
+    Raises:
+        ProcessRefused: the supervisor has to restart the node (CHILD_OTHER_CODE), or the installed code cannot run it.
+    """
+    run_dir = Path(config.node.run_dir)
+    if not installation.is_supervised(run_dir):
+        return
+    try:
+        digest, running = installation.digest(), installation.running_code(run_dir)
+        if running is not None and running.restarts_node:
+            if running.digest != digest:
+                raise ProcessRefused("other code was installed since the node started", CHILD_OTHER_CODE)
+            return
+        from nokv.runtime.old_supervisor import replace_other_processes  # only this rare case needs psutil
+
+        if refusal := replace_other_processes(config, digest):
+            raise ProcessRefused(refusal)
+    except OSError as error:
+        raise ProcessRefused(f"the code of the node cannot be checked: {error}") from error
+
+
 def raise_descriptor_limit() -> None:
     """Raise the limit of open files to the maximum that the system allows. Shells often start with 1,024."""
     _soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -163,11 +189,15 @@ def load_effective(config_path: str) -> NodeConfig:
         ProcessRefused: the file cannot be read or is invalid.
     """
     try:
-        return from_json(Path(config_path).read_bytes())
+        config = from_json(Path(config_path).read_bytes())
     except OSError as error:
         raise ProcessRefused(f"{config_path}: {error.strerror}", EXIT_CONFIG) from error
     except ConfigError as error:
         raise ProcessRefused(f"{config_path}: {error}", EXIT_CONFIG) from error
+    if not config.node.routers and installation.is_supervised(Path(config.node.run_dir)):
+        # A supervisor of version 0.2 does not know this setting, and starts one router.
+        return msgspec.structs.replace(config, node=msgspec.structs.replace(config.node, routers=1))
+    return config
 
 
 # ---- logging --------------------------------------------------------------------------------------------------------

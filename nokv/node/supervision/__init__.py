@@ -5,6 +5,7 @@ The supervisor is the parent of all other processes of a node. It reads and writ
     supervisor.py         the main loop: phases, signals, draining
     children.py           starts child processes, reads their output and collects their exit codes
     restarts.py           decides whether and when an ended process is started again
+    code_changes.py       restarts the whole node if a process ends after other code was installed
     hanging_routers.py    finds a router that hangs while the other routers work
     supervisor_status.py  writes the supervisor's status file, which lists the processes
     service_manager.py    reports to systemd: ready, draining, watchdog

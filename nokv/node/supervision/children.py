@@ -93,6 +93,10 @@ class Child:
         """The exit code, None while the process runs. -N means that signal N killed the process."""
         return self._process.poll()
 
+    def wait(self) -> None:
+        """Wait for the end of a process that was killed."""
+        self._process.wait()
+
     def signal(self, number: int) -> None:
         """Send a signal. Does nothing if the process has ended."""
         self._process.send_signal(number)
@@ -140,13 +144,18 @@ def die_with_parent(parent_pid: int) -> None:
         os._exit(1)
 
 
+def ignore_requests() -> None:
+    """Ignore SIGHUP and SIGUSR1, which would end a new program before it has installed its handlers."""
+    for number in (signal.SIGHUP, signal.SIGUSR1):
+        signal.signal(number, signal.SIG_IGN)
+
+
 def before_exec() -> Callable[[], None]:
     """The function that a child runs between fork and exec. It makes only system calls."""
     supervisor_pid = os.getpid()
 
     def run() -> None:
-        for number in (signal.SIGHUP, signal.SIGUSR1):
-            signal.signal(number, signal.SIG_IGN)
+        ignore_requests()
         die_with_parent(supervisor_pid)
 
     return run

@@ -13,6 +13,7 @@ which is still opening its data. Neither is a reason to end the healthy processe
 
 import os
 import socket
+import time
 from collections.abc import Container, Mapping, Sequence
 from typing import Final
 
@@ -27,6 +28,8 @@ LATE_MS: Final = 5_000
 """A running process counts as hanging if its status is older than this. Each process writes a status every second."""
 PINGS: Final = 3
 """Watchdog messages in one watchdog interval, so that one may be late."""
+
+_STARTING: Final = ("starting", "restarting")
 
 
 class ServiceManager:
@@ -44,7 +47,7 @@ class ServiceManager:
         """Datagrams that could not be sent."""
 
     def set_phase(self, name: str) -> None:
-        """Report a new phase of the node: starting, serving, draining or leaving."""
+        """Report a new phase of the node: starting, serving, draining, leaving or restarting."""
         if name == self._phase:
             return
         self._phase = name
@@ -53,6 +56,8 @@ class ServiceManager:
             self._send(f"READY=1\nSTATUS=serving\nMAINPID={os.getpid()}")
         elif name in ("draining", "leaving"):
             self._send(f"STOPPING=1\nSTATUS={name}")
+        elif name == "restarting":  # after STOPPING=1, the service manager would wait for this process to end
+            self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}\nSTATUS={name}")
         else:
             self._send(f"STATUS={name}")
 
@@ -66,8 +71,9 @@ class ServiceManager:
         if not interval_ms or now_ms < self._next_ms:
             return
         self._next_ms = now_ms + interval_ms
-        if self._phase == "starting":
-            self._send(f"EXTEND_TIMEOUT_USEC={EXTEND_BY_US}")
+        if self._phase in _STARTING:
+            # The watchdog is already active if the node restarts in the same process.
+            self._send(f"EXTEND_TIMEOUT_USEC={EXTEND_BY_US}" + ("\nWATCHDOG=1" if self._watchdog_ms else ""))
             return
         hanging = self.hanging(running) if self._phase == "serving" else []
         self._send(f"STATUS=not responding: {', '.join(hanging)}" if hanging else f"WATCHDOG=1\nSTATUS={self._phase}")
@@ -86,7 +92,8 @@ class ServiceManager:
         """Time between two messages in this phase; 0: none are due."""
         if not self._address:
             return 0
-        return EXTEND_EVERY_MS if self._phase == "starting" else self._watchdog_ms // PINGS
+        ping_ms = self._watchdog_ms // PINGS
+        return min(EXTEND_EVERY_MS, ping_ms or EXTEND_EVERY_MS) if self._phase in _STARTING else ping_ms
 
     def _send(self, lines: str) -> None:
         if not self._address:

@@ -10,6 +10,9 @@ To drain, the supervisor stops the manifest first. The manifest tells the worker
 ends when they are done. Then the supervisor stops the other processes. Processes that still run at the drain timeout
 are killed.
 
+If a child has to start after other code was installed, the supervisor drains the node and returns CHILD_OTHER_CODE
+(code_changes.py).
+
 - The supervisor has one thread and never waits for a child.
 - No child runs after `run` has returned.
 """
@@ -23,12 +26,20 @@ from random import Random
 from typing import Final
 
 from nokv.node.supervision.children import Children, ChildSlot, ChildSpec
+from nokv.node.supervision.code_changes import CodeChanges
 from nokv.node.supervision.hanging_routers import HangingRouters
 from nokv.node.supervision.service_manager import ServiceManager
 from nokv.node.supervision.signals import SignalInbox
 from nokv.node.supervision.supervisor_status import SupervisorStatus
 from nokv.runtime import clocks
-from nokv.runtime.exit_codes import CHILD_OUTDATED, EXIT_FINE, EXIT_INTERRUPTED, EXIT_RETIRED, EXIT_UNEXPECTED
+from nokv.runtime.exit_codes import (
+    CHILD_OTHER_CODE,
+    CHILD_OUTDATED,
+    EXIT_FINE,
+    EXIT_INTERRUPTED,
+    EXIT_RETIRED,
+    EXIT_UNEXPECTED,
+)
 
 READY_POLL_MS: Final = 50
 """Time between two readiness checks of a starting node."""
@@ -70,6 +81,7 @@ class Supervisor:
         manager: ServiceManager | None = None,
         hanging_routers: HangingRouters | None = None,
         missing_data: Callable[[ChildSpec], str] = lambda _spec: "",
+        code_changes: CodeChanges | None = None,
     ) -> None:
         """Connect the supervisor with the node that it runs.
 
@@ -81,6 +93,7 @@ class Supervisor:
             write: writes the lines of the children.
             hanging_routers: None if the node has only one router.
             missing_data: why a child would not find its data; "" if it would.
+            code_changes: None if the children do not run the code of NoKV.
         """
         self._why_not_ready = why_not_ready
         self._on_ready = on_ready
@@ -95,6 +108,7 @@ class Supervisor:
         self._manager = manager
         self._hanging_routers = hanging_routers
         self._missing_data = missing_data
+        self._code_changes = code_changes
 
         self.phase = Phase.STARTING
         self._exit_code = EXIT_FINE
@@ -112,12 +126,13 @@ class Supervisor:
         with SignalInbox(_WATCHED) as inbox, self._selector:
             self._selector.register(inbox, selectors.EVENT_READ)
             try:
-                for slot in self._children.slots:
-                    self._start(slot)
+                self._start_all(self._children.slots)
                 while not self._stopped():
                     self._run_once(inbox)
             finally:
                 self._children.signal_all(signal.SIGKILL)
+                if self._code_changes is not None:
+                    self._code_changes.close()
         return self._exit_code
 
     def _stopped(self) -> bool:
@@ -136,7 +151,8 @@ class Supervisor:
             self._status.set_phase(self.phase.name.lower())
             self._status.write_if_due(clocks.monotonic_ms())
         if self._manager is not None:
-            self._manager.set_phase(self.phase.name.lower())
+            restarts = self._exit_code == CHILD_OTHER_CODE
+            self._manager.set_phase("restarting" if restarts else self.phase.name.lower())
             self._manager.tick(clocks.monotonic_ms(), self._children.pids())
         self._write("")  # retry lines that did not fit before
 
@@ -146,8 +162,9 @@ class Supervisor:
         if self.phase is Phase.STARTING and now_ms >= self._next_check_ms:
             self._check_ready(now_ms)
         if self.phase in (Phase.STARTING, Phase.SERVING):
-            for slot in self._children.due_starts(now_ms):
-                self._start(slot)
+            self._restart_if_code_has_changed(now_ms)
+        if self.phase in (Phase.STARTING, Phase.SERVING):
+            self._start_all(self._children.due_starts(now_ms))
             self._kill_hanging_routers(now_ms)
             return
         if self.phase is Phase.DRAINING and not self._children.of_kind("manifest"):
@@ -175,12 +192,38 @@ class Supervisor:
 
     # ---- starting ----
 
+    def _start_all(self, slots: Sequence[ChildSlot]) -> None:
+        """Start children. Try again later if they lack their data, or would run other code than the node."""
+        now_ms = clocks.monotonic_ms()
+        have_data = []
+        for slot in slots:
+            if missing_data := self._missing_data(slot.spec):
+                self._wait_for_data(slot, missing_data, now_ms)
+            else:
+                have_data.append(slot)
+        if have_data and self._code_changes is not None and not self._code_changes.allows_start(now_ms):
+            for slot in have_data:
+                slot.start_failed(now_ms)
+            return
+        for slot in have_data:
+            self._start(slot)
+
+    def _restart_if_code_has_changed(self, now_ms: int) -> None:
+        if self._code_changes is None or not self._code_changes.has_passed_trial(now_ms, self._any_missing_data):
+            return
+        self._log("warning", "other code was installed since the node started: restarting the whole node")
+        lacks_router = any(slot.spec.kind == "router" and slot.child is None for slot in self._children.slots)
+        if self.phase is Phase.SERVING and not lacks_router:  # the messages of a drain pass through the routers
+            self._drain(CHILD_OTHER_CODE, now_ms + self._drain_timeout_ms)
+        else:
+            self._stop_children(CHILD_OTHER_CODE, now_ms + STOP_MS)
+
+    def _any_missing_data(self) -> str:
+        """Why some child would not find its data. The node must not restart then; see `_wait_for_data`."""
+        return next(filter(None, (self._missing_data(slot.spec) for slot in self._children.slots)), "")
+
     def _start(self, slot: ChildSlot) -> None:
         now_ms = clocks.monotonic_ms()
-        missing_data = self._missing_data(slot.spec)
-        if missing_data:
-            self._wait_for_data(slot, missing_data, now_ms)
-            return
         if slot.spec.name in self._waiting:
             self._waiting.remove(slot.spec.name)
             self._last_reports.clear()
@@ -252,6 +295,10 @@ class Supervisor:
             self._log("error", f"{slot.spec.name} ended with {how}")
             slot.start_at_ms = now_ms
             return
+        if code == CHILD_OTHER_CODE and self._code_changes is not None:
+            self._code_changes.child_has_other_code = True
+            slot.start_failed(now_ms)
+            return
         give_up = slot.plan_restart(now_ms, code, node_was_ready=self.phase is Phase.SERVING)
         if give_up is not None:
             if code == EXIT_RETIRED:
@@ -282,19 +329,27 @@ class Supervisor:
         deadline_ms = clocks.monotonic_ms() + self._drain_timeout_ms
         if self.phase is Phase.SERVING:
             self._log("info", f"{number.name}: draining, at most {self._drain_timeout_ms / 1000:g} s")
-            self.phase = Phase.DRAINING
-            self._kill_at_ms = deadline_ms
-            self._children.cancel_starts()
-            for slot in self._children.of_kind("manifest"):
-                assert slot.child is not None
-                slot.child.signal(signal.SIGTERM)
+            self._drain(EXIT_FINE, deadline_ms)
         elif self.phase is Phase.STARTING:
             self._log("info", f"{number.name} before the node was ready: stopping")
             self._stop_children(EXIT_FINE, min(deadline_ms, clocks.monotonic_ms() + STOP_MS))
+        elif self._exit_code == CHILD_OTHER_CODE:
+            self._log("info", f"{number.name}: the node stops instead of restarting")
+            self._exit_code = EXIT_FINE
         elif number == signal.SIGINT:
             self._log("warning", "SIGINT again: stopping at once")
             self._exit_code = EXIT_INTERRUPTED
             self._kill_at_ms = clocks.monotonic_ms()
+
+    def _drain(self, exit_code: int, kill_at_ms: int) -> None:
+        """Tell the manifest to end. The other children follow when it has ended."""
+        self.phase = Phase.DRAINING
+        self._exit_code = exit_code
+        self._kill_at_ms = kill_at_ms
+        self._children.cancel_starts()
+        for slot in self._children.of_kind("manifest"):
+            assert slot.child is not None
+            slot.child.signal(signal.SIGTERM)
 
     def _stop_children(self, exit_code: int, kill_at_ms: int) -> None:
         """Tell every child to end."""

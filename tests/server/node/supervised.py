@@ -2,7 +2,8 @@
 
 `python -m tests.server.node.supervised SPEC`, with SPEC as JSON: {"children": [[kind, name, python code], ...],
 "ready_file": path or null, "as_text": bool, "drain_timeout_s": number, "python": path, "data": path}. The node is ready
-when ready_file exists. Optional: "python" runs the children, and no child is started while "data" does not exist.
+when ready_file exists. Optional: "python" runs the children, and no child is started while "data" does not exist. The
+file "code" stands for the installed code, and "trial" is the Python code that tries it.
 """
 
 import json
@@ -11,6 +12,7 @@ from pathlib import Path
 from random import Random
 
 from nokv.node.supervision.children import ChildSpec
+from nokv.node.supervision.code_changes import CodeChanges
 from nokv.node.supervision.console import Console
 from nokv.node.supervision.supervisor import Supervisor
 
@@ -26,6 +28,8 @@ def main() -> int:
     ready_file = Path(spec["ready_file"]) if spec["ready_file"] else None
     python = spec.get("python", sys.executable)
     data = Path(spec["data"]) if "data" in spec else None
+    trial = (python, "-c", spec.get("trial", ""))
+    code_changes = CodeChanges(trial, log, Path(spec["code"]).read_text) if "code" in spec else None
     return Supervisor(
         [ChildSpec(kind, name, (python, "-u", "-c", code)) for kind, name, code in spec["children"]],
         why_not_ready=lambda: None if ready_file is None or ready_file.exists() else "the ready file",
@@ -37,6 +41,7 @@ def main() -> int:
         drain_timeout_s=spec["drain_timeout_s"],
         random=Random(1),
         missing_data=lambda _spec: "" if data is None or data.exists() else f"{data} is missing",
+        code_changes=code_changes,
     ).run()
 
 

@@ -92,6 +92,16 @@ def test_watchdog_messages_stop_if_a_running_process_hangs(manager: Manager, tmp
     assert service.wait_ms(4000) == 1000, "three messages in an interval"
 
 
+def test_a_restart_in_the_same_process_is_no_stop_and_feeds_the_watchdog(manager: Manager, tmp_path: Path) -> None:
+    service = ServiceManager({"NOTIFY_SOCKET": manager.address, "WATCHDOG_USEC": "3000000"}, str(tmp_path), [])
+    for phase, first in (("restarting", "RELOADING=1"), ("starting", "STATUS=starting")):
+        service.set_phase(phase)
+        service.tick(0)
+        said = manager.said()
+        assert (said[0], said[-2:]) == (first, ["EXTEND_TIMEOUT_USEC=30000000", "WATCHDOG=1"])
+        assert service.wait_ms(0) == 1000
+
+
 def test_a_service_manager_that_does_not_listen_is_no_error(tmp_path: Path) -> None:
     alone = ServiceManager({}, str(tmp_path), ["router"])
     alone.set_phase("serving")

@@ -18,6 +18,8 @@ from typing import Any
 import psutil
 import pytest
 
+from nokv.runtime.exit_codes import CHILD_OTHER_CODE
+
 pytestmark = pytest.mark.processes
 
 DEADLINE_S = 20.0
@@ -342,3 +344,69 @@ def test_the_node_continues_when_the_reader_of_its_log_stops() -> None:
         process.kill()
         process.wait()
         os.close(reader)
+
+
+# ---- other code is installed ----------------------------------------------------------------------------------------
+
+
+def end_a_worker_after_an_installation(runs: list[Run], code: Path, manifest: str = LEAVES, **changes: Any) -> Run:
+    code.write_text("old")
+    children = [("manifest", "manifest", manifest), ("router", "router", LEAVES), ("worker", "worker 0", STAY)]
+    runs.append(run := Run(children, code=str(code), **changes))
+    up = {line.split("]")[0][1:]: pid_in(line) for line in (run.wait_line("] up ") for _ in children)}
+    code.write_text("new")
+    os.kill(up["worker 0"], signal.SIGKILL)
+    return run
+
+
+def test_a_child_that_ends_after_an_installation_drains_the_node_for_a_restart(runs: list[Run], tmp_path: Path) -> None:
+    run = end_a_worker_after_an_installation(runs, tmp_path / "code")
+    assert run.end() == CHILD_OTHER_CODE
+    assert [line for line in run.lines if "leaving" in line] == ["[manifest] leaving", "[router] leaving"]
+    assert sum("[worker 0] up" in line for line in run.lines) == 1
+
+
+def test_a_broken_installation_stops_nothing_and_the_old_code_brings_the_child_back(
+    runs: list[Run], tmp_path: Path
+) -> None:
+    run = end_a_worker_after_an_installation(runs, tmp_path / "code", trial="import half_of_nokv")
+    run.wait_line("other code was installed", "No module named 'half_of_nokv'")
+    (tmp_path / "code").write_text("old")
+    run.wait_line("[worker 0] up")
+    assert not any("leaving" in line for line in run.lines)
+
+
+def test_the_node_restarts_only_when_the_installation_has_stopped_changing(runs: list[Run], tmp_path: Path) -> None:
+    trial = f"open({str(tmp_path / 'code')!r}, 'w').write('complete')"
+    run = end_a_worker_after_an_installation(runs, tmp_path / "code", trial=trial)
+    run.wait_line("the installation is still in progress")
+    assert run.end() == CHILD_OTHER_CODE
+
+
+def test_a_node_whose_data_are_missing_does_not_restart_for_other_code(runs: list[Run], tmp_path: Path) -> None:
+    (data := tmp_path / "data").mkdir()
+    trial = f"import os; os.rmdir({str(data)!r})"
+    run = end_a_worker_after_an_installation(runs, tmp_path / "code", trial=trial, data=str(data))
+    run.wait_line("other code was installed", "is missing")
+    assert run.process.poll() is None
+
+
+def test_a_stop_during_the_drain_cancels_the_restart(runs: list[Run], tmp_path: Path) -> None:
+    stops_the_node = LEAVES.replace("tell('leaving')", "os.kill(os.getppid(), signal.SIGTERM)")
+    assert end_a_worker_after_an_installation(runs, tmp_path / "code", stops_the_node).end() == 0
+
+
+def test_a_child_that_finds_other_code_restarts_the_node(runs: list[Run], tmp_path: Path) -> None:
+    (tmp_path / "code").write_text("old")
+    runs.append(Run([("worker", "worker 0", f"raise SystemExit({CHILD_OTHER_CODE})")], code=str(tmp_path / "code")))
+    assert runs[0].end() == CHILD_OTHER_CODE
+
+
+def test_a_start_that_meets_other_code_becomes_the_installed_program() -> None:
+    """The process that moves regions between workers reports other code in this way."""
+    code = (
+        "from nokv.node.supervision.code_changes import ProcessRefused, run_or_replace\n"
+        f"def run(): raise ProcessRefused('', {CHILD_OTHER_CODE})\n"
+        "run_or_replace(run, ['--version'])"
+    )
+    assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=DEADLINE_S).startswith("nokv-node")

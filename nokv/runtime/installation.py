@@ -1,0 +1,101 @@
+"""Identifies the installed code of NoKV, and tries whether it can run a node. A process that is restarted after
+`pip install --upgrade` would otherwise run other code than the rest of its node, and only processes with the same code
+are sure to work together.
+
+- Code is identified by a digest of its sources, so two builds with the same version number differ, and a repeated
+  installation of the same code does not.
+- The run directory has a record of the code that the node runs. Each process compares itself with this record.
+- Other versions read the record and run the trial, so later versions must keep the record's format, CHILD_OTHER_CODE,
+  and the names in `_TRIAL`.
+"""
+
+import os
+import sys
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+from zlib import crc32
+
+import msgspec
+from msgspec import Struct
+
+from nokv.runtime.exit_codes import EXIT_FINE, EXIT_PORT
+
+CODE_NAME: Final = "code.json"
+PID_NAME: Final = "pid"
+"""Files in the run directory: the `RunningCode`, and the process id of the supervisor."""
+
+TRIAL_MS_MAX: Final = 60_000
+"""A trial usually takes a few seconds. After this time it counts as failed."""
+
+_PACKAGE: Final = Path(__file__).parents[1]
+_IGNORED: Final = frozenset({"__pycache__", "cli", "client", "gateway", "recipes", "tables", "testing"})
+"""Directories whose code no child process of a node runs. Each start of a process reads all others."""
+_TRIAL: Final = """
+import sys
+import nokv.manifest.__main__, nokv.manifest.moves.rehoming_main, nokv.router.__main__, nokv.workers.__main__
+from nokv.cli.node import main
+from nokv.storage.datadir import DirectoryKind, inspect
+
+inspect(sys.argv.pop(1), DirectoryKind.NODE)
+if sys.argv[1:]:
+    main()
+"""
+
+
+class RunningCode(Struct, frozen=True):
+    """The code of a node's processes. `supervisor`: see `process_name`; a killed node leaves its record behind."""
+
+    supervisor: str
+    digest: str
+    restarts_node: bool
+    """Whether the supervisor has written the record, and so understands CHILD_OTHER_CODE."""
+
+
+def digest(package: Path = _PACKAGE) -> str:
+    """A digest of the sources that are installed now. Files that cannot be read count as missing."""
+    found = sha256()
+    for directory, subdirectories, names in os.walk(package):
+        subdirectories[:] = sorted(set(subdirectories) - _IGNORED)
+        inside = directory.removeprefix(str(package))
+        for name in sorted(name for name in names if name.endswith(".py")):
+            with suppress(OSError), open(f"{directory}/{name}", "rb", buffering=0) as file:
+                found.update(os.fsencode(f"{inside}/{name} {crc32(file.read())}\n"))
+    return found.hexdigest()
+
+
+def process_name(pid: int) -> str:
+    """The id and the start time of a process. The id alone is the same in each start of a container."""
+    fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    return f"{pid} {int(fields[19])}"
+
+
+def is_supervised(run_dir: Path) -> bool:
+    """Whether the parent of this process is the supervisor of this run directory."""
+    try:
+        return int((run_dir / PID_NAME).read_bytes()) == os.getppid()
+    except (OSError, ValueError):
+        return False
+
+
+def running_code(run_dir: Path) -> RunningCode | None:
+    """The record of the node to which this child process belongs; None if its supervisor has none."""
+    try:
+        record = msgspec.json.decode((run_dir / CODE_NAME).read_bytes(), type=RunningCode)
+    except (FileNotFoundError, msgspec.DecodeError):
+        return None
+    return record if record.supervisor == process_name(os.getppid()) else None
+
+
+def trial_command(data_dir: str, *arguments: str) -> tuple[str, ...]:
+    """A command that imports all processes of a node from the installed code, and checks that this code knows the
+    format of the data. With `arguments`, it then runs nokv-node. It changes nothing."""
+    return (sys.executable, "-P", "-c", _TRIAL, data_dir, *arguments)
+
+
+def trial_failure(exit_code: int, stderr: bytes) -> str:
+    """Why a trial has failed; "" if it has passed. The ports are in use because the node still runs."""
+    if exit_code in (EXIT_FINE, EXIT_PORT):
+        return ""
+    return stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"its trial ended with code {exit_code}"

@@ -31,6 +31,7 @@ from nokv.node.settings import Settings, with_changes
 from nokv.node.startup import joining, preflight, readmission, rehoming, summary
 from nokv.node.startup.seeds import SeedDiscovery
 from nokv.node.supervision.children import ChildSpec, node_children
+from nokv.node.supervision.code_changes import CodeChanges, node_trial, run_or_replace
 from nokv.node.supervision.console import Console
 from nokv.node.supervision.hanging_routers import HangingRouters
 from nokv.node.supervision.service_manager import ServiceManager
@@ -73,7 +74,7 @@ def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_onl
                 print(f"warning: {warning}", file=sys.stderr)
             print("configuration is sound", file=sys.stderr)
             return EXIT_FINE
-        return _Node(settings, config, plan, load, environ).run()
+        return run_or_replace(_Node(settings, config, plan, load, environ).run, sys.argv[1:])
     except (ConfigError, KeyFileError, TokenFileError) as error:
         return _refuse(str(error), EXIT_CONFIG)
     except ProcessRefused as refused:
@@ -143,6 +144,7 @@ class _Node:
         self._admin = AdminClient(keys)
 
         self._console = Console(self._dropped_lines)
+        self._code_changes = CodeChanges(node_trial(config.node.data_dir, sys.argv[1:]), self._log)
         self._status: StatusReply | None = None
 
     def run(self) -> int:
@@ -164,6 +166,7 @@ class _Node:
             self._settle_pinning()
             self._write_effective(self._config, self._settings.origins)
             (self._run_dir / rundir.PID_NAME).write_text(f"{os.getpid()}\n")
+            self._code_changes.write_record(self._run_dir)
             setproctitle(title_of(self._config.node.store_id))
             self._log_opening(data_is_new)
             self._move_regions(data)
@@ -298,6 +301,7 @@ class _Node:
             status=status,
             manager=self._service_manager(),
             hanging_routers=self._hanging_routers(),
+            code_changes=self._code_changes,
         )
 
     def _hanging_routers(self) -> HangingRouters | None:

@@ -75,6 +75,7 @@ def start(title: str, config_path: str) -> NodeConfig:
     config = load_effective(config_path)
     setproctitle.setproctitle(title)
     log_to_stderr(config.log, title)
+    check_code(config)
     raise_descriptor_limit()
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR1, all_threads=True)

@@ -21,6 +21,7 @@ values       the encoding of primary keys and index values, which keeps their or
 definition   the keys of a table, and the definition that is stored in the cluster
 schema       what a program declares, and how it computes entries for a stored definition
 field_types  the types that a record type allows for a field
+bounds       the ranges of keys that a lookup selects
 changes      the entries that a write adds and removes
 comparison   the comparison of indexes with records
 results      pages, progress and reports

@@ -12,6 +12,7 @@ from msgspec import UNSET, DecodeError
 
 from nokv.client.errors import KEY_DESCRIPTIONS, CodecError, LimitError, UsageError
 from nokv.client.spaces.codecs import Codec, Json, Msgpack
+from nokv.client.spaces.round_trip import difference
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
 from nokv.tables.definition import (
@@ -82,7 +83,7 @@ class PrimaryKey(Generic[K]):
         if len(self.fields) > 1 and len(columns) != len(self.fields):
             raise TypeError(f"the primary key is a tuple ({', '.join(self.fields)}), not {key!r:.80}")
         encoded = values.encode(columns)
-        if not columns or None in columns or self.decode(encoded) != key:
+        if not columns or None in columns or difference(key, self.decode(encoded)) is not None:
             raise CodecError(
                 f"{key!r:.80} cannot be a primary key: use str, bytes, int, UUID, date, datetime, StrEnum, IntEnum, "
                 "or several of these"

@@ -8,7 +8,7 @@ A key or an index value is a row of *columns*: the elements of a tuple, or one o
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -100,6 +100,17 @@ def type_range(column: object) -> tuple[bytes, bytes]:
     wanted = type_name(column)
     tags = [tag for tag, name in TYPE_NAMES.items() if name == wanted]
     return bytes([min(tags)]), bytes([max(tags) + 1])
+
+
+def bound_columns(columns: Iterable[object], before: bytes = b"") -> Iterator[tuple[bytes, object]]:
+    """Each column of a bound that is not None, also within tuples, after the bytes that precede it. The column decides
+    the order of exactly the rows that begin with these bytes."""
+    for column in columns:
+        if column is not None:
+            yield before, column
+        if isinstance(column, tuple):
+            yield from bound_columns(column, before + _TUPLE)
+        before += _column(column)
 
 
 def decode(data: bytes) -> tuple[object, ...]:

@@ -2,7 +2,9 @@
 
 from collections.abc import Callable
 from datetime import UTC, date, datetime
+from decimal import Decimal
 from enum import Enum
+from itertools import product
 from typing import Annotated, Any, Literal, NewType
 from uuid import UUID, uuid4
 
@@ -127,6 +129,41 @@ def test_a_value_that_the_stored_keys_or_the_codec_exclude_is_refused(db: Memory
     assert dicts.find("at", "5").all() == []
     dicts.put({"id": "a", "at": "5"})
     assert (dicts.get("1"), dicts.find("at", start="").count()) == (None, 1)
+
+
+def test_a_range_has_only_the_records_that_python_can_compare_with_its_bounds() -> None:
+    naive, aware = datetime(2099, 1, 1), datetime(2020, 1, 1, tzinfo=UTC)
+    mixed = [1, 2.5, "7", date(2030, 1, 1), naive, aware, (1,), ("a",)]
+    rows = list(product(mixed, repeat=2))
+
+    def is_within(row: Any, start: Any, end: Any) -> bool:
+        try:
+            return (start is None or start <= row) and (end is None or row < end)
+        except TypeError:
+            return False
+
+    with MemoryClient() as db:
+        index = nokv.Index[User](lambda user: rows[user.id])
+        table = users_with(db, mixed=index)
+        table.create()
+        table.put_many(map(User, range(len(rows))))
+        for start, end in [
+            ((Decimal(2),), None),
+            (None, (datetime(2026, 1, 1, tzinfo=UTC),)),
+            ((1, 2), None),
+            (None, (2.5, naive)),
+            ((1, "5"), (2.5, aware)),
+            (((0,), (1,)), None),
+        ]:
+            wanted = [number for number, row in enumerate(rows) if is_within(row, start, end)]
+            for reverse in (False, True):
+                found = table.find("mixed", start=start, end=end, reverse=reverse)
+                first = found.page(3)
+                records = first.records + (found.page(99, after=first.next_token).records if first.next_token else [])
+                assert ids(records) == ids(found) == (wanted[::-1] if reverse else wanted)
+                assert found.count() == len(wanted)
+        with pytest.raises(TypeError, match="start and end have different types"):
+            table.find("mixed", start=naive, end=aware)
 
 
 @pytest.mark.parametrize(

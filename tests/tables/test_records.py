@@ -12,6 +12,7 @@ from msgspec import Struct
 
 import nokv
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
+from tests.client.spaces.zones import repeated_time
 from tests.tables.support import EMAIL, User, Users, assert_correct, expiries, ids, users_with
 
 
@@ -189,13 +190,19 @@ def test_a_key_or_indexed_field_that_the_codec_does_not_keep_is_refused(db: Memo
     class Model(pydantic.BaseModel):
         id: int
         fixed: str = pydantic.Field("", exclude=True)
-        fresh: UUID = pydantic.Field(default_factory=uuid4, exclude=True)
 
+    class Event(Struct):
+        id: UUID
+        at: datetime | None = None
+
+    time_text: Any = "2030-01-01T00:00:00Z"
+    id_text: Any = str(UUID(int=1))
     cases: list[tuple[Any, nokv.Index[Any], object, str]] = [
-        (Model, nokv.Index("fixed"), Model(id=1, fixed="x"), "'x' would be read back as ''"),
-        (Model, nokv.Index(lambda model: model.fresh), Model(id=1), "different each time"),
-        (dict, nokv.Index("at"), {"id": 1, "at": datetime(2030, 1, 1, tzinfo=UTC)}, "read back as '2030"),
-        (dict, nokv.Index("at"), {"id": uuid4()}, "primary key: UUID"),
+        (Model, nokv.Index("fixed"), Model(id=1, fixed="x"), "the field 'fixed' would not be read"),
+        (Model, nokv.Index(lambda _model: uuid4()), Model(id=1), "different each time"),
+        (dict, nokv.Index("at"), {"id": 1, "at": datetime(2030, 1, 1, tzinfo=UTC)}, "'at' .* from datetime to str"),
+        (Event, nokv.Index("at"), Event(uuid4(), time_text), "read back as datetime"),
+        (Event, nokv.Index("at"), Event(id_text), "primary key: '0000"),
     ]
     for number, (kind, index, record, text) in enumerate(cases):
         table: nokv.Table[Any, Any] = nokv.Table(db, f"t{number}", nokv.Json(kind), key="id", indexes={"i": index})
@@ -291,6 +298,22 @@ def test_a_primary_key_may_have_several_fields(db: MemoryClient) -> None:
     assert visits.scan("a").all() == records[:2]
     with pytest.raises(TypeError, match=r"tuple \(page, at\)"):
         visits.get("a")  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("made", [nokv.Json, nokv.Msgpack])
+def test_the_two_times_of_the_repeated_hour_are_two_keys(db: MemoryClient, made: Any) -> None:
+    class Visit(Struct):
+        at: datetime
+        number: int
+
+    visits = nokv.Table[datetime, Visit](db, "visits", made(Visit), key="at")
+    visits.create()
+    times = [repeated_time(0), repeated_time(1)]
+    visits.put_many(Visit(at, at.fold) for at in times)
+    assert [visits.get_many([at])[at].number for at in times] == [0, 1]
+    with pytest.raises(nokv.UsageError, match="convert the times to UTC"):
+        visits.get_many(times)
+    assert visits.delete(times[0]) and visits.get(times[0]) is None and visits.count() == 1
 
 
 def test_invalid_declarations_and_values_are_refused_with_the_cause(db: MemoryClient) -> None:

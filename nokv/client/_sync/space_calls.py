@@ -16,10 +16,11 @@ from typing import Any, Generic, Literal, Protocol, Self, TypeVar, cast, overloa
 from nokv.client._sync.loader import Loader
 from nokv.client._sync.txn import Txn
 from nokv.client.errors import CodecError, UsageError
-from nokv.client.limits import BytesLike, ReadModeName, as_bytes
+from nokv.client.limits import BytesLike, ReadModeName, as_bytes, checked_integer
 from nokv.client.results import KV, CasResult, Change, SpaceCas
 from nokv.client.routing.scan_range import scan_range
-from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
+from nokv.client.spaces.codecs import Codec, OnCodecError, check_reads_sums, codec_error_handler, keeps_order
+from nokv.client.spaces.round_trip import difference
 from nokv.client.transactions.read_set import Isolation
 from nokv.client.watching.blocking_watch import Watch
 from nokv.client.watching.delivery import Decode
@@ -274,7 +275,8 @@ class SpaceCalls(View, Generic[K, V]):
             isolation: as for `get`.
 
         Raises:
-            UsageError: an argument is invalid. While iterating: CodecError, NokvError.
+            UsageError: an argument is invalid, or there is a bound although the codec does not keep the order of the
+                keys. While iterating: CodecError, NokvError.
         """
         wanted = self._range(start, end, prefix, after, reverse=reverse)
         pairs = self._stored_pairs(wanted, errors, limit, reverse=reverse, page=page, isolation=isolation)
@@ -350,6 +352,8 @@ class SpaceCalls(View, Generic[K, V]):
                 CodecError, WatchCompactedError, NokvError.
         """
         is_key = start is not None and end is None and not prefix
+        if not is_key:
+            self._check_bounds(start, end)
         changes = self._store().watch(
             None if start is None else self.raw_key(start),
             None if end is None else self.raw_key(end),
@@ -435,8 +439,8 @@ class SpaceCalls(View, Generic[K, V]):
     def cas(self, key: K, expect: V | None, new: V | None, *, ttl: float | None = None) -> SpaceCas[V]:
         """Set the key to `new` (None: delete it) if its value is `expect` (None: if it has no value).
 
-        Encoded values are compared. They may differ if a value was written with another codec or another version of its
-        type.
+        Decoded values are compared. If the stored value is equal but has other bytes, such as a dict in another order,
+        the call takes a second request.
 
         Raises:
             UsageError: this is a space on a transaction or a snapshot. NokvError.
@@ -444,8 +448,14 @@ class SpaceCalls(View, Generic[K, V]):
         raw = self.raw_key(key)
         expected = None if expect is None else self.encoded_value(raw, expect)
         value = None if new is None else self.encoded_value(raw, new)
-        done = self._store().cas(raw, expected, value, ttl=ttl)
-        return SpaceCas(done.swapped, None if done.current is None else self.decoded_value(raw, done.current))
+        while True:
+            done = self._store().cas(raw, expected, value, ttl=ttl)
+            current = None if done.current is None else self.decoded_value(raw, done.current)
+            if done.swapped or expected is None or done.current in (None, expected):
+                return SpaceCas(done.swapped, current)
+            if difference(self.decoded_value(raw, expected), current) is not None:
+                return SpaceCas(False, current)
+            expected = done.current
 
     def lock(self, *keys: K) -> None:
         """Make the commit fail if another transaction commits one of the keys meanwhile; see a transaction's `lock`.
@@ -456,16 +466,19 @@ class SpaceCalls(View, Generic[K, V]):
         self._txn("lock").lock(*map(self.raw_key, keys))
 
     def add(self, key: K, n: int = 1, *, min: int | None = None, max: int | None = None) -> int | Any:
-        """Add to a key that holds a number in the format of `Counter`.
+        """Add to a key that holds a number as decimal text, as `Counter` and `Json(int)` write it.
 
         On a client, returns the sum; see the client's `add`. On a transaction, returns None, because the sum is not
         known before the commit; see a transaction's `add`, also for the bounds `min` and `max`.
 
         Raises:
-            UsageError: this is a space on a snapshot, or bounds are given outside a transaction.
+            UsageError: this is a space on a snapshot, bounds are given outside a transaction, or the codec of the
+                values could not read the sum.
             WrongTypeError: the value is not a number.
             NokvError: the request has failed.
         """
+        low, high = (None if bound is None else checked_integer(bound) for bound in (min, max))
+        check_reads_sums(self._value, checked_integer(n), low, high)
         if min is None and max is None and not isinstance(self._target, Txn):
             return self._store().add(self.raw_key(key), n)
         self._txn("an add with bounds").add(self.raw_key(key), n, min=min, max=max)
@@ -561,6 +574,7 @@ class SpaceCalls(View, Generic[K, V]):
     def _range(
         self, start: K | None, end: K | None, prefix: bytes, after: K | None = None, *, reverse: bool = False
     ) -> tuple[bytes, bytes | None]:
+        self._check_bounds(start, end)
         wanted = scan_range(
             b"" if start is None else self.raw_key(start),
             None if end is None else self.raw_key(end),
@@ -570,6 +584,13 @@ class SpaceCalls(View, Generic[K, V]):
             start_may_be_prefix=True,
         )
         return wanted.start, wanted.end or None
+
+    def _check_bounds(self, start: K | None, end: K | None) -> None:
+        if (start is not None or end is not None) and not keeps_order(self._key):
+            raise UsageError(
+                f"the codec {type(self._key).__name__} does not store the keys of this space in their order, so start "
+                "and end would select other keys: scan without bounds, or use Raw, Utf8, Int or a Tuple of these"
+            )
 
     def _stored_pairs(
         self,

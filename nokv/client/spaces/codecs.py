@@ -15,19 +15,27 @@ For values there are also `Counter` (decimal text, as used by `add`, `min` and `
 `Msgpack`, which check the decoded value against a type.
 
 - `decode(encode(x)) == x`. For the codecs of keys, `x < y` exactly if `encode(x) < encode(y)`.
-- A value that could not be decoded again is refused by `encode`, because it would make every scan of its space fail.
+- `encode` refuses a value that would be decoded differently (round_trip.py) or not at all. It accepts a value that
+  the declared type converts without loss (conversions.py).
 - Decoding is strict: bytes that `encode` does not produce raise CodecError.
 - Decoding never executes code from the data.
 """
 
 import struct
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Generic, Literal, NoReturn, Protocol, TypeVar, cast, overload
+from contextlib import suppress
+from datetime import date
+from functools import partial
+from types import ModuleType, NoneType, UnionType
+from typing import Any, Final, Generic, Literal, NoReturn, Protocol, TypeVar, cast, get_args, get_origin, overload
+from uuid import UUID
 
 import msgspec
 
 from nokv.client.errors import CodecError, UsageError
-from nokv.client.spaces.pydantic_types import PydanticJson, PydanticMsgpack, uses_pydantic
+from nokv.client.spaces.conversions import Conversions
+from nokv.client.spaces.pydantic_types import PydanticJson, uses_pydantic
+from nokv.client.spaces.round_trip import Convert, Path, difference, leaves, place
 
 T = TypeVar("T")
 A = TypeVar("A")
@@ -145,6 +153,8 @@ class Counter:
     """Integers as decimal text, for `add`, `min` and `max` of the store. Only for values: the order is not that of
     numbers."""
 
+    keeps_order: Final = False
+
     def encode(self, value: int) -> bytes:
         """The text."""
         if not isinstance(value, int):
@@ -184,6 +194,7 @@ class Tuple(Generic[T]):
         if not elements:
             raise TypeError("the Tuple has no elements: pass at least one codec")
         self._elements = elements
+        self.keeps_order: Final = all(map(keeps_order, elements))
 
     def encode(self, value: T) -> bytes:
         """The encoded elements, one after the other."""
@@ -238,65 +249,142 @@ def unescaped(data: bytes, start: int) -> tuple[bytes, int]:
     raise CodecError("an element of the stored tuple lacks its terminator")
 
 
-_UNREADABLE: Final = (msgspec.MsgspecError, RecursionError)
-"""The errors of msgspec for bytes that it cannot decode."""
+_FAILURES: Final = (ValueError, OverflowError, RecursionError, msgspec.MsgspecError)
+"""The errors of msgspec and pydantic for a value that they cannot encode, and for bytes that they cannot decode."""
+_PLAIN: Final = (dict, list, tuple, str, int, float, bool, bytes, NoneType, UnionType, Any)
 
 
-class Json(Generic[T]):
-    """JSON of values of a type, e.g. `Json(dict[str, int])`, a msgspec Struct, a dataclass or a pydantic model. Other
-    programs can read it. JSON has no NaN and no infinity: they become null."""
+class _Typed(Generic[T]):
+    """The base of `Json` and `Msgpack`. It reads each value back before it returns the bytes."""
 
-    def __init__(self, kind: type[T]) -> None:
+    def __init__(self, kind: type[T], encoding: ModuleType) -> None:
+        """`encoding`: `msgspec.json` or `msgspec.msgpack`."""
         self.kind: Final = kind
-        self._pydantic = PydanticJson(kind) if uses_pydantic(kind) else None
-        self._decode = msgspec.json.Decoder(kind).decode if self._pydantic is None else self._pydantic.decode
-        self._encode = msgspec.json.Encoder().encode
+        self.keeps_order: Final = kind in (date, UUID)  # texts of a fixed width
+        self._encode_untyped: Callable[[object], bytes] = encoding.Encoder().encode
+        self._is_plain = _is_plain(kind)
+        self._forms: tuple[Callable[[T], bytes], ...]
+        """The ways to encode a value. The first one that keeps the value is used."""
+        self._decode: Callable[[bytes], T]
+        self._convert: Convert | None
+        if not uses_pydantic(kind):
+            self._forms, self._decode = (self._encode_untyped,), encoding.Decoder(kind).decode
+            self._convert = Conversions(kind)
+            return
+        model = PydanticJson(kind)
+        self._forms, self._decode, self._convert = (model.own_form, model.input_form), model.decode, None
+        if encoding is msgspec.msgpack:  # by way of JSON, because strict models accept dates and tuples only from JSON
+            self._forms = tuple(partial(_as_msgpack, form) for form in self._forms)
+            self._decode = lambda data: model.decode(_as_json(data))
 
     def encode(self, value: T) -> bytes:
-        """The JSON text. TypeError if JSON does not support the value. CodecError if the value does not match the
-        declared type; the message names the field."""
-        return _checked(self._encode, self._decode, value) if self._pydantic is None else self._pydantic.encode(value)
+        """The encoded value.
+
+        Raises:
+            TypeError: the format does not support a type in the value.
+            CodecError: the value does not match the declared type, or would not be read as it is written. The message
+                names the field.
+        """
+        for form in self._forms[:-1]:
+            with suppress(CodecError):
+                return self._checked(form, value)
+        return self._checked(self._forms[-1], value)
 
     def decode(self, data: bytes) -> T:
         """The value. CodecError if it does not match the declared type."""
-        return _decoded(self._decode, data)
+        try:
+            return self._decode(data)
+        except _FAILURES as error:
+            raise CodecError(str(error)) from error
+
+    def _checked(self, form: Callable[[T], bytes], value: T) -> bytes:
+        try:
+            data = form(value)
+        except _FAILURES as error:
+            raise CodecError(f"{place(self._unencodable(value))} cannot be encoded: {error}") from error
+        try:
+            read = self._decode(data)
+        except _FAILURES as error:
+            raise CodecError(f"the value does not have the type of its codec: {error}") from error
+        with suppress(ValueError, ArithmeticError, RecursionError):
+            if self._is_plain and read == value:
+                return data
+        try:
+            found = difference(value, read, self._convert)
+        except RecursionError as error:
+            raise CodecError(f"the value cannot be encoded: {error}") from error
+        if found is not None:
+            raise CodecError(str(found))
+        return data
+
+    def _unencodable(self, value: object) -> Path:
+        """The path of a text or a number that the format does not support, or else of the whole value."""
+        with suppress(RecursionError):
+            for path, part in leaves(value):
+                try:
+                    self._encode_untyped(part if type(part) in (str, int) else None)
+                except _FAILURES:
+                    return path
+        return ()
 
 
-class Msgpack(Generic[T]):
+class Json(_Typed[T]):
+    """JSON of values of a type, e.g. `Json(dict[str, int])`, a msgspec Struct, a dataclass or a pydantic model. Other
+    programs can read it. JSON has no NaN and no infinity, so they are refused."""
+
+    def __init__(self, kind: type[T]) -> None:
+        super().__init__(kind, msgspec.json)
+
+
+class Msgpack(_Typed[T]):
     """MessagePack of values of a type, e.g. a msgspec Struct, a dataclass or a pydantic model. Small and fast."""
 
     def __init__(self, kind: type[T]) -> None:
-        self.kind: Final = kind
-        self._pydantic = PydanticMsgpack(kind) if uses_pydantic(kind) else None
-        self._decode = msgspec.msgpack.Decoder(kind).decode if self._pydantic is None else self._pydantic.decode
-        self._encode = msgspec.msgpack.Encoder().encode
-
-    def encode(self, value: T) -> bytes:
-        """The encoded value. TypeError if MessagePack does not support it. CodecError if the value does not match the
-        declared type; the message names the field."""
-        return _checked(self._encode, self._decode, value) if self._pydantic is None else self._pydantic.encode(value)
-
-    def decode(self, data: bytes) -> T:
-        """The value. CodecError if it does not match the declared type."""
-        return _decoded(self._decode, data)
+        super().__init__(kind, msgspec.msgpack)
 
 
-def _checked(encode: Callable[[T], bytes], decode: Callable[[bytes], T], value: T) -> bytes:
-    """The encoded value, after decoding it once. msgspec checks types only when it decodes, and needs less than a
-    microsecond for a small Struct."""
+def _is_plain(kind: object) -> bool:
+    """Whether a type has no records, so that `==` sees every loss. docs/python-client.md has the measured times."""
+    return (get_origin(kind) or kind) in _PLAIN and all(map(_is_plain, get_args(kind)))
+
+
+def _as_msgpack(form: Callable[[T], bytes], value: T) -> bytes:
+    return msgspec.msgpack.encode(msgspec.json.decode(form(value)))
+
+
+def _as_json(data: bytes) -> bytes:
     try:
-        data = encode(value)
-    except (OverflowError, RecursionError, UnicodeEncodeError) as error:
-        raise CodecError(f"the value cannot be encoded: {error}") from error
-    try:
-        decode(data)
-    except _UNREADABLE as error:
-        raise CodecError(f"the value does not have the type of its codec: {error}") from error
-    return data
-
-
-def _decoded(decode: Callable[[bytes], T], data: bytes) -> T:
-    try:
-        return decode(data)
-    except _UNREADABLE as error:
+        return msgspec.json.encode(msgspec.msgpack.decode(data))
+    except TypeError as error:  # JSON does not support a key or an extension type
         raise CodecError(str(error)) from error
+
+
+def keeps_order(codec: Codec[Any]) -> bool:
+    """Whether the bytes have the order of the values. A codec without the attribute `keeps_order` is trusted."""
+    return bool(getattr(codec, "keeps_order", True))
+
+
+def check_reads_sums(codec: Codec[Any], n: int, low: int | None, high: int | None) -> None:
+    """Raises UsageError unless a codec reads the decimal text that the store writes when it adds `n` within the bounds.
+
+    The samples are the first sum, the farthest sum, and a number whose text depends on the base.
+    """
+    if type(codec) is Counter:
+        return
+    low, high = -_SIGN if low is None else low, _SIGN - 1 if high is None else high
+    for number in (n, low if n < 0 else high, 10):
+        if low <= number <= high:
+            text = b"%d" % number
+            try:
+                read = codec.decode(text)
+            except ValueError as error:  # includes errors of custom codecs
+                raise _misreads_sum(codec, number) from error
+            if read not in (number, float(number), text, text.decode()):
+                raise _misreads_sum(codec, number)
+
+
+def _misreads_sum(codec: Codec[Any], number: int) -> UsageError:
+    return UsageError(
+        f"add stores the sum as decimal text, and the codec {type(codec).__name__} of this space cannot read a sum "
+        f"such as {number}: use Counter() or Json(int), or get and put the value in a transaction"
+    )

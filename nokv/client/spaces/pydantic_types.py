@@ -2,18 +2,34 @@
 
 pydantic is not a dependency: it is imported only for a type that it has already processed.
 
-- Values are validated by the model when they are written and when they are read.
-- A value is refused if the stored form would not give it back, for example because a `SecretStr` is masked.
+A model is stored as its own JSON if it reads that back. Otherwise it is stored in its *input form*, which differs in
+two ways:
+
+- Each field has the name under which the model validates it, whatever its `serialization_alias`.
+- Bytes are `{"$base64": "..."}`, because pydantic writes them as text and fails unless they are UTF-8. No `bytes` field
+  accepts that object, so a program that does not know the form gets an error instead of other bytes.
 """
 
+import base64
+import json
+from collections.abc import Mapping
+from decimal import Decimal
+from functools import cached_property
 from importlib import import_module
-from typing import Any, Generic, TypeVar, get_args
-
-import msgspec
-
-from nokv.client.errors import CodecError
+from typing import Any, Final, Generic, TypeVar, get_args
 
 T = TypeVar("T")
+
+_BYTES: Final = "$base64"
+_PATH: Final = "$path"
+"""Begins the temporary name of a field with an `AliasPath`. The JSON of the path follows."""
+_OPTIONS: Final = {"by_alias": True, "round_trip": True, "warnings": False}
+"""Without warnings, because a default such as `price: Decimal = 0` causes one. The codec compares the values."""
+_INNER_SCHEMAS: Final = (
+    *("schema", "items_schema", "values_schema", "extras_schema", "definitions", "fields", "choices", "steps"),
+    *("lax_schema", "strict_schema", "json_schema", "python_schema", "serialization"),
+)
+"""The entries of a core schema of pydantic that contain further schemas of values."""
 
 
 def uses_pydantic(kind: object) -> bool:
@@ -22,59 +38,117 @@ def uses_pydantic(kind: object) -> bool:
 
 
 class PydanticJson(Generic[T]):
-    """The JSON of a model, with the aliases of its fields."""
+    """The two forms of JSON of a type. All methods raise ValueError."""
 
     def __init__(self, kind: type[T]) -> None:
         self._adapter: Any = import_module("pydantic").TypeAdapter(kind)
 
-    def encode(self, value: T) -> bytes:
-        """The JSON text. Raises CodecError."""
-        dump = self._adapter.dump_python
-        try:
-            data: bytes = self._adapter.dump_json(value, by_alias=True, round_trip=True, warnings="error")
-            given, stored = dump(value, round_trip=True), dump(self._adapter.validate_json(data), round_trip=True)
-        except ValueError as error:
-            raise CodecError(f"the value does not have the type of its codec: {error}") from error
-        if given != stored:
-            raise CodecError(f"{_first_difference(given, stored)} would not be read as it is written")
+    def own_form(self, value: T) -> bytes:
+        """The JSON that the model defines."""
+        data: bytes = self._adapter.dump_json(value, **_OPTIONS)
+        return data
+
+    def input_form(self, value: T) -> bytes:
+        """The JSON for a value that its own form does not keep."""
+        data: bytes = self._input_serializer.to_json(value, **_OPTIONS)
+        if _PATH.encode() in data:
+            return json.dumps(json.loads(data, object_hook=_with_paths), separators=(",", ":")).encode()
         return data
 
     def decode(self, data: bytes) -> T:
-        """The value. Raises CodecError."""
+        """The validated value of either form."""
+        value: T
         try:
-            value: T = self._adapter.validate_json(data)
-        except ValueError as error:
-            raise CodecError(str(error)) from error
+            value = self._adapter.validate_json(data)
+        except Exception:  # a validator that expects bytes may raise any error
+            if _BYTES.encode() not in data:
+                raise
+            # Strict models accept dates and tuples only from JSON text, which cannot contain bytes.
+            value = self._adapter.validate_python(json.loads(data, object_hook=_read_bytes), strict=False)
         return value
 
-
-class PydanticMsgpack(Generic[T]):
-    """The JSON of a model as MessagePack. Strict models accept dates and tuples only from JSON."""
-
-    def __init__(self, kind: type[T]) -> None:
-        self._json = PydanticJson(kind)
-
-    def encode(self, value: T) -> bytes:
-        """The encoded value. Raises CodecError."""
-        data = self._json.encode(value)
+    @cached_property
+    def _input_serializer(self) -> Any:
+        """pydantic prefers the serializers that the classes already have. New versions have an option against that,
+        and older versions obey the entry "serialization" that `_input_schema` adds to each class."""
+        build, schema = import_module("pydantic_core").SchemaSerializer, _input_schema(self._adapter.core_schema, {})
+        config = {"ser_json_bytes": "base64"}  # for bytes in `Any`, so that the codec's comparison names their field
         try:
-            return msgspec.msgpack.encode(msgspec.json.decode(data))
-        except (msgspec.MsgspecError, OverflowError) as error:
-            raise CodecError(f"the value cannot be encoded: {error}") from error
-
-    def decode(self, data: bytes) -> T:
-        """The value. Raises CodecError."""
-        try:
-            text = msgspec.json.encode(msgspec.msgpack.decode(data))
-        except (msgspec.MsgspecError, RecursionError, TypeError, UnicodeDecodeError) as error:
-            raise CodecError(str(error)) from error
-        return self._json.decode(text)
+            return build(schema, config, _use_prebuilt=False)
+        except TypeError:
+            return build(schema, config)
 
 
-def _first_difference(given: object, stored: object) -> str:
-    """The name of a field that differs, without its value, which may be a secret."""
-    if isinstance(given, dict) and isinstance(stored, dict):
-        for name, value in given.items():
-            if name not in stored or stored[name] != value:
-                return f"the field {name!r:.80}"
-    return "the value"
+def _input_schema(schema: Any, config: Mapping[str, object]) -> Any:
+    """A copy of a core schema, or of a collection of them, that serializes to the input form."""
+    if isinstance(schema, list | tuple):
+        return type(schema)(_input_schema(one, config) for one in schema)
+    if not isinstance(schema, dict):
+        return schema
+    if not isinstance(kind := schema.get("type"), str):
+        return {name: _input_schema(one, config) for name, one in schema.items()}
+    config = schema.get("config", config)
+    copy = schema | {name: _input_schema(schema[name], config) for name in _INNER_SCHEMAS if name in schema}
+    if kind in ("model-field", "dataclass-field", "typed-dict-field"):
+        copy.pop("serialization_alias", None)
+        if (alias := schema.get("validation_alias")) and config.get("validate_by_alias", True):
+            copy["serialization_alias"] = _input_name(alias)
+    elif kind in ("bytes", "decimal"):
+        write = _written_bytes if kind == "bytes" else _written_decimal
+        copy.setdefault("serialization", {"type": "function-plain", "function": write})
+    elif kind in ("model", "dataclass"):
+        copy.setdefault("serialization", {name: entry for name, entry in copy.items() if name != "ref"})
+    return copy
+
+
+def _input_name(alias: str | list[Any]) -> str:
+    """The name of a field whose validation alias is a name, a path, or a choice of paths."""
+    if isinstance(alias, str):
+        return alias
+    path = alias[0] if isinstance(alias[0], list) else alias
+    return str(path[0]) if len(path) == 1 else _PATH + json.dumps(path)
+
+
+def _with_paths(fields: dict[str, object]) -> dict[str, object]:
+    """Move each field with an `AliasPath` to the end of its path."""
+    for name in [name for name in fields if name.startswith(f"{_PATH}[")]:
+        _placed(fields.pop(name), json.loads(name.removeprefix(_PATH)), fields)
+    return fields
+
+
+def _placed(value: object, path: list[str | int], container: Any) -> object:
+    """The container with `value` at `path`. Missing dicts and lists are created."""
+    if not path:
+        return value
+    if isinstance(step := path[0], str):
+        container = container if isinstance(container, dict) else {}
+        container.setdefault(step)
+    else:
+        container = container if isinstance(container, list) else []
+        container += [None] * (max(step + 1, -step) - len(container))
+    container[step] = _placed(value, path[1:], container[step])
+    return container
+
+
+def _written_bytes(value: object) -> dict[str, str]:
+    if not isinstance(value, bytes | bytearray):
+        raise _unexpected(value)
+    return {_BYTES: base64.b64encode(value).decode()}
+
+
+def _written_decimal(value: object) -> object:
+    """Also takes a default such as 0. Otherwise a union of models would not recognize the model that has it."""
+    if not isinstance(value, Decimal | int | float):
+        raise _unexpected(value)
+    return value
+
+
+def _unexpected(value: object) -> Exception:
+    """The error after which a union tries its next member."""
+    error: Exception = import_module("pydantic_core").PydanticSerializationUnexpectedValue(type(value).__name__)
+    return error
+
+
+def _read_bytes(fields: dict[str, object]) -> object:
+    text = fields.get(_BYTES)
+    return base64.b64decode(text, validate=True) if len(fields) == 1 and isinstance(text, str) else fields

@@ -24,8 +24,9 @@ from nokv.tables._async import catalog
 from nokv.tables._async.check import check
 from nokv.tables._async.conditions import Row, check_types
 from nokv.tables._async.expiry import expiry_of
-from nokv.tables._async.selection import AsyncSelection, Bounds
+from nokv.tables._async.selection import AsyncSelection
 from nokv.tables._async.writes import Mode, write
+from nokv.tables.bounds import Bounds
 from nokv.tables.definition import IndexState, checked_name
 from nokv.tables.results import BuildProgress, CheckReport
 from nokv.tables.schema import Index, Schema
@@ -145,6 +146,13 @@ class AsyncTable(AsyncView, Generic[K, R]):
         """Records by their primary keys, from one snapshot. Keys without a record are missing. See `get`."""
         await self._compare_once()
         wanted = _listed(keys)
+        if len(distinct := set(wanted)) < len(wanted) and len(distinct) < len(
+            set(map(self._schema.key.encode, wanted))
+        ):
+            raise UsageError(
+                "two keys have the same local time in the hour that repeats, so a dict cannot hold both: "
+                "convert the times to UTC"
+            )
         records = await self._records().get_many(wanted, for_update=for_update, isolation=isolation)
         await self._check_keys(key for key in wanted if key not in records)
         return records
@@ -183,7 +191,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
 
         Args:
             prefix: the next field begins with this text or these bytes.
-            start, end: `start <= next field < end`, and the field is not None. A tuple stands for several fields.
+            start, end: `start <= next field < end`, and the field has the type of the bound. A tuple stands for
+                several fields.
             reverse: in descending order.
 
         Raises:

@@ -11,16 +11,16 @@ import base64
 import hashlib
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
+from typing import Any, Final, Generic, NoReturn, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.space_calls import Readable
 from nokv.client.errors import UsageError
 from nokv.client.results import KV
-from nokv.client.routing.key_range import prefix_end, successor
-from nokv.proto.region import KEY_BYTES_MAX
+from nokv.client.routing.key_range import successor
 from nokv.tables import values
 from nokv.tables._sync.conditions import Row, check_types
+from nokv.tables.bounds import Bounds, selected_ranges
 from nokv.tables.errors import subject
 from nokv.tables.results import Page
 from nokv.tables.schema import Schema
@@ -31,15 +31,6 @@ FIRST_CHUNK: Final = 32
 CHUNK_MAX: Final = 512
 """Records that an iteration fetches at once. It begins with few, because many loops end early."""
 _DIGEST_BYTES: Final = 6
-
-
-class Bounds(NamedTuple):
-    """The arguments of a lookup."""
-
-    equal: tuple[object, ...]
-    prefix: str | bytes | None
-    start: object
-    end: object
 
 
 class Selection(Generic[R]):
@@ -62,22 +53,13 @@ class Selection(Generic[R]):
         self._index = index
         self._reverse = reverse
         equal, prefix, start, end = bounds
-        has_range = start is not None or end is not None
-        if prefix is not None and has_range:
-            raise UsageError("prefix was given together with start or end: pass either a prefix or bounds")
-        self._fields_used = len(equal) + (has_range or prefix is not None)
         first = values.columns_of(values.value_of(equal))
         limits = [values.columns_of(bound) for bound in (prefix, start, end) if bound is not None]
+        self._fields_used = len(equal) + bool(limits)
         self._rows = [Row(first + limit, is_bound=True) for limit in limits] or [Row(first)]
         base = schema.layout.records if index is None else schema.layout.entries(index)
-        low = self._base = base + values.encode(first)
-        if prefix is not None:
-            low += values.encode_prefix(prefix)
-        high = prefix_end(low) if end is None else low + values.encode(values.columns_of(end))
-        if has_range:
-            low += values.ABOVE_NONE if start is None else values.encode(values.columns_of(start))
-        # No key is longer, so these bounds select the same keys.
-        self._low, self._high = low[: KEY_BYTES_MAX + 1], high[: KEY_BYTES_MAX + 1]
+        self._base = base + values.encode(first)
+        self._ranges = selected_ranges(self._base, bounds)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {subject(self._schema.layout.name, self._index)}>"
@@ -116,8 +98,9 @@ class Selection(Generic[R]):
         found = 0
         with one_snapshot(self._target) as view:
             self._records(view, [])  # checks the definition and the bounds
-            for _ in view.scan(self._low, self._high, keys_only=True, page=10_000):
-                found += 1
+            for low, high in self._ranges:
+                for _ in view.scan(low, high, keys_only=True, page=10_000):
+                    found += 1
         return found
 
     def page(self, size: int, *, after: str | None = None) -> Page[R]:
@@ -136,10 +119,13 @@ class Selection(Generic[R]):
 
     def _pairs(self, view: Readable, after: bytes | None, limit: int) -> list[KV]:
         """The next entries, or the next records if there is no index."""
-        low, high = self._low, self._high
-        if after is not None:
-            low, high = (low, min(high, after)) if self._reverse else (max(low, successor(after)), high)
-        return [pair for pair in view.scan(low, high, limit=limit, reverse=self._reverse)]
+        pairs: list[KV] = []
+        for low, high in reversed(self._ranges) if self._reverse else self._ranges:
+            if after is not None:
+                low, high = (low, min(high, after)) if self._reverse else (max(low, successor(after)), high)
+            if low < high and len(pairs) < limit:
+                pairs += [pair for pair in view.scan(low, high, limit=limit - len(pairs), reverse=self._reverse)]
+        return pairs
 
     def _records(self, view: Readable, pairs: list[KV]) -> list[R]:
         """The records of `pairs`. The same round trip reads the definition, which must allow the lookup."""

@@ -1,7 +1,13 @@
 """Codecs: values survive encoding, keys keep their order, and foreign bytes are refused."""
 
-from dataclasses import dataclass
-from typing import Annotated, Any
+import math
+from collections import OrderedDict
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import Enum
+from typing import Annotated, Any, TypedDict
+from uuid import UUID
 
 import msgspec
 import pytest
@@ -203,3 +209,79 @@ def test_values_that_a_format_does_not_support_raise_codec_errors() -> None:
             codec.encode(wrong)  # type: ignore[attr-defined]
     with pytest.raises(CodecError):
         Json(list).decode(b"[" * depth + b"]" * depth)
+
+
+@dataclass
+class Point3(Point):
+    z: float
+
+
+@dataclass
+class Sensor:
+    limit: float | None = field(compare=False)
+
+
+class Named(TypedDict):
+    name: str
+
+
+class Color(Enum):
+    RED = "red"
+
+
+class Job(msgspec.Struct, rename="camel", tag=True):
+    user_ids: list[int] = []
+    options: dict[str, Any] = {}
+
+
+@pytest.mark.parametrize(
+    ("codec", "value", "text"),
+    [
+        (Json(Sensor), Sensor(math.inf), "'limit' .* from float to None"),
+        (Msgpack(list[Point]), [Point3(1, 2, 3)], r"'\[0\].z' .* would be lost"),
+        (Json(Point), Point((1 << 53) + 1, 0), "'x' .* from int to float"),
+        (Json(User), {"name": "ada", "city": "Oslo"}, "'city' .* would be lost"),
+        (Msgpack(Named), {"name": "ada", "city": "Oslo"}, "'city' .* would be lost"),
+        (Json(dict), {"a": {1: 2}}, r"'a\[1\]' .* would be lost"),
+        (Json(dict), {"a": b"x"}, "'a' .* from bytes to str"),
+        (Msgpack(dict), {"a": date(2030, 1, 1)}, "'a' .* from date to str"),
+        (Json(Job), Job(options={"size": (1, 2)}), "'options.size' .* from tuple to list"),
+        (Json(set[int]), [1, 1], "the value .* from list to set"),
+        (Json(bytes), "abcd", "the value .* from str to bytes"),
+        (Json(datetime), "2030-01-01T00:00:00.123456789Z", "the value .* from str to datetime"),
+        (Msgpack(Job), Job([1, 1 << 70]), r"'user_ids\[1\]' cannot be encoded"),
+    ],
+)
+def test_a_value_that_would_be_read_differently_is_refused_with_its_field(codec: Any, value: object, text: str) -> None:
+    with pytest.raises(CodecError, match=text):
+        codec.encode(value)
+
+
+@pytest.mark.parametrize("made", [Json, Msgpack])
+@pytest.mark.parametrize(
+    ("kind", "value", "read"),
+    [
+        (User, {"name": "ada"}, User("ada")),
+        (Job, {"type": "Job", "userIds": (1, 2)}, Job([1, 2])),
+        (Job, Job((1, 2)), Job([1, 2])),  # type: ignore[arg-type]
+        (dict[str, tuple[int, ...]], OrderedDict(a=[1]), {"a": (1,)}),
+        (set[int], [2, 1], {1, 2}),
+        (list[int], {1}, [1]),
+        (Color, "red", Color.RED),
+        (Decimal, 0.1, Decimal("0.1")),
+        (
+            dict[UUID, datetime],
+            {str(UUID(int=1)): "2030-01-01T00:00:00Z"},
+            {UUID(int=1): datetime(2030, 1, 1, tzinfo=UTC)},
+        ),
+    ],
+)
+def test_a_value_that_the_declared_type_converts_without_loss_is_accepted(
+    made: Any, kind: Any, value: object, read: object
+) -> None:
+    assert made(kind).decode(made(kind).encode(value)) == read
+
+
+def test_msgpack_keeps_the_floats_that_json_does_not_have() -> None:
+    read = Msgpack(Point).decode(Msgpack(Point).encode(Point(math.nan, math.inf)))
+    assert math.isnan(read.x) and read.y == math.inf

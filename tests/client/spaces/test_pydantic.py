@@ -4,12 +4,16 @@ import subprocess
 import sys
 from datetime import UTC, datetime
 from decimal import Decimal
+from typing import Annotated, Generic, Literal, TypeVar
 from uuid import UUID
 
+import pydantic
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, computed_field
 
 import nokv
+
+T = TypeVar("T")
 
 codecs = pytest.mark.parametrize("codec", [nokv.Json, nokv.Msgpack])
 
@@ -67,6 +71,109 @@ def test_a_secret_that_would_be_stored_as_stars_is_refused_and_not_shown(codec) 
 def test_bytes_that_are_no_such_model_raise_a_codec_error(codec, data: bytes) -> None:
     with pytest.raises(nokv.CodecError):
         codec(Line).decode(data)
+
+
+class Payment(BaseModel):
+    cents: int = 0
+    digest: str = Field("", exclude=True)
+    number: Annotated[str, pydantic.PlainSerializer(lambda number: "*" * len(number))] = ""
+    _token: str = ""
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Payment) and self.cents == other.cents
+
+
+class Card(Payment):
+    reference: str
+
+
+class Cash(Payment):
+    pass
+
+
+def with_token() -> Payment:
+    payment = Payment()
+    payment._token = "a"
+    return payment
+
+
+@codecs
+@pytest.mark.parametrize(
+    ("value", "field"),
+    [
+        (Card(reference="r"), "a.reference"),
+        (Cash(), "a"),
+        (Payment(digest="d"), "a.digest"),
+        (Payment(number="12"), "a.number"),
+        (with_token(), "a._token"),
+    ],
+)
+def test_a_field_that_would_be_lost_is_named_although_the_models_are_equal(codec, value, field: str) -> None:
+    with pytest.raises(nokv.CodecError, match=f"the field '{field}' would not be read as it is written"):
+        codec(dict[str, Payment]).encode({"a": value})
+
+
+@pydantic.dataclasses.dataclass
+class Thumbnail:
+    data: Annotated[bytes, pydantic.BeforeValidator(lambda data: data.strip())]
+    width: int = Field(1, serialization_alias="w")
+
+
+class Text(BaseModel):
+    kind: Literal["text"] = "text"
+    content: str = Field("", validation_alias="body")
+
+
+class File(BaseModel):
+    kind: Literal["file"] = "file"
+    content: bytes | str
+    price: Decimal = 0
+    thumbnail: Thumbnail | None = None
+    parts: list[Annotated["File | Text", Field(discriminator="kind")]] = []
+
+
+class Page(BaseModel, Generic[T]):
+    model_config = ConfigDict(extra="allow")
+    items: list[T]
+
+
+@codecs
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (File, File(content=b"text")),
+        (File, File(content="a", thumbnail=Thumbnail(b"\xff", 2), parts=[Text(body="b"), File(content=b"\x80")])),
+        (list[Text | File], [File(content=b"\xff"), Text(body="b")]),
+        (Page[bytes], Page(items=[b"\xff"], more=1)),
+    ],
+)
+def test_bytes_lone_aliases_and_defaults_of_another_type_are_kept(codec, kind, value) -> None:
+    assert codec(kind).decode(codec(kind).encode(value)) == value
+
+
+@codecs
+def test_an_object_without_equality_is_compared_by_its_state(codec) -> None:
+    class Money:
+        def __init__(self, cents: int, note: str = "") -> None:
+            self.cents, self.note = cents, note
+
+    read = pydantic.PlainValidator(lambda value: value if isinstance(value, Money) else Money(value))
+    kind = Annotated[Money, read, pydantic.PlainSerializer(lambda money: money.cents)]
+    model = pydantic.create_model("Model", price=(kind, ...))
+    assert codec(model).decode(codec(model).encode(model(price=5))).price.cents == 5
+    with pytest.raises(nokv.CodecError, match="the field 'price'"):
+        codec(model).encode(model(price=Money(5, "lost")))
+
+
+def test_the_stored_forms_do_not_change_between_versions() -> None:
+    """A model keeps its own JSON wherever that is enough, and no reader takes the other form for different bytes."""
+    codec = nokv.Json(Page[bytes])
+    assert codec.encode(Page[bytes](items=[b"text"])) == b'{"items":["text"]}'
+    assert codec.encode(Page[bytes](items=[b"\xff"])) == b'{"items":[{"$base64":"/w=="}]}'
+    assert nokv.Json(Text).encode(Text(body="b")) == b'{"kind":"text","body":"b"}'
+    assert nokv.Json(Page[dict]).decode(b'{"items":[{"$base64":"/w=="}]}').items == [{"$base64": "/w=="}]
+    with pytest.raises(pydantic.ValidationError):
+        Page[bytes].model_validate_json(b'{"items":[{"$base64":"/w=="}]}')
 
 
 def test_other_types_do_not_import_pydantic() -> None:

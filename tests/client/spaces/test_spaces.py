@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, MutableMapping
 from datetime import date
+from typing import Annotated, Any
 
 import msgspec
 import pytest
@@ -139,6 +140,65 @@ def test_spaces_of_counters_can_be_added_to(db: MemoryClient) -> None:
     assert hits["home"] == 42
     hits["home"] = 7
     assert hits.add("home", -8) == -1
+
+
+class Hexadecimal:
+    def encode(self, value: int) -> bytes:
+        return b"%x" % value
+
+    def decode(self, data: bytes) -> int:
+        return int(data, 16)
+
+
+@pytest.mark.parametrize(("codec", "total"), [(Json(int), 12), (Json(float), 12.0), (Raw(), b"12"), (Utf8(), "12")])
+def test_add_works_with_every_codec_that_reads_decimal_text(db: MemoryClient, codec: Any, total: object) -> None:
+    hits = db.space(b"hits:", key=Utf8(), value=codec)
+    hits.add("home", 13)
+    with db.begin() as tx:
+        hits.on(tx).add("home", -1)
+    assert hits["home"] == total
+
+
+@pytest.mark.parametrize("codec", [Msgpack(int), Int(), Json(str), Json(User), Hexadecimal()])
+def test_add_is_refused_if_the_codec_would_misread_the_sum(db: MemoryClient, codec: Any) -> None:
+    hits = db.space(b"hits:", key=Utf8(), value=codec)
+    with db.begin() as tx:
+        for space in (hits, hits.on(tx)):
+            with pytest.raises(nokv.UsageError, match=f"the codec {type(codec).__name__} .* use Counter"):
+                space.add("home")
+    assert not hits
+
+
+def test_add_needs_bounds_that_keep_the_sum_within_the_type(db: MemoryClient) -> None:
+    natural: Any = Annotated[int, msgspec.Meta(ge=0)]
+    stock = db.space(b"stock:", key=Utf8(), value=Json(natural))
+    assert stock.add("pen", 2) == 2
+    with pytest.raises(nokv.UsageError, match="cannot read a sum such as -1"):
+        stock.add("pen", -1)
+    with db.begin() as tx:
+        stock.on(tx).add("pen", -1, min=0)
+    assert stock["pen"] == 1
+
+
+def test_cas_finds_an_equal_value_that_has_other_bytes(db: MemoryClient) -> None:
+    prices = db.space(b"prices:", key=Utf8(), value=Json(dict[str, float]))
+    prices["pen"] = {"net": 1, "gross": 2}
+    assert prices.cas("pen", {"gross": 2.0, "net": 1.5}, {}) == (False, {"net": 1.0, "gross": 2.0})
+    assert prices.cas("pen", {"gross": 2.0, "net": 1.0}, {}) == (True, {})
+
+
+@pytest.mark.parametrize(
+    ("codec", "key"), [(Counter(), 9), (Json(int), 9), (Msgpack(str), "a"), (Tuple(Utf8(), Counter()), ("a", 9))]
+)
+def test_bounds_are_refused_if_the_codec_does_not_keep_the_order_of_keys(
+    db: MemoryClient, codec: Any, key: Any
+) -> None:
+    space = db.space(b"odd:", key=codec, value=Raw())
+    space[key] = b""
+    for call in (space.scan, space.scan_keys, space.count, space.delete_range, space.watch):
+        with pytest.raises(nokv.UsageError, match="does not store the keys of this space in their order"):
+            call(None, key)
+    assert (list(space), list(space.scan(after=key))) == ([key], [])
 
 
 def test_tuple_keys_can_be_scanned_by_prefix(db: MemoryClient) -> None:

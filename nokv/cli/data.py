@@ -23,7 +23,7 @@ from nokv.cli.common.entry import EXIT_CODES, CommandError, client_failure, run,
 from nokv.cli.common.options import NODES, prefix_option, table_option
 from nokv.cli.common.output import from_argument, in_json, key_from_argument, write_line, write_value
 from nokv.cli.common.paths import LocalPath
-from nokv.cli.common.quantities import YEAR_S, Duration, timeout_type
+from nokv.cli.common.quantities import Duration, timeout_type
 from nokv.cli.common.questions import warn
 from nokv.proto.key_text import B64, HEX
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from nokv.client.limits import ReadModeName
 
 FROM_STDIN = "-"
-DOUBTED_TTL_S = 10 * YEAR_S
+DOUBTED_TTL_S = 10 * 365 * 86_400
 """A longer --ttl without a unit is probably a Unix time or milliseconds."""
 
 
@@ -94,7 +94,7 @@ def get(
 @data.command()
 @click.argument("key")
 @click.argument("value", default=FROM_STDIN)
-@click.option("--ttl", type=Duration(doubt_s=DOUBTED_TTL_S), help="Time until the value expires.")
+@click.option("--ttl", type=Duration(1e-6, doubt_s=DOUBTED_TTL_S), help="Time until the value expires.")
 @_common
 def put(
     key: str, value: str, ttl: float | None, url: str | None, timeout: float | None, as_json: bool, as_hex: bool

@@ -31,7 +31,7 @@ NO_NODE = ["--url", "nokv://"]
         (data, "del a\\x00", "write a key with other bytes as hex:"),
         (data, "scan z a --reverse", "END is not above START"),
         (data, "put k hex:00ff", "for bytes, use --hex"),
-        (data, "put k v --ttl 1800000000", "a number without a unit means seconds"),
+        (data, "put k v --ttl 9999999999", "a number without a unit means seconds"),
         (data, "get k --timeout 5000", "write 5000ms or 5000s"),
         (data, "get k --timeout 30d", "is shortened to the longest wait"),
         (data, "get k --timeout 1 --timeout 2", "an option is repeated"),

@@ -1,5 +1,6 @@
 """The types of all options that take a duration or a size. nokv.settings.units has their syntax."""
 
+import math
 from typing import Final
 
 import click
@@ -7,9 +8,6 @@ import click
 from nokv.cli.common.questions import warn
 from nokv.settings.units import UnitError, duration_text, parse_duration, parse_size, size_text
 
-YEAR_S: Final = 365 * 86_400.0
-LONGEST_S: Final = 100 * YEAR_S
-"""Longest duration of an option. Longer ones overflow the clocks."""
 WAIT_S_MAX: Final = 999_999.0
 """Longest wait, about 11 days. It is the limit of a client's timeout."""
 
@@ -24,7 +22,7 @@ class Duration(click.types.FloatParamType):
 
     name = "duration"
 
-    def __init__(self, min_s: float = 0.0, *, endless: bool = False, doubt_s: float = LONGEST_S) -> None:
+    def __init__(self, min_s: float = 0.0, *, endless: bool = False, doubt_s: float = math.inf) -> None:
         self.min_s = min_s
         self.endless = endless
         self.doubt_s = doubt_s
@@ -40,8 +38,6 @@ class Duration(click.types.FloatParamType):
             self.fail(str(error), param, ctx)
         if seconds < self.min_s:
             self.fail(f"{text} is too short: give at least {duration_text(self.min_s * 1000)}", param, ctx)
-        if seconds > LONGEST_S and not self.endless:
-            self.fail(f"{text} is more than 100 years: a number without a unit means seconds", param, ctx)
         used_s = min(seconds, WAIT_S_MAX) if self.endless else seconds
         if param is not None and isinstance(value, str) and not (ctx and ctx.resilient_parsing):
             given, meaning = f"{param.opts[0]} {text}", duration_text(used_s * 1000)

@@ -74,7 +74,7 @@ def test_values_are_stored_without_their_units() -> None:
         ("gc.liftime_ms", 1, "did you mean gc.lifetime_ms"),
         ("gc.liftime_ms", None, "unknown setting"),
         ("raft.tick_ms", 1, "each node has its own value"),
-        ("gc.lifetime_ms", "soon", "Expected `int`"),
+        ("gc.lifetime_ms", "soon", "is not a duration"),
         ("gc.lifetime_ms", True, "Expected `int`"),
         ("gc.lifetime_ms", 0, "too low"),
         ("schedule.store_gone_s", "nan", "not a number"),

@@ -130,6 +130,7 @@ class ManifestCore:
         stopwatch_us: Callable[[], int] | None = None,
         exchange: StatusExchange | None = None,
         may_join: Callable[[str], bool] | None = None,
+        is_allowed_client: Callable[[str], bool] | None = None,
         found: Callable[[], Sequence[control.StoreInfo]] = tuple,
         origins: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
@@ -140,6 +141,7 @@ class ManifestCore:
             stopwatch_us: a clock for measuring round trips. The default is `clock_ms`.
             exchange: data that is shared with the status thread, if there is one.
             may_join: returns whether a node with this public key may become a store. None without CURVE.
+            is_allowed_client: returns whether `clients.allow` has this public key. None without CURVE.
             found: the stores that have replied at the addresses of `--join`.
             origins: returns where the values of `config` come from.
         """
@@ -206,7 +208,9 @@ class ManifestCore:
             clock_ms(),
             holds=config.node.hold_data_format,
         )
-        self._access: Final = AccessDriver(state, replica, self.heartbeats, has_curve=bool(config.curve.dir))
+        self._access: Final = AccessDriver(
+            state, replica, self.heartbeats, has_curve=bool(config.curve.dir), is_allowed_client=is_allowed_client
+        )
 
         # Attributes that the loop reads
         self.stores = control.Stores(started.stores)

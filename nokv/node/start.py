@@ -355,7 +355,8 @@ class _Node:
             self._log("error", f"settings not reloaded: {error}")
             return
         for warning in loaded.warnings:
-            self._log("warning", warning)
+            if warning not in self._settings.warnings:
+                self._log("warning", warning)
         origins = self._settings.origins | {path: loaded.origins[path] for path in CHANGEABLE}
         origins |= {
             path: DEPENDENT_ORIGIN for path, value in flatten(config).items() if value != changes.get(path, value)

@@ -242,10 +242,19 @@ def check_allow_files(directory: str) -> None:
 
 
 def lists_peer(directory: str, public: str) -> bool:
-    """Whether a node's `peers.allow` contains this key (Z85). A damaged list counts as empty; the router reports its
-    fault."""
+    """Whether a node's `peers.allow` contains this key (Z85)."""
+    return _lists(Path(directory) / PEERS_ALLOW, public)
+
+
+def lists_client(directory: str, public: str) -> bool:
+    """Whether a node's `clients.allow` contains this key (Z85)."""
+    return _lists(Path(directory) / CLIENTS_ALLOW, public)
+
+
+def _lists(path: Path, public: str) -> bool:
+    """A damaged list counts as empty; the router reports its fault."""
     try:
-        listed = read_allow_list(Path(directory) / PEERS_ALLOW).entries
+        listed = read_allow_list(path).entries
     except KeyFileError:
         return False
     now_s = time.time()

@@ -1,6 +1,7 @@
 """Commands warn about input that is valid but probably not meant, and ask only on a terminal."""
 
 import io
+from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
@@ -151,3 +152,17 @@ def test_an_administrator_is_warned_before_it_loses_access(
 
     assert run(node, "nokv-node", ["access", *given.replace("OWN", own).split(), "--url", url]) == 0
     assert capsys.readouterr().err.startswith("warning: ") == warns
+
+
+def options_below(command: click.Command) -> Iterator[click.Parameter]:
+    yield from command.params
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from options_below(command.get_command(context, name))
+
+
+def test_every_option_with_a_fraction_is_a_duration_except_the_rate() -> None:
+    options = [*options_below(data), *options_below(node)]
+    fractions = [one for one in options if isinstance(one.type, click.types.FloatParamType)]
+    assert [one.name for one in fractions if not isinstance(one.type, Duration)] == ["rate"]

@@ -9,6 +9,7 @@ from nokv.cli.common.entry import unread
 from nokv.cli.common.hints import complete
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import duration, emit_json, table
+from nokv.cli.common.quantities import timeout_type
 from nokv.cli.common.reach import Reach
 from nokv.proto.labels import labels_text
 from nokv.proto.stats import RECLAIMABLE_BYTES_NOTED
@@ -29,7 +30,7 @@ REFUSED_S = 3.0
 @click.command("status")
 @reach_options
 @click.option("--cluster/--node", default=True, show_default=True, help="Ask all nodes, or only those of --url.")
-@click.option("--watch", type=float, metavar="SECONDS", help="Repeat at this interval.")
+@click.option("--watch", type=timeout_type(1, 0), help="Repeat at this interval.")
 @timeout_option(3.0)
 @json_option
 def status(url: str, topology: str, cluster: bool, watch: float | None, timeout: float, as_json: bool) -> int:

@@ -16,6 +16,7 @@ from nokv.cli.common.entry import CommandError, unread
 from nokv.cli.common.hints import complete
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, table
+from nokv.cli.common.quantities import timeout_type
 from nokv.cli.common.reach import Reach, why_unasked
 from nokv.cli.top.causes import causes
 from nokv.cli.top.events import Event, events
@@ -29,7 +30,7 @@ from nokv.status.health import ClusterHealth, HealthState, problem_lines
 @click.command("top")
 @reach_options
 @click.option(
-    "-d", "delay", type=click.FloatRange(min=0.1), default=1.0, show_default=True, help="Seconds between two updates."
+    "-d", "delay", type=timeout_type(1, 0.1), default=1.0, show_default=True, help="Time between two updates."
 )
 @click.option("-n", "updates", type=click.IntRange(min=0), default=0, help="Number of updates; 0: until interrupted.")
 @click.option("-b", "batch", is_flag=True, help="Print tables instead of a full-screen view.")

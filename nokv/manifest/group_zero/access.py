@@ -5,6 +5,7 @@ The routers have checked each request before it arrives here (nokv.router.guard)
 """
 
 import logging
+from collections.abc import Callable
 from hashlib import sha256
 from itertools import islice
 from typing import Final
@@ -56,11 +57,20 @@ _REPORTS: Final = (StatusReply, OperationsReply, StoresReply)
 class AccessDriver:
     """The users and roles on this node. Times are monotonic milliseconds."""
 
-    def __init__(self, state: ControlState, replica: Replica, heartbeats: Heartbeats, *, has_curve: bool) -> None:
+    def __init__(
+        self,
+        state: ControlState,
+        replica: Replica,
+        heartbeats: Heartbeats,
+        *,
+        has_curve: bool,
+        is_allowed_client: Callable[[str], bool] | None = None,
+    ) -> None:
         self._state: Final = state
         self._replica: Final = replica
         self._heartbeats: Final = heartbeats
         self._has_curve: Final = has_curve
+        self._is_allowed_client: Final = is_allowed_client
 
         self._callers = Callers(policy_of(state.records))
         self._last_change = last_change_of(state.records)
@@ -146,6 +156,8 @@ class AccessDriver:
             self._check_new_keys(change)
             if change == SwitchAccess(True):
                 self._check_enabling(address)
+            elif change == SwitchAccess(False) and changes:
+                self._check_disabling(address)
         except PolicyError as error:
             return errors.InvalidArgument(error.field, str(error))
         if changes:
@@ -169,6 +181,18 @@ class AccessDriver:
         user = policy.owner_of(key)
         if not is_node and (user is None or not rights_of(policy, user).admin):
             reason = f"the key {key} belongs to no administrator and would lose access: use the key of an administrator"
+            raise PolicyError("change", reason)
+
+    def _check_disabling(self, address: bytes) -> None:
+        """Somebody must be able to enable the rights again. A node always accepts its own key."""
+        policy, is_allowed = self._callers.policy, self._is_allowed_client
+        if is_allowed is None or self._key(address)[1]:
+            return
+        if not any(is_allowed(key) for user in policy.users if rights_of(policy, user).admin for key in user.keys):
+            reason = (
+                "no key of an administrator is in clients.allow, so all of them would lose access: first run "
+                "`nokv-node keygen allow DIR KEY --plane client` on every node, for each key that must keep access"
+            )
             raise PolicyError("change", reason)
 
     def own_hold(self, address: bytes, request: HoldSafePointRequest) -> HoldSafePointRequest | errors.ErrorDetail:

@@ -37,7 +37,7 @@ def address_of(key: str) -> bytes:
 class Follower:
     """The driver of a store that follows LEADER. `heard`: the revision in the leader's last heartbeat."""
 
-    def __init__(self, *changes: AccessChange, has_curve: bool = True) -> None:
+    def __init__(self, *changes: AccessChange, has_curve: bool = True, allowed: tuple[str, ...] = ()) -> None:
         records = ClusterRecords()
         for change in changes:
             records = records.changed(record_changes(records, change))
@@ -47,7 +47,9 @@ class Follower:
             leads=False, serves_reads=False, term=2, applied_term=2, not_leader=lambda: NotLeader(GROUP_ZERO, LEADER)
         )
         heartbeats: Any = SimpleNamespace(store=self._seen)
-        self.driver = AccessDriver(self.state, self.replica, heartbeats, has_curve=has_curve)
+        self.driver = AccessDriver(
+            self.state, self.replica, heartbeats, has_curve=has_curve, is_allowed_client=allowed.__contains__
+        )
 
     def _seen(self, _store_id: StoreId) -> object:
         return None if self.heard is None else SimpleNamespace(heartbeat=SimpleNamespace(access_revision=self.heard))
@@ -111,6 +113,16 @@ def test_only_a_sender_that_keeps_its_rights_may_enable_them() -> None:
     assert isinstance(refusal, InvalidArgument) and "would lose access" in refusal.reason
     refusal = Follower(*SETUP, has_curve=False).driver.changes(address_of(""), enable)
     assert isinstance(refusal, InvalidArgument) and "no CURVE keys" in refusal.reason
+
+
+def test_rights_are_disabled_only_if_somebody_could_enable_them_again() -> None:
+    enabled, disable = (*SETUP, SwitchAccess(True)), SwitchAccess(False)
+    refusal = Follower(*enabled, allowed=(APP,)).driver.changes(address_of(ADMIN), disable)
+    assert isinstance(refusal, InvalidArgument) and "no key of an administrator is in clients.allow" in refusal.reason
+    assert isinstance(Follower(*enabled, allowed=(ADMIN,)).driver.changes(address_of(ADMIN), disable), dict)
+    of_node = client_prefix(0) + caller_tag(new_pair().public.decode(), is_node=True) + b"id"
+    assert isinstance(Follower(*enabled).driver.changes(of_node, disable), dict)
+    assert Follower(*SETUP).driver.changes(address_of(ADMIN), disable) == {}
 
 
 def test_a_client_of_an_older_router_counts_as_one_without_a_key() -> None:

@@ -244,6 +244,7 @@ PURE = [
     "manifest.reconciliation",
     "manifest.bootstrap",
     "manifest.catalog",
+    "manifest.stores.founders",
     "manifest.stores.membership",
     "manifest.group_zero.access",
     "manifest.group_zero.clock_mark",

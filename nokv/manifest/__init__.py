@@ -25,7 +25,7 @@ Modules
 `processes`         Communicates with workers and routers; `status` builds the node's status from their reports.
 `catalog`           The replicas on this store; `reconciliation` compares them with group 0's directory.
 `group_zero`        The replica of group 0, the work of its leader, and requests of region leaders.
-`stores`            The addresses and runs of other stores, and how stores join and leave.
+`stores`            The addresses and runs of other stores, and how stores found the cluster, join and leave.
 `moves`             Replicas that move between the workers of this node.
 
 Like the core of a worker, `core` does no I/O and runs in `nokv.workers.loop`, so the simulator can run it with virtual

@@ -10,6 +10,8 @@ from pathlib import Path
 from random import Random, SystemRandom
 from typing import Final
 
+from msgspec.structs import replace
+
 from nokv.config import NodeConfig, client_addr, http_addr, peer_addr
 from nokv.control.state import ControlSeedError
 from nokv.control.tso import Oracle
@@ -25,7 +27,7 @@ from nokv.router.curve import lists_client, lists_peer, node_keys
 from nokv.runtime import exit_codes, process
 from nokv.runtime.clocks import boot_ms, wall_ms
 from nokv.runtime.exit_codes import CHILD_OUTDATED
-from nokv.runtime.topology import Topology, TopologyError, parse, presplit
+from nokv.runtime.topology import Topology, TopologyError, absent_founders, parse, presplit
 from nokv.status.cluster_state import StatusExchange
 from nokv.status.server.service import StatusService
 from nokv.storage.damage import record_damage
@@ -186,7 +188,8 @@ def read_founding(config: NodeConfig) -> Founding:
     listed = topology.store(own.id)
     is_listed = listed is not None and (listed.client_addr, listed.peer_addr) == (own.client_addr, own.peer_addr)
     is_anywhere = any(address.startswith(ANY_HOST) for address in (own.client_addr, own.peer_addr))
-    return _founding(topology, topology.cluster_id, None if is_listed or is_anywhere else own, start)
+    founding = _founding(topology, topology.cluster_id, None if is_listed or is_anywhere else own, start)
+    return replace(founding, absent=absent_founders(config.node.found_without, topology))
 
 
 def _founding(topology: Topology, cluster_id: ClusterId, bound: StoreInfo | None, start: StoreStart) -> Founding:

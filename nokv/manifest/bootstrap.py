@@ -8,6 +8,7 @@ one only fails to connect. So the addresses of the file are tried first.
   founded store.
 - All founding stores derive the same state of group 0 from the same topology.
 - The replica of group 0 is durable before it takes part in anything.
+- A new store waits for the other founders (stores/founders.py).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -64,6 +65,12 @@ class Founding(Struct, frozen=True):
     `stores` can be correct (a host name, a mapped port) or out of date."""
     start: StoreStart = StoreStart()
     """The run of the node that begins now."""
+    absent: tuple[StoreId, ...] = ()
+    """Founders for which a new store does not wait."""
+
+    def awaited(self, own: StoreId, founders: Sequence[StoreInfo]) -> tuple[StoreId, ...]:
+        """The founders for which a new store waits."""
+        return tuple(store.id for store in founders if store.id != own and store.id not in self.absent)
 
 
 class NotAMemberError(Exception):
@@ -81,10 +88,11 @@ class Started:
 
     `stores`: all stores with the addresses to use. `group_zero`: the region of group 0 for a new replica. `joins`: the
     store has joined and was not founded. `listed`: the stores in the topology file. `notes`: lines for the log. For
-    `bound` and `start` see Founding.
+    `awaited`, `bound` and `start` see Founding.
     """
 
     __slots__ = (
+        "awaited",
         "bound",
         "catalog",
         "control",
@@ -120,6 +128,7 @@ class Started:
         self.joins = joins
         self.listed = founding.stores
         self.notes = notes
+        self.awaited = founding.awaited(identity.store_id, stores)
         self.bound = founding.bound
         self.start = founding.start
 
@@ -155,7 +164,8 @@ def start(
         return _join(engine, founding, founding.joined, store_id, workers)
     if identity is None:
         cluster_id = founding.cluster_id or random_cluster_id
-        new = StoreIdentity(IDENTITY_FORMAT, cluster_id, store_id, workers, nonce=nonce)
+        waits = bool(founding.awaited(store_id, founding.stores))
+        new = StoreIdentity(IDENTITY_FORMAT, cluster_id, store_id, workers, nonce=nonce, awaits_founders=waits)
         return _first_start(engine, founding, new)
     verify(identity, store_id=store_id, cluster_id=founding.cluster_id, workers=workers)
     if not identity.nonce:

@@ -37,6 +37,7 @@ from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.manifest.processes import Processes
 from nokv.manifest.status import GroupZeroStatus, NodeStatusBoard, oracle_stats
 from nokv.manifest.stores.addresses import TRY_MS, Addresses, authenticated
+from nokv.manifest.stores.founders import Founders
 from nokv.manifest.stores.labels import StoreLabels
 from nokv.manifest.stores.lifecycle import StoreLifecycle
 from nokv.manifest.stores.membership import ALIAS_STEP, StoreMembership
@@ -186,8 +187,19 @@ class ManifestCore:
         self._store_lifecycle: Final = StoreLifecycle(
             config, self.cluster_id, state, replica, self.heartbeats, now_ms=clock_ms(), may_join=may_join
         )
+        has_founded = started.first_start and not started.joins
+        self.founders: Final = Founders(
+            identity, started.awaited, state, engine, now_ms=clock_ms(), has_founded=has_founded
+        )
         self._store_membership: Final = StoreMembership(
-            self.store_id, state, self._store_lifecycle, self.processes, engine, self._addresses, self._runs
+            self.store_id,
+            state,
+            self._store_lifecycle,
+            self.processes,
+            engine,
+            self._addresses,
+            self._runs,
+            self.founders,
         )
 
         # Requests to the leader of group 0
@@ -225,17 +237,17 @@ class ManifestCore:
         self._deferred_heartbeats: list[control.WorkerHeartbeat] = []
         """Worker heartbeats that arrived during a checkpoint, when the catalog could not be written."""
         self._reconcile_due = False
-        self._regions_changed = False
-        """Whether a region of this node has changed its range or its worker, or has got its first leader, since the
-        last store heartbeat."""
+        self._has_news = False
+        """Whether a region of this node has changed its range or its worker, or has got its first leader, or the
+        founding has advanced, since the last store heartbeat."""
         self._heartbeat_ms = self._next_heartbeat_ms = self._next_state_ms = self._next_gone_ms = 0
 
     # ---- interface of the loop -------------------------------------------------------------------------------------
 
     @property
     def wants_checkpoint(self) -> bool:
-        """Whether a received snapshot or a move between workers waits for a checkpoint."""
-        return self.host.snapshots.wants_checkpoint or self.moves.wants_checkpoint
+        """Whether a received snapshot, a move between workers or the founding waits for a checkpoint."""
+        return self.host.snapshots.wants_checkpoint or self.moves.wants_checkpoint or self.founders.wants_checkpoint
 
     # the manifest's checkpoints are small, and the catalog relies on most of them
     checkpoint_blocks_engine: Final = True
@@ -313,7 +325,10 @@ class ManifestCore:
 
     def tick(self, now_ms: int, wall_ms: int, ticks: int) -> None:
         """Do periodic work. Called every `raft.tick_ms`."""
-        self.host.tick(now_ms, ticks)
+        if self.founders.is_waiting:
+            self._has_news = True  # a router that is starting drops heartbeats, so repeat them in each tick
+        else:
+            self.host.tick(now_ms, ticks)
         self._tick_format(now_ms)
         self._access.tick(now_ms)
         self.processes.set_freshness(self._access.freshness, self.host.effects)
@@ -356,6 +371,7 @@ class ManifestCore:
         membership = self._store_membership
         self._update_stores(changed=membership.update(self.host.effects, now_ms))
         self._status.set_problems("identity", membership.problems(now_ms))
+        self._status.set_problems("founding", self.founders.problems(now_ms))
         if now_ms >= self._next_gone_ms:
             self._next_gone_ms = now_ms + STORE_GONE_MS
             changed = membership.stop_refused_runs(self.host.effects, now_ms, leads=self._replica.leads)
@@ -392,7 +408,9 @@ class ManifestCore:
 
     def propose(self, now_ms: int) -> tuple[Effects, bool]:
         """See Core. Also propose deferred commands, and tell workers and other stores about changes."""
-        if self._regions_changed and now_ms - self._heartbeat_ms >= HEARTBEAT_MS_MIN:
+        if self.founders.is_waiting and not self.host.checkpoint.blocks_engine:
+            self.founders.advance(now_ms)
+        if self._has_news and now_ms - self._heartbeat_ms >= HEARTBEAT_MS_MIN:
             self._send_heartbeat(now_ms)  # clients and other stores need to know about a new region at once
         if self._reconcile_due and not self.host.checkpoint.blocks_engine:
             self._reconcile_due = False
@@ -432,6 +450,7 @@ class ManifestCore:
         self.host.end_checkpoint(committed=committed)
         if committed:
             self.moves.checkpointed(self.host.effects, self._clock_ms())
+            self._has_news |= self.founders.checkpointed(self._clock_ms())
         deferred, self._deferred_heartbeats = self._deferred_heartbeats, []
         for heartbeat in deferred:
             self._worker_heartbeat(heartbeat, self._clock_ms())
@@ -640,6 +659,8 @@ class ManifestCore:
 
     def _peer_frame(self, frame: Frame, key: bytes, now_ms: int) -> None:
         """Handle a frame of another store. `key`: the public key of the sender, b"" without CURVE."""
+        if self.founders.is_waiting and frame.kind not in (Kind.STORE_HEARTBEAT, Kind.STORE_REMOVED):
+            return
         if frame.kind in (Kind.PEER_TSO, Kind.PEER_IDS):
             self._grants.request(frame, self.host.effects, now_ms)
         elif frame.kind == Kind.PEER_TXN_STATUS:
@@ -661,7 +682,7 @@ class ManifestCore:
         """Send a store heartbeat to all other stores, and record it in this process as well."""
         if not self._replica.not_leader().leader_store:
             self._addresses.add_hints(map(StoreLocation, self._found_stores()), now_ms)
-        self._heartbeat_ms, self._regions_changed = now_ms, False
+        self._heartbeat_ms, self._has_news = now_ms, False
         directory, leaders_seen = self.machine.state.directory, self._status.leaders_seen(now_ms)
         if not self._changes.unchanged("leaders", leaders_seen, directory.changes):
             for seen in leaders_seen:
@@ -689,6 +710,7 @@ class ManifestCore:
             added_learners=self._scheduler.learners.all(),
             labels=labels_of(self._config),
             access_revision=self._access.revision,
+            founding=self.founders.report(self.processes.stores, now_ms),
         )
         body = encode_body(self._heartbeat_delta.outgoing(heartbeat, now_ms))
         frame = encode(Kind.STORE_HEARTBEAT, 0, GROUP_ZERO, body)
@@ -716,6 +738,10 @@ class ManifestCore:
     def _store_heartbeat(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> None:
         if self.heartbeats.is_outdated(heartbeat):
             return  # the shorter logs of an outdated heartbeat would look like a disk that was rolled back
+        accepts_ours = self._round_trips.echoed_ms(heartbeat, self._stopwatch_us(), now_ms) > 0
+        if not self.founders.observe(heartbeat, now_ms, accepts_ours=accepts_ours):
+            self._update_stores(changed=self._store_membership.update(self.host.effects, now_ms))
+            return
         status = self._observe_run(heartbeat, now_ms)
         registered = self.machine.state.store(heartbeat.store.id)
         if status is RunStatus.REFUSED:
@@ -792,7 +818,8 @@ class ManifestCore:
                     directory.note_leader(status.region.id, leader.store_id, status.term)
         elif frame.kind == Kind.REGISTER:
             register = _register.decode(frame.body)
-            if self.moves.registered(register.worker_id, self.host.effects, now_ms):
+            # A worker repeats its request until it gets its regions.
+            if not self.founders.is_waiting and self.moves.registered(register.worker_id, self.host.effects, now_ms):
                 self.processes.register(register, self.host.effects)
         elif frame.kind == Kind.MOVE:
             report = moves.decode_progress(frame.body)
@@ -814,7 +841,7 @@ class ManifestCore:
         changed = self.processes.heartbeat(heartbeat, self.host.effects, now_ms, writable=writable)
         came_or_went = heartbeat.full and replicas != len(self._status.loads(now_ms))
         leads_new_region = any(one.role == "leader" and not one.durable for one in heartbeat.regions)
-        self._regions_changed |= changed or came_or_went or leads_new_region
+        self._has_news |= changed or came_or_went or leads_new_region
 
     # ---- status ----------------------------------------------------------------------------------------------------
 

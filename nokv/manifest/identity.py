@@ -34,6 +34,8 @@ class StoreIdentity(Struct, array_like=True, frozen=True):
     nonce: bytes = b""
     """A random value that distinguishes this data directory from another directory that was started with the same store
     id."""
+    awaits_founders: bool = False
+    """The cluster is not founded yet, as far as this store knows (stores/founders.py)."""
 
     def describe(self) -> str:
         """One line for logs: `store 1 of cluster 77, 2 workers`."""
@@ -195,6 +197,14 @@ def write_nonce(engine: Engine, identity: StoreIdentity, nonce: bytes) -> StoreI
     named = msgspec.structs.replace(identity, nonce=nonce)
     engine.put(ColumnFamily.META, STORE_IDENTITY_KEY, msgspec.msgpack.encode(named))
     return named
+
+
+def write_founded(engine: Engine) -> None:
+    """Write to the open transaction that the cluster is founded. REQUIRES: there is an identity."""
+    stored = read_identity(engine)
+    assert stored is not None
+    founded = msgspec.structs.replace(stored, awaits_founders=False)
+    engine.put(ColumnFamily.META, STORE_IDENTITY_KEY, msgspec.msgpack.encode(founded))
 
 
 def retire(engine: Engine) -> None:

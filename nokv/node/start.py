@@ -7,6 +7,7 @@ line to stderr and returns an exit code of nokv.runtime.exit_codes.
 
 import json
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable, Mapping
@@ -28,7 +29,7 @@ from nokv.node.admin import Address, AdminClient, AdminError
 from nokv.node.local_nodes import title_of
 from nokv.node.runtime_settings import CHANGEABLE
 from nokv.node.settings import Settings, with_changes
-from nokv.node.startup import joining, preflight, readmission, rehoming, summary
+from nokv.node.startup import joining, preflight, readmission, rehoming, separate_recovery, summary
 from nokv.node.startup.seeds import SeedDiscovery
 from nokv.node.supervision.children import ChildSpec, node_children
 from nokv.node.supervision.code_changes import CodeChanges, node_trial, run_or_replace
@@ -39,12 +40,13 @@ from nokv.node.supervision.supervisor import Supervisor
 from nokv.node.supervision.supervisor_status import SupervisorStatus
 from nokv.proto.control import StatusReply
 from nokv.proto.ids import StoreId
-from nokv.proto.stats import SERVING
+from nokv.proto.stats import AWAITS_FOUNDERS, SERVING
 from nokv.router.curve import KeyFileError, check_allow_files, node_keys
 from nokv.runtime import process
 from nokv.runtime.exit_codes import CHILD_OUTDATED, EXIT_CONFIG, EXIT_DATA_DIR, EXIT_FINE, EXIT_UNEXPECTED
 from nokv.runtime.process import ProcessRefused
 from nokv.runtime.text_files import is_utf8
+from nokv.runtime.topology import TopologyError, absent_founders
 from nokv.settings.values import DEFAULT_ORIGIN, DEPENDENT_ORIGIN, RUN_TIME_ORIGIN, flatten
 from nokv.status.process_status import router_name, worker_name
 from nokv.status.server.tokens import TokenFileError, read_tokens
@@ -53,6 +55,9 @@ from nokv.storage.engine import CorruptionError, StorageError
 
 STATUS_TIMEOUT_MS: Final = 200
 """Timeout of the status request to a node that is starting. The supervisor waits for it."""
+FOUNDERS_WAIT_MS: Final = 15_000
+"""A node that has waited this long for the other founders counts as started. Otherwise `systemctl start` on the first
+machine would not return until all machines are started."""
 
 
 def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_only: bool = False) -> int:
@@ -61,6 +66,7 @@ def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_onl
         process.check_interpreter()
         settings = load()
         preflight.check_bind(settings.config)
+        _check_found_without(settings)
         if settings.config.listen.http_token_file:
             read_tokens(settings.config.listen.http_token_file)
         cpus = pinning.read_cpus()
@@ -83,6 +89,13 @@ def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_onl
         return _refuse(str(refused), EXIT_DATA_DIR)
     except StorageError as error:
         return _refuse(str(error), EXIT_UNEXPECTED)
+
+
+def _check_found_without(settings: Settings) -> None:
+    try:
+        absent_founders(settings.config.node.found_without, settings.topology)
+    except TopologyError as error:
+        raise ConfigError("node.found_without", str(error)) from error
 
 
 def resolve(config: NodeConfig, cpus: pinning.Cpus, environ: Mapping[str, str]) -> NodeConfig:
@@ -146,6 +159,9 @@ class _Node:
         self._console = Console(self._dropped_lines)
         self._code_changes = CodeChanges(node_trial(config.node.data_dir, sys.argv[1:]), self._log)
         self._status: StatusReply | None = None
+        """The status with which the node has become ready; None while it starts or waits for other founders."""
+        self._refusal: ProcessRefused | None = None
+        """Why the running node was told to stop."""
 
     def run(self) -> int:
         """Lock the directories, prepare the start, and supervise the processes until they have ended.
@@ -162,6 +178,7 @@ class _Node:
             self._wait_for_ports()
             ports.enter_context(preflight.claimed_ports(self._config, log=partial(self._log, "warning")))
             self._join(data)
+            self._refuse_separate_recovery()
             run_dir_lock = rundir.make(self._run_dir)
             self._settle_pinning()
             self._write_effective(self._config, self._settings.origins)
@@ -175,11 +192,16 @@ class _Node:
             directories = [data.path, *(data.path / child.part for child in children)]
             for warning in (*self._settings.warnings, *preflight.warn_of_network_file_systems(directories)):
                 self._log("warning", warning)
+            if self._config.node.found_without:
+                text = "with it, nodes that have lost their data may found a second, empty cluster"
+                self._log("warning", f"remove node.found_without (--found-without) once the cluster runs: {text}")
             above: int | None = 0
             while above is not None:
                 preflight.refuse_missing(data, children)
                 run = begin_start(data.path, above=above)
                 code = self._supervise(children, data)
+                if self._refusal is not None:
+                    raise self._refusal
                 if code != CHILD_OUTDATED:
                     return code
                 manager = self._service_manager()
@@ -247,6 +269,25 @@ class _Node:
         finally:
             # Closing waits until pending host name lookups have ended, so another thread does it.
             Thread(target=admin.close, name="ask-others", daemon=True).start()
+
+    def _refuse_separate_recovery(self) -> None:
+        """Raise ProcessRefused if a survivor of another recovery runs; see separate_recovery.py."""
+        recovery = separate_recovery.last_recovery(Path(self._config.node.data_dir))
+        if recovery is None:
+            return
+        admin = AdminClient(self._keys)
+        try:
+            separate_recovery.refuse_separate_recovery(recovery, StoreId(self._config.node.store_id), admin)
+        finally:
+            Thread(target=admin.close, name="ask-lost", daemon=True).start()
+
+    def _stop_beside_separate_recovery(self) -> None:
+        """Repeat the check for a node that runs, and stop the node in order if it fails."""
+        try:
+            self._refuse_separate_recovery()
+        except ProcessRefused as refusal:
+            self._refusal = refusal
+            os.kill(os.getpid(), signal.SIGTERM)
 
     def _move_regions(self, data: DataDir) -> None:
         """Move regions between workers if the number of workers has changed; see rehoming.py."""
@@ -320,6 +361,8 @@ class _Node:
         except AdminError as error:
             return error.reason
         node = status.node
+        if waits := next((problem for problem in node.problems if problem.kind == AWAITS_FOUNDERS), None):
+            return waits.cause if node.uptime_ms < FOUNDERS_WAIT_MS else None
         missing = [str(worker.worker_id) for worker in node.workers if worker.state not in SERVING]
         if missing or len(node.workers) < self._config.node.workers:
             return f"workers {', '.join(missing) or '?'} are not up"
@@ -337,7 +380,9 @@ class _Node:
         return Address(self._config.listen.client, self._server_key)
 
     def _on_ready(self, took_ms: int) -> None:
-        assert self._status is not None
+        if self._status is None:
+            return
+        Thread(target=self._stop_beside_separate_recovery, name="ask-lost", daemon=True).start()
         try:
             routes = self._admin.routes(self._address())
         except AdminError as error:

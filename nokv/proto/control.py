@@ -17,7 +17,7 @@ from nokv.proto.labels import NO_LABELS, Labels, Layout
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region
 from nokv.proto.stats import NodeStatus, NodeSummary, RouterStats, WorkerStats
-from nokv.proto.stores import ChangeStore, LogExtent, RegisterStore, StoreLocation, StoreStart
+from nokv.proto.stores import ChangeStore, FoundingReport, LogExtent, RegisterStore, StoreLocation, StoreStart
 from nokv.proto.stores import StoreInfo as StoreInfo
 
 # ---- stores and routes ----------------------------------------------------------------------------------------------
@@ -424,6 +424,8 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
 
     access_revision: int = 0
     """The revision of the last change of users or roles that the sender has applied."""
+    founding: FoundingReport | None = None
+    """None: the sender runs an older version."""
 
 
 STATUS_PAGE_PATH: Final = "/api/v1/self"

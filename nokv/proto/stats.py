@@ -199,6 +199,8 @@ class GcStats(Struct, array_like=True, frozen=True, gc=False):
     lifetime_ms: int = 0
 
 
+AWAITS_FOUNDERS: Final = "awaits-founders"
+"""The kind of the problem that a new store reports while it waits for the other founders of its cluster."""
 RECOVER_REMEDY: Final = "stop the other nodes, and run nokv-node recover --data-dir DIR"
 """What helps if the nodes of a majority are lost for good. Removing a node needs a majority."""
 

@@ -260,6 +260,17 @@ class DecommissionReply(Struct, array_like=True, frozen=True):
 # ---- between stores -------------------------------------------------------------------------------------------------
 
 
+class FoundingReport(Struct, array_like=True, frozen=True):
+    """Whether the sender of a heartbeat has founded or joined its cluster (nokv.manifest.stores.founders).
+
+    `nonces`: the data directories that the sender knows. None: left out, because all stores are founded and send
+    heartbeats.
+    """
+
+    is_founded: bool
+    nonces: dict[StoreId, bytes] | None = None
+
+
 class StoreRemoved(Struct, array_like=True, frozen=True):
     """Tells a store that it has left the cluster and must stop for good.
 

@@ -211,6 +211,25 @@ def with_listed_addresses(members: Sequence[StoreInfo], listed: Sequence[StoreIn
     return tuple(by_id.get(member.id, member) for member in members)
 
 
+def absent_founders(text: str, topology: Topology | None) -> tuple[StoreId, ...]:
+    """Parse `node.found_without`: the stores for which a new cluster does not wait.
+
+    Raises:
+        TopologyError: a store is not in the topology, or the others are no majority.
+    """
+    if not text:
+        return ()
+    if topology is None:
+        raise TopologyError("", "only a node with a topology file waits for other stores: remove this setting")
+    listed = {str(store.id): store.id for store in topology.stores}
+    names = {name.strip() for name in text.split(",")}
+    for name in sorted(names):
+        _require(name in listed, "", f"{name!r} is none of the store ids in the topology file: {', '.join(listed)}")
+    left = len(listed) - len(names)
+    _require(2 * left > len(listed), "", f"{left} of {len(listed)} stores are no majority, and cannot elect a leader")
+    return tuple(sorted(listed[name] for name in names))
+
+
 def parse_key(where: str, text: str) -> bytes:
     """Parse the start or end key of a region: the inverse of `key_text`.
 

@@ -10,6 +10,7 @@ Layout of a node's directory (each part is created when it is first needed):
     START         number of the node's newest run here, and its random token
     JOIN          how the store joined a running cluster, if it did (`JoinRecord`)
     RECOVERY      the plan of the last recovery, if there was one, beside the reports (nokv.cli.recover)
+    before-recovery-TS/   a copy of this directory from before a recovery (nokv.recovery.kept_copy)
     worker-00/    worker 0: LOCK VERSION wal/ lmdb/
     worker-01/    ...
     worker-02.gone/   directory of a removed worker, being deleted
@@ -69,6 +70,7 @@ LOCK_FILE: Final = "LOCK"
 STAMP_FILE: Final = "VERSION"
 STAMP_FILE_NEW: Final = "VERSION.new"
 START_FILE: Final = "START"
+PLAN_FILE: Final = "RECOVERY"
 START_FILE_BYTES: Final = 256
 START_TOKEN_BYTES: Final = 8
 MANIFEST_PART: Final = "manifest"

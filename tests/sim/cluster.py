@@ -42,14 +42,14 @@ class Cluster:
         infos = tuple(StoreInfo(StoreId(at), f"c{at}:1", f"p{at}:1") for at in range(1, options.stores + 1))
         topology = presplit(CLUSTER_ID, infos, regions=options.regions, replicas=options.replicas)
         self.regions: Final = topology.regions
-        founding = Founding(CLUSTER_ID, infos, topology.regions, topology.leaders, topology.next_id())
+        self._founding: Final = Founding(CLUSTER_ID, infos, topology.regions, topology.leaders, topology.next_id())
         self.sites: Final = Sites()
         self.addresses: Final = {info.client_addr: int(info.id) for info in infos}
         self.joined: Final[list[int]] = []
         """Stores that have joined during the run."""
         self.joining = False
         """Whether a node has requested to join and has no response yet."""
-        self.nodes: Final = {int(info.id): self._node(info.id, founding) for info in infos}
+        self.nodes: Final = {int(info.id): self._founder(info.id, waits=False) for info in infos}
 
         self.damaged_store = 0
         """The only store whose disk may be damaged."""
@@ -60,6 +60,20 @@ class Cluster:
         self._calm_since_us: int | None = loop.now_us
         self.breaking = False
         self.kill_client: Callable[[int], None] = lambda _seat: None
+
+    def _founder(self, store_id: int, *, waits: bool) -> Node:
+        absent = () if waits else tuple(info.id for info in self._founding.stores)
+        return self._node(store_id, replace(self._founding, absent=absent))
+
+    def empty_disks(self, store_id: int, *, waits: bool = True) -> Node:
+        """Give a stopped founder empty disks. Returns the node with the old disks, which can be put back into `nodes`.
+
+        `waits` False: the node does not wait for the other founders, as in version 0.3.
+        """
+        before, self.nodes[store_id] = self.nodes[store_id], self._founder(store_id, waits=waits)
+        assert not before.on
+        self.nodes[store_id].after_turn = before.after_turn
+        return before
 
     def _node(self, store_id: int, founding: Founding) -> Node:
         options, rng, at = self.options, self._rng, (store_id - 1) % self.options.stores

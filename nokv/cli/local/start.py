@@ -18,6 +18,7 @@ FLAGS = {
     "run_dir": "node.run_dir",
     "topology": "node.topology",
     "join": "node.join",
+    "found_without": "node.found_without",
     "pin": "node.pin",
     "drain_timeout": "node.drain_timeout_s",
     "listen": "listen.client",
@@ -53,6 +54,11 @@ FLAGS = {
     "--join",
     metavar="HOST:PORT,...",
     help="Join the running cluster of these nodes. Keep this flag for all later starts.",
+)
+@click.option(
+    "--found-without",
+    metavar="ID,...",
+    help="Found a new cluster without waiting for these stores of the topology file. Only for the first start.",
 )
 @click.option(
     "--label",

@@ -5,7 +5,8 @@ down does not know that. So other stores answer its heartbeats with STORE_REMOVE
 that has lost its data, and to a run that was refused (runs.py).
 
 - Router, workers and this process always have the same list of stores.
-- A store ends only if group 0 allows it, according to its own replica or to another store.
+- A store ends only if group 0 allows it, according to its own replica or to another store, or if it has just founded a
+  cluster that exists already (founders.py).
 - The process ends only after it has durably recorded that the store has left.
 """
 
@@ -17,6 +18,7 @@ from nokv.control.state import ControlState
 from nokv.manifest.identity import LostDataError, OutdatedDataError, retire
 from nokv.manifest.processes import Processes
 from nokv.manifest.stores.addresses import Addresses
+from nokv.manifest.stores.founders import Founders
 from nokv.manifest.stores.lifecycle import StoreLifecycle
 from nokv.manifest.stores.runs import RefusedRun, Runs
 from nokv.proto.control import StoreHeartbeat, StoreInfo, Stores
@@ -50,6 +52,7 @@ class StoreMembership:
         engine: Engine,
         addresses: Addresses,
         runs: Runs,
+        founders: Founders,
     ) -> None:
         self._own: Final = own
         self._state: Final = state
@@ -58,6 +61,7 @@ class StoreMembership:
         self._engine: Final = engine
         self._addresses: Final = addresses
         self._runs: Final = runs
+        self._founders: Final = founders
         self._first: Final = processes.stores
         """The stores to use while the registry is empty, before the first snapshot of group 0."""
         # The first message to the router must already contain the stores that may connect.
@@ -78,7 +82,7 @@ class StoreMembership:
         self._extra_stores = extra_stores
         processes = self._processes
         stores = self._addresses.choose(self._state.stores() or self._first, now_ms)
-        removed_store_keys, nonces = self._state.removed_store_keys(), self._state.nonces()
+        removed_store_keys, nonces = self._state.removed_store_keys(), self._founders.nonces()
         if (stores, removed_store_keys, nonces) != (processes.stores, processes.removed_store_keys, processes.nonces):
             processes.removed_store_keys, processes.nonces = removed_store_keys, nonces
             processes.push_stores(stores, effects)
@@ -116,6 +120,7 @@ class StoreMembership:
         data."""
         store_id, record = heartbeat.store.id, self._state.store_record(heartbeat.store.id)
         if record is None:
+            self._founders.is_foreign(heartbeat, now_ms)  # the id may belong to a store that has joined since
             return False
         if record.last is not None:
             return self.received_from(record.last, effects, now_ms)
@@ -166,7 +171,7 @@ class StoreMembership:
         elif not self._can_end_since_ms:
             self._can_end_since_ms = now_ms
         self._must_end |= bool(self._can_end_since_ms) and now_ms - self._can_end_since_ms >= LAST_VOTE_MS
-        if self._must_end and writable and not self.retired:
+        if (self._must_end or self._founders.gives_way) and writable and not self.retired:
             retire(self._engine)
             self.retired = True
         return self.retired

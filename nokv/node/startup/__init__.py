@@ -6,6 +6,7 @@ Used by `nokv.node.start`:
     joining.py      registers a new store with a running cluster
     rehoming.py     moves regions between workers if the number of workers has changed
     readmission.py  waits until a store with outdated data may take part again
+    separate_recovery.py  refuses to run beside a survivor that was recovered with another plan
     seeds.py        asks the nodes of `--join` for new addresses while the control plane has no leader
     summary.py      formats the lines that a starting node prints
 """

@@ -86,9 +86,11 @@ class Cores:
         may_join: Callable[[str], bool] | None = None,
         labels: Mapping[StoreId, Labels] | None = None,
         data_format: int = FIRST_FORMAT,
+        waits: bool = False,
         **manifest: int,
     ) -> None:
-        """Found the cluster. `latency_ms` is the shortest delay of a message."""
+        """Found the cluster. `latency_ms` is the shortest delay of a message. `waits`: the founders wait for each other
+        as real nodes do; otherwise each begins at once, as in a cluster that version 0.3 has founded."""
         self.rng = Random(seed)
         self.gc = gc or GcSection()
         self.proposals_max = proposals_max
@@ -112,7 +114,7 @@ class Cores:
         self.requests = 0
         infos = tuple(store(at) for at in range(1, stores + 1))
         listed = regions or (region(1, stores=tuple(range(1, stores + 1))),)
-        founding = Founding(CLUSTER, infos, listed, {}, 1000)
+        founding = Founding(CLUSTER, infos, listed, {}, 1000, absent=() if waits else tuple(info.id for info in infos))
         self.nodes = {info.id: Node(founding, at=info.peer_addr, data_format=data_format) for info in infos}
         for at in self.nodes:
             self.start(at)

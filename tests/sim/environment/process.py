@@ -5,13 +5,14 @@ A killed process loses its memory. A suspended process (SIGSTOP) only loses time
 
 - A pass takes virtual time. Messages that arrive during a pass wait for the next one, and the pass sends its
   own messages at its end.
-- An exception that is no storage error is a bug and ends the run.
+- An exception that is neither a storage error nor the refusal of an empty disk is a bug and ends the run.
 """
 
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from nokv.manifest.identity import LostDataError
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_FINE, EXIT_RETIRED, EXIT_UNEXPECTED
 from nokv.storage.engine import CorruptionError, StorageError
 from nokv.storage.wal.log import Wal
@@ -76,6 +77,9 @@ class Process:
         self.stall_us = 0
         try:
             again_us = self.run_pass()
+        except LostDataError:
+            self.exit(EXIT_RETIRED)
+            return
         except CorruptionError:
             self.exit(EXIT_DATA_DIR)
             return

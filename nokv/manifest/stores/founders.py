@@ -1,0 +1,245 @@
+"""Founds a cluster only with all stores of its topology, and keeps stores of another history out.
+
+An empty data directory cannot tell whether its cluster is new, or whether its data are lost. If a majority of empty
+directories were enough, they would form a second, empty cluster with the same id while the store with the data is down.
+So a new founder *waits*: its replica of group 0 takes part in nothing, and its workers get no regions. The founders
+agree on their data directories in store heartbeats:
+
+1. When a founder hears all others, it *pins* them: it durably writes their nonces to its registry. From then on it
+   refuses other directories of these stores.
+2. When all others report the same nonces, it durably records that the cluster is founded, and stops waiting.
+
+- No request is served before every founder has pinned all directories. So any one founder that has kept its disk
+  prevents a second founding.
+- A waiting founder also stops waiting if one founded store knows its nonce. So it needs no founder that is lost by
+  then.
+- A founded store that does not know the nonce only gives its own consent. So does a store of an older version, which
+  never waits, once it accepts the founder's heartbeats.
+- A store that knows this store by another nonce belongs to *another history*. If it is a founder, the nonces in the
+  registry keep it out (membership.py). This module does the same for stores that had joined that history.
+"""
+
+import logging
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
+
+from msgspec import Struct
+
+from nokv.control.state import ControlState
+from nokv.manifest.identity import LostDataError, StoreIdentity, write_founded
+from nokv.manifest.stores.runs import SILENT_MS
+from nokv.proto.control import PutStore, StoreHeartbeat
+from nokv.proto.ids import StoreId
+from nokv.proto.stats import AWAITS_FOUNDERS, RECOVER_REMEDY, Problem
+from nokv.proto.stores import FoundingReport, StoreInfo
+from nokv.storage.engine import Engine
+
+LOG_FIRST_MS: Final = 3000
+"""Time after which a founder logs that it waits. Nodes that are started together need less."""
+LOG_AGAIN_MS: Final = 60_000
+YOUNG_MS: Final = 30_000
+"""A founder gives way to a store of another history that appears within this time after the founding, because that
+store was running all along. Later the new cluster may have data, so it only refuses the store."""
+FORGET_MS: Final = 60_000
+"""How long a store of another history is reported after its last heartbeat."""
+
+log = logging.getLogger("nokv.manifest")
+
+
+class _Heard(Struct, frozen=True):
+    """The last heartbeat of a store that has no objection to this store's directory."""
+
+    nonce: bytes
+    is_founded: bool
+    known: Mapping[StoreId, bytes]
+    at_ms: int
+
+
+class Founders:
+    """The founding of the cluster, as this store sees it. Times are monotonic milliseconds."""
+
+    def __init__(
+        self,
+        identity: StoreIdentity,
+        awaited: Collection[StoreId],
+        state: ControlState,
+        engine: Engine,
+        *,
+        now_ms: int,
+        has_founded: bool,
+    ) -> None:
+        """`awaited`: the other founders that are needed. `has_founded`: this process has founded the store."""
+        self._own: Final = identity.store_id
+        self._nonce: Final = identity.nonce
+        self._awaited: Final = awaited
+        self._state: Final = state
+        self._engine: Final = engine
+
+        # An older version ignores the flag, and may have served the cluster since.
+        self.is_waiting = identity.awaits_founders and not state.tso_ahead
+        self._pinned = dict(state.nonces())
+        """While the store waits: the nonces that are durable."""
+        self._unsaved: FoundingReport | None = None
+        """The report that becomes true with the next checkpoint."""
+        self._heard: Final[dict[StoreId, _Heard]] = {}
+        self._founded_seen_ms: Final[dict[StoreId, int]] = {}
+        self._foreign: Final[dict[StoreId, tuple[StoreInfo, int]]] = {}
+        self._young_until_ms = now_ms + YOUNG_MS if has_founded else 0
+        self._next_log_ms = now_ms + LOG_FIRST_MS
+        self.gives_way = False
+        """Whether this store must end for good, because it has founded a cluster that exists already."""
+
+    # ---- heartbeats ------------------------------------------------------------------------------------------------
+
+    def report(self, stores: Iterable[StoreInfo], now_ms: int) -> FoundingReport:
+        """The report for a heartbeat to these stores."""
+        if self.is_waiting:
+            return FoundingReport(is_founded=False, nonces=self._pinned)
+        seen_ms = (self._founded_seen_ms.get(store.id) for store in stores if store.id != self._own)
+        is_needed = any(at_ms is None or now_ms - at_ms >= SILENT_MS for at_ms in seen_ms)
+        return FoundingReport(is_founded=True, nonces=dict(self._state.nonces()) if is_needed else None)
+
+    def observe(self, heartbeat: StoreHeartbeat, now_ms: int, *, accepts_ours: bool) -> bool:
+        """Handle a heartbeat that the router has accepted. Returns False if the sender belongs to another history.
+
+        Args:
+            accepts_ours: the sender has accepted a heartbeat of this process.
+
+        Raises:
+            LostDataError: this store waits, and the sender knows it by another data directory.
+        """
+        if self.is_foreign(heartbeat, now_ms):
+            return False
+        store_id, report = heartbeat.store.id, heartbeat.founding
+        if report is None or report.is_founded:
+            self._founded_seen_ms[store_id] = now_ms
+        else:
+            self._founded_seen_ms.pop(store_id, None)
+        if self.is_waiting and report is None and accepts_ours:
+            self._heard[store_id] = _Heard(heartbeat.nonce, True, {}, now_ms)
+        elif self.is_waiting and report is not None and report.nonces is not None:
+            self._heard[store_id] = _Heard(heartbeat.nonce, report.is_founded, report.nonces, now_ms)
+        return True
+
+    def is_foreign(self, heartbeat: StoreHeartbeat, now_ms: int) -> bool:
+        """Whether a heartbeat comes from a store that has joined another history. Raises as `observe`."""
+        store, report = heartbeat.store, heartbeat.founding
+        if report is None or report.nonces is None:
+            return store.id in self._foreign
+        if report.nonces.get(self._own, self._nonce) == self._nonce:
+            self._foreign.pop(store.id, None)
+            return False
+        if self.is_waiting:
+            raise LostDataError(self._own)
+        if self._state.store_record(store.id) is not None:
+            return False
+        if store.id not in self._foreign:
+            problem = _other_history(store)
+            log.error("%s; %s", problem.cause, problem.remedy)
+            self.gives_way |= now_ms < self._young_until_ms
+        self._foreign[store.id] = (store, now_ms)
+        return True
+
+    def nonces(self) -> tuple[tuple[StoreId, bytes], ...]:
+        """The nonces for the routers: those of the registry, and one that matches no directory for each store of
+        another history."""
+        registered = self._state.nonces()
+        if not self._foreign:
+            return registered
+        return tuple(sorted((dict.fromkeys(self._foreign, b"foreign") | dict(registered)).items()))
+
+    # ---- founding --------------------------------------------------------------------------------------------------
+
+    @property
+    def wants_checkpoint(self) -> bool:
+        """Whether a step waits until it is durable."""
+        return self._unsaved is not None
+
+    def advance(self, now_ms: int) -> None:
+        """Write the next step, if the others allow one. REQUIRES: the store waits, and the engine can be written."""
+        if self._unsaved is not None:
+            return
+        heard = self._recent(now_ms)
+        witnesses = [one for one in heard.values() if self._own in one.known]
+        founded = next((one for one in witnesses if one.is_founded), None)
+        if founded is not None:
+            self._write(founded.known, is_founded=True)
+        elif self._own in self._pinned and not self._missing(now_ms):
+            self._write({}, is_founded=True)
+        elif all(store_id in heard for store_id in self._awaited):
+            self._write({self._own: self._nonce} | {id_: heard[id_].nonce for id_ in self._awaited}, is_founded=False)
+        elif witnesses:  # that founder awaits fewer stores, or reaches more of them
+            self._write(witnesses[0].known, is_founded=False)
+
+    def _write(self, nonces: Mapping[StoreId, bytes], *, is_founded: bool) -> None:
+        for store in self._state.stores():
+            if nonces.get(store.id) and store.id not in self._pinned:
+                self._state.apply(PutStore(store, nonces[store.id]))
+        pinned = dict(self._state.nonces())
+        if is_founded:
+            write_founded(self._engine)
+        if is_founded or pinned != self._pinned:
+            self._unsaved = FoundingReport(is_founded, pinned)
+
+    def checkpointed(self, now_ms: int) -> bool:
+        """Handle the end of a checkpoint. Returns whether the report has changed."""
+        saved, self._unsaved = self._unsaved, None
+        if saved is None:
+            return False
+        self._pinned = saved.nonces or {}
+        if saved.is_founded:
+            self.is_waiting, self._young_until_ms = False, now_ms + YOUNG_MS
+            log.info("the cluster is founded")
+        return True
+
+    def _recent(self, now_ms: int) -> dict[StoreId, _Heard]:
+        return {
+            store_id: one
+            for store_id, one in self._heard.items()
+            if now_ms - one.at_ms < SILENT_MS and self._pinned.get(store_id, one.nonce) == one.nonce
+        }
+
+    def _missing(self, now_ms: int) -> list[StoreId]:
+        """The awaited founders that are silent, or else those that have not pinned the same directories."""
+        heard = self._recent(now_ms)
+        ours = {id_: self._pinned.get(id_) for id_ in (self._own, *self._awaited)}
+
+        def consents(one: _Heard) -> bool:
+            return one.is_founded or ours.items() <= one.known.items()
+
+        silent = [id_ for id_ in self._awaited if id_ not in heard]
+        return silent or [id_ for id_ in self._awaited if not consents(heard[id_])]
+
+    # ---- for the operator ------------------------------------------------------------------------------------------
+
+    def problems(self, now_ms: int) -> tuple[Problem, ...]:
+        """The founders that this store waits for, and stores of another history. Logs a long wait."""
+        problems = [_other_history(store) for store, at_ms in self._foreign.values() if now_ms - at_ms < FORGET_MS]
+        if self.is_waiting and (missing := self._missing(now_ms)):
+            problems.append(problem := _awaits([store for store in self._state.stores() if store.id in missing]))
+            if now_ms >= self._next_log_ms:
+                self._next_log_ms = now_ms + LOG_AGAIN_MS
+                log.warning("%s; %s", problem.cause, problem.remedy)
+        return tuple(problems)
+
+
+def _awaits(missing: list[StoreInfo]) -> Problem:
+    names = ", ".join(f"store {store.id} at {store.peer_addr}" for store in missing)
+    return Problem(
+        AWAITS_FOUNDERS,
+        f"nodes with empty data directories wait for {names}, because founding a cluster needs all stores of the "
+        "topology file",
+        "start these stores, and check that all nodes reach each other. If the cluster has run before, the waiting "
+        f"nodes have lost their data: mount their disks, or {RECOVER_REMEDY} on the nodes with data. Only if the "
+        f"cluster is new, you may start the waiting nodes with --found-without {','.join(str(s.id) for s in missing)}",
+        others=tuple(store.id for store in missing),
+    )
+
+
+def _other_history(store: StoreInfo) -> Problem:
+    return Problem(
+        "other-history",
+        f"store {store.id} at {store.client_addr} has data of an earlier history of this cluster, and is refused",
+        "to keep the earlier data, stop all nodes and run nokv-node recover with the directories of that history; "
+        f"otherwise stop store {store.id} and empty its data directory",
+    )

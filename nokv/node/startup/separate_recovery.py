@@ -1,0 +1,66 @@
+"""Keeps survivors that were recovered with separate plans from running beside each other.
+
+Each plan of a recovery gives up the stores that it does not name. So survivors of separate plans send each other
+nothing, and would serve as two clusters with the same id. A recovered node therefore asks at the addresses of the
+stores that it has given up. It asks before its processes start, and again when they run, so that of two nodes that
+start together at least one finds the other.
+"""
+
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from nokv.node.admin import Address, AdminClient, AdminRequest, status_request
+from nokv.proto.control import StatusReply
+from nokv.proto.frame import Kind, encode_body
+from nokv.proto.ids import ClusterId, StoreId
+from nokv.proto.stores import StoreInfo, StoresReply, StoresRequest, StoreState
+from nokv.runtime.exit_codes import EXIT_DATA_DIR
+from nokv.runtime.process import ProcessRefused
+from nokv.storage.datadir import PLAN_FILE
+
+ANSWER_MS: Final = 500
+"""Time that the lost stores have to answer. Usually none does, so each start of a survivor takes this much longer."""
+
+
+class LastRecovery(Struct, frozen=True):
+    """The fields of a plan (nokv.recovery.plan) that name the stores that it has given up."""
+
+    cluster_id: ClusterId
+    lost: tuple[StoreInfo, ...]
+
+
+def last_recovery(data_dir: Path) -> LastRecovery | None:
+    """The last recovery of a directory. None if there was none, or its plan was removed."""
+    try:
+        return msgspec.json.decode((data_dir / PLAN_FILE).read_bytes(), type=LastRecovery)
+    except (OSError, msgspec.DecodeError):
+        return None
+
+
+def refuse_separate_recovery(recovery: LastRecovery, own: StoreId, admin: AdminClient) -> None:
+    """Refuse to run beside a store that the recovery has given up, and that has given up this store in turn.
+
+    Raises:
+        ProcessRefused: such a store answers (exit code 6).
+    """
+    addresses = {store: Address(store.client_addr, store.server_key) for store in recovery.lost}
+    requests = {store: status_request(address) for store, address in addresses.items()}
+    body = encode_body(StoresRequest(include_removed=True, any_store=True))
+    requests = {
+        store: AdminRequest(addresses[store], Kind.STORE_LIST, body)
+        for store, answer in admin.request_all(requests, StatusReply, timeout_ms=ANSWER_MS).items()
+        if isinstance(answer, StatusReply)
+        and (answer.node.cluster_id, answer.node.store_id) == (recovery.cluster_id, store.id)
+    }
+    for store, reply in admin.request_all(requests, StoresReply, timeout_ms=ANSWER_MS).items():
+        views = reply.stores if isinstance(reply, StoresReply) else ()
+        if any(view.info.id == own and view.state is StoreState.TOMBSTONE for view in views):
+            raise ProcessRefused(
+                f"store {own} and store {store.id} at {store.client_addr} were recovered with separate plans, and "
+                "would form two clusters: stop both, and either recover the directories that nokv-node recover has "
+                "kept with one plan, or keep one cluster and empty the data directories of the other",
+                EXIT_DATA_DIR,
+            )

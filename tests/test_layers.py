@@ -264,6 +264,7 @@ PURE = [
     "manifest.group_zero.oracle",
     "manifest.stores.lifecycle",
     "recovery.control_plane",
+    "recovery.histories",
     "recovery.plan",
     "recovery.ranges",
     "recovery.replay",

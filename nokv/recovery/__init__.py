@@ -9,12 +9,13 @@ reasons.
 
 - A survey changes nothing, and a plan depends only on the surveys.
 - A rewrite can be repeated after a crash at any point. The store does not start in between.
-- Only `directory` opens files and reads a clock, so the simulator runs all other modules unchanged.
+- Only `directory` and `kept_copy` open files or read a clock, so the simulator runs all other modules unchanged.
 
 Files:
 
     replay          applies the logs of a stopped store without Raft
     survey          what one store has after its replay
+    histories       refuses stores that were founded again or recovered separately
     ranges          chooses the replica of each key range
     transactions    decides the locks, and finds transactions that are incomplete
     control_plane   the new state of group 0
@@ -22,4 +23,5 @@ Files:
     report          the plan as operators and their programs read it
     rewrite         changes a store as the plan says
     directory       opens the data directory of a stopped node
+    kept_copy       copies a data directory before its rewrite
 """

@@ -123,7 +123,8 @@ def survey_node(node: StoppedNode) -> Survey:
         )
     stamp, now_ms = datadir.inspect(node.path, DirectoryKind.NODE), clocks.wall_ms()
     assert stamp is not None
-    survey = survey_store(node.store, node.identity, NodeFacts(node.start, stamp.format, now_ms, 0))
+    former_nonce = b"" if node.progress is None else node.progress.identity.nonce
+    survey = survey_store(node.store, node.identity, NodeFacts(node.start, stamp.format, now_ms, 0), former_nonce)
     if survey.control is None:
         return survey
     idle_ms = window_age_ms(node.store.manifest.engine, survey.control.tso_ahead, now_ms)

@@ -17,6 +17,7 @@ from nokv.proto.region import Peer, Region, RegionEpoch
 from nokv.proto.stores import StoreInfo, StoreState
 from nokv.recovery import control_plane
 from nokv.recovery.control_plane import COUNTER_GAP, ID_GAP
+from nokv.recovery.histories import history_fault
 from nokv.recovery.ranges import Choice, choose_replicas, has_majority
 from nokv.recovery.survey import ControlSurvey, Position, Survey
 from nokv.recovery.transactions import Transaction, counted_after, examine_transactions
@@ -117,6 +118,7 @@ def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes, needs_loss
         RecoveryRefusedError: the surveys do not belong together, or no majority is lost.
     """
     surveys = sorted(surveys, key=lambda survey: survey.store_id)
+    _check_survivors(surveys)
     source, control = _best_control(surveys)
     state = control_plane.load_state(control.records)
     trusted = _trusted_stores(surveys, state)
@@ -171,8 +173,8 @@ def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes, needs_loss
     )
 
 
-def _best_control(surveys: Sequence[Survey]) -> tuple[StoreId, ControlSurvey]:
-    """The most advanced replica of group 0, and its store. Raises RecoveryRefusedError."""
+def _check_survivors(surveys: Sequence[Survey]) -> None:
+    """Raise RecoveryRefusedError unless these are different stores of one history."""
     first = surveys[0]
     for before, survey in pairwise(surveys):
         if survey.cluster_id != first.cluster_id:
@@ -182,6 +184,18 @@ def _best_control(surveys: Sequence[Survey]) -> tuple[StoreId, ControlSurvey]:
             )
         if survey.store_id == before.store_id:
             raise RecoveryRefusedError(f"store {survey.store_id} is named twice: use only its newest data directory")
+    for survey in surveys:
+        if survey.awaits_founders:
+            raise RecoveryRefusedError(
+                f"store {survey.store_id} has no data: it was started on an empty disk, and has only waited for the "
+                "other founders; leave it out"
+            )
+    if fault := history_fault(surveys):
+        raise RecoveryRefusedError(fault)
+
+
+def _best_control(surveys: Sequence[Survey]) -> tuple[StoreId, ControlSurvey]:
+    """The most advanced replica of group 0, and its store. Raises RecoveryRefusedError."""
     replicas = [(survey.store_id, survey.control) for survey in surveys if survey.control is not None]
     if not replicas:
         raise RecoveryRefusedError("none of these nodes has received the state of the control plane: restore a backup")

@@ -131,6 +131,10 @@ class Survey(Struct, frozen=True, tag="nokv.recovery-survey.v1", tag_field="sche
     """Start timestamp -> number of keys, for the listed transactions whose requests are still in a log."""
     is_retired: bool
     """The store was told that it has left its cluster. Its data can still be backed up."""
+    former_nonce: bytes = b""
+    """The nonce before the store's last recovery."""
+    awaits_founders: bool = False
+    """The store has never taken part in a cluster, because it waited for the other founders."""
 
 
 def fingerprint_of(store: StoppedStore, identity: StoreIdentity, start: StoreStart) -> bytes:
@@ -139,8 +143,10 @@ def fingerprint_of(store: StoppedStore, identity: StoreIdentity, start: StoreSta
     return sha256(msgspec.msgpack.encode((identity, start, positions))).digest()
 
 
-def survey_store(store: StoppedStore, identity: StoreIdentity, facts: NodeFacts) -> Survey:
+def survey_store(store: StoppedStore, identity: StoreIdentity, facts: NodeFacts, former_nonce: bytes = b"") -> Survey:
     """Replay the logs and describe the result. The caller passes overlays, so that the files do not change.
+
+    `former_nonce`: see Survey.
 
     Raises:
         StorageError: the disk failed, or data is damaged.
@@ -161,17 +167,20 @@ def survey_store(store: StoppedStore, identity: StoreIdentity, facts: NodeFacts)
     listed = commits.by_replica()
     replicas = tuple(_describe(one, newest[at], tuple(listed.get(at, ()))) for at, one in enumerate(replayed))
     wanted = {commit.start_ts for replica in replicas for commit in replica.commits}
+    control = _survey_control(store)
     return Survey(
         identity.cluster_id,
         identity.store_id,
         identity.nonce,
         fingerprint,
         facts,
-        _survey_control(store),
+        control,
         replicas,
         commits.listed_after,
         {start_ts: size for start_ts, size in sizes.items() if start_ts in wanted},
         identity.retired,
+        former_nonce,
+        identity.awaits_founders and not (control and control.tso_ahead),
     )
 
 

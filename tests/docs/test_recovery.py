@@ -103,6 +103,7 @@ def test_the_plan_changes_nothing_and_an_interrupted_recovery_is_repeated(
     code, text = run(f"{CONFIRM} --json", directory)
     assert (code, json.loads(text)["first_ts"], content(directory)) == (0, report["first_ts"], before)
     assert json.loads(run("nokv-node doctor --data-dir /var/lib/nokv --json", directory)[1])["counts"]["fail"] == 0
+    assert "lost for good: store 2" in run(PLAN, json.loads(text)["kept"][0])[1]
 
 
 def test_a_survey_finds_a_damaged_value(cluster: LocalCluster, run: Run, tmp_path: Path) -> None:
@@ -113,6 +114,26 @@ def test_a_survey_finds_a_damaged_value(cluster: LocalCluster, run: Run, tmp_pat
     database.write_bytes(database.read_bytes().replace(LONG_VALUE, LONG_VALUE.upper()))
     assert run(SURVEY, directory)[0] == 0
     assert any(replica["is_damaged"] for replica in json.loads(Path("node1.survey").read_text())["replicas"])
+
+
+@pytest.mark.soak
+def test_survivors_that_were_recovered_with_separate_plans_refuse_each_other(run: Run) -> None:
+    with LocalCluster(nodes=3, workers=1, regions=1) as cluster:
+        for node in cluster.nodes:
+            node.kill()
+        first, second, _lost = cluster.nodes
+        assert [run(CONFIRM, cluster.data_root / name)[0] for name in ("node-1", "node-2")] == [0, 0]
+        first.start()
+        with nokv.Client(cluster.url) as db:
+            retry(lambda: db.put(b"key", b"first"))
+            second.start()
+            assert second.exit_code(60) == EXIT_DATA_DIR
+            assert "were recovered with separate plans" in second.log_tail()
+            first.kill()
+            second.start()
+            wait_until(lambda: cluster.status(second).node.leaders, "node 2")
+            with pytest.raises(nokv.NokvError):
+                db.get(b"key", timeout=1.0)
 
 
 def test_survivors_on_several_machines_are_recovered(cluster: LocalCluster, run: Run) -> None:

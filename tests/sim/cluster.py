@@ -20,6 +20,7 @@ from tests.sim.environment.clock import NodeClock
 from tests.sim.environment.loop import US_PER_S, VirtualLoop
 from tests.sim.environment.network import FIRST_CLIENT, Network
 from tests.sim.environment.node import ROUTER, Node, node_config
+from tests.sim.environment.process import LoopProcess
 from tests.sim.environment.router import RouterProcess
 from tests.sim.environment.sites import Sites
 from tests.sim.faults import FAULTS, Fault, Undo
@@ -59,6 +60,8 @@ class Cluster:
         self._healthy_us = 0
         self._calm_since_us: int | None = loop.now_us
         self.breaking = False
+        self.after_turn: Callable[[LoopProcess], None] | None = None
+        """The check of each pass of a node that joins."""
         self.kill_client: Callable[[int], None] = lambda _seat: None
 
     def _founder(self, store_id: int, *, waits: bool) -> Node:
@@ -68,11 +71,11 @@ class Cluster:
     def empty_disks(self, store_id: int, *, waits: bool = True) -> Node:
         """Give a stopped founder empty disks. Returns the node with the old disks, which can be put back into `nodes`.
 
+        The new node has no `after_turn`, because it has forgotten its votes.
         `waits` False: the node does not wait for the other founders, as in version 0.3.
         """
         before, self.nodes[store_id] = self.nodes[store_id], self._founder(store_id, waits=waits)
         assert not before.on
-        self.nodes[store_id].after_turn = before.after_turn
         return before
 
     def _node(self, store_id: int, founding: Founding) -> Node:
@@ -122,7 +125,7 @@ class Cluster:
         store_id = int(record.store_id)
         own = next(info for info in record.stores if info.id == store_id)
         node = self._node(store_id, Founding(CLUSTER_ID, (own,), (), joined=record))
-        node.after_turn = self.nodes[1].after_turn
+        node.after_turn = self.after_turn
         self.nodes[store_id] = node
         self.joined.append(store_id)
         node.start()

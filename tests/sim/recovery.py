@@ -3,8 +3,11 @@
 1. Clients make transfers while faults occur, and regions are split and merged.
 2. Survivors may be cut off for a while, so that they lag. Or the nodes are lost one after the other, so that the last
    writes need the survivors. Then all nodes lose their power.
-3. The recovery runs on the survivors' disks. The power fails at random fault sites, and the rewrite is repeated.
-4. The survivors start, the lost nodes return and must end, and new nodes join. The clients have run all the time.
+3. In some seeds the lost founders return with empty disks while the survivors are stopped. They must not serve. Or they
+   found the cluster again as version 0.3 did, and a plan with one of them must be refused.
+4. The recovery runs on the survivors' disks. The power fails at random fault sites, and the rewrite is repeated.
+5. The survivors start, the lost nodes return with their old or with empty disks and must end, and new nodes join. The
+   clients have run all the time.
 
 Besides the checks of world.py, the run requires:
 
@@ -64,6 +67,10 @@ REPLICATED_WITHIN_US: Final = 60 * US_PER_S
 WRONG_CLOCK_MS: Final = 3_600_000
 UNNOTICED_SHARE: Final = 0.2
 """Probability that the lost nodes form their old cluster before they reach a survivor."""
+EMPTY_SHARE: Final = 0.4
+"""Probability that the lost founders have empty disks when they return after the recovery."""
+SERVES_EMPTY_US: Final = 5 * US_PER_S
+"""Time in which founders that do not wait for the others elect their leaders."""
 POLL_US: Final = 100 * MS
 
 
@@ -135,6 +142,9 @@ class RecoveryWorld(World):
         self._rng: Final = Random(f"recovery {options.seed}")
         self._control_written: Final[dict[int, tuple[int, int]]] = {}
         """Store -> number of writes to the log of group 0, and the time of the last one."""
+        for store_id in self.cluster.stores():
+            self.cluster.empty_disks(store_id)  # the founders wait for each other
+            self.cluster.nodes[store_id].after_turn = self.cluster.after_turn
         self._note_control_writes()
 
     def _run_faults(self) -> None:
@@ -144,15 +154,22 @@ class RecoveryWorld(World):
         self._lose_majority(survivors)
         lost = [store_id for store_id in cluster.stores() if store_id not in survivors]
         self.loop.run_for(rng.randrange(3 * US_PER_S))
+        self._return_before_recovery(lost, survivors)
         plan = self._plan([cluster.nodes[store_id] for store_id in survivors])
         if plan is None:  # changes of members have made the survivors a majority
             self._start(cluster.stores())
             return
         for store_id in survivors:
             self._rewrite(cluster.nodes[store_id], plan)
+        lost = [store.id for store in plan.lost if store.id in lost]
+        if rng.random() < EMPTY_SHARE:
+            cluster.faults["empty-disks-after-recovery"] += 1
+            for store_id in self._founders(lost):
+                cluster.empty_disks(store_id)
+            self._run_empty(self._founders(lost))
         self._start(survivors)
         self.loop.run_until_complete(self._wait_until_served(), within_us=3 * SERVES_WITHIN_US)
-        self._return_lost([store.id for store in plan.lost if store.id in lost], survivors)
+        self._return_lost(lost, survivors)
         self._replace_lost(len(survivors))
 
     # ---- the disaster ----------------------------------------------------------------------------------------------
@@ -226,6 +243,60 @@ class RecoveryWorld(World):
                 self._control_written[store_id] = (appends, self.loop.now_us)
         self.loop.after(POLL_US, self._note_control_writes)
 
+    # ---- empty disks -----------------------------------------------------------------------------------------------
+
+    def _return_before_recovery(self, lost: Sequence[int], survivors: Sequence[int]) -> None:
+        """Let the lost founders run on empty disks. Then give them their old disks, with which they may return."""
+        how = self._rng.choice(("", "empty-disks", "founded-again"))
+        if not how:
+            return
+        cluster, founders = self.cluster, self._founders(lost)
+        cluster.faults[how] += 1
+        self._stop(lost)  # a node may have joined during the disaster
+        before = {store_id: cluster.empty_disks(store_id, waits=how == "empty-disks") for store_id in founders}
+        if how == "empty-disks":
+            self._run_empty(founders)
+        else:
+            self._found_again(founders)
+        self._stop(founders)
+        self._check_plan_is_refused([*survivors, self._rng.choice(founders)])
+        cluster.nodes.update(before)
+
+    def _founders(self, store_ids: Sequence[int]) -> list[int]:
+        return [store_id for store_id in store_ids if store_id not in self.cluster.joined]
+
+    def _run_empty(self, founders: Sequence[int]) -> None:
+        """Run founders with empty disks. No other founder runs, so no read may succeed."""
+        self._start(founders)
+        self.loop.run_for(SERVES_EMPTY_US)
+        with suppress(NokvError):
+            read = self.clients.operator.get(self._transfers.bank.accounts[0], timeout=1.0)
+            value = self.loop.run_until_complete(read, within_us=SERVES_WITHIN_US)
+            raise Broken(f"the stores {founders} have empty disks, and answer a read with {value!r}")
+
+    def _found_again(self, founders: Sequence[int]) -> None:
+        """Let founders form a second history, which neither the clients nor the checks of the first one see."""
+        cluster, net = self.cluster, self.cluster.net
+        for store_id in founders:
+            for place in (place for place in cluster.places() if place not in founders):
+                net.cut(store_id, place, Cut.DROP)
+                net.cut(place, store_id, Cut.DROP)
+        watching, net.on_peer_message = net.on_peer_message, lambda _message: None
+        self._start(founders)
+        self.loop.run_for(SERVES_EMPTY_US)
+        self._stop(founders)
+        net.on_peer_message = watching
+        net.heal_all()
+
+    def _check_plan_is_refused(self, store_ids: Sequence[int]) -> None:
+        """The last of these stores has had empty disks."""
+        surveys = [self._survey(self.cluster.nodes[store_id]) for store_id in store_ids]
+        with suppress(RecoveryRefusedError):
+            plan = make_plan(surveys, above=Ts(0), secret=b"", needs_loss=False)
+            raise Broken(
+                f"a plan accepts store {store_ids[-1]}, which has another history: {report_of(plan)['ranges']}"
+            )
+
     # ---- the recovery ----------------------------------------------------------------------------------------------
 
     def _plan(self, nodes: list[Node]) -> Plan | None:
@@ -274,10 +345,10 @@ class RecoveryWorld(World):
                 part.power_failed(rng)
             _check_start_is_refused(node)
 
-    def _return_lost(self, lost: Sequence[StoreId], survivors: Sequence[int]) -> None:
+    def _return_lost(self, lost: Sequence[int], survivors: Sequence[int]) -> None:
         """Start the lost nodes. In some seeds the clients reach only them for a while, and the survivors nobody."""
         nodes, net = [self.cluster.nodes[store_id] for store_id in lost], self.cluster.net
-        if self._rng.random() < UNNOTICED_SHARE:
+        if self._rng.random() < UNNOTICED_SHARE and not self.cluster.faults["empty-disks-after-recovery"]:
             self.cluster.faults["old-majority"] += 1
             self.loop.run_for(4 * US_PER_S)  # all clients connect to the survivors
             for survivor in survivors:

@@ -112,7 +112,7 @@ def hunt(mutant: Mutant, *, jobs: int) -> Report | None:
 
     The seed that is known to find the bug runs first, in this process.
     """
-    job = Job(mutant.workload, mutant.faults, mutant.seconds, mutant.name, mutant.impaired)
+    job = Job(mutant.workload, mutant.faults, mutant.seconds, mutant.name, mutant.impaired, recover=mutant.recover)
     known = one(mutant.seed, job)
     if mutant.is_found_by(known.failure):
         return known

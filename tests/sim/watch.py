@@ -53,6 +53,7 @@ class Watch:
         self._applied: dict[tuple[int, int], int] = {}
         self.compared = 0
         cluster.net.on_peer_message = self._note_sent
+        cluster.after_turn = self._note_turn
         for node in cluster.nodes.values():
             node.after_turn = self._note_turn
         cluster.loop.after(LOOK_EVERY_US, self._look)
@@ -180,6 +181,8 @@ class Watch:
         for store_id, process, replica in replicas:
             if not replica.applied or applied.count(replica.applied) < 2 or process.core.host.checkpoint.blocks_engine:
                 continue
+            if region_id == GROUP_ZERO and process.core.founders.is_waiting:
+                continue  # its first state is not complete yet
             state = state_of(process, replica.region)
             check_size(process, replica.region)
             other = seen.setdefault(replica.applied, (store_id, state))

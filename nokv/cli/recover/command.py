@@ -1,12 +1,12 @@
 """`nokv-node recover`: makes a working cluster from stopped nodes that have no majority.
 
-The command gets a plan, prints it, and after a confirmation rewrites the given directories. Each directory keeps the
-plan before anything else is changed, so the same command continues an interrupted recovery.
+The command gets a plan, prints it, and after a confirmation rewrites the given directories. Each directory is copied,
+and keeps the plan before anything else is changed, so the same command continues an interrupted recovery.
 """
 
 import secrets
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, TypeVar
@@ -24,6 +24,7 @@ from nokv.node.admin import Address, AdminClient, status_request
 from nokv.proto.control import StatusReply
 from nokv.proto.ids import Ts, ts_of
 from nokv.recovery.directory import StoppedNode, read_node, survey_node, write_node
+from nokv.recovery.kept_copy import copy_path, keep_copy
 from nokv.recovery.plan import Plan, RecoveryRefusedError, make_plan
 from nokv.recovery.report import SCHEMA, report_of
 from nokv.recovery.rewrite import Step, begin_rewrite, check_plan, rewrite
@@ -38,12 +39,10 @@ from nokv.runtime.exit_codes import (
     EXIT_UNEXPECTED,
     EXIT_USAGE,
 )
-from nokv.storage.datadir import FORMAT, DataDirLockedError, DataDirRefusedError, raise_format
+from nokv.storage.datadir import FORMAT, PLAN_FILE, DataDirLockedError, DataDirRefusedError, raise_format
 from nokv.storage.disk import replace_file
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
 
-PLAN_FILE: Final = "RECOVERY"
-"""The plan of the last recovery, in the data directory."""
 REPORT_FILE: Final = "recovery-{origin}.json"
 """A later recovery does not repeat the losses of an earlier one, so each has its own report."""
 
@@ -79,6 +78,12 @@ _OUTPUT: Final = click.Path(dir_okay=False, path_type=Path)
     type=click.Path(exists=True, file_okay=False),
     help="Keys of a node, to check in an encrypted cluster that no lost node still runs.",
 )
+@click.option(
+    "--keep-in",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Directory for the copies of the survivors from before the recovery.  [default: each data directory]",
+)
+@click.option("--no-keep", is_flag=True, help="Keep no copies, so that the recovery cannot be undone.")
 @json_option
 def recover(
     data_dirs: tuple[Path, ...],
@@ -89,12 +94,14 @@ def recover(
     plan_file: Path | None,
     above: int,
     curve_dir: str | None,
+    keep_in: Path | None,
+    no_keep: bool,
     as_json: bool,
 ) -> int:
     """Make a working cluster from the stopped survivors of a lost majority.
 
     Prints the plan first: which replicas are used, and what may be lost. Without a confirmation nothing is changed, and
-    the exit code is 3.
+    the exit code is 3. A copy of each data directory from before the recovery stays until you remove it.
     """
     if save_survey and (len(data_dirs) != 1 or yes or surveys or save_plan or plan_file or above):
         raise click.UsageError("--save-survey needs exactly one --data-dir, and no other option")
@@ -108,6 +115,10 @@ def recover(
         raise click.UsageError("name the data directory of each survivor with --data-dir")
     if len({path.resolve() for path in data_dirs}) < len(data_dirs):
         raise click.UsageError("a data directory is named twice")
+    if keep_in and no_keep:
+        raise click.UsageError("--keep-in and --no-keep contradict each other: give only one of them")
+    if keep_in and any(path.resolve() in keep_in.resolve().parents for path in data_dirs):
+        raise click.UsageError(f"{keep_in} lies in a data directory: choose another directory, or leave out --keep-in")
     try:
         if save_survey:
             return _save_survey(data_dirs[0], save_survey, as_json=as_json)
@@ -116,6 +127,7 @@ def recover(
             plan = _load(plan_file, Plan) if plan_file else None if surveys else _begun_plan(nodes)
             steps = {check_plan(node.store, plan, node.start).step for node in nodes} if plan else {Step.SETTLE}
             plan = plan or _new_plan(nodes, surveys, Ts(above))
+        copies = {node.path: copy_path(keep_in or node.path, node.identity.store_id, plan.origin) for node in nodes}
         if above >= plan.origin:
             raise RecoveryRefusedError(
                 "--above cannot change a recovery that has begun: repeat the command without it, start the survivors, "
@@ -134,11 +146,12 @@ def recover(
             return EXIT_DEGRADED
         if not is_done:
             try:
-                _carry_out(plan, data_dirs)
+                _carry_out(plan, data_dirs, {} if no_keep else copies)
             except KeyboardInterrupt as error:
                 text = "the recovery was interrupted: repeat the command before you start a node"
                 raise CommandError(text, EXIT_INTERRUPTED) from error
-        return _finish(plan, "recovered", _last_steps(plan, data_dirs), as_json=as_json)
+        kept = [copy for copy in copies.values() if copy.exists()]
+        return _finish(plan, "recovered", _last_steps(plan, data_dirs, kept), as_json=as_json, kept=kept)
     except RecoveryRefusedError as error:
         raise CommandError(str(error), EXIT_DEGRADED) from error
     except DataDirLockedError as error:
@@ -240,13 +253,17 @@ def _refuse_running(plan: Plan, curve_dir: str) -> None:
 def _is_confirmed(*, as_json: bool) -> bool:
     if as_json or not sys.stdin.isatty():
         return False
-    return click.confirm("This cannot be undone, and the lost nodes can never return. Carry out the plan?")
+    return click.confirm("The lost nodes can never return. Carry out the plan?")
 
 
-def _carry_out(plan: Plan, data_dirs: Sequence[Path]) -> None:
+def _carry_out(plan: Plan, data_dirs: Sequence[Path], copies: Mapping[Path, Path]) -> None:
+    """Rewrite the directories. `copies`: where to copy each of them first."""
     with ExitStack() as stack:
         nodes = [stack.enter_context(write_node(path)) for path in data_dirs]
         checked = [check_plan(node.store, plan, node.start) for node in nodes]
+        for node, progress in zip(nodes, checked, strict=True):
+            if node.path in copies and node.progress != progress:  # otherwise its rewrite has begun
+                keep_copy(node.path, copies[node.path])
         report = msgspec.json.format(msgspec.json.encode({"schema": SCHEMA, **report_of(plan)}), indent=1)
         for node, progress in zip(nodes, checked, strict=True):
             raise_format(node.path, FORMAT)  # older versions cannot tell the lost nodes to end
@@ -262,17 +279,18 @@ def _next_steps(file: Path) -> str:
     return f"Nothing was changed. On each survivor, run: nokv-node recover --data-dir DIR --plan {file} --yes"
 
 
-def _last_steps(plan: Plan, data_dirs: Sequence[Path]) -> str:
+def _last_steps(plan: Plan, data_dirs: Sequence[Path], kept: Sequence[Path]) -> str:
+    copies = "".join(f"The data from before the recovery stay in {copy} until you remove them.\n" for copy in kept)
     others = "" if len(data_dirs) == len(plan.survivors) else "When all survivors have carried out this plan: "
     return (
         f"Recovered. The report is in {data_dirs[0] / REPORT_FILE.format(origin=plan.origin)}.\n"
-        f"{others}{'start' if others else 'Start'} the survivors as usual, and add new nodes with --join."
+        f"{copies}{others}{'start' if others else 'Start'} the survivors as usual, and add new nodes with --join."
     )
 
 
-def _finish(plan: Plan, state: str, text: str, *, as_json: bool) -> int:
+def _finish(plan: Plan, state: str, text: str, *, as_json: bool, kept: Sequence[Path] = ()) -> int:
     if as_json:
-        emit_json(SCHEMA, {"state": state, **report_of(plan)})
+        emit_json(SCHEMA, {"state": state, **report_of(plan), "kept": list(map(str, kept))})
     else:
         click.echo(text)
     return EXIT_FINE

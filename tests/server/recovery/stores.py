@@ -1,6 +1,6 @@
 """Stopped stores in memory, whose logs the tests write entry by entry."""
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -11,6 +11,7 @@ from nokv.manifest.catalog import Catalog
 from nokv.manifest.identity import IDENTITY_FORMAT, StoreIdentity, read_identity, write_identity
 from nokv.mvcc.key_state import newest_commit, read_value
 from nokv.proto import command
+from nokv.proto.control import PutStore
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import (
     GROUP_ZERO,
@@ -32,7 +33,7 @@ from nokv.proto.region import FIRST_EPOCH, Peer, Region
 from nokv.proto.stores import StoreInfo, StoreStart
 from nokv.recovery.plan import Plan, make_plan
 from nokv.recovery.replay import StoppedStore
-from nokv.recovery.rewrite import begin_rewrite, check_plan, rewrite
+from nokv.recovery.rewrite import begin_rewrite, check_plan, read_progress, rewrite
 from nokv.recovery.survey import NodeFacts, Survey, survey_store
 from nokv.storage.keys import encode_key
 from nokv.storage.memory_engine import MemoryEngine
@@ -85,15 +86,26 @@ def change(of: Region, body: Struct) -> bytes:
 
 
 class Store:
-    """A founding store of five. Its replicas are on worker 0, except for those `on_worker_1`."""
+    """A founding store of five. Its replicas are on worker 0, except for those `on_worker_1`. `nonce`: that of its
+    directory. `knows`: the stores that have the same nonce in its registry."""
 
-    def __init__(self, store_id: int, regions: Sequence[Region], on_worker_1: Sequence[Region] = ()) -> None:
-        self.identity: Final = StoreIdentity(IDENTITY_FORMAT, ClusterId(7), StoreId(store_id), 2, nonce=b"n")
+    def __init__(
+        self,
+        store_id: int,
+        regions: Sequence[Region],
+        on_worker_1: Sequence[Region] = (),
+        *,
+        nonce: bytes = b"n",
+        knows: Container[int] = range(1, 6),
+    ) -> None:
+        self.identity: Final = StoreIdentity(IDENTITY_FORMAT, ClusterId(7), StoreId(store_id), 2, nonce=nonce)
         self.disks: Final = [(MemoryEngine(), MemoryDisk()) for _ in range(3)]
         self.wall_ms, self.idle_ms = NOW_MS, 0
         manifest, *workers = self._parts = [OpenedPart(engine, Wal(disk)) for engine, disk in self.disks]
         write_identity(manifest.engine, self.identity)
         self.control: Final = ControlState.seed(manifest.engine, stores=INFOS, regions=regions)
+        for info in INFOS:
+            self.control.apply(PutStore(info, nonce if info.id in knows else b""))
         make_replica(manifest.engine, RaftLog(manifest.wal, GROUP_ZERO), founding_group_zero(INFOS))
         catalog = Catalog(manifest.engine, self.identity.store_id)
         self._logs: Final[dict[RegionId, RaftLog]] = {}
@@ -126,7 +138,9 @@ class Store:
         store = _stopped([overlay_of(engine, disk) for engine, disk in self.disks])
         identity = read_identity(store.manifest.engine)
         assert identity is not None
-        return survey_store(store, identity, NodeFacts(StoreStart(), 1, self.wall_ms, self.idle_ms))
+        progress = read_progress(store.manifest.engine)
+        facts = NodeFacts(StoreStart(), 1, self.wall_ms, self.idle_ms)
+        return survey_store(store, identity, facts, progress.identity.nonce if progress else b"")
 
     def rewrite(self, plan: Plan) -> None:
         store = _stopped([OpenedPart(engine, Wal(disk)) for engine, disk in self.disks])

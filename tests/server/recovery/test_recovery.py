@@ -237,3 +237,33 @@ def test_a_plan_is_refused_for_a_majority_a_repeated_store_and_a_lost_store() ->
         two.rewrite(plan)
     with pytest.raises(RecoveryRefusedError, match="store 2 has left the cluster"):
         plan_for(one, two)
+
+
+@pytest.mark.parametrize("knows", [(), (2, 3, 4)], ids=["alone", "with a majority"])
+@pytest.mark.parametrize("is_recovered", [False, True])
+def test_a_store_that_was_founded_again_is_no_survivor(knows: tuple[int, ...], is_recovered: bool) -> None:
+    one, again = Store(1, BOTH), Store(2, BOTH, nonce=b"again", knows=knows)
+    again.log(LEFT, put(LEFT, b"a", at(1)), term=9)
+    if is_recovered:
+        recover(one, Store(2, BOTH))
+    with pytest.raises(RecoveryRefusedError, match="different histories: store 2 was founded again"):
+        plan_for(one, again)
+
+
+def test_without_a_common_nonce_the_first_timestamps_tell_histories_apart() -> None:
+    one, two, again = (Store(id_, BOTH, nonce=b"%d" % id_, knows=()) for id_ in (1, 2, 3))
+    for store, origin in ((one, Ts(0)), (two, Ts(0)), (again, at(1))):
+        store.control.apply(ExtendTsoWindow(at(5), origin=origin))
+    assert len(plan_for(one, two).survivors) == 2
+    with pytest.raises(RecoveryRefusedError, match="different histories"):
+        plan_for(one, again)
+
+
+def test_survivors_of_separate_plans_and_waiting_founders_are_refused() -> None:
+    one, two = Store(1, BOTH), Store(2, BOTH)
+    with pytest.raises(RecoveryRefusedError, match="store 2 has no data"):
+        make_plan([one.survey(), replace(two.survey(), awaits_founders=True)], above=Ts(0), secret=b"")
+    recover(one)
+    recover(two)
+    with pytest.raises(RecoveryRefusedError, match="recovered with separate plans"):
+        plan_for(one, two)

@@ -15,9 +15,9 @@ CYCLE: Final = r"G(0|1c|-single|2|2-item)(-realtime)?:"
 
 
 class Mutant(Struct, frozen=True):
-    """A planted bug. `faults`, `workload`, `impaired` and `seconds` determine the runs that find the bug (see
-    runner.Job). `seed` is a seed that has found the bug. `anomaly` is a regular expression: only a failure that begins
-    with a match has found the bug."""
+    """A planted bug. `faults`, `workload`, `impaired`, `recover` and `seconds` determine the runs that find the bug
+    (see runner.Job). `seed` is a seed that has found the bug. `anomaly` is a regular expression: only a failure that
+    begins with a match has found the bug."""
 
     name: str
     plant: Callable[[], Patches]
@@ -27,6 +27,7 @@ class Mutant(Struct, frozen=True):
     impaired: str = ""
     seconds: int = SECONDS
     anomaly: str = ""
+    recover: bool = False
 
     def is_found_by(self, failure: str) -> bool:
         """Whether the failure of a run shows this bug. `failure` is empty if the run has passed."""
@@ -44,13 +45,14 @@ def mutant(
     impaired: str = "",
     seconds: int = SECONDS,
     anomaly: str = "",
+    recover: bool = False,
 ) -> Callable[[Callable[[], Patches]], Callable[[], Patches]]:
     """Register a planted bug under the name of its function."""
 
     def register(plant: Callable[[], Patches]) -> Callable[[], Patches]:
         name = plant.__name__.replace("_", "-")
         assert name not in MUTANTS, f"there are two planted bugs named {name}"
-        MUTANTS[name] = Mutant(name, plant, faults, workload, seed, impaired, seconds, anomaly)
+        MUTANTS[name] = Mutant(name, plant, faults, workload, seed, impaired, seconds, anomaly, recover)
         return plant
 
     return register

@@ -1,7 +1,8 @@
-"""Planted bugs of stores that join and leave, and of the members of group 0."""
+"""Planted bugs of stores that found a cluster, join and leave, and of the members of group 0."""
 
 from unittest.mock import patch
 
+from nokv.manifest.bootstrap import Founding
 from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.proto.region import Region
 from tests.sim.mutants.kinds import Patches, mutant
@@ -22,3 +23,15 @@ def group_zero_remembers_what_a_snapshot_has_replaced() -> Patches:
         machine.oracle.stop()
 
     return [patch.object(ControlMachine, "restored", patched)]
+
+
+@mutant(faults="", recover=True, seed=0, anomaly=r"(?s).*have empty disks, and answer a read")
+def empty_majority_serves() -> Patches:
+    """Founders do not wait for each other, so a majority with empty disks forms a second cluster."""
+    return [patch.object(Founding, "awaited", lambda _self, _own, _founders: ())]
+
+
+@mutant(faults="", recover=True, seed=0, anomaly=r"(?s).*which has another history")
+def recovery_mixes_histories() -> Patches:
+    """A recovery uses the replicas of a store that was founded again on an empty disk."""
+    return [patch("nokv.recovery.plan.history_fault", lambda _surveys: "")]

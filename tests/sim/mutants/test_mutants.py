@@ -30,5 +30,8 @@ def test_a_planted_bug_is_found(mutant: Mutant) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("mutant", MUTANTS.values(), ids=lambda mutant: mutant.name)
 def test_the_seed_that_finds_a_planted_bug_is_clean_without_it(mutant: Mutant) -> None:
-    report = one(mutant.seed, Job(mutant.workload, mutant.faults, mutant.seconds, impaired=mutant.impaired))
+    report = one(
+        mutant.seed,
+        Job(mutant.workload, mutant.faults, mutant.seconds, impaired=mutant.impaired, recover=mutant.recover),
+    )
     assert not report.failure, report.failure

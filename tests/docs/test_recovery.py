@@ -124,16 +124,17 @@ def test_survivors_that_were_recovered_with_separate_plans_refuse_each_other(run
         first, second, _lost = cluster.nodes
         assert [run(CONFIRM, cluster.data_root / name)[0] for name in ("node-1", "node-2")] == [0, 0]
         first.start()
-        with nokv.Client(cluster.url) as db:
+        with nokv.Client(cluster.url, timeout=3.0) as db:
             retry(lambda: db.put(b"key", b"first"))
             second.start()
             assert second.exit_code(60) == EXIT_DATA_DIR
             assert "were recovered with separate plans" in second.log_tail()
             first.kill()
             second.start()
-            wait_until(lambda: cluster.status(second).node.leaders, "node 2")
+            with nokv.Client(f"nokv://{second.client_addr}") as other:
+                retry(lambda: other.put(b"key", b"second"))
             with pytest.raises(nokv.NokvError):
-                db.get(b"key", timeout=1.0)
+                db.get(b"key")
 
 
 def test_survivors_on_several_machines_are_recovered(cluster: LocalCluster, run: Run) -> None:

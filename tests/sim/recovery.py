@@ -270,7 +270,7 @@ class RecoveryWorld(World):
         self._start(founders)
         self.loop.run_for(SERVES_EMPTY_US)
         with suppress(NokvError):
-            read = self.clients.operator.get(self._transfers.bank.accounts[0], timeout=1.0)
+            read = self.clients.operator.get(self._transfers.bank.accounts[0])
             value = self.loop.run_until_complete(read, within_us=SERVES_WITHIN_US)
             raise Broken(f"the stores {founders} have empty disks, and answer a read with {value!r}")
 

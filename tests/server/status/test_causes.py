@@ -91,12 +91,12 @@ def assert_all_views_say(cluster: Cluster, cause: str, remedy: str) -> None:
 def test_a_wrong_peer_port_is_reported_everywhere(cluster: Cluster) -> None:
     """If the wrong port were not reported, two of three replicas would fall behind unnoticed, and the loss of one node
     would stop all writes."""
-    cluster.start(wrong_peer=2)
+    cluster.start(wrong_peer=2, extra={1: ["--found-without", "2"]})
     wait_until(lambda: "unreachable" in cluster.problems(), "the report")
     wrong = cluster.addresses[2][3]
     assert_all_views_say(cluster, f"store 2 cannot be reached at {wrong}: nobody accepts", "--peer-advertise HOST:PORT")
     wait_until(lambda: "lagging" in cluster.problems(), "replicas that lag")
-    assert set(cluster.problems()) == {"unreachable", "lagging"}
+    assert set(cluster.problems()) == {"unreachable", "lagging", "awaits-founders"}
 
 
 def test_encryption_on_only_one_node_is_reported_everywhere(cluster: Cluster, tmp_path: Path) -> None:

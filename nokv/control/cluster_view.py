@@ -104,6 +104,8 @@ class RegionView(Struct, frozen=True):
     """Whether a bulk load or a restore is going to fill the region."""
     expected_bytes: int = UNKNOWN_BYTES
     """The size that an announced region will have, once it is in its place."""
+    follower_peak_us_per_s: float = 0.0
+    """Like `peak_us_per_s`, for the busiest follower."""
 
     @property
     def id(self) -> RegionId:

@@ -7,6 +7,7 @@ Group 0's leader passes each view of the cluster through `LoadHistory.annotate`,
   last cooldown, or will be changed by a pending operation. Their measurements are out of date.
 - `ClusterView.is_at_rest`: whether the last such change is long ago.
 - `RegionView.peak_us_per_s`: the highest recent load. A pause in the load merges nothing.
+- `RegionView.follower_peak_us_per_s`: the same for followers. A pause between two writes does not make them cool.
 
 Changes are found by comparing views, so changes by administrators and by failures count too.
 """
@@ -41,6 +42,8 @@ class LoadHistory:
         self._seen_ms = self._rests_from_ms = 0
         self._peaks: dict[RegionId, float] = {}
         """The regions that are not cool, with their peaks."""
+        self._follower_peaks: dict[RegionId, float] = {}
+        """The peaks of the followers of these regions."""
         self._roles: dict[Worker, set[Role]] = {}
         self._changed_ms: dict[Worker, int] = {}
         self._overloaded_since_ms: dict[Worker, int] = {}
@@ -68,7 +71,10 @@ class LoadHistory:
         since = {worker: since.get(worker, now_ms) for worker in WorkerLoads(view, settings).overloaded()}
         self._overloaded_since_ms = since
         long_ago_ms = now_ms - OVERLOAD_COOLDOWNS * settings.cooldown_ms
-        regions = {id_: replace(view.regions[id_], peak_us_per_s=peak) for id_, peak in self._peaks.items()}
+        regions = {
+            id_: replace(view.regions[id_], peak_us_per_s=peak, follower_peak_us_per_s=self._follower_peaks[id_])
+            for id_, peak in self._peaks.items()
+        }
         return replace(
             view,
             regions={**view.regions, **regions},
@@ -81,6 +87,10 @@ class LoadHistory:
         cool, old = cool_us_per_s(settings), self._peaks
         peaks = ((id_, max(_cost(region), fading * old.get(id_, 0.0))) for id_, region in view.regions.items())
         self._peaks = {id_: peak for id_, peak in peaks if peak >= cool}
+        self._follower_peaks = {
+            id_: max(_follower_cost(view.regions[id_], view), fading * self._follower_peaks.get(id_, 0.0))
+            for id_ in self._peaks
+        }
         self._seen_ms = now_ms
 
     def _update_roles(self, view: ClusterView, lasting: Set[RegionId], now_ms: int) -> None:
@@ -102,3 +112,8 @@ class LoadHistory:
 
 def _cost(region: RegionView) -> float:
     return 0.0 if region.load is None else region.load.cost_us_per_s
+
+
+def _follower_cost(region: RegionView, view: ClusterView) -> float:
+    loads = (view.stores[id_].loads.get(region.id) for id_ in region.stores if id_ in view.stores)
+    return max((load.cost_us_per_s for load in loads if load is not None and not load.leads), default=0.0)

@@ -160,7 +160,7 @@ class WorkerLoads:
             return False
         if load is None or Worker(source, load.worker_id) in self._view.unmeasured:
             return bool(self._view.unmeasured)
-        if (cost := load.cost_us_per_s) < self._cool:
+        if (cost := max(load.cost_us_per_s, region.follower_peak_us_per_s)) < self._cool:
             return False
         if not self._view.unmeasured.isdisjoint(self._workers[target]):
             return True

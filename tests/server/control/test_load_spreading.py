@@ -6,11 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from nokv.config import MIB, ScheduleSection
+from nokv.control.cluster_view import StoreView
+from nokv.control.load_history import LoadHistory
 from nokv.control.operations import Operation
 from nokv.control.schedulers import SCHEDULERS, configured_on
 from nokv.control.steps import MoveToWorker, Replace, Step, TransferLeader, request_for, step_fault
 from nokv.proto.ids import RegionId, StoreId, WorkerId
-from nokv.proto.placement.scheduling import OperationKind
+from nokv.proto.placement.scheduling import OperationKind, RegionLoad
 from nokv.proto.region import PeerRole
 from tests.server.control.model import CORE, Model
 
@@ -130,6 +132,28 @@ def test_a_pause_in_the_load_merges_nothing() -> None:
     run(model, 80)
     model.spots = []
     assert run(model, 40) == []
+
+
+def test_a_pause_between_two_writes_moves_no_follower_to_a_busy_node() -> None:
+    model, history, settings = Model(1, stores=3, regions=12, replicas=3), LoadHistory(), ScheduleSection()
+    model.spots = [(0.0, 1.0, CORE)]
+    busy = model.view()
+    hot_key = RegionLoad(RegionId(99), WorkerId(0), 1e6, leads=True)
+    other = replace(busy.stores[StoreId(1)], id=StoreId(4), loads={hot_key.region_id: hot_key})
+    busy = replace(busy, stores={**busy.stores, other.id: other})
+
+    def without_writes(store: StoreView) -> StoreView:
+        loads = {id_: load if load.leads else replace(load, cost_us_per_s=0.0) for id_, load in store.loads.items()}
+        return replace(store, loads=loads)
+
+    paused = replace(busy, stores={id_: without_writes(store) for id_, store in busy.stores.items()})
+
+    plans = [
+        SCHEDULERS["balance-replicas"](history.annotate(view, set(), settings, now_ms), settings)
+        for now_ms, view in ((0, busy), (10_000, paused), (300_000, paused))
+    ]
+
+    assert [bool(planned) for planned in plans] == [False, False, True]
 
 
 def test_fixed_borders_stay_unless_the_operator_allows_their_removal() -> None:

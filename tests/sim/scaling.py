@@ -99,6 +99,9 @@ class Crowd:
 class ScalingWorld(World):
     """A world whose crowd takes the place of the faults."""
 
+    compare_every_us = 10 * US_PER_S
+    """A comparison reads all data, which here takes as long as simulating a third of a second."""
+
     def __init__(self, options: Options, load: str, out: Callable[[str], None] | None = None) -> None:
         super().__init__(options, out)
         self.loop.events_max = EVENTS_MAX

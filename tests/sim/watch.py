@@ -45,8 +45,9 @@ class Broken(AssertionError):
 class Watch:
     """The checks of one cluster."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, compare_every_us: int) -> None:
         self._cluster: Final = cluster
+        self._compare_every_us: Final = compare_every_us
         self._leaders: dict[tuple[int, int], int] = {}
         self._votes: dict[tuple[int, int], tuple[int, int]] = {}
         self._acks: dict[tuple[int, int], tuple[int, int]] = {}
@@ -56,7 +57,7 @@ class Watch:
         cluster.after_turn = self._note_turn
         for node in cluster.nodes.values():
             node.after_turn = self._note_turn
-        cluster.loop.after(LOOK_EVERY_US, self._look)
+        cluster.loop.after(compare_every_us, self._look)
 
     # ---- while it runs ---------------------------------------------------------------------------------------------
 
@@ -138,7 +139,7 @@ class Watch:
 
     def _look(self) -> None:
         self.compare_replicas()
-        self._cluster.loop.after(LOOK_EVERY_US, self._look)
+        self._cluster.loop.after(self._compare_every_us, self._look)
 
     def replicas(self) -> dict[int, list[tuple[int, LoopProcess, Replica]]]:
         """The running replicas by region: (store, process, replica).

@@ -99,6 +99,9 @@ class Report(Struct, frozen=True):
 class World:
     """A cluster, its clients and their history."""
 
+    compare_every_us = LOOK_EVERY_US
+    """Time between two comparisons of all replicas."""
+
     def __init__(
         self, options: Options, out: Callable[[str], None] | None = None, workload: Workload | None = None
     ) -> None:
@@ -107,7 +110,7 @@ class World:
         self.trace: Final = Trace(self.loop, out)
         self.trace.event(options.describe())
         self.cluster: Final = Cluster(options, self.loop, self.trace)
-        self.watch: Final = Watch(self.cluster)
+        self.watch: Final = Watch(self.cluster, self.compare_every_us)
         self.history: Final = History()
         self.workload: Final = workload or make_workload(options)
         self.clients: Final = Clients(self.cluster, self.workload, self.history)

@@ -1,5 +1,5 @@
-"""Transactions that need data format 2, one for each of its kinds of requests. A cluster must refuse them while it has
-a node of the last release, and commit them afterwards."""
+"""Transactions that need data format 2, one for each of its kinds of requests. A cluster must refuse them while a node
+does not know that format or holds a lower one, and commit them otherwise."""
 
 import time
 from collections.abc import Set
@@ -8,6 +8,7 @@ from typing import Final
 import nokv
 from nokv.testing.cluster import ClusterError
 
+FORMAT: Final = 2
 KEYS: Final = (b"\x01format", b"\x80format", b"\xfeformat")
 """Keys of three regions."""
 REFUSAL_S_MAX: Final = 5.0
@@ -34,26 +35,30 @@ def copy_to_another_region(tx: nokv.Txn) -> None:
 TRANSACTIONS: Final = (add_in_one_region, add_in_two_regions, copy_to_another_region)
 
 
-def expect_refusal(db: nokv.Client, outdated: Set[int]) -> None:
-    """Each transaction must fail at once, name the outdated stores, and write nothing. Raises ClusterError."""
+def expect_refusal(db: nokv.Client, outdated: Set[int], holding: Set[int]) -> None:
+    """Each transaction must fail at once, name the stores that prevent it, and write nothing. Raises ClusterError."""
+    state = f"stores {sorted(outdated)} are outdated and stores {sorted(holding)} hold the format"
     for transaction in TRANSACTIONS:
         began_s = time.monotonic()
         try:
             db.run(transaction, isolation="serializable")
         except nokv.UpgradeRequiredError as error:
             took_s = time.monotonic() - began_s
-            if set(error.outdated) != outdated or error.outcome != "not_applied" or took_s > REFUSAL_S_MAX:
+            is_named = (set(error.outdated), set(error.holding)) == (outdated, holding)
+            if not is_named or error.outcome != "not_applied" or took_s > REFUSAL_S_MAX:
                 found = f"outcome {error.outcome} after {took_s:.1f} s: {error}"
-                raise ClusterError(f"stores {sorted(outdated)} are outdated, but the error has {found}") from error
+                raise ClusterError(f"{state}, but the error has {found}") from error
         else:
-            raise ClusterError(f"{transaction.__name__} has committed although stores {sorted(outdated)} are outdated")
+            raise ClusterError(f"{transaction.__name__} has committed although {state}")
     if written := db.get_many(KEYS):
         raise ClusterError(f"refused transactions have written {written}")
 
 
 def expect_commits(db: nokv.Client) -> None:
     """Each transaction must take effect once. Raises ClusterError and NokvError."""
+    for key in KEYS:
+        db.delete(key)
     for transaction in TRANSACTIONS:
         db.run(transaction, isolation="serializable")
     if (found := db.get_many(KEYS)) != dict(zip(KEYS, (b"2", b"1", b"2"), strict=True)):
-        raise ClusterError(f"the transactions of the new data format have written {found}")
+        raise ClusterError(f"the transactions of data format {FORMAT} have written {found}")

@@ -1,11 +1,12 @@
 """Upgrades a cluster under load from the last release to this checkout, one node after the other.
 
 The release comes from the git history. Three nodes start with the release, and a client of each version writes all the
-time. The first node is upgraded and goes back to the release, and then all nodes are upgraded. After each restart a
+time. All nodes are upgraded, then the first node goes back to the release and is upgraded again. After each restart a
 region is split, and both clients must make progress. At the end both versions of the client read all writes.
 
-Transactions that need the new data format must be refused until the last node is upgraded. After they have committed,
-the release must refuse the data directory of a node, and the cluster must not let the release join.
+Upgraded nodes hold the data format, as the manual recommends. Transactions that need a format which the release does
+not know must be refused until the format is raised; otherwise they must commit after each restart. If the raised format
+is new, the release must refuse the data directory of a node, and the cluster must not let the release join.
 
 The run passes if no call failed, no acknowledged write is lost, all replicas are equal, and no log contains a
 traceback. The run is skipped if the history does not have the release, as in a shallow clone or a source archive.
@@ -26,6 +27,8 @@ from msgspec import Struct
 
 import nokv
 from nokv.node.admin import Address
+from nokv.node.settings import variable_of
+from nokv.proto.formats import FIRST_FORMAT, HOLD_SETTING
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DATA_DIR
 from nokv.testing.cluster import ClusterError, LocalCluster
 from nokv.testing.local_node import LocalNode
@@ -35,9 +38,10 @@ from ops.cluster_tests.program import Log, Program, Skipped
 from ops.cluster_tests.upgrade import new_features
 
 LAST_RELEASE: Final = "9df431ee532ccb5e75a379a88a3fa9b4d03b13cb"
-"""The commit of version 0.2.0. Each release replaces this commit with its own."""
+"""The commit of version 0.3.0. Each release replaces this commit with its own."""
 ROOT: Final = Path(__file__).parents[3]
 CLIENT: Final = Path(__file__).with_name("client.py")
+HOLD_VARIABLE: Final = variable_of(HOLD_SETTING)
 
 
 class Options(Struct, frozen=True):
@@ -61,10 +65,11 @@ class Report(Struct):
 
 
 class Version(Struct, frozen=True):
-    """A version of NoKV. `directory` contains its package."""
+    """A version of NoKV. `directory` contains its package. `holds`: its nodes hold the data format."""
 
     name: str
     directory: Path
+    holds: bool = False
 
     def python(self, *arguments: str | Path, stdin: int = subprocess.DEVNULL) -> "subprocess.Popen[str]":
         """Start Python with the package of this version."""
@@ -85,6 +90,19 @@ class Version(Struct, frozen=True):
         file, number = self.output_of("-c", "import nokv; print(nokv.__file__); print(nokv.__version__)")
         assert Path(file).is_relative_to(self.directory), f"the {self.name} version is imported from {file}"
         return number
+
+    def data_format(self) -> int:
+        """The highest data format that the package knows."""
+        if not (self.directory / "nokv/proto/formats.py").exists():
+            return FIRST_FORMAT
+        return int(self.output_of("-c", "from nokv.proto.formats import NEWEST_FORMAT; print(NEWEST_FORMAT)")[0])
+
+    def install_on(self, node: LocalNode) -> None:
+        """Use this version from the node's next start on. An older version refuses the setting for the hold."""
+        node.environ["PYTHONPATH"] = str(self.directory)
+        node.environ.pop(HOLD_VARIABLE, None)
+        if self.holds:
+            node.environ[HOLD_VARIABLE] = "true"
 
 
 class Operation(Struct, frozen=True):
@@ -158,7 +176,7 @@ def restart(cluster: LocalCluster, node: LocalNode, version: Version) -> None:
     """Stop a node in order, start it with a version, and wait until the cluster is ready. Raises ClusterError."""
     if node.is_running() and (exit_code := node.stop()):
         raise ClusterError(f"node {node.store_id} stopped with exit code {exit_code}")
-    node.environ["PYTHONPATH"] = str(version.directory)
+    version.install_on(node)
     node.start()
     cluster.wait_ready()
     reported = cluster.admin.status(node.address).node.version
@@ -180,7 +198,7 @@ def expect_no_way_back(cluster: LocalCluster, old: Version) -> None:
 
 
 def _expect_refused_start(node: LocalNode, version: Version, exit_code: int) -> None:
-    node.environ["PYTHONPATH"] = str(version.directory)
+    version.install_on(node)
     node.start()
     with suppress(subprocess.TimeoutExpired):
         node.exit_code()
@@ -191,24 +209,29 @@ def _expect_refused_start(node: LocalNode, version: Version, exit_code: int) -> 
 def upgrade(
     cluster: LocalCluster, old: Version, new: Version, clients: Sequence[ClientProcess], operations: int, log: Log
 ) -> None:
-    """Upgrade one node and take it back, upgrade all nodes, and use the new data format."""
-    first = cluster.nodes[0]
-    steps = [(first, new), (first, old), *((node, new) for node in cluster.nodes)]
+    """Upgrade all nodes, take one back and upgrade it again, and raise the data format."""
+    first, old_format = cluster.nodes[0], old.data_format()
+    steps = [*((node, new) for node in cluster.nodes), (first, old), (first, new)]
     wait_for_progress(clients, operations)
     with nokv.Client(cluster.url, timeout=WAIT_S) as db:
-        outdated = {node.store_id for node in cluster.nodes}
+        upgraded = set[int]()
         for number, (node, version) in enumerate(steps, start=1):
-            new_features.expect_refusal(db, outdated)
             restart(cluster, node, version)
-            outdated = outdated | {node.store_id} if version is old else outdated - {node.store_id}
+            upgraded = upgraded | {node.store_id} if version is new else upgraded - {node.store_id}
             db.cluster.split(bytes([number * 256 // (len(steps) + 1)]) + b"split")
             wait_for_progress(clients, operations)
+            if old_format < new_features.FORMAT:
+                new_features.expect_refusal(db, {one.store_id for one in cluster.nodes} - upgraded, upgraded)
+            else:
+                new_features.expect_commits(db)
             counts = ", ".join(f"{client.version.name} client {client.acknowledged()}" for client in clients)
             log(f"node {node.store_id} runs the {version.name} version; operations: {counts}")
+        raised = db.cluster.raise_data_format()
         new_features.expect_commits(db)
-    log("the transactions of the new data format have committed")
-    expect_no_way_back(cluster, old)
-    restart(cluster, first, new)
+    log(f"the cluster has data format {raised}, and the old version knows format {old_format}")
+    if raised > old_format:
+        expect_no_way_back(cluster, old)
+        restart(cluster, first, new)
     wait_for_progress(clients, operations)
 
 
@@ -228,11 +251,11 @@ def run(options: Options, *, log: Log) -> Report:
     with TemporaryDirectory(prefix="nokv-upgrade-") as temporary:
         directory = Path(temporary)
         extract(options.release, directory)
-        old, new = Version("old", directory), Version("new", Path(nokv.__file__).parents[1])
+        old, new = Version("old", directory), Version("new", Path(nokv.__file__).parents[1], holds=True)
         log(f"from {options.release}, which reports {old.number()}, to {new.number()}")
         cluster = LocalCluster(nodes=3, workers=1, regions=4)
         for node in cluster.nodes:
-            node.environ["PYTHONPATH"] = str(old.directory)
+            old.install_on(node)
         with cluster:
             with ExitStack() as load:
                 clients = [load.enter_context(writing(version, cluster.url, directory)) for version in (old, new)]

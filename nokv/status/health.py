@@ -5,7 +5,7 @@
 - A node is alive if it answers, or if other nodes hear it. A region has a quorum if more than half of its voters are on
   such nodes. It has a leader if the known leader is on one. It is under-replicated if any of its nodes is not alive.
 - A node without a status is DOWN only if nothing shows that it runs (answers.py). Otherwise its state is unknown.
-- A remedy gives nodes up only if each node is known to be alive or down, and at least one is alive.
+- A remedy gives nodes up only if the directory is known, each node is alive or down, and at least one is alive.
 - HEALTHY: all nodes answer, all their workers are up, the control plane and every region have a leader, and no node
   reports a problem.
 - UNAVAILABLE: no node answers.
@@ -47,6 +47,7 @@ DOWN: Final = "DOWN"
 UNKNOWN: Final = "unknown"
 """The states of a node without a status."""
 NODE_DOWN: Final = "node-down"
+CONTROL_LEADER: Final = "control-leader"
 REPORTS_MAX: Final = 2
 """Maximum number of reported problems in the one-sentence summary. `problems` has all of them."""
 ENDED_BY_DAMAGE: Final = frozenset({"code 6", "SIGBUS"})
@@ -241,7 +242,7 @@ def _assess(
     routes: Sequence[RegionRoute],
     found: UnhealthyRegions,
 ) -> ClusterHealth:
-    alive, is_certain = liveness.alive, liveness.is_certain
+    alive, is_certain = liveness.alive, liveness.is_certain and bool(routes)
     no_quorum, leaderless, under = found.without_quorum, found.without_leader, found.under_replicated
     down, unknown = (sum(row.state == state for row in rows) for state in (DOWN, UNKNOWN))
     named = {row.store_id: row.control_leader for row in rows if row.answers or row.store_id not in alive}
@@ -275,7 +276,7 @@ def _assess(
         problems += [_disk_full(store_id) for store_id in full]
     if no_control_leader:
         faults.append("the control plane has no leader")
-        problems.append(_no_control_leader(is_certain=is_certain))
+        problems.append(_no_control_leader(is_certain=is_certain and down > 0))
     if no_quorum or down:
         faults.append(f"{no_quorum} regions without quorum, {under} under-replicated")
     if leaderless and not no_quorum:
@@ -420,12 +421,12 @@ def _disk_full(store_id: int) -> ProblemRow:
 def _majority_remedy(needed: str, *, is_certain: bool) -> str:
     if is_certain:
         return f"start the nodes that are down: {needed}; if they are lost for good: {RECOVER_REMEDY}"
-    return f"resolve the problems of the nodes first: {needed}"
+    return f"start the nodes that are down, and check those that were not asked: {needed}"
 
 
 def _no_control_leader(*, is_certain: bool) -> ProblemRow:
     remedy = _majority_remedy("a majority of its voters has to run", is_certain=is_certain)
-    return ProblemRow("control-leader", "the control plane has no leader: no timestamps, so no transactions", remedy)
+    return ProblemRow(CONTROL_LEADER, "the control plane has no leader: no timestamps, so no transactions", remedy)
 
 
 def _leaderless(leaderless: int, no_quorum: int, *, is_certain: bool) -> ProblemRow:

@@ -8,11 +8,12 @@ from nokv.cli.doctor.facts import ClusterFacts, ReplicaFacts
 from nokv.cli.doctor.finding import Finding, fail, ok, unknown, warn
 from nokv.proto.control import RegionStatus, StatusReply, StoreInfo
 from nokv.proto.formats import HOLD_SETTING, RAISE_COMMAND
+from nokv.proto.ids import StoreId
 from nokv.proto.region import PeerRole, Region, printable
 from nokv.proto.stats import ORACLE_CLOCK, RECLAIMABLE_BYTES_NOTED, SERVING, NodeStatus, wall_fault
 from nokv.status.answers import Unasked, heard_stores
 from nokv.status.data_format import format_state
-from nokv.status.health import assess_health, liveness_of
+from nokv.status.health import CONTROL_LEADER, assess_health, liveness_of
 from nokv.storage.engine import REJOIN_REMEDY
 
 SAME_START_MS: Final = 1_000
@@ -156,6 +157,11 @@ def check_ranges(regions: Sequence[Region], where: str) -> list[Finding]:
 
 
 def _quorum(facts: ClusterFacts) -> list[Finding]:
+    if not facts.routes:  # a node with keys sends no directory until it has heard the leader of the control plane
+        stores = [StoreInfo(StoreId(0), address, "") for address in facts.answers]
+        problems = assess_health(stores, facts.answers, ()).problems
+        found = [fail("quorum", one.cause, one.remedy) for one in problems if one.kind == CONTROL_LEADER]
+        return found or [unknown("quorum", "no node has sent the directory")]
     liveness = liveness_of(facts.stores, facts.answers)
     alive = liveness.alive | {one.node.store_id for one in facts.answers.values() if isinstance(one, StatusReply)}
     found = []
@@ -164,7 +170,7 @@ def _quorum(facts: ClusterFacts) -> list[Finding]:
         up = sum(store_id in alive for store_id in voters)
         if 2 * up <= len(voters) and not liveness.is_certain:
             text = f"region {route.region.id}: only {up} of {len(voters)} voters are known to run"
-            found.append(fail("quorum", text, "resolve the problems of the nodes first"))
+            found.append(fail("quorum", text, "check the nodes that could not be asked"))
         elif 2 * up <= len(voters):
             missing = ", ".join(str(store_id) for store_id in voters if store_id not in alive)
             text = f"region {route.region.id} has {up} of {len(voters)} voters: start store {missing}"

@@ -201,6 +201,11 @@ def test_no_recovery_is_offered_for_nodes_that_refuse_the_key() -> None:
     assert not any("recover" in fix or "nokv-node start" in fix for finding in findings for fix in finding.fix)
 
 
+def test_a_node_that_has_no_leader_and_sends_no_directory_is_a_failure() -> None:
+    facts = cluster(node(1, control_leader=StoreId(0)), stores=(), routes=())
+    assert found(check_cluster(facts), "quorum").level is Level.FAIL
+
+
 def test_a_data_format_that_any_call_can_raise_is_a_warning() -> None:
     held, free = NodeFormats(withheld=3), NodeFormats(known=3)
     assert found(check_cluster(cluster(node(1, formats=held), node(2, formats=free))), "data-format").level is Level.OK

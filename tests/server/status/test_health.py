@@ -119,6 +119,11 @@ def test_nodes_that_only_the_command_cannot_reach_count_for_the_quorum() -> None
     assert [row.kind for row in found.problems] == [NOT_ASKED] * 2
 
 
+def test_no_recovery_is_offered_if_the_other_nodes_are_not_known() -> None:
+    (row,) = assess_health(STORES[:1], {STORES[0].client_addr: status(1, control_leader=0)}, ()).problems
+    assert row.kind == "control-leader" and "recover" not in row.remedy
+
+
 def test_a_recovery_is_offered_if_the_other_nodes_confirm_the_silence() -> None:
     found = health_of(status(1, peers_seen_ms=((2, 60_000), (3, -1))), "no answer", "no answer")
     assert all("nokv-node recover" in row.remedy for row in found.problems)

@@ -11,11 +11,12 @@ from typing import Final
 
 import msgspec
 
+from nokv.client._sync.data_format import call_with_format
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client.call_context import CallContext
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.net import Request
-from nokv.client.errors import ProtocolError, UsageError, error_of
+from nokv.client.errors import ProtocolError, UsageError
 from nokv.client.limits import BytesLike, as_bytes
 from nokv.proto.access import (
     AccessChange,
@@ -35,7 +36,6 @@ from nokv.proto.access import (
     User,
 )
 from nokv.proto.cluster_records import RECORDS_FORMAT, RecordsChanged
-from nokv.proto.errors import FormatTooLow
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO
 from nokv.proto.public_keys import NOT_PUBLIC, is_secret_or_mistyped
@@ -200,12 +200,8 @@ class Access:
     def _change(self, operation: str, change: AccessChange) -> None:
         body = encode_body(ChangeAccessRequest(change))
         with self._begin(operation) as ctx:
-            try:
-                changed = self._sender.call_control(ctx, Kind.CHANGE_ACCESS, body, _decode_changed)
-            except ProtocolError as error:
-                if error.code != "unknown_kind":
-                    raise
-                raise ctx.failed(error_of(FormatTooLow(RECORDS_FORMAT))) from error
+            kind = Kind.CHANGE_ACCESS
+            changed = call_with_format(self._sender, ctx, RECORDS_FORMAT, kind, body, _decode_changed)
             self._wait_until_applied(ctx, changed.revision)
 
     def _wait_until_applied(self, ctx: CallContext, revision: int) -> None:

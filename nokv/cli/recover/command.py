@@ -20,7 +20,7 @@ from nokv.cli.common.output import emit_json
 from nokv.cli.recover.text import describe
 from nokv.control.tso import PHYSICAL_MS_MAX
 from nokv.manifest.identity import IdentityError
-from nokv.node.admin import Address, AdminClient, status_request
+from nokv.node.admin import Address, AdminClient, AdminError, ConnectionFault, status_request
 from nokv.proto.control import StatusReply
 from nokv.proto.ids import Ts, ts_of
 from nokv.recovery.directory import StoppedNode, read_node, survey_node, write_node
@@ -227,7 +227,7 @@ def _load(file: Path, kind: type[Document]) -> Document:
 
 
 def _refuse_running(plan: Plan, curve_dir: str) -> None:
-    """Refuse to give up a node that answers at its address."""
+    """Refuse to give up a node that answers at its address, or that proves its key by refusing ours."""
     try:
         keys = node_keys(curve_dir)
     except KeyFileError as error:
@@ -240,11 +240,18 @@ def _refuse_running(plan: Plan, curve_dir: str) -> None:
         answers = admin.request_all(requests, StatusReply)
     for store, answer in answers.items():
         found = (answer.node.cluster_id, answer.node.store_id) if isinstance(answer, StatusReply) else None
-        if found == (plan.cluster_id, store.id):
+        if found == (plan.cluster_id, store.id) or (store.server_key and _has_handshake(answer)):
             raise RecoveryRefusedError(
                 f"store {store.id} is running at {store.client_addr}, but would be given up: stop it, and name it as a "
                 "survivor if its data is sound"
             )
+        if isinstance(answer, AdminError) and (answer.detail is not None or answer.is_final):
+            click.echo(f"warning: store {store.id} may be running: {answer.reason}", err=True)
+
+
+def _has_handshake(answer: StatusReply | AdminError) -> bool:
+    """Whether a node has refused the key or the request. It can do either only if it has the expected key."""
+    return isinstance(answer, AdminError) and (answer.detail is not None or answer.fault is ConnectionFault.KEY_REFUSED)
 
 
 # ---- carrying it out ------------------------------------------------------------------------------------------------

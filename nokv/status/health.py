@@ -24,7 +24,7 @@ from nokv.proto.control import RegionRoute, StatusReply, StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.proto.labels import NO_LABELS, Layout
 from nokv.proto.region import Region
-from nokv.proto.stats import RECOVER_REMEDY, NodeStatus, Problem, has_control_leader
+from nokv.proto.stats import AWAITS_FOUNDERS, RECOVER_REMEDY, NodeStatus, Problem, has_control_leader
 from nokv.status.answers import KEY_REFUSED, NOT_ASKED, Answers, Unasked, heard_stores, reply_of
 from nokv.status.data_format import FormatState, format_state
 from nokv.status.problems import CAUSED_BY_NODE_DOWN, REFUSES, UNHEARD, UNREACHABLE
@@ -357,7 +357,9 @@ def _is_consequence(problem: Problem, by: int, up_ms: Mapping[int, int]) -> bool
 
 
 def _has_reported_cause(problem: ProblemRow, reports: Sequence[ProblemRow]) -> bool:
-    """Whether a reported problem is the reason why the node has sent no status."""
+    """Whether a reported problem is the reason why the node has sent no status, or why its workers do not start."""
+    if problem.kind == "process-down":
+        return any(one.kind == AWAITS_FOUNDERS and problem.store_id in one.told_by for one in reports)
     return problem.kind in (NOT_ASKED, KEY_REFUSED) and any(
         (one.kind, one.store_id) == (REFUSES, problem.store_id) for one in reports if problem.store_id
     )

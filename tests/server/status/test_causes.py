@@ -102,7 +102,7 @@ def test_a_wrong_peer_port_is_reported_everywhere(cluster: Cluster) -> None:
 def test_encryption_on_only_one_node_is_reported_everywhere(cluster: Cluster, tmp_path: Path) -> None:
     keys = tmp_path / "keys"
     make_node_dir(keys)
-    cluster.start(extra={3: ["--curve-dir", str(keys)]})
+    cluster.start(extra={1: ["--found-without", "3"], 3: ["--curve-dir", str(keys)]})
     wait_until(lambda: "refuses-connections" in cluster.problems(), "the report")
     assert_all_views_say(
         cluster, "only one of the two stores uses CURVE encryption", "start all nodes with --curve-dir"

@@ -21,6 +21,7 @@ from nokv import __version__
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, key_from_argument, table
+from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.reach import Reach, why_unasked
 from nokv.cli.doctor.cluster_checks import check_cluster
 from nokv.cli.doctor.cluster_facts import cluster_facts
@@ -191,7 +192,7 @@ def refused(error: Exception) -> CommandError:
 
 
 @debug.command("bundle")
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=LocalPath(dir_okay=False, path_type=Path))
 @reach_options
 @timeout_option(1.0)
 def bundle(file: Path, url: str, topology: str, timeout: float) -> int:

@@ -14,6 +14,7 @@ import msgspec
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, table
+from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.questions import ask_to_continue, warn, yes_option
 from nokv.config import ConfigError, NodeConfig, check, from_json
 from nokv.node import runtime_settings
@@ -90,7 +91,7 @@ def show(
 
 
 @config.command("check")
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=LocalPath(dir_okay=False, path_type=Path))
 def check_file(file: Path) -> None:
     """Check a configuration file (TOML) or a topology file (JSON); exit code 5 if it has an error."""
     try:
@@ -112,7 +113,7 @@ def check_file(file: Path) -> None:
 
 
 @config.command("stores")
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=LocalPath(dir_okay=False, path_type=Path))
 @json_option
 def stores(file: Path, as_json: bool) -> None:
     """Print the nodes of a topology FILE: id, client, peer and HTTP address, public key ("-": none), labels."""
@@ -128,7 +129,7 @@ def stores(file: Path, as_json: bool) -> None:
 
 
 @config.command("regions")
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=LocalPath(dir_okay=False, path_type=Path))
 @json_option
 def regions(file: Path, as_json: bool) -> None:
     """Print the regions of a topology FILE: id, start, end ("-": no bound), epoch, node:replica, leader."""

@@ -17,6 +17,7 @@ import msgspec
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
+from nokv.cli.common.paths import LocalPath
 from nokv.cli.recover.text import describe
 from nokv.control.tso import PHYSICAL_MS_MAX
 from nokv.manifest.identity import IdentityError
@@ -48,7 +49,7 @@ REPORT_FILE: Final = "recovery-{origin}.json"
 
 Document = TypeVar("Document", Survey, Plan)
 _INPUT: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
-_OUTPUT: Final = click.Path(dir_okay=False, path_type=Path)
+_OUTPUT: Final = LocalPath(dir_okay=False, path_type=Path)
 
 
 @click.command("recover")

@@ -660,7 +660,7 @@ def parse_address(path: str, text: str) -> tuple[str, int]:
 
 def is_loopback(host: str) -> bool:
     """Whether an address on `host` can be reached from this machine only."""
-    return host == "localhost" or host.startswith("127.")
+    return host == "localhost" or (host.startswith("127.") and host.replace(".", "").isdecimal())
 
 
 def parse_cpu_list(path: str, text: str) -> tuple[int, ...]:

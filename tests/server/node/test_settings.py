@@ -479,3 +479,8 @@ def test_the_limits_for_clients_are_those_of_the_configuration() -> None:
         paths = (sectioned, *(f"{section}.{name}" for section in ("limits", "router", "manifest")))
         assert value in [flat.get(path) for path in paths]
     check(NodeConfig())
+
+
+def test_a_host_name_that_begins_like_a_loopback_address_is_not_one() -> None:
+    hosts = ("localhost", "127.0.0.1", "127.1", "127.example.com", "10.0.0.1")
+    assert [config_module.is_loopback(host) for host in hosts] == [True, True, True, False, False]

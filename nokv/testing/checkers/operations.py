@@ -57,11 +57,13 @@ RegisterOperation = Get | Put | Delete | Cas | Add
 
 
 class ReadList(Struct, frozen=True, tag="r", omit_defaults=True):
-    """Read a list. `elements` None: the answer is unknown. `total`: the list's counter, if it has one."""
+    """Read a list. `elements` None: the answer is unknown. `total`: the list's counter, if it has one. `extremes`: the
+    values of the keys that record the lowest and the highest element, if the list has such keys."""
 
     key: str
     elements: tuple[int, ...] | None = None
     total: int | None = None
+    extremes: tuple[int | None, int | None] | None = None
 
 
 class AppendTo(Struct, frozen=True, tag="append", omit_defaults=True):
@@ -164,6 +166,20 @@ class ExcludeRange(Struct, frozen=True, tag="exclude-range"):
     end: str
 
 
+# ---- transactions that must not commit ------------------------------------------------------------------------------
+
+ReadCall = Literal["get", "get_many", "scan"]
+
+
+class OutdatedRead(Struct, frozen=True, tag="outdated-read", omit_defaults=True):
+    """A serializable transaction reads a value with `call`. The value then expires or is replaced, and the transaction
+    writes. `end` None: the answer is unknown."""
+
+    call: ReadCall
+    expires: bool
+    end: Literal["conflict", "commit", "BoundsError"] | None = None
+
+
 # ---- transactions, and watches that see their changes ---------------------------------------------------------------
 
 
@@ -229,6 +245,7 @@ Operation = (
     | ScanKeys
     | RangeTransaction
     | ExcludeRange
+    | OutdatedRead
     | WriteTogether
     | Follow
     | GetAfterStart

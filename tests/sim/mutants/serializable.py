@@ -1,5 +1,5 @@
 """Planted bugs of serializable transactions and atomic operations. Only the checkers of the history may find them: a
-bug of the refresh must close a cycle."""
+bug of the refresh must close a cycle, or change the end of a transaction with an outdated read."""
 
 from collections.abc import Sequence
 from typing import Any, Final
@@ -18,7 +18,7 @@ from nokv.mvcc import extended_one_phase, refresh
 from nokv.mvcc.key_state import KeyState, read_key_state
 from nokv.mvcc.two_phase import prewrite_updates
 from nokv.proto import updates
-from nokv.proto.errors import ReadConflict
+from nokv.proto.errors import LimitExceeded, ReadConflict
 from nokv.proto.frame import Kind
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import GetReply, RefreshReply, Span
@@ -60,7 +60,7 @@ def refresh_before_the_commit_timestamp() -> Patches:
     return [patch.object(Commits, "_decide", hasty), patch.object(CommitMachine, "_refreshes", patched)]
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=6, seconds=3)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=146, seconds=3)
 def expiry_is_no_change() -> Patches:
     """A refresh accepts a value that has expired since the transaction has read it."""
     change = refresh._Check._change
@@ -72,7 +72,7 @@ def expiry_is_no_change() -> Patches:
     return [patch.object(refresh._Check, "_change", patched)]
 
 
-@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=76, seconds=4)
+@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=144, seconds=4)
 def refresh_ignores_locks() -> Patches:
     """A refresh passes the lock of a transaction that may commit below it."""
     return [patch.object(refresh, "blocks", lambda *_given: False)]
@@ -98,7 +98,7 @@ def write_below_a_refreshing_commit() -> Patches:
     return [patch.object(proposals, "_refreshes", lambda _write: False)]
 
 
-@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=146, seconds=4)
+@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=58, seconds=4)
 def absent_key_is_not_remembered() -> Patches:
     """A `get` that finds no value does not add its key to the read set."""
     read = AsyncTxn._read
@@ -112,7 +112,7 @@ def absent_key_is_not_remembered() -> Patches:
     return [patch.object(AsyncTxn, "_read", patched)]
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=199, seconds=4)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=150, seconds=3)
 def stopped_scan_forgets_its_last_key() -> Patches:
     """The range of a scan that has stopped early ends before the last key that it has returned."""
     read = ScannedRange.read
@@ -127,7 +127,7 @@ def stopped_scan_forgets_its_last_key() -> Patches:
     return [patch.object(ScannedRange, "read", patched)]
 
 
-@mutant(faults="client-loss,transfer-cut", workload="serial-lists", anomaly=REPEATED, seed=22, seconds=6)
+@mutant(faults="client-loss,transfer-cut", workload="serial-lists", anomaly=REPEATED, seed=85, seconds=6)
 def update_is_applied_twice() -> Patches:
     """A repeated one-phase commit of updates does not find the outcome of its first attempt."""
 
@@ -147,3 +147,35 @@ def locked_update_ignores_its_bounds() -> Patches:
         return [updates.Add(one.n) if isinstance(one, updates.Add) else one for one in updates.decode_steps(value)]
 
     return [patch.object(prewrite_updates, "decode_steps", patched)]
+
+
+@mutant(faults="", workload="serial-lists", anomaly="commit after an outdated read", seed=58, seconds=3)
+def get_many_misses_an_expiry() -> Patches:
+    """A `get_many` adds its keys to the read set, but not that their values expire."""
+    get_many = AsyncTxn.get_many
+
+    async def patched(self: AsyncTxn, *given: Any, **options: Any) -> dict[bytes, bytes]:
+        before = self._reads.has_expiring_values
+        found = await get_many(self, *given, **options)
+        self._reads.has_expiring_values = before
+        return found
+
+    return [patch.object(AsyncTxn, "get_many", patched)]
+
+
+@mutant(faults="", workload="serial-lists", anomaly="BoundsError after an outdated read", seed=1, seconds=3)
+def bounds_before_the_refresh() -> Patches:
+    """A commit in two phases reports a failed update without a refresh of its reads."""
+    return [patch.object(CommitMachine, "_spans_that_conflict", lambda _self: [])]
+
+
+@mutant(faults="", workload="serial-lists", anomaly="commit after an outdated read", seed=1, seconds=3)
+def refresh_ends_at_its_limit() -> Patches:
+    """A one-phase commit accepts the reads that it has not checked because of the limit of a log entry."""
+    refresh_in_entry = extended_one_phase.refresh_in_entry
+
+    def patched(*given: Any) -> Any:
+        refusal = refresh_in_entry(*given)
+        return None if isinstance(refusal, LimitExceeded) else refusal
+
+    return [patch.object(extended_one_phase, "refresh_in_entry", patched)]

@@ -142,6 +142,10 @@ LIST_CASES: dict[str, tuple[str | None, list[Call]]] = {
         "incomplete append",
         [lists(0, 1, X1, X2), lists(2, 3, AppendTo("x", 3)), lists(4, 5, read("x", 1, 3))],
     ),
+    "lost maximum": (
+        "wrong extremes",
+        [lists(0, 1, AppendTo("x", 1), AppendTo("x", 2)), lists(2, 3, ReadList("x", (1, 2), extremes=(1, 1)))],
+    ),
     "repeated addition": ("wrong total", [lists(0, 1, AppendTo("x", 1, 1)), lists(2, 3, read("x", 1, total=2))]),
     "bound passed between two reads": (
         "bound passed",

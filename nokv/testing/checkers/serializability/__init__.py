@@ -2,5 +2,5 @@
 agrees with real time. This holds if their dependencies have no cycle (Adya, 1999).
 
 `lists` and `ranges` derive the dependencies from the values that clients have read, without timestamps or any other
-knowledge of the store. `cycles` searches them.
+knowledge of the store. `cycles` searches them. `outdated` checks the transactions that must not commit.
 """

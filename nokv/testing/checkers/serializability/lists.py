@@ -3,7 +3,8 @@ exactly once.
 
 A repeated append is a duplicate element, and a lost append closes a cycle with the last read. A number does not show
 which additions it contains, so each addition to a counter also appends an element to a list. The counter must then be
-the sum of the list's amounts in every read, and the list shows every value that the counter has ever had.
+the sum of the list's amounts in every read, and the list shows every value that the counter has ever had. In the
+same way, the list shows the operands of `min` and `max`.
 """
 
 from collections.abc import Iterable, Iterator
@@ -27,6 +28,7 @@ def check_serial_lists(calls: Iterable[Call], *, total_max: int) -> list[Anomaly
         *cycles,
         *_incomplete_appends(log),
         *_wrong_totals(log, amounts),
+        *_wrong_extremes(log),
         *_passed_bounds(log, amounts, total_max),
     ]
 
@@ -52,6 +54,15 @@ def _wrong_totals(log: ListLog, amounts: dict[Place, int]) -> Iterator[Anomaly]:
             if step.total != total:
                 text = f"{log.in_words(reader)} sees {step.total} in the counter of {step.key} instead of {total}"
                 yield Anomaly("wrong total", text)
+
+
+def _wrong_extremes(log: ListLog) -> Iterator[Anomaly]:
+    for reader, step in _steps(log):
+        if isinstance(step, ReadList) and step.extremes is not None:
+            extremes = min(step.elements or (), default=None), max(step.elements or (), default=None)
+            if step.extremes != extremes:
+                text = f"{log.in_words(reader)} sees {step.extremes} as extremes of {step.key} instead of {extremes}"
+                yield Anomaly("wrong extremes", text)
 
 
 def _passed_bounds(log: ListLog, amounts: dict[Place, int], total_max: int) -> Iterator[Anomaly]:

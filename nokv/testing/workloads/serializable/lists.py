@@ -1,5 +1,6 @@
 """A workload of serializable transactions that read lists and append to them, mostly with atomic operations. Some lists
-have a counter, to which each append adds an amount within bounds.
+have a counter, to which each append adds an amount within bounds, and two keys that record the lowest and the highest
+element with `min` and `max`.
 
 The lists of a group have adjacent keys. So a transaction within one group usually commits in one log entry, and a
 transaction over several groups refreshes its reads and locks its updates in two phases.
@@ -15,8 +16,10 @@ from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call
 from nokv.testing.checkers.operations import AppendTo, ListTransaction, ReadList, Step
 from nokv.testing.checkers.serializability.lists import check_serial_lists
+from nokv.testing.checkers.serializability.outdated import check_outdated_reads
 from nokv.testing.workloads.lists import decode_list
 from nokv.testing.workloads.naming import key_of, of_value
+from nokv.testing.workloads.serializable.outdated import OUTDATING, outdate, pad_perhaps, prepare_padding
 from nokv.testing.workloads.serializable.running import (
     AUDITING,
     READ_SHARES,
@@ -29,6 +32,8 @@ from nokv.testing.workloads.serializable.running import (
 )
 from nokv.testing.workloads.site import Actor, Site, until_answered
 
+NEAR: Final = key_of("group0") + b"/other/"
+"""The prefix of the keys of `outdated`."""
 LENGTHS: Final = (1, 40, 20)
 """Length at which each list of a group is replaced by a new one. The first list is often absent, and the second one
 outgrows the values that fit into a commit record."""
@@ -57,10 +62,12 @@ class Name(NamedTuple):
         return f"s{self.group}.{self.place}.{self.generation}"
 
     def stored_keys(self) -> list[bytes]:
-        """The key of the list, and that of its counter if it has one. Every second counter lies in the next group."""
+        """The key of the list, and those of its counter, lowest and highest element if it has them. For every second
+        list they lie in the next group."""
         keys = [key_of(f"group{self.group}") + f"/{self}/list".encode()]
         if self.place == COUNTED:
-            keys.append(key_of(f"group{self.group + self.group % 2}") + f"/{self}/total".encode())
+            group = key_of(f"group{self.group + self.group % 2}")
+            keys += [group + f"/{self}/{part}".encode() for part in ("total", "lowest", "highest")]
         return keys
 
 
@@ -77,6 +84,7 @@ class SerialLists:
     async def prepare(self, site: Site) -> None:
         """Lists start empty, so only the cluster needs a preparation."""
         await use_once(site)
+        await prepare_padding(site, NEAR)
 
     async def work(self, site: Site, operations: int) -> None:
         """Run transactions, half of them within one group, and audits of all lists."""
@@ -94,11 +102,15 @@ class SerialLists:
             names = [_successor(Name.parse(step.key)) for step in last if step.elements]
 
     def check(self, calls: Sequence[Call]) -> list[Anomaly]:
-        """Return violations of strict serializability, and wrong counters."""
-        return check_serial_lists(calls, total_max=TOTAL_MAX)
+        """Return violations of strict serializability, wrong counters, and outdated reads without a conflict."""
+        return check_serial_lists(calls, total_max=TOTAL_MAX) + check_outdated_reads(calls)
 
     async def _operate(self, site: Site, actor: Actor) -> None:
-        if site.random.random() < AUDITING:
+        dice = site.random.random()
+        if dice > 1 - OUTDATING:
+            await outdate(site, actor, NEAR)
+            return
+        if dice < AUDITING:
             everything = tuple(ReadList(str(name)) for group in self._current for name in group)
             done = await actor.perform(ListTransaction(everything), partial(_audit, site))
         else:
@@ -148,6 +160,7 @@ def _successor(name: Name) -> Name:
 
 async def _steps(site: Site, planned: ListTransaction, tx: "nokv.AsyncTxn") -> ListTransaction:
     steps: list[Step] = []
+    await pad_perhaps(site, tx, NEAR)
     for step in planned.steps:
         keys = Name.parse(step.key).stored_keys()
         if isinstance(step, ReadList):
@@ -155,6 +168,8 @@ async def _steps(site: Site, planned: ListTransaction, tx: "nokv.AsyncTxn") -> L
             continue
         if step.amount:
             await tx.add(keys[1], step.amount, min=0, max=TOTAL_MAX)
+            await tx.min(keys[2], step.element)
+            await tx.max(keys[3], step.element)
         if site.random.random() < 0.7:
             await tx.append(keys[0], _suffix(step))
         else:
@@ -189,9 +204,11 @@ async def _read_together(source: Source, planned: ListTransaction) -> ListTransa
 
 
 def _answer(step: Step, values: dict[bytes, bytes]) -> ReadList:
-    key, *counter = Name.parse(step.key).stored_keys()
-    total = of_value(values.get(counter[0], b"0")) if counter else None
-    return ReadList(step.key, decode_list(values.get(key)), total)
+    elements, *numbers = map(values.get, Name.parse(step.key).stored_keys())
+    if not numbers:
+        return ReadList(step.key, decode_list(elements))
+    total, lowest, highest = map(of_value, numbers)
+    return ReadList(step.key, decode_list(elements), total or 0, (lowest, highest))
 
 
 def _suffix(step: AppendTo) -> bytes:

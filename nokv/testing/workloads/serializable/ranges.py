@@ -18,12 +18,15 @@ from nokv.client.transactions.read_set import Isolation
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call
 from nokv.testing.checkers.operations import Exclude, ExcludeRange, Include, RangeStep, RangeTransaction, ScanKeys
+from nokv.testing.checkers.serializability.outdated import check_outdated_reads
 from nokv.testing.checkers.serializability.ranges import check_serial_ranges
 from nokv.testing.workloads.naming import key_of
-from nokv.testing.workloads.serializable import running
+from nokv.testing.workloads.serializable import outdated, running
 from nokv.testing.workloads.site import Actor, Site, until_answered
 
 PREFIX: Final = key_of("ranges") + b"/"
+NEAR: Final = PREFIX + b"-/"
+"""The prefix of the keys of `outdated`, which lie before the first slot."""
 SLOTS_PER_REGION: Final = 2
 STEPS_MAX: Final = 4
 EXPIRING: Final = 0.3
@@ -63,6 +66,7 @@ class SerialRanges:
 
         await running.use_once(site)
         await running.until_done(site, split)
+        await outdated.prepare_padding(site, NEAR)
 
     async def work(self, site: Site, operations: int) -> None:
         """Run transactions, half of them within the slots of one region, audits, and range deletions."""
@@ -73,8 +77,8 @@ class SerialRanges:
         await until_answered(Actor(site), self._everything(), partial(self._run, site))
 
     def check(self, calls: Sequence[Call]) -> list[Anomaly]:
-        """Return violations of strict serializability."""
-        return check_serial_ranges(calls)
+        """Return violations of strict serializability, and outdated reads without a conflict."""
+        return check_serial_ranges(calls) + check_outdated_reads(calls)
 
     async def _operate(self, site: Site, actor: Actor) -> None:
         dice = site.random.random()
@@ -83,6 +87,8 @@ class SerialRanges:
             await actor.perform(ExcludeRange(slot, slot + _now(site)), partial(_exclude_range, site))
         elif dice < RANGE_DELETING + running.AUDITING:
             await actor.perform(self._everything(), partial(_audit, site))
+        elif dice > 1 - outdated.OUTDATING:
+            await outdated.outdate(site, actor, NEAR)
         elif (done := await actor.perform(self._plan(site, actor), partial(self._run, site))) is not None:
             self._found.extend(step.keys[-1] for step in done.steps if isinstance(step, ScanKeys) and step.keys)
 
@@ -158,6 +164,7 @@ async def _audit(site: Site, planned: RangeTransaction) -> RangeTransaction:
 
 
 async def _steps(site: Site, planned: RangeTransaction, tx: "nokv.AsyncTxn") -> RangeTransaction:
+    await outdated.pad_perhaps(site, tx, NEAR)
     return RangeTransaction(tuple([await _step(site, tx, step) for step in planned.steps]), tx.start_ts)
 
 

@@ -78,6 +78,8 @@ class Process:
         try:
             again_us = self.run_pass()
         except LostDataError:
+            if not (isinstance(self, LoopProcess) and self.core.founders.is_waiting):
+                raise
             self.exit(EXIT_RETIRED)
             return
         except CorruptionError:

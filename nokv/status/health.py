@@ -216,14 +216,9 @@ def assess_health(
     if layout is None or not routes:
         return health
     cut_off = {problem.store_id for problem in health.problems if problem.kind in (UNREACHABLE, REFUSES, UNHEARD)}
-    running = map(StoreId, _sound(rows, liveness) - cut_off)
+    running = (StoreId(row.store_id) for row in rows if row.state == "up" and row.store_id not in cut_off)
     survives = assess_survival(layout, found.placements, (store.id for store in stores), running)
     return structs.replace(health, survives=survives)
-
-
-def _sound(rows: Iterable[NodeRow], liveness: Liveness) -> frozenset[int]:
-    """The stores that are alive, and of which no process is known to be missing."""
-    return liveness.alive & {row.store_id for row in rows if row.state in ("up", UNKNOWN)}
 
 
 def _newest_layout(replies: Iterable[StatusReply]) -> Layout | None:
@@ -292,7 +287,7 @@ def _assess(
         regions = f"{len(routes)} region{'s' if len(routes) != 1 else ''}"
         sentence = f"{len(rows)} node{'s' if len(rows) != 1 else ''} up, {regions}, all with a leader"
         return ClusterHealth(HealthState.HEALTHY, sentence, rows, len(routes), 0, 0, 0, ready=True)
-    sound = _sound(rows, liveness)
+    sound = alive & {row.store_id for row in rows if row.state in ("up", UNKNOWN)}
     fail = (
         no_control_leader
         or no_quorum

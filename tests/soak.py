@@ -96,6 +96,13 @@ def impaired(rng: Random) -> Iterator[Command]:
         yield "./run", "sim", "--impair", "all", "--seeds", f"{first}:{first + 10}", "--jobs", "1", "--quiet"
 
 
+def recoveries(rng: Random) -> Iterator[Command]:
+    """Simulate clusters that lose a majority, whose nodes return with empty disks, and that are recovered."""
+    while True:
+        first = rng.randrange(SEED_MAX)
+        yield "./run", "sim", "--recover", "--seeds", f"{first}:{first + 4}", "--jobs", "1", "--quiet"
+
+
 def raft(rng: Random) -> Iterator[Command]:
     """Run the Raft core with random faults."""
     while True:
@@ -195,6 +202,7 @@ COMPUTING: Mapping[str, Kind] = {
     "simulator": simulator,
     "contention": contention,
     "impaired": impaired,
+    "recoveries": recoveries,
     "loads": loads,
     "raft": raft,
     "properties": properties,

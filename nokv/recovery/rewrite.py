@@ -183,11 +183,12 @@ def _gaps(regions: list[Region]) -> list[tuple[bytes, bytes]]:
 
 
 def _resolve_locks(engine: Engine, plan: Plan, checkpoint_bytes: int) -> None:
-    outcomes = {txn.start_ts: txn.commit_ts for txn in plan.transactions if txn.state is not TxnState.UNDECIDED}
+    decided = (txn for txn in plan.transactions if txn.state is not TxnState.UNDECIDED)
+    outcomes = {(txn.start_ts, txn.primary): txn.commit_ts for txn in decided}
     found = engine.seek(ColumnFamily.LOCK, b"")
     while found is not None:
         key, lock = found[0], decode_lock(found[1])
-        commit_ts = outcomes.get(lock.start_ts)
+        commit_ts = outcomes.get((lock.start_ts, lock.primary))
         if commit_ts:
             commit_lock(engine, key, lock, Ts(max(commit_ts, lock.min_commit_ts)))
         elif commit_ts is not None:

@@ -1,22 +1,26 @@
 """Decides the locks in the recovered data, and finds the transactions of which only a part has survived. Ranges are
 recovered at different moments, so a transaction over several regions can be in one range and missing in another.
 
-- A commit record of any key proves that its transaction has committed, also if the primary is lost or behind. The locks
-  of such a transaction are committed.
+- Clients choose start timestamps, so a transaction is identified by its start timestamp and its primary. If the primary
+  has a commit record, the locks are committed.
+- If the range of the primary may lack writes, a commit record of any key with that start timestamp is sufficient.
 - Other locks are rolled back, if the surveys list all commits since the transaction began. If they do not, the lock
   stays, and the running cluster resolves it by its primary within seconds.
 - The requests in the logs tell how many keys a transaction has. A committed transaction whose requests are in no log is
   reported if it is younger than the oldest range that may lack writes.
 """
 
-from collections.abc import Sequence
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from enum import Enum
+from typing import NamedTuple
 
 from msgspec import Struct
 
 from nokv.proto.ids import Ts
 from nokv.recovery.ranges import Choice
-from nokv.recovery.survey import Survey
+from nokv.recovery.survey import Lock, Survey
 
 
 class TxnState(Enum):
@@ -49,14 +53,14 @@ class Transaction(Struct, frozen=True):
     """Known only if the transaction has a lock."""
 
 
-class _Found:
-    """The records of one transaction in the chosen replicas."""
+class _Found(NamedTuple):
+    """The records of one transaction in the chosen replicas. See Transaction."""
 
-    def __init__(self) -> None:
-        self.keys: list[bytes] = []
-        self.commit_ts = Ts(0)
-        self.size = 0
-        self.primary: bytes | None = None
+    start_ts: Ts
+    commit_ts: Ts
+    keys: tuple[bytes, ...]
+    size: int
+    primary: bytes | None
 
 
 def counted_after(choices: Sequence[Choice], surveys: Sequence[Survey]) -> Ts:
@@ -72,20 +76,10 @@ def examine_transactions(
 
     `complete_until`: no range lacks a write that was acknowledged before this timestamp.
     """
-    found: dict[Ts, _Found] = {}
     listed_after, all_found_after = max(survey.listed_after for survey in surveys), counted_after(choices, surveys)
-    for choice in choices:
-        for _store_id, replica in choice.equal[:1]:
-            for commit in filter(lambda one: choice.covers(one.key), replica.commits):
-                txn = found.setdefault(commit.start_ts, _Found())
-                txn.keys.append(commit.key)
-                txn.commit_ts = max(txn.commit_ts, commit.commit_ts)
-            for lock in filter(lambda one: choice.covers(one.key), replica.locks):
-                txn = found.setdefault(lock.start_ts, _Found())
-                txn.keys.append(lock.key)
-                txn.primary, txn.size = lock.primary, max(txn.size, lock.size)
     reported = []
-    for start_ts, txn in sorted(found.items()):
+    for txn in _find_transactions(choices):
+        start_ts = txn.start_ts
         size = max(txn.size, *(survey.sizes.get(start_ts, 0) for survey in surveys))
         if not txn.commit_ts:
             state = TxnState.ROLLED_BACK if start_ts >= listed_after else TxnState.UNDECIDED
@@ -97,5 +91,27 @@ def examine_transactions(
             state = TxnState.COMPLETED
         else:
             continue
-        reported.append(Transaction(start_ts, txn.commit_ts, state, tuple(sorted(txn.keys)), size, txn.primary))
+        reported.append(Transaction(start_ts, txn.commit_ts, state, txn.keys, size, txn.primary))
     return tuple(reported)
+
+
+def _find_transactions(choices: Sequence[Choice]) -> Iterator[_Found]:
+    """Group the commit records and locks of the chosen replicas by transaction."""
+    commits: dict[Ts, dict[bytes, Ts]] = defaultdict(dict)
+    locks: dict[Ts, dict[bytes, list[Lock]]] = defaultdict(dict)
+    for choice in choices:
+        for _store_id, replica in choice.equal[:1]:
+            for commit in filter(lambda one: choice.covers(one.key), replica.commits):
+                commits[commit.start_ts][commit.key] = commit.commit_ts
+            for lock in filter(lambda one: choice.covers(one.key), replica.locks):
+                locks[lock.start_ts].setdefault(lock.primary, []).append(lock)
+    for start_ts in sorted(commits.keys() | locks.keys()):
+        records = commits[start_ts]
+        newest_ts = max(records.values(), default=Ts(0))
+        if not locks[start_ts]:
+            yield _Found(start_ts, newest_ts, tuple(sorted(records)), 0, None)
+        for primary, own in sorted(locks[start_ts].items()):
+            is_complete = choices[bisect_right(choices, primary, key=lambda one: one.start) - 1].is_complete
+            commit_ts = records.get(primary, Ts(0) if is_complete else newest_ts)
+            keys = [*(records if commit_ts else ()), *(lock.key for lock in own)]
+            yield _Found(start_ts, commit_ts, tuple(sorted(keys)), max(lock.size for lock in own), primary)

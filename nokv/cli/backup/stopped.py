@@ -99,12 +99,13 @@ def _check_target(directory: Directory, data_dirs: Sequence[Path]) -> None:
 
 
 def _commit_locks(ranges: Ranges, plan: Plan) -> None:
-    """Commit the locks of transactions that have committed on any key. The backup ignores all other locks."""
-    commits = {txn.start_ts: txn.commit_ts for txn in plan.transactions}
+    """Commit the locks of transactions that have committed. The backup ignores all other locks."""
+    commits = {(txn.start_ts, txn.primary): txn.commit_ts for txn in plan.transactions}
     for region, engine in ranges:
         for encoded, raw in list(engine.scan(_LOCK, *encode_bounds(region.start, region.end))):
             lock = decode_lock(raw)
-            if commit_ts := commits.get(lock.start_ts) or _commit_of(ranges, lock.primary, lock.start_ts):
+            planned_ts = commits.get((lock.start_ts, lock.primary))
+            if commit_ts := planned_ts or _commit_of(ranges, lock.primary, lock.start_ts):
                 commit_lock(engine, encoded, lock, max(commit_ts, lock.min_commit_ts))
 
 

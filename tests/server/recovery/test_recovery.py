@@ -140,6 +140,17 @@ def test_locks_are_committed_if_any_key_has_committed_and_else_rolled_back() -> 
     assert not list(store.disks[1][0].scan(ColumnFamily.LOCK, b"", b""))
 
 
+def test_a_foreign_commit_with_the_same_start_ts_commits_no_lock_whose_primary_has_survived() -> None:
+    complete = region(1, b"", b"m", stores=(1,))
+    store = Store(1, (complete, RIGHT))
+    store.log(complete, prewrite(complete, b"a", b"a", at(1), 2))
+    store.log(RIGHT, prewrite(RIGHT, b"w", b"a", at(1), 2))
+    store.log(RIGHT, prewrite(RIGHT, b"x", b"y", at(1), 2), put(RIGHT, b"y", at(1), has_secondaries=True))
+    plan = recover(store)
+    assert states(plan) == [(TxnState.ROLLED_BACK, b"aw"), (TxnState.COMPLETED, b"xy")]
+    assert store.values(b"awxy") == b"xy"
+
+
 def test_transactions_without_a_lock_are_reported_if_keys_are_or_may_be_missing() -> None:
     store = Store(1, BOTH)
     store.log(LEFT, put(LEFT, b"a", at(1), has_secondaries=True), put(LEFT, b"b", at(20)))

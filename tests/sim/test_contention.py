@@ -252,3 +252,24 @@ def test_a_slow_serializable_scan_commits_beside_fast_writers_of_its_range() -> 
         assert max(map(max, fast)) < 0.45
 
     run(scenario)
+
+
+def test_a_single_add_is_not_starved_by_transactions_that_add_in_several_regions() -> None:
+    async def scenario(world: World, keys: list[bytes]) -> None:
+        async def add_to_all(db: nokv.AsyncClient) -> None:
+            async with db.begin() as tx:
+                for key in keys:
+                    await tx.add(key)
+
+        async def add_to_each(db: nokv.AsyncClient) -> None:
+            await db.connect()  # with this timing, an add arrives directly behind a commit and has a conflict
+            for key in keys[:2]:
+                await db.add(key)
+
+        single, *_ = await asyncio.gather(
+            repeat(world, 0, add_to_each, 1.0), *(repeat(world, at, add_to_all, 1.0) for at in range(1, 5))
+        )
+
+        assert max(single) < 0.25
+
+    run(scenario)

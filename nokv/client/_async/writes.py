@@ -8,7 +8,8 @@ write, so the store recognises a repeated request and returns the first outcome.
 - A write without an answer is repeated with the same start timestamp.
 - A write gets a new start timestamp only if nothing was or will be written at the old one: after WriteConflict, or if
   the store has refused every attempt. A plain write with a TTL gets a new one whenever that is possible and time has
-  passed. Regions may count the TTL from its start timestamp, so the timestamp must be recent.
+  passed. Regions may count the TTL from its start timestamp, so the timestamp must be recent. So does a write that
+  has had a conflict: it would conflict again with each commit that it has waited for.
 - Writes in several regions are transactions (`commits.py`), and so are those with more keys than one request may have.
 - An error with an unknown outcome names the write by a key and the start timestamp of the last attempt. Every earlier
   attempt had the same timestamp, or is known to have written nothing.
@@ -309,7 +310,7 @@ class Writes:
     ) -> T:
         """Send a write that has read nothing until it has a result: first with a prefetched start timestamp if there is
         one, then with new ones."""
-        write.start_ts = self._ids.take()
+        write.start_ts, has_conflicted = self._ids.take(), False
         if not write.start_ts:
             write.start_ts = await self._oracle.get_timestamp(ctx, refill=True)
         else:
@@ -319,6 +320,7 @@ class Writes:
             except _PrefetchRefusedError:
                 pass
             except ConflictError as conflict:
+                has_conflicted = True
                 await self._pause_before_retry(ctx, conflict)
             except UnreachableError:
                 self._ids.drop()  # if the oracle is down, later calls fail before they send a write
@@ -326,7 +328,7 @@ class Writes:
             await self._continue_plain(ctx, write)
 
         async def renew_timestamp() -> None:
-            if not ctx.maybe_applied and write.has_ttl:
+            if not ctx.maybe_applied and (write.has_ttl or has_conflicted):
                 write.start_ts = await self._oracle.get_timestamp(ctx)
 
         while True:
@@ -335,6 +337,7 @@ class Writes:
                     ctx, kind, write.key, build, decode, on_refusal, renew_timestamp=renew_timestamp
                 )
             except ConflictError as conflict:
+                has_conflicted = True
                 await self._pause_before_retry(ctx, conflict)
             write.start_ts = await self._oracle.get_timestamp(ctx)
 

@@ -12,11 +12,12 @@ two ways:
 
 import base64
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from decimal import Decimal
-from functools import cached_property
+from functools import cached_property, lru_cache
 from importlib import import_module
-from typing import Any, Final, Generic, TypeVar, get_args
+from types import GenericAlias
+from typing import Any, Final, Generic, TypeVar, get_args, get_origin
 
 T = TypeVar("T")
 
@@ -35,6 +36,26 @@ _INNER_SCHEMAS: Final = (
 def uses_pydantic(kind: object) -> bool:
     """Whether a type is a pydantic model or dataclass, or has one among its arguments, as `list[Model]` has."""
     return hasattr(kind, "__pydantic_validator__") or any(map(uses_pydantic, get_args(kind)))
+
+
+def is_default(kind: Any, name: object, value: object) -> bool:
+    """Whether `kind` is a pydantic model, and `value` is the very object that is the default of its field `name`."""
+    field = getattr(kind, "model_fields", {}).get(name) if uses_pydantic(kind) else None
+    return field is not None and value is field.default
+
+
+@lru_cache(maxsize=1024)
+def validated_default(model: Any, name: str) -> object:
+    """A default as the type of its field: a Path for `home: Path = "/srv"`. An invalid default is unchanged."""
+    field = model.model_fields[name]
+    config = {"use_enum_values": model.model_config.get("use_enum_values", False), "arbitrary_types_allowed": True}
+    # In a list, because TypeAdapter refuses a configuration for a type that has its own.
+    adapter = import_module("pydantic").TypeAdapter(GenericAlias(list, field.annotation), config=config)
+    try:
+        (value,) = adapter.validate_python([field.default])
+    except ValueError:
+        return field.default
+    return list(value) if get_origin(field.annotation) is Sequence else value
 
 
 class PydanticJson(Generic[T]):

@@ -4,6 +4,7 @@
 that repeats in autumn. It is true for records whose `__eq__` leaves out a field that was lost.
 
 - Records are compared by their class and all their fields, and aware times by their instant.
+- pydantic does not validate defaults, so a default may be read back with the type of its field.
 - A description never contains a value, which may be a secret.
 """
 
@@ -18,6 +19,8 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 import msgspec
+
+from nokv.client.spaces.pydantic_types import is_default, validated_default
 
 Path = tuple[object, ...]
 """The names of fields, keys and positions that lead to a part of a value."""
@@ -78,7 +81,10 @@ def difference(given: Any, read: Any, convert: Convert | None = None, path: Path
         other = read_parts.get(step, _MISSING)
         if type(part) is type(other) and type(part) in _SCALARS and part == other:
             continue
-        if (found := difference(part, other, convert, (*path, step))) is not None:
+        found = difference(part, other, convert, (*path, step))
+        if found is not None and type(part) is not type(other) and is_default(kind, step, part):
+            found = difference(validated_default(kind, step), other, convert, (*path, step))
+        if found is not None:
             return found
     if len(read_parts) > len(given_parts):
         added = next(step for step in read_parts if step not in given_parts)

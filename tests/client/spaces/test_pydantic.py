@@ -2,9 +2,12 @@
 
 import subprocess
 import sys
-from datetime import UTC, datetime
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from typing import Annotated, Generic, Literal, TypeVar
+from enum import Enum
+from pathlib import Path
+from typing import Annotated, Any, Generic, Literal, TypeVar
 from uuid import UUID
 
 import pydantic
@@ -57,6 +60,35 @@ def test_a_model_or_a_container_of_models_is_read_as_it_was_written(codec, kind,
 def test_a_value_that_the_model_does_not_accept_is_not_written(codec, value) -> None:
     with pytest.raises(nokv.CodecError, match="does not have the type of its codec"):
         codec(Line).encode(value)
+
+
+class State(Enum):
+    NEW = "new"
+
+
+@codecs
+@pytest.mark.parametrize(
+    ("kind", "default", "expected"),
+    [
+        (State, State.NEW, "new"),
+        (Sequence[str], (), []),
+        (Decimal, 9.99, Decimal("9.99")),
+        (Path, "/srv", Path("/srv")),
+        (pydantic.HttpUrl, "https://example.com", pydantic.HttpUrl("https://example.com/")),
+        (timedelta, 30, timedelta(seconds=30)),
+    ],
+)
+def test_a_default_is_read_as_the_model_validates_it(codec, kind, default, expected) -> None:
+    model = pydantic.create_model("Model", __config__=ConfigDict(use_enum_values=True), field=(kind, default))
+    assert codec(model).decode(codec(model).encode(model())).field == expected
+
+
+@codecs
+@pytest.mark.parametrize(("kind", "default"), [(Any, (1, 2)), (Any, State.NEW), (float | None, float("inf"))])
+def test_a_default_that_the_format_would_change_is_refused(codec, kind, default) -> None:
+    model = pydantic.create_model("Model", field=(kind, default))
+    with pytest.raises(nokv.CodecError, match="the field 'field' would not be read as it is written"):
+        codec(model).encode(model())
 
 
 @codecs

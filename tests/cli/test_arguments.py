@@ -70,6 +70,11 @@ def test_a_dropped_or_lost_value_causes_a_warning(group: click.Group, given: str
     assert expected in warning
 
 
+def test_a_dry_run_does_not_become_a_real_run_after_an_empty_shell_variable() -> None:
+    with pytest.raises(click.UsageError, match="--prefix takes the next option, --dry-run"):
+        doubts(node, ["restore", "folder", "--replace", "--table", "users", "--prefix", "--dry-run"])
+
+
 @pytest.mark.parametrize(
     "given",
     [

@@ -18,6 +18,7 @@ import click
 
 _NUMBER: Final = re.compile(r"-\.?\d[\d.,]*")
 """A negative number. It is a value, because no option has such a name."""
+_DRY_RUN: Final = "--dry-run"
 
 
 class _Level(NamedTuple):
@@ -38,13 +39,19 @@ def arranged(root: click.Command, given: Sequence[str]) -> list[str]:
 
 
 def doubts(root: click.Command, given: Sequence[str]) -> list[str]:
-    """A warning for each option that is repeated with different values, or whose value seems to be lost."""
+    """A warning for each option that is repeated with different values, or whose value seems to be lost.
+
+    Raises:
+        click.UsageError: an option takes --dry-run as its value, so the command would make real changes.
+    """
     levels, _names, parts = _divided(root, given)
     known = {name for level in levels for name in level.options}
     found = []
     for level, words in zip(levels, parts, strict=True):
         uses: dict[click.Option, list[_Use]] = {}
         for use in _uses(level.context, words):
+            if use.value == _DRY_RUN and _DRY_RUN in level.options:
+                raise click.UsageError(_lost_value(use, known))
             uses.setdefault(use.option, []).append(use)
             found.append(_lost_value(use, known))
         for option, (*earlier, last) in uses.items():

@@ -69,6 +69,8 @@ class Selection:
             fault += ", and a prefix is no pattern" if _WILDCARD.search(prefix) else ""
             fault += ", and --prefix is repeated for several prefixes" if b"," in prefix else ""
             likely = await _likely_option(_spellings(prefix), source)
+            if likely and b"," in prefix.strip(b",") and not _WILDCARD.search(prefix):
+                likely = " ".join(f"--prefix {_shown(part.strip())}" for part in prefix.split(b",") if part.strip())
             if likely and (target is None or await target(_range_of(prefix)) is None):
                 raise SelectionError(f"{fault}: give {likely}")
             warn(f"{fault}; you may have meant {likely}" if likely else fault)

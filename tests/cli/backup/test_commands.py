@@ -146,7 +146,8 @@ def test_a_misspelt_selection_is_refused_with_the_likely_spelling(run: Run, db: 
         ("--table", "Users", "--table users"),
         ("--table", "user", "a name that"),
         ("--prefix", "*", "no --prefix"),
-        *(("--prefix", value, "--prefix user:") for value in ("user:*", "^user:.*", "'user:'", "USER:", "user:,item:")),
+        *(("--prefix", value, "--prefix user:") for value in ("user:*", "^user:.*", "'user:'", "USER:")),
+        ("--prefix", "user:,item:", "--prefix user: --prefix item:"),
     ):
         code, output = run(line, "--prefix", "order:", option, value)
         assert (code, f": give {likely}" in output) == (3, True), output

@@ -270,21 +270,21 @@ class _Node:
             # Closing waits until pending host name lookups have ended, so another thread does it.
             Thread(target=admin.close, name="ask-others", daemon=True).start()
 
-    def _refuse_separate_recovery(self) -> None:
+    def _refuse_separate_recovery(self, running_at: Address | None = None) -> None:
         """Raise ProcessRefused if a survivor of another recovery runs; see separate_recovery.py."""
         recovery = separate_recovery.last_recovery(Path(self._config.node.data_dir))
         if recovery is None:
             return
         admin = AdminClient(self._keys)
         try:
-            separate_recovery.refuse_separate_recovery(recovery, StoreId(self._config.node.store_id), admin)
+            separate_recovery.refuse_separate_recovery(recovery, StoreId(self._config.node.store_id), admin, running_at)
         finally:
             Thread(target=admin.close, name="ask-lost", daemon=True).start()
 
     def _stop_beside_separate_recovery(self) -> None:
         """Repeat the check for a node that runs, and stop the node in order if it fails."""
         try:
-            self._refuse_separate_recovery()
+            self._refuse_separate_recovery(self._address())
         except ProcessRefused as refusal:
             self._refusal = refusal
             os.kill(os.getpid(), signal.SIGTERM)

@@ -137,6 +137,21 @@ def test_survivors_that_were_recovered_with_separate_plans_refuse_each_other(run
                 db.get(b"key")
 
 
+@pytest.mark.soak
+def test_encrypted_survivors_of_separate_plans_refuse_each_other(run: Run) -> None:
+    with LocalCluster(nodes=3, workers=1, regions=1, curve=True) as cluster:
+        for node in cluster.nodes:
+            node.kill()
+        first, second, _lost = cluster.nodes
+        assert [run(CONFIRM, cluster.data_root / name)[0] for name in ("node-1", "node-2")] == [0, 0]
+        first.start()
+        with nokv.Client(cluster.url, timeout=3.0) as db:
+            retry(lambda: db.put(b"key", b"first"))
+        second.start()
+        assert second.exit_code(60) == EXIT_DATA_DIR
+        assert "were recovered with separate plans" in second.log_tail()
+
+
 def test_survivors_on_several_machines_are_recovered(cluster: LocalCluster, run: Run) -> None:
     (first, second, lost, _other), root = cluster.nodes, cluster.data_root
     assert run(SURVEY, root / "node-1")[0] == run(SURVEY.replace("node1", "node2"), root / "node-2")[0] == 0

@@ -4,6 +4,10 @@ Each plan of a recovery gives up the stores that it does not name. So survivors 
 nothing, and would serve as two clusters with the same id. A recovered node therefore asks at the addresses of the
 stores that it has given up. It asks before its processes start, and again when they run, so that of two nodes that
 start together at least one finds the other.
+
+With CURVE, a store that has given up this store does not answer, but refuses its key. A new member that has taken over
+the address and the key of a lost store may do so too while it starts. So a refusal counts only in the second check,
+when this node can name its members.
 """
 
 from pathlib import Path
@@ -12,7 +16,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from nokv.node.admin import Address, AdminClient, AdminRequest, status_request
+from nokv.node.admin import Address, AdminClient, AdminError, AdminRequest, ConnectionFault, status_request
+from nokv.proto.access import is_denial
 from nokv.proto.control import StatusReply
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import ClusterId, StoreId
@@ -40,27 +45,61 @@ def last_recovery(data_dir: Path) -> LastRecovery | None:
         return None
 
 
-def refuse_separate_recovery(recovery: LastRecovery, own: StoreId, admin: AdminClient) -> None:
+def refuse_separate_recovery(
+    recovery: LastRecovery, own: StoreId, admin: AdminClient, running_at: Address | None = None
+) -> None:
     """Refuse to run beside a store that the recovery has given up, and that has given up this store in turn.
+
+    Args:
+        running_at: the address of this node, if its processes run.
 
     Raises:
         ProcessRefused: such a store answers (exit code 6).
     """
     addresses = {store: Address(store.client_addr, store.server_key) for store in recovery.lost}
     requests = {store: status_request(address) for store, address in addresses.items()}
-    body = encode_body(StoresRequest(include_removed=True, any_store=True))
+    answers = admin.request_all(requests, StatusReply, timeout_ms=ANSWER_MS)
     requests = {
-        store: AdminRequest(addresses[store], Kind.STORE_LIST, body)
-        for store, answer in admin.request_all(requests, StatusReply, timeout_ms=ANSWER_MS).items()
+        store: _stores_request(addresses[store])
+        for store, answer in answers.items()
         if isinstance(answer, StatusReply)
         and (answer.node.cluster_id, answer.node.store_id) == (recovery.cluster_id, store.id)
     }
     for store, reply in admin.request_all(requests, StoresReply, timeout_ms=ANSWER_MS).items():
         views = reply.stores if isinstance(reply, StoresReply) else ()
         if any(view.info.id == own and view.state is StoreState.TOMBSTONE for view in views):
-            raise ProcessRefused(
-                f"store {own} and store {store.id} at {store.client_addr} were recovered with separate plans, and "
-                "would form two clusters: stop both, and either recover the directories that nokv-node recover has "
-                "kept with one plan, or keep one cluster and empty the data directories of the other",
-                EXIT_DATA_DIR,
-            )
+            raise _refusal(f"store {own} and store {store.id} at {store.client_addr} were recovered")
+    refusing = [store for store, answer in answers.items() if store.server_key and _refuses_key(answer)]
+    if running_at is not None and refusing and (strangers := _without_members(refusing, running_at, admin)):
+        store = strangers[0]
+        raise _refusal(
+            f"store {store.id} was given up, but a node with its key runs at {store.client_addr} and refuses the key "
+            f"of store {own}. If that node belongs to another cluster, give it a new key. Otherwise both were recovered"
+        )
+
+
+def _stores_request(address: Address) -> AdminRequest:
+    return AdminRequest(address, Kind.STORE_LIST, encode_body(StoresRequest(include_removed=True, any_store=True)))
+
+
+def _refuses_key(answer: StatusReply | AdminError) -> bool:
+    """Whether a node has proved that it has the expected key, and does not take this node for a member."""
+    return isinstance(answer, AdminError) and (answer.fault is ConnectionFault.KEY_REFUSED or is_denial(answer.detail))
+
+
+def _without_members(stores: list[StoreInfo], own: Address, admin: AdminClient) -> list[StoreInfo]:
+    """The stores whose keys no member of this node's cluster has. None of them if this node does not answer."""
+    try:
+        views = admin.request(_stores_request(own), StoresReply).stores
+    except AdminError:
+        return []
+    keys = {view.info.server_key for view in views if view.state is not StoreState.TOMBSTONE}
+    return [store for store in stores if store.server_key not in keys]
+
+
+def _refusal(who: str) -> ProcessRefused:
+    return ProcessRefused(
+        f"{who} with separate plans, and would form two clusters: stop both, and either recover the directories that "
+        "nokv-node recover has kept with one plan, or keep one cluster and empty the data directories of the other",
+        EXIT_DATA_DIR,
+    )

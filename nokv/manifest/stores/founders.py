@@ -216,22 +216,26 @@ class Founders:
         """The founders that this store waits for, and stores of another history. Logs a long wait."""
         problems = [_other_history(store) for store, at_ms in self._foreign.values() if now_ms - at_ms < FORGET_MS]
         if self.is_waiting and (missing := self._missing(now_ms)):
-            problems.append(problem := _awaits([store for store in self._state.stores() if store.id in missing]))
+            stores = list(self._state.stores())
+            problems.append(problem := _awaits([store for store in stores if store.id in missing], len(stores)))
             if now_ms >= self._next_log_ms:
                 self._next_log_ms = now_ms + LOG_AGAIN_MS
                 log.warning("%s; %s", problem.cause, problem.remedy)
         return tuple(problems)
 
 
-def _awaits(missing: list[StoreInfo]) -> Problem:
+def _awaits(missing: list[StoreInfo], founders: int) -> Problem:
+    ids = ",".join(str(store.id) for store in missing)
+    option = f". Only if the cluster is new, you may start the waiting nodes with --found-without {ids}"
+    has_majority = 2 * len(missing) < founders
     names = ", ".join(f"store {store.id} at {store.peer_addr}" for store in missing)
     return Problem(
         AWAITS_FOUNDERS,
         f"nodes with empty data directories wait for {names}, because founding a cluster needs all stores of the "
         "topology file",
         "start these stores, and check that all nodes reach each other. If the cluster has run before, the waiting "
-        f"nodes have lost their data: mount their disks, or {RECOVER_REMEDY} on the nodes with data. Only if the "
-        f"cluster is new, you may start the waiting nodes with --found-without {','.join(str(s.id) for s in missing)}",
+        f"nodes have lost their data: mount their disks, or {RECOVER_REMEDY} on the nodes with data"
+        f"{option if has_majority else ''}",
         others=tuple(store.id for store in missing),
     )
 

@@ -46,6 +46,15 @@ def test_a_majority_of_founders_waits_for_the_last_one_and_names_it() -> None:
     assert (waiting(cores), problems(cores, 1)) == ([], ())
 
 
+def test_a_minority_of_founders_does_not_advise_the_option() -> None:
+    cores = Cores(waits=True)
+    cores.crash(2)
+    cores.crash(3)
+    cores.run(3000)
+    (problem,) = problems(cores, 1)
+    assert "--found-without" not in problem.remedy
+
+
 def test_empty_founders_wait_while_the_survivor_is_down_and_end_when_it_returns() -> None:
     cores = founded()
     cores.crash(1)

@@ -56,7 +56,7 @@ class Selection:
         """
         for prefix, table in self._tables.items():
             if await source(_range_of(prefix)) is None:
-                likely = await _likely_option([prefix.lower()], source) or "a name that `nokv table list` shows"
+                likely = await _likely_option([prefix.lower()], source) or f"the name of a table in {name}"
                 raise SelectionError(f"{name} has no table {table}: give {likely}")
         for prefix in self._prefixes:
             if not prefix:  # perhaps a variable of a script is not set

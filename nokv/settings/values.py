@@ -19,6 +19,7 @@ DEFAULT_ORIGIN: Final = "default"
 DEPENDENT_ORIGIN: Final = "follows other settings"
 CLUSTER_ORIGIN: Final = "cluster"
 RUN_TIME_ORIGIN: Final = "config set"
+_NUMBERS: Final[Mapping[object, str]] = {int: "a whole number", float: "a number"}
 
 
 @cache
@@ -69,7 +70,9 @@ def convert(path: str, raw: object, wanted: Any, origin: str) -> object:
     except UnitError as error:
         raise ConfigError(path, f"{error} ({origin})") from error
     except (msgspec.ValidationError, UnicodeEncodeError) as error:
-        raise ConfigError(path, f"{raw!r} ({origin}): {error}") from error
+        is_count = wanted in _NUMBERS and isinstance(raw, str) and unit_of(path) is None
+        cause = f"give {_NUMBERS[wanted]} without a unit or separators" if is_count else error
+        raise ConfigError(path, f"{raw!r} ({origin}): {cause}") from error
     return converted
 
 

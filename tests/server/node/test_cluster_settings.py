@@ -76,6 +76,7 @@ def test_values_are_stored_without_their_units() -> None:
         ("raft.tick_ms", 1, "each node has its own value"),
         ("gc.lifetime_ms", "soon", "is not a duration"),
         ("gc.lifetime_ms", True, "Expected `int`"),
+        ("schedule.split_keys", "1M", "give a whole number without a unit"),
         ("gc.lifetime_ms", 0, "too low"),
         ("schedule.store_gone_s", "nan", "is not a duration"),
         ("schedule.worker_busy_min", "nan", "not a number"),

@@ -82,6 +82,11 @@ class AdminError(Exception):
         return self.fault is not None and self.fault.is_final
 
 
+class StalledHandshakeError(AdminError):
+    """The connection was accepted, but its handshake has not ended. A node that does not know the users yet treats an
+    unknown key like this."""
+
+
 class AdminRequest(Struct, frozen=True):
     """A request to one node."""
 
@@ -130,6 +135,11 @@ class _Connection:
     def failure(self) -> AdminError | None:
         """The error for the fault of the connection, if it has one."""
         return self._fault and AdminError(f"{self.host_port} {self._fault.value}", fault=self._fault)
+
+    def timeout(self, timeout_ms: int) -> AdminError:
+        """The error for a request whose time is over."""
+        kind = StalledHandshakeError if self._last_event == zmq.EVENT_CONNECTED else AdminError
+        return self.failure() or kind(f"no answer from {self.host_port} within {timeout_ms} ms")
 
     def _note(self, event: int, value: int) -> None:
         before, self._last_event = self._last_event, event
@@ -187,7 +197,7 @@ class AdminClient:
                         poller.unregister(one.socket)
                         poller.unregister(one.monitor)
         for key, one in pending.items():
-            answers[key] = one.failure() or AdminError(f"no answer from {one.host_port} within {timeout_ms} ms")
+            answers[key] = one.timeout(timeout_ms)
         return answers
 
     def request(self, request: AdminRequest, reply_type: type[Reply], *, timeout_ms: int = TIMEOUT_MS) -> Reply:

@@ -143,13 +143,19 @@ def test_encrypted_survivors_of_separate_plans_refuse_each_other(run: Run) -> No
         for node in cluster.nodes:
             node.kill()
         first, second, _lost = cluster.nodes
+        assert cluster.keys is not None
+        second.start()  # without a leader, it neither accepts nor refuses the key of another node
+        wait_until(lambda: cluster.status(second), "node 2")
+        code, text = run(f"{CONFIRM} --curve-dir {cluster.keys.node_dirs[0]}", cluster.data_root / "node-1")
+        assert code == EXIT_DEGRADED and "store 2 seems to be running" in text
+        second.kill()
+
         assert [run(CONFIRM, cluster.data_root / name)[0] for name in ("node-1", "node-2")] == [0, 0]
         first.start()
-        with nokv.Client(cluster.url, timeout=3.0) as db:
-            retry(lambda: db.put(b"key", b"first"))
         second.start()
-        assert second.exit_code(60) == EXIT_DATA_DIR
-        assert "were recovered with separate plans" in second.log_tail()
+        wait_until(lambda: first.has_ended() or second.has_ended(), "the end of a survivor")
+        ended = first if first.has_ended() else second
+        assert ended.exit_code() == EXIT_DATA_DIR and "were recovered with separate plans" in ended.log_tail()
 
 
 def test_survivors_on_several_machines_are_recovered(cluster: LocalCluster, run: Run) -> None:

@@ -21,7 +21,7 @@ from nokv.cli.common.paths import LocalPath
 from nokv.cli.recover.text import describe
 from nokv.control.tso import PHYSICAL_MS_MAX
 from nokv.manifest.identity import IdentityError
-from nokv.node.admin import Address, AdminClient, AdminError, ConnectionFault, status_request
+from nokv.node.admin import Address, AdminClient, AdminError, ConnectionFault, StalledHandshakeError, status_request
 from nokv.proto.control import StatusReply
 from nokv.proto.ids import Ts, ts_of
 from nokv.recovery.directory import StoppedNode, read_node, survey_node, write_node
@@ -245,6 +245,11 @@ def _refuse_running(plan: Plan, curve_dir: str) -> None:
             raise RecoveryRefusedError(
                 f"store {store.id} is running at {store.client_addr}, but would be given up: stop it, and name it as a "
                 "survivor if its data is sound"
+            )
+        if store.server_key and isinstance(answer, StalledHandshakeError):
+            raise RecoveryRefusedError(
+                f"store {store.id} seems to be running, because {store.client_addr} accepts connections: stop it, and "
+                "name it as a survivor if its data is sound. If another program listens there, leave out --curve-dir"
             )
         if isinstance(answer, AdminError) and (answer.detail is not None or answer.is_final):
             click.echo(f"warning: store {store.id} may be running: {answer.reason}", err=True)

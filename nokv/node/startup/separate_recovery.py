@@ -16,7 +16,15 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from nokv.node.admin import Address, AdminClient, AdminError, AdminRequest, ConnectionFault, status_request
+from nokv.node.admin import (
+    Address,
+    AdminClient,
+    AdminError,
+    AdminRequest,
+    ConnectionFault,
+    StalledHandshakeError,
+    status_request,
+)
 from nokv.proto.access import is_denial
 from nokv.proto.control import StatusReply
 from nokv.proto.frame import Kind, encode_body
@@ -28,6 +36,8 @@ from nokv.storage.datadir import PLAN_FILE
 
 ANSWER_MS: Final = 500
 """Time that the lost stores have to answer. Usually none does, so each start of a survivor takes this much longer."""
+STALLED_ATTEMPTS: Final = 120
+"""How often a running node asks a store that stalls the handshake, as it does until its control plane has a leader."""
 
 
 class LastRecovery(Struct, frozen=True):
@@ -58,7 +68,11 @@ def refuse_separate_recovery(
     """
     addresses = {store: Address(store.client_addr, store.server_key) for store in recovery.lost}
     requests = {store: status_request(address) for store, address in addresses.items()}
-    answers = admin.request_all(requests, StatusReply, timeout_ms=ANSWER_MS)
+    for _ in range(1 if running_at is None else STALLED_ATTEMPTS):
+        answers = admin.request_all(requests, StatusReply, timeout_ms=ANSWER_MS)
+        is_refused = any(map(_refuses_key, answers.values()))
+        if is_refused or not any(isinstance(answer, StalledHandshakeError) for answer in answers.values()):
+            break
     requests = {
         store: _stores_request(addresses[store])
         for store, answer in answers.items()
@@ -74,7 +88,8 @@ def refuse_separate_recovery(
         store = strangers[0]
         raise _refusal(
             f"store {store.id} was given up, but a node with its key runs at {store.client_addr} and refuses the key "
-            f"of store {own}. If that node belongs to another cluster, give it a new key. Otherwise both were recovered"
+            f"of store {own}. If that node was not recovered, stop it or give it a new key, and start this node again. "
+            "Otherwise both were recovered"
         )
 
 

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from nokv.node.admin import Address, AdminError, ConnectionFault
+from nokv.node.admin import Address, AdminError, ConnectionFault, StalledHandshakeError
 from nokv.node.startup.separate_recovery import LastRecovery, refuse_separate_recovery
 from nokv.proto.access import PERMISSION
 from nokv.proto.errors import InvalidArgument, ServerIsBusy
@@ -29,6 +29,14 @@ def check(answer: AdminError, state: StoreState = StoreState.TOMBSTONE, running_
 def test_a_lost_store_that_refuses_the_key_stops_the_node(answer: AdminError) -> None:
     with pytest.raises(ProcessRefused, match="recovered with separate plans"):
         check(answer)
+
+
+def test_a_lost_store_that_stalls_the_handshake_is_asked_again() -> None:
+    admin = Mock()
+    admin.request_all.side_effect = [{LOST: StalledHandshakeError("no answer")}, {LOST: KEY_REFUSED}, {}]
+    admin.request.return_value = StoresReply(())
+    with pytest.raises(ProcessRefused, match="recovered with separate plans"):
+        refuse_separate_recovery(LastRecovery(ClusterId(7), (LOST,)), StoreId(1), admin, OWN)
 
 
 def test_a_new_member_with_the_key_of_a_lost_store_does_not_stop_the_node() -> None:

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 from nokv.mvcc.records import SHORT_VALUE_BYTES_MAX, TTL_MS_MAX
+from nokv.proto.kv import REFRESH_VISITED_MAX
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.proto.updates import APPEND_BYTES_MAX
 
@@ -79,7 +80,7 @@ class ApplyLimits(Struct, frozen=True):
     """Maximum number of keys and locks that one delete_range request reads."""
     delete_range_keys_max: int = 1024
     """Maximum number of keys that one delete_range request deletes."""
-    refresh_visited_max: int = 2048
+    refresh_visited_max: int = REFRESH_VISITED_MAX
     """Maximum number of records that a one-phase commit reads to refresh the reads of its transaction."""
     gc_visited_max: int = 8192
     """Maximum number of keys that one gc request reads."""

@@ -261,6 +261,8 @@ class ExtendedOnePhaseRequest(OnePhaseRequest, frozen=True):
     reads: tuple[Span, ...] = ()
 
 
+REFRESH_VISITED_MAX: Final = 2048
+"""Records that a one-phase commit may read to refresh its reads. Replicas of all versions must agree on this number."""
 REFRESH_LIMIT: Final = "refresh_visited_max"
 """`what` in the LimitExceeded for reads that are too many for one log entry. RefreshRequests can check them."""
 

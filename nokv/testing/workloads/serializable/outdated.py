@@ -11,9 +11,8 @@ from typing import Final, get_args
 from msgspec.structs import replace
 
 import nokv
-from nokv.mvcc.limits import APPLY_LIMITS
 from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.kv import SPANS_MAX
+from nokv.proto.kv import REFRESH_VISITED_MAX, SPANS_MAX
 from nokv.testing.checkers.operations import OutdatedRead, ReadCall
 from nokv.testing.workloads.naming import key_of
 from nokv.testing.workloads.serializable.running import until_done
@@ -35,7 +34,7 @@ POLLS_MAX: Final = 20
 async def prepare_padding(site: Site, near: bytes) -> None:
     """In some runs, leave so many deleted keys that a region refuses to refresh their range in a one-phase commit."""
     if site.random.random() < WITH_DELETED_KEYS:
-        keys = [near + b"deleted/%d" % at for at in range(APPLY_LIMITS.refresh_visited_max + 1)]
+        keys = [near + b"deleted/%d" % at for at in range(REFRESH_VISITED_MAX + 1)]
         await until_done(site, partial(site.db.delete_many, keys))
 
 

@@ -118,8 +118,10 @@ def recover(
         raise click.UsageError("a data directory is named twice")
     if keep_in and no_keep:
         raise click.UsageError("--keep-in and --no-keep contradict each other: give only one of them")
-    if keep_in and any(path.resolve() in keep_in.resolve().parents for path in data_dirs):
+    if keep_in and _lies_in(keep_in, data_dirs):
         raise click.UsageError(f"{keep_in} lies in a data directory: choose another directory, or leave out --keep-in")
+    if (file := save_survey or save_plan) and file.exists() and _lies_in(file, data_dirs):
+        raise click.UsageError(f"{file} exists and lies in a data directory: choose another file")
     try:
         if save_survey:
             return _save_survey(data_dirs[0], save_survey, as_json=as_json)
@@ -161,6 +163,10 @@ def recover(
         raise CommandError(str(error), EXIT_DATA_DIR) from error
     except StorageError as error:
         raise CommandError(f"{error}; remove the cause and repeat the command", EXIT_UNEXPECTED) from error
+
+
+def _lies_in(path: Path, directories: Sequence[Path]) -> bool:
+    return any(directory.resolve() in path.resolve().parents for directory in directories)
 
 
 # ---- the plan -------------------------------------------------------------------------------------------------------

@@ -38,6 +38,9 @@ COMPUTATIONS_AT_ONCE = 40
 """Number of tests without processes that run together. They take about a minute."""
 STEP_S_MAX = 1200.0
 """Limit for one command. Most commands take less than a minute, so one that exceeds the limit hangs."""
+LOAD_S_MAX = 2400.0
+"""Limit for a simulation with `--load`, which needs up to 17 minutes of CPU time and shares its core with the other
+lane. The simulation has its own limits in virtual time."""
 NO_TESTS = 5
 """Exit code of pytest if a file has no test of the chosen kind."""
 SHOWN_LINES = 60
@@ -238,7 +241,7 @@ def run(kind: str, command: Command) -> bool | None:
     """Run a command and print one line about it. If the command fails, print its output and how to repeat it. Returns
     whether it passed, or None if it was skipped."""
     began = time.monotonic()
-    code, output = run_limited(command, STEP_S_MAX)
+    code, output = run_limited(command, LOAD_S_MAX if "--load" in command else STEP_S_MAX)
     if code == SKIPPED:
         reason = output.strip().rpartition("\n")[2]
         print(f"skip   {kind}: {shlex.join(command)}: {reason}", flush=True)

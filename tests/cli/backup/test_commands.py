@@ -144,7 +144,7 @@ def test_a_misspelt_selection_is_refused_with_the_likely_spelling(run: Run, db: 
     for option, value, likely in (
         ("--prefix", "users", "--table users"),
         ("--table", "Users", "--table users"),
-        ("--table", "user", "a name that"),
+        ("--table", "user", "the name of a table in"),
         ("--prefix", "*", "no --prefix"),
         *(("--prefix", value, "--prefix user:") for value in ("user:*", "^user:.*", "'user:'", "USER:")),
         ("--prefix", "user:,item:", "--prefix user: --prefix item:"),

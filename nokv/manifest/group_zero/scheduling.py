@@ -65,7 +65,8 @@ TERM_SHIFT: Final = 24
 STEP_SHIFT: Final = 8
 """The number of a step has the operation id in its high bits and the step's index in its low bits."""
 WAITING_INTERVAL_MS: Final = 10_000
-"""Time between scheduler passes in an idle cluster while a region waits for a replica or a merge."""
+"""Time between scheduler passes in an idle cluster while a region waits for a replica or a merge, or the peak of its
+load fades."""
 HEALTHY_INTERVAL_MS: Final = 60_000
 """Like WAITING_INTERVAL_MS, but if no region waits."""
 LEARNER_LIST_MS_MAX: Final = 60_000
@@ -195,9 +196,12 @@ class SchedulerDriver:
         """For how long passes may be skipped if no region or store changes and no load needs attention. Some plans
         only wait for time to pass."""
         vacated = stores_to_vacate(view, settings)
-        if vacated or self._bulk_loads.announced or not self._history.is_cool:
+        if vacated or self._bulk_loads.announced:
             return 0  # a gone store may return any time
-        waits = impaired_regions(view, vacated) or underreplicated_regions(view, settings)
+        has_peaks = not self._history.is_cool
+        if has_peaks and any(needs_attention(store.loads.values(), settings) for store in view.stores.values()):
+            return 0
+        waits = has_peaks or impaired_regions(view, vacated) or underreplicated_regions(view, settings)
         if waits or (settings.merge_small and unneeded_borders(view, settings)) or waits_for_zones(view, settings):
             return min(WAITING_INTERVAL_MS, int(settings.merge_after_s * 1000))
         return HEALTHY_INTERVAL_MS

@@ -87,6 +87,8 @@ class SchedulingManifest:
         self.state = state
         self.middle_keys: dict[int, bytes] = {}
         """The measured middle of regions."""
+        self.cost_us_per_s = 0.0
+        """The measured CPU time of each replica."""
         self.silent: set[int] = set()
         self.deaf: set[int] = set()
         """Stores that send heartbeats but cannot be reached, so they never create replicas."""
@@ -104,6 +106,7 @@ class SchedulingManifest:
                 RegionLoad(
                     id_,
                     WorkerId(0),
+                    self.cost_us_per_s,
                     leads=self.lead[id_] == info.id,
                     size_bytes=1000,
                     middle_key=self.middle_keys.get(id_, b""),
@@ -341,6 +344,17 @@ def test_schedulers_rarely_run_in_an_idle_cluster() -> None:
     looks.clear()
     assert not any(manifest.tick() for _ in range(60))
     assert len(looks) <= 2
+
+
+def test_schedulers_run_every_second_under_load_and_rarely_while_its_peak_fades() -> None:
+    manifest = SchedulingManifest(max_leaders=0)
+    looks = manifest.count_looks()
+    passes = []
+    for manifest.cost_us_per_s in (100_000.0, 0.0, 100_000.0):
+        assert not any(manifest.tick() for _ in range(30))
+        passes.append(len(set(looks)))
+        looks.clear()
+    assert passes == [30, 3, 30]
 
 
 @pytest.mark.parametrize("why", ["disk was rolled back", "it was down"])

@@ -136,7 +136,7 @@ class Disaster:
     async def _lose_majority(self, db: "nokv.AsyncClient") -> None:
         case, required, begun = self.result.case, self._acknowledged(), None
         await asyncio.sleep(REPLICATED_S)
-        change = asyncio.create_task(_until(lambda: _succeeds(self._change_regions(db)), f"the {case} ends"))
+        change = asyncio.create_task(self._change_regions(db))
         if case == "one-by-one":
             await _kill(self._lost[1:])
             begun = set(self._bank.transfers)
@@ -164,9 +164,15 @@ class Disaster:
         whole = max(regions, key=lambda region: sum(peer.store_id in stores for peer in region.peers))
         inside = sorted(filter(whole.covers, self._bank.accounts))
         middle = inside[len(inside) // 2]
-        halves = await db.cluster.split(middle)
+
+        async def merge() -> None:
+            right = next(route.region for route in await db.cluster.regions() if route.region.covers(middle))
+            await db.cluster.merge(right.id, whole.id)
+
+        # Each step is repeated alone: further splits would soon leave no key to split at.
+        await _until(lambda: _succeeds(db.cluster.split(middle)), "the split ends")
         if self.result.case == "merge":
-            await db.cluster.merge(next(half.id for half in halves if half.start == middle), whole.id)
+            await _until(lambda: _succeeds(merge()), "the merge ends")
 
     def _acknowledged(self) -> set[int]:
         return {start_ts for start_ts, one in self._bank.transfers.items() if one.told is Told.COMMITTED}

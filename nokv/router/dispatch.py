@@ -14,7 +14,7 @@ The caller passes messages to `from_client`, `from_peer` and `from_link`. After 
 """
 
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass, fields
+from dataclasses import dataclass, fields
 from typing import Final
 
 import msgspec
@@ -136,7 +136,7 @@ class Counters:
 
     def statistics(self) -> RouterStats:
         """The current values."""
-        return RouterStats(*astuple(self))
+        return RouterStats(*(getattr(self, name) for name in RouterStats.__struct_fields__))
 
 
 assert tuple(field.name for field in fields(Counters)) == RouterStats.__struct_fields__

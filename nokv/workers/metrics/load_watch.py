@@ -44,8 +44,9 @@ MEASURES_PER_S: Final = 250
 measured less often."""
 SMOOTH_MS: Final = 5000
 """Time constant of the smoothed rates, so that a short peak does not move regions."""
-NEGLIGIBLE: Final = 0.1
-"""If the sum of rates and cost is below this value, all of them are reported as 0."""
+QUIET_MS: Final = SMOOTH_MS
+"""Time without work after which the rates of a replica are 0. Smoothed rates would fade for about a minute, and each
+new value is sent to all nodes."""
 COPY_LINGERS_MS: Final = 5000
 """Time after a copy in which its CPU time is still being measured, or the old replica is being deleted."""
 
@@ -78,8 +79,8 @@ class _Known:
     """The measurements of one replica, since it has had its present range and role."""
 
     __slots__ = (
-        "cost_us_per_s", "counts", "leads", "load", "measured_ms", "reads_per_s", "samples", "skew", "version",
-        "writes_per_s",
+        "cost_us_per_s", "counts", "leads", "load", "measured_ms", "quiet_ms", "reads_per_s", "samples", "skew",
+        "version", "writes_per_s",
     )  # fmt: skip
 
     def __init__(self, replica: Replica) -> None:
@@ -88,7 +89,7 @@ class _Known:
         self.samples: Final = KeySamples()
 
         self.counts = _Counts.of(replica)
-        self.measured_ms = 0
+        self.measured_ms = self.quiet_ms = 0
         self.cost_us_per_s = self.reads_per_s = self.writes_per_s = 0.0
         self.skew = Skew.NONE
         self.load: RegionLoad | None = None
@@ -238,7 +239,8 @@ class LoadWatch:
             known = self._known[region_id]
             cost = self._us_per_work * done * 1000 / passed_ms
             known.cost_us_per_s += (cost - known.cost_us_per_s) * known.weight(passed_ms)
-            if known.reads_per_s + known.writes_per_s + known.cost_us_per_s < NEGLIGIBLE:
+            known.quiet_ms = 0 if done else known.quiet_ms + passed_ms
+            if known.quiet_ms >= QUIET_MS:
                 known.reads_per_s = known.writes_per_s = known.cost_us_per_s = 0.0
             known.load = self._load(replicas[region_id])
         if work or removed:

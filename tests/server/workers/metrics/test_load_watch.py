@@ -12,7 +12,7 @@ from nokv.proto.kv import GetRequest, Mutation, MutationOp, OnePhaseRequest
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.stats import Skew
-from nokv.workers.metrics.load_watch import SAMPLES_PER_S, LoadWatch
+from nokv.workers.metrics.load_watch import QUIET_MS, SAMPLES_PER_S, LoadWatch
 from nokv.workers.metrics.meter import Meter
 from tests.server.workers.cluster import Cluster, region
 from tests.server.workers.region_changes.members import ADD, MemberCluster
@@ -81,9 +81,24 @@ def test_rates_and_costs_follow_the_load() -> None:
         (load,) = watch.loads(second * 1000)
     assert load.reads_per_s == pytest.approx(20, rel=0.1)
     assert load.cost_us_per_s == pytest.approx(300_000, rel=0.1)
-    for second in range(11, 40):
-        (load,) = watch.loads(second * 1000)
-    assert load.reads_per_s < 1
+    (load,) = watch.loads(11_000)
+    assert load.reads_per_s == pytest.approx(16, rel=0.1)
+
+
+def test_a_replica_that_has_stopped_working_soon_has_no_load_and_is_left_out_of_heartbeats() -> None:
+    cluster, leader = written({b"a": b"1"})
+    watch = watch_of(cluster, leader)
+    watch.loads(0)
+    cluster.answer(cluster.get(leader, b"a"))
+    use_cpu(cluster.core(leader).host.meter, 300_000, 1000)
+
+    costs = [
+        [load.cost_us_per_s for load in watch.changed_loads(now_ms, full=False)]
+        for now_ms in range(1000, QUIET_MS + 3000, 1000)
+    ]
+
+    assert all(cost > 0 for (cost,) in costs[:-2])
+    assert costs[-2:] == [[0.0], []]
 
 
 def test_the_split_key_halves_the_sampled_requests() -> None:
@@ -168,7 +183,7 @@ def test_a_heartbeat_contains_changed_loads() -> None:
     cluster.answer(cluster.put(leader, b"b", b"2"))
     (load,) = watch.changed_loads(3000, full=False)
     assert load.keys == 2
-    (load,) = watch.changed_loads(7000, full=False)
+    (load,) = watch.changed_loads(3000 + QUIET_MS, full=False)
     assert not load.writes_per_s
     assert watch.changed_loads(9000, full=False) == ()
     assert watch.changed_loads(11_000, full=True) == watch.loads(11_000) == (load,)

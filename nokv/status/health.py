@@ -273,7 +273,8 @@ def _assess(
         faults.append("the control plane has no leader")
         problems.append(_no_control_leader(is_certain=is_certain and down > 0))
     if no_quorum or down:
-        faults.append(f"{no_quorum} regions without quorum, {under} under-replicated")
+        counts = f"{no_quorum} regions without quorum, {under} under-replicated"
+        faults.append(counts if routes else "the state of the regions is unknown")
     if leaderless and not no_quorum:
         faults.append(f"{leaderless} regions without a leader")
     if leaderless:

@@ -54,6 +54,15 @@ def test_with_a_reported_problem_the_cluster_is_degraded() -> None:
     ]
 
 
+def test_regions_are_not_counted_as_sound_if_no_node_can_list_them() -> None:
+    answers = {STORES[0].client_addr: StatusReply(node_status(1))}
+
+    found = assess_health(STORES, answers, routes=())
+
+    assert "the state of the regions is unknown" in found.sentence
+    assert "0 regions" not in found.sentence
+
+
 def test_a_problem_that_several_nodes_report_is_shown_once() -> None:
     seen = problem(UNREACHABLE, 2, "connection refused")
     (row,) = health({1: (seen,), 3: (seen,)}).problems

@@ -6,11 +6,13 @@
 - Tests marked `pure_python` are skipped if the modules are compiled (docs/contributing/compiled-modules.md).
 - Long tests run first, so that no process is left alone with one at the end.
 - A test leaves logging as it has found it.
+- Processes that tests start obey SIGINT, even if the tests run in the background.
 - The garbage collector skips the collected tests, and runs seldom.
 """
 
 import gc
 import logging
+import signal
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
@@ -33,6 +35,9 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.register_profile("nokv", derandomize=False, deadline=None, database=None, print_blob=True)
     settings.load_profile("nokv")
     config.addinivalue_line("markers", "seeded: has a parameter `seed`; set by tests/conftest.py")
+    # A shell ignores SIGINT for jobs in the background. Their children inherit that, but not a handler.
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 LONG_FIRST: Final = (

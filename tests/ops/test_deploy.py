@@ -379,10 +379,7 @@ def test_run_local_cluster_serves_and_stops_all_processes(tmp_path: Path, node_c
         }
         path.write_text(json.dumps(document))
         folder = tmp_path / "all"
-        # A shell cannot handle a signal that was ignored when it started, and processes in the background start with
-        # SIGINT ignored.
-        command = ["env", "--default-signal=INT", str(OPS / "run_local_cluster"), str(path), str(folder)]
-        command += ["--workers", "1", "--pin", "none"]
+        command = [str(OPS / "run_local_cluster"), str(path), str(folder), "--workers", "1", "--pin", "none"]
         running = subprocess.Popen(
             command, stdout=subprocess.DEVNULL, env={**os.environ, "NODE_COMMAND": node_command}, start_new_session=True
         )

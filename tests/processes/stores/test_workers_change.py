@@ -137,10 +137,7 @@ def test_a_start_can_be_interrupted_while_regions_move(single: LocalCluster) -> 
     node = single.nodes[0]
     assert single.drain() == [0]
     single.set_workers(1)
-    # A shell ignores SIGINT for processes in the background. Children inherit that, but not a handler.
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
     single.start()
-    signal.signal(signal.SIGINT, before)
     assert wait_for_mover(node.pid) is not None
     os.kill(node.pid, signal.SIGINT)
     code = node.exit_code()

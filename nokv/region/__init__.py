@@ -62,5 +62,5 @@ Design decisions
   that it is given. The schedulers in `nokv.control.schedulers` choose regions and keys.
 
 Modules: `route_table` (finds the region of a key), `lifecycle` (states of a replica), `membership` (changes of
-replicas), `split`, `merge`, and `presplit` (first regions of a new cluster).
+replicas), `split`, `merge`, `presplit` (first regions of a new cluster), and `structures` (keys that belong together).
 """

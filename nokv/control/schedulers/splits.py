@@ -4,9 +4,9 @@ A region has one log and uses one core. Two regions can use two cores and two st
 cost, and the same writes need more entries in more regions. So a region is split by load only if its worker is
 overloaded, no whole replica can move instead, and another worker has room for a part.
 
-- A region is split only at a key that its leader has measured, with half of the data or of the requests on each side.
-  If one key gets most requests, or the requests move on to ever new keys, there is no such key
-  (nokv.workers.metrics.key_samples).
+- A region is split only at a key that its leader has measured: in the middle of the data or of the requests, or at an
+  end of the table, queue or lock that lies there (nokv.region.structures). If one key gets most requests, or the
+  requests move on to ever new keys, there is no key for the load (nokv.workers.metrics.key_samples).
 - The new regions are measured before they are split again, so there are no unnecessary splits.
 """
 
@@ -22,6 +22,7 @@ from nokv.control.schedulers.worker_loads import Shift, WorkerLoads
 from nokv.control.steps import SplitAt
 from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind
+from nokv.region.structures import StructureKind, structure_cut_by
 
 SPLIT_COST_MIN: Final = 0.75
 """A region is split by load only if its leader uses this share of `schedule.worker_busy_min`. That is more than twice
@@ -31,6 +32,9 @@ SPLIT_GAIN_MIN: Final = 0.05
 OTHER_NODE_FACTOR: Final = 3
 """If only other nodes have room, the worker must use this many times `schedule.worker_busy_min`. These nodes apply all
 writes as it is, so they relieve a worker less than another worker of its node does."""
+FIRST_CUT_FACTORS: Final = {StructureKind.TABLE: 3.0, StructureKind.QUEUE: 4.5, StructureKind.LOCK: 4.5}
+"""For the first split inside a structure, the worker must use this many times `schedule.worker_busy_min`. Afterwards,
+some calls on a table need more requests, and nearly all calls on a queue or a lock."""
 
 
 def split_by_size(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
@@ -86,6 +90,8 @@ def _shifts_of_parts(
             continue
         if load.cost_us_per_s < SPLIT_COST_MIN * busy / 2:
             continue
+        if cost < _first_cut_factor(region, key) * busy:
+            continue
         # If no worker has room for a half, a second split makes a quarter.
         shares = (0.5, 0.25) if region.peak_us_per_s >= 2 * SPLIT_COST_MIN * busy else (0.5,)
         for shift in (shift for share in shares for shift in loads.shifts(source, region, load, share=share)):
@@ -113,3 +119,11 @@ def _split_by_requests(view: ClusterView, most_per_s: float) -> list[OperationPl
 def _cuts(region: RegionView, key: bytes) -> bool:
     """Whether `key` is still inside the region. The key may have been chosen before another split."""
     return bool(key) and region.description.start < key and region.description.covers(key)
+
+
+def _first_cut_factor(region: RegionView, key: bytes) -> float:
+    """The value in FIRST_CUT_FACTORS if `key` cuts a structure that lies completely in the region, else 0."""
+    structure, start, end = structure_cut_by(key), region.description.start, region.description.end
+    if structure is None or structure.start < start or b"" < end < structure.end:
+        return 0.0
+    return FIRST_CUT_FACTORS[structure.kind]

@@ -4,7 +4,7 @@ scans its first part; the rest gets the remaining counts. So no range is ever sc
 A bucket is cut
 
 - at the ends of a measured range, so that the size of the range is exact,
-- near the middle of a measured range, if no bucket begins there,
+- near the middle of a measured range, if no bucket begins there, and at other keys that may divide the range,
 - when it is large, so that the two cuts above are cheap,
 - while it is estimated, until all of it has been scanned.
 
@@ -105,6 +105,28 @@ class SizeMap:
             decode_own_key(middle.key) if middle.key else b"",
         )
 
+    def smaller_share(self, start: bytes, key: bytes, end: bytes, budget: Budget) -> float | None:
+        """The share of a range's bytes on the smaller side of `key`. None: the budget does not suffice.
+
+        The bucket that has `key` inside counts for neither side, and is cut only if `maintain` would not join it again.
+        So the result may be too low by twice MIDDLE_ERROR_MAX. REQUIRES: `measure` has returned the size of the range.
+        """
+        buckets, items = self._buckets, self._buckets.items
+        (low, high), (border, _) = encode_bounds(start, end), encode_bounds(key, b"")
+        total = self._bytes_between(low, high)
+        needs_cut = items[buckets.index(border)].size_bytes > 2 * MIDDLE_ERROR_MAX * total
+        if needs_cut and not self._cut_at(border, budget):
+            return None
+        above = self._bytes_between(border, high)
+        around = items[buckets.index(border)]
+        below = self._bytes_between(low, border) - (around.size_bytes if around.start != border else 0)
+        return min(below, above) / max(total, 1)
+
+    def _bytes_between(self, low: bytes, high: bytes) -> int:
+        """The bytes of the buckets that begin in a range of encoded keys."""
+        first, last = self._buckets.span(low, high)
+        return sum([bucket.size_bytes for bucket in self._buckets.items[first:last]])
+
     # ---- maintenance -------------------------------------------------------------------------------------------------
 
     @property
@@ -147,7 +169,7 @@ class SizeMap:
         """Join neighbours, unless the result would soon be cut again."""
         buckets, items = self._buckets, self._buckets.items
         first, last = buckets.span(low, high)
-        bytes_max = 2 * MIDDLE_ERROR_MAX * sum([bucket.size_bytes for bucket in items[first:last]])
+        bytes_max = 2 * MIDDLE_ERROR_MAX * self._bytes_between(low, high)
         for at in range(last - 2, first - 1, -1):
             left, right = items[at], items[at + 1]
             size_bytes = left.size_bytes + right.size_bytes

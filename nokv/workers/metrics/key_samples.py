@@ -3,6 +3,8 @@ which a split divides the load, or the reason why there is none.
 
 A split helps only if both parts keep their share of the requests. So the key must divide the oldest samples as well as
 the newest ones. With keys that only grow, such as timestamps or counters, no key does.
+
+The key avoids the inside of a table, a queue or a lock (nokv.region.structures).
 """
 
 from bisect import bisect_left, bisect_right
@@ -13,6 +15,7 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from nokv.proto.stats import Skew
+from nokv.region.structures import most_even, structure_cut_by
 
 PERIODS: Final = 9
 """Number of periods whose samples are kept. A period is one measurement of the load, about a second."""
@@ -61,7 +64,7 @@ class KeySamples:
             self._current = deque(maxlen=PERIOD_SAMPLES_MAX)
 
     def division(self) -> tuple[bytes, Skew]:
-        """The key that divides the requests most evenly. Without such a key, b"" and the reason if it is known."""
+        """The key at which a split divides the requests. Without such a key, b"" and the reason if it is known."""
         periods = self._periods
         samples = sorted(chain.from_iterable(periods), key=_key_of)
         if len(samples) < SAMPLES_MIN or len(periods) < PERIODS_MIN:
@@ -74,6 +77,9 @@ class KeySamples:
         if not PART_MIN <= below[at] / total <= 1 - PART_MIN:
             return b"", Skew.HOT_KEY
         key, third = samples[at].key, len(periods) // 3
+        if (structure := structure_cut_by(key)) is not None:
+            shares = {end: _share_below(end, samples) for end in (structure.start, structure.end)}
+            key = most_even({end: min(share, 1 - share) for end, share in shares.items()}, PART_MIN) or key
         for part in (islice(periods, third), islice(reversed(periods), third)):
             if not PART_MIN / 2 <= _share_below(key, list(chain.from_iterable(part))) <= 1 - PART_MIN / 2:
                 return b"", Skew.MOVING_KEYS

@@ -6,6 +6,7 @@ work, short scans, a limited share of the worker's time:
 - A replica is visited after it has applied entries, and while its size is an estimate. Idle replicas cost nothing.
 - Steps take at most a tenth of the time, also if they wait for the disk, and usually 1 to 2 ms each.
 - A size that is needed now, as after a split, is found at once from a separate budget.
+- The middle key avoids the inside of a table, a queue or a lock (nokv.region.structures).
 """
 
 from collections.abc import Callable
@@ -13,9 +14,10 @@ from typing import Final, NamedTuple
 
 from nokv.proto.ids import LogIndex, RegionId
 from nokv.proto.region import Region
+from nokv.region.structures import most_even, structure_cut_by
 from nokv.storage.engine import Engine
 from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX
-from nokv.storage.sizes.size_map import SCAN_COST_MAX, Budget, RangeSize, SizeMap
+from nokv.storage.sizes.size_map import PART_MIN, SCAN_COST_MAX, Budget, RangeSize, SizeMap
 from nokv.workers.change_tracker import Change
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
@@ -75,7 +77,7 @@ class SizeWatch:
         """The current size of a replica. It is unknown only while a new border waits for a scan."""
         region = replica.region
         budget = Budget(0) if self._checkpoint.blocks_engine else self._report_budget
-        size = self._map.measure(region.start, region.end, budget)
+        size = self._measure(region, budget)
         if budget.spent and size.size_bytes and not size.middle_key:
             self._waiting[region.id] = self._changed[region.id] = replica  # the next report gets a better answer
         return size
@@ -117,7 +119,7 @@ class SizeWatch:
         """Maintain the buckets of a replica. If the budget does not suffice, the replica waits for another turn."""
         region, last = replica.region, self._visits.get(replica.region_id)
         self._map.maintain(region.start, region.end, budget)
-        size = self._map.measure(region.start, region.end, budget)
+        size = self._measure(region, budget)
         if budget.spent:
             self._waiting[region.id] = replica
         budget.cost -= VISIT_COST
@@ -127,6 +129,21 @@ class SizeWatch:
         self._visits[region.id] = _Visit(size, region, replica.applied)
         self._meter.data_bytes += max(size.size_bytes, 0)
         self._meter.data_keys += size.keys
+
+    def _measure(self, region: Region, budget: Budget) -> RangeSize:
+        """The size of a region. The middle key is missing while the budget does not suffice to choose it."""
+        size = self._map.measure(region.start, region.end, budget)
+        structure = structure_cut_by(size.middle_key)
+        if structure is None:
+            return size
+        shares: dict[bytes, float] = {}
+        for key in (structure.start, structure.end):
+            if region.start < key and region.covers(key):
+                share = self._map.smaller_share(region.start, key, region.end, budget)
+                if share is None:
+                    return RangeSize(size.size_bytes, size.keys)
+                shares[key] = share
+        return RangeSize(size.size_bytes, size.keys, most_even(shares, PART_MIN) or size.middle_key)
 
     def _forget(self, region_id: RegionId) -> None:
         last = self._visits.pop(region_id, None)

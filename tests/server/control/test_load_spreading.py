@@ -10,6 +10,7 @@ from nokv.control.cluster_view import StoreView
 from nokv.control.load_history import LoadHistory
 from nokv.control.operations import Operation
 from nokv.control.schedulers import SCHEDULERS, configured_on
+from nokv.control.schedulers.splits import split_by_load
 from nokv.control.steps import MoveToWorker, Replace, Step, TransferLeader, request_for, step_fault
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import OperationKind, RegionLoad
@@ -64,6 +65,34 @@ def test_nothing_is_split_without_a_gain(stores: int, workers: int, spot: tuple[
     model = Model(1, stores=stores, regions=1, replicas=stores, workers=workers)
     model.spots = [spot]
     assert run(model, 60) == []
+
+
+@pytest.mark.parametrize(
+    ("start", "key", "cores", "splits"),
+    [
+        (b"", b"_table/t/", 0.5, 1),
+        (b"", b"_table/t/r/5", 0.5, 0),
+        (b"_table/t/", b"_table/t/r/5", 0.5, 0),
+        (b"_table/t/i/", b"_table/t/r/5", 0.5, 1),
+        (b"", b"_table/t/r/5", 0.7, 1),
+        (b"", b"q:job:", 0.8, 0),
+        (b"", b"q:job:", 1.0, 1),
+        (b"", b"lock\0nokv:fence", 0.8, 0),
+        (b"", b"lock\0nokv:fence", 1.0, 1),
+    ],
+)
+def test_the_first_cut_of_a_structure_needs_a_busier_worker(
+    start: bytes, key: bytes, cores: float, splits: int
+) -> None:
+    model, history, settings = node(), LoadHistory(), ScheduleSection()
+    model.spots = [(0.0, 1.0, cores * CORE)]
+    ((id_, region),) = model.view().regions.items()
+    assert region.load is not None
+    load = replace(region.load, load_key=key)
+    region = replace(region, description=replace(region.description, start=start), load=load)
+    for now_ms in range(1000, 20_000, 1000):
+        view = history.annotate(replace(model.view(), regions={id_: region}), set(), settings, now_ms)
+    assert len(split_by_load(view, settings)) == splits
 
 
 def test_a_short_peak_changes_nothing() -> None:

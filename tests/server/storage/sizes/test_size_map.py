@@ -284,3 +284,13 @@ def test_without_a_budget_a_new_border_makes_the_size_unknown(store: Store) -> N
     fill(store, "long values", 10)
     assert store.measure(b"5", cost=0) == RangeSize()
     assert [store.measure(*bounds).keys for bounds in pairwise((b"", b"5", b""))] == [5, 5]
+
+
+@pytest.mark.parametrize(("number", "share"), [(0, 0.0), (150, 0.15), (700, 0.3)])
+def test_the_share_beside_a_key_is_exact_enough_or_unknown(store: Store, number: int, share: float) -> None:
+    sizes, key = SizeMap(store.engine), number.to_bytes(8)
+    fill(store, "sequential", 1000)
+    sizes.measure(b"", b"", Budget(PLENTY))
+    assert sizes.smaller_share(b"", key, b"", Budget(0)) is None
+    assert sizes.smaller_share(b"", key, b"", Budget(PLENTY)) == pytest.approx(share, abs=0.01)
+    assert sizes.smaller_share(b"", key, b"", Budget(0)) == pytest.approx(share, abs=0.01)

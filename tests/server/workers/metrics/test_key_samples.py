@@ -19,6 +19,36 @@ def sampled(key_at: Callable[[int], int], periods: int = PERIODS) -> KeySamples:
     return samples
 
 
+def division_of(*calls: tuple[int, Callable[[int], bytes]]) -> tuple[bytes, Skew]:
+    """The division of a load. Each kind of call has a weight, and makes its key from a random number below 1000."""
+    rng, samples = Random(1), KeySamples()
+    for _ in range(PERIODS):
+        for _weight, key_of in rng.choices(calls, [weight for weight, _key_of in calls], k=PERIOD_SAMPLES_MAX):
+            samples.add(key_of(rng.randrange(1000)), is_write=True)
+        samples.end_period()
+    return samples.division()
+
+
+def table(number: int) -> bytes:
+    return b"_table/users/r/%03d" % number
+
+
+def queue(number: int) -> bytes:
+    return b"q:%s:%016x" % ((b"claim", b"intake", b"job")[number % 3], number)
+
+
+def lock(number: int) -> bytes:
+    return b"lock" if number % 3 == 0 else b"lock\0nokv:wait:%016x" % number
+
+
+def low(number: int) -> bytes:
+    return b"A%03d" % number
+
+
+def high(number: int) -> bytes:
+    return b"z%03d" % number
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_evenly_spread_requests_are_divided_in_the_middle(seed: int) -> None:
     rng = Random(seed)
@@ -70,3 +100,20 @@ def test_a_short_measurement_has_no_result() -> None:
 def test_old_samples_are_forgotten() -> None:
     samples = sampled(lambda number: number % 2 if number >= 5 * PERIOD_SAMPLES_MAX else 77, 5 + PERIODS)
     assert samples.division() == (b"000001", Skew.NONE)
+
+
+@pytest.mark.parametrize(
+    ("structure", "start", "end"),
+    [(table, b"_table/users/", b"_table/users0"), (queue, b"q:claim:", b"q:job;"), (lock, b"lock", b"lock\0nokv;")],
+)
+def test_a_structure_in_the_middle_is_separated_from_its_busier_neighbour(
+    structure: Callable[[int], bytes], start: bytes, end: bytes
+) -> None:
+    assert division_of((25, low), (70, structure), (5, high)) == (start, Skew.NONE)
+    assert division_of((5, low), (70, structure), (25, high)) == (end, Skew.NONE)
+
+
+@pytest.mark.parametrize("structure", [table, queue, lock])
+def test_a_structure_with_nearly_all_requests_is_divided_inside(structure: Callable[[int], bytes]) -> None:
+    key, skew = division_of((5, low), (90, structure), (5, high))
+    assert key in sorted(map(structure, range(1000)))[400:600] and skew is Skew.NONE

@@ -14,7 +14,9 @@ from nokv.proto.placement.scheduling import RegionLoad
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import versioned_key
 from nokv.storage.sizes.buckets import buckets_of
+from nokv.storage.sizes.size_map import Budget, SizeMap
 from nokv.workers.metrics.size_watch import PAUSE_FACTOR, SizeWatch
+from nokv.workers.replica.replica import Replica
 from tests.server.storage.read_engine import ReadEngine
 from tests.server.storage.sizes.true_size import true_size
 from tests.server.workers.cluster import Cluster, Store, region
@@ -148,3 +150,44 @@ def test_a_step_reads_few_long_values_and_a_slow_step_delays_the_next() -> None:
     assert 0 < engine.read_bytes <= 4 * (len(value) + 100)
     assert watch.due_ms == 1000 + PAUSE_FACTOR * (engine.read_bytes // len(value))
     assert watch.counting and watch.size_of(host.replicas[ONE]).size_bytes == true_size(engine)[0]
+
+
+TABLE, CLAIM, JOB = b"_table/t/r/%016x", b"q:claim:%016x", b"q:job:%016x"
+LOW, HIGH = b"A%016x", b"z%016x"
+
+
+def watch_of(counts: dict[bytes, int]) -> tuple[SizeWatch, Replica, ReadEngine]:
+    """A region with so many equally large values for each form of keys."""
+    cluster, engine = Cluster(region(stores=1), stores=1), ReadEngine()
+    host = cluster.core(cluster.leader()).host
+    watch = SizeWatch(host, engine, lambda: 0)
+    for form, count in counts.items():
+        for number in range(count):
+            engine.put(ColumnFamily.DEFAULT, versioned_key(form % number, Ts(1)), bytes(1000))
+            engine.put(ColumnFamily.WRITE, versioned_key(form % number, Ts(2)), bytes(9))
+    return watch, host.replicas[ONE], engine
+
+
+@pytest.mark.parametrize(
+    ("counts", "lowest", "highest"),
+    [
+        pytest.param({LOW: 48, TABLE: 5, HIGH: 47}, b"_table/t/", b"_table/t/", id="before a small table"),
+        pytest.param({LOW: 5, TABLE: 70, HIGH: 25}, b"_table/t0", b"_table/t0", id="after a table"),
+        pytest.param({LOW: 5, TABLE: 90, HIGH: 5}, TABLE % 40, TABLE % 50, id="inside a large table"),
+        pytest.param({LOW: 30, CLAIM: 30, JOB: 40}, b"q:claim:", b"q:claim:", id="before a queue"),
+        pytest.param({CLAIM: 10, JOB: 90}, JOB % 35, JOB % 45, id="inside a large queue"),
+    ],
+)
+def test_the_middle_key_cuts_a_structure_only_if_it_fills_the_region(
+    counts: dict[bytes, int], lowest: bytes, highest: bytes
+) -> None:
+    watch, replica, _engine = watch_of(counts)
+    assert lowest <= watch.size_of(replica).middle_key <= highest
+
+
+def test_the_ends_of_a_structure_are_not_scanned_for_each_report() -> None:
+    watch, replica, engine = watch_of({LOW: 48, TABLE: 5, HIGH: 47})
+    watch.step(1000)
+    size, read_bytes = watch.size_of(replica), engine.read_bytes
+    SizeMap(engine).maintain(b"", b"", Budget(0))
+    assert (watch.size_of(replica), engine.read_bytes) == (size, read_bytes)

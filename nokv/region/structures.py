@@ -1,0 +1,69 @@
+"""Recognises the keys of tables, queues and locks, so that automatic splits can keep each of them in one region.
+
+A call on such a *structure* is cheapest if all its keys lie in one region. A node has no list of structures, and knows
+them only by the form of their keys (nokv.tables.definition, nokv.recipes.queue_layout, nokv.recipes._async.lock).
+
+- A split key inside a structure moves to an end of the structure, if this still divides the region usefully.
+- Otherwise the structure has most of the region's bytes or requests, and the key stays.
+- These rules only choose among valid split keys. If they take other keys for a structure, no result changes.
+"""
+
+import re
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from nokv.proto.region import KEY_BYTES_MAX
+
+_TABLE: Final = re.compile(rb"_table/[A-Za-z0-9_.-]{1,64}/")
+_LOCK_SUFFIX: Final = b"\0nokv:"
+_QUEUE_PREFIX: Final = re.compile(
+    rb".+(?=intake:|(?:claim|dead-job|dead-reason|held|idle-worker|(?<!dead-)job):(?:0[0-9a-f]{15}|0?\Z))", re.DOTALL
+)
+"""An ID begins with a timestamp, whose first hex digit is 0 until the year 2109. The start key of a scan has no ID."""
+
+
+class StructureKind(Enum):
+    """What a structure is used as."""
+
+    TABLE = auto()
+    QUEUE = auto()
+    LOCK = auto()
+
+
+class Structure(NamedTuple):
+    """A table, queue or lock, whose keys are `start <= key < end`."""
+
+    kind: StructureKind
+    start: bytes
+    end: bytes
+
+
+def structure_cut_by(key: bytes) -> Structure | None:
+    """The structure that a split at one of its own keys would cut. None for its first key, and for all other keys."""
+    found = _structure_of(key)
+    return found if found is not None and found.start < key else None
+
+
+def most_even(shares: Mapping[bytes, float], share_min: float) -> bytes:
+    """The key that divides a region most evenly, or b"" if each key leaves one part less than `share_min`.
+
+    `shares`: for each key, the share of the smaller part after a split there.
+    """
+    share, key = max(((share, key) for key, share in shares.items()), default=(0.0, b""))
+    return key if share >= share_min else b""
+
+
+def _structure_of(key: bytes) -> Structure | None:
+    if table := _TABLE.match(key):
+        return Structure(StructureKind.TABLE, table[0], _after(table[0]))
+    if (at := key.find(_LOCK_SUFFIX, 1)) > 0:
+        return Structure(StructureKind.LOCK, key[:at], _after(key[:at] + _LOCK_SUFFIX))
+    if (queue := _QUEUE_PREFIX.match(key)) and len(start := queue[0] + b"claim:") <= KEY_BYTES_MAX:
+        return Structure(StructureKind.QUEUE, start, _after(queue[0] + b"job:"))
+    return None
+
+
+def _after(prefix: bytes) -> bytes:
+    """The first key after all keys with a prefix. REQUIRES: its last byte is not 0xff."""
+    return prefix[:-1] + bytes((prefix[-1] + 1,))

@@ -56,6 +56,18 @@ def test_an_unknown_outcome_can_be_resolved_later(applied: bool, outcome: Outcom
     assert (call.outcome, call.ended, call.told) == (outcome, len(history.events) - 1, False)
 
 
+def test_a_call_has_the_first_snapshot_and_the_commit_of_its_last_attempt() -> None:
+    history, transaction = History(), ListTransaction((ReadList("x"), AppendTo("x", 3)))
+    history.invoke(process := history.new_process(), transaction, 1)
+    for phase in (Phase.SNAPSHOT, Phase.COMMIT, Phase.RETRY, Phase.SNAPSHOT, Phase.SNAPSHOT, Phase.COMMIT):
+        history.note(process, phase, 1)
+    history.ok(process, transaction, 2)
+
+    (call,) = calls_of(load(dump(history.events)))
+
+    assert (call.began, call.snapshot_by, call.commit_from, call.ended) == (0, 4, 6, 7)
+
+
 def test_a_process_has_one_operation_at_a_time_and_none_after_an_unknown_outcome() -> None:
     history = recorded()
     process = history.new_process()

@@ -11,11 +11,12 @@ the operations were made, so simulated and real clusters are checked alike.
 | `ring` | rotations | every snapshot has a single cycle |
 | `scans` | scans while keys are added and removed | a key that exists throughout is always found |
 | `watch` | changes that watches return | each committed change once, in order, in complete transactions |
+| `layers` | tables, queues and locks | records are linearizable; no job is lost; tokens rise |
 
 `history` records the operations, and `operations` defines them with names and integers instead of keys and bytes.
 
 An operation that failed has no effect. An operation with an unknown outcome may take effect at any later time, or
 never. If a checker finds no anomaly, a correct store could have produced the history; `serializability.cycles` states
 the only exception. The caller decides whether enough has happened in a history to prove something.
-tests/testing/checkers compares each checker with its definition, by brute force on thousands of histories.
+tests/testing/checkers compares each checker of keys with its definition, by brute force on thousands of histories.
 """

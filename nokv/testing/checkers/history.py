@@ -13,6 +13,8 @@ Rules
 - One operation comes before another if it ended before the other began. Within one recorder, operations have
   the order of their events. Histories of several recorders are merged by time, and events of the same tick
   count as simultaneous.
+- A transaction may record two moments between its invocation and its end: when it has its snapshot, and when it calls
+  the commit of its writes.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -42,6 +44,12 @@ class Phase(StrEnum):
     """The kind of an event."""
 
     INVOKE = "invoke"
+    SNAPSHOT = "snapshot"
+    """The transaction has its snapshot. The first such event of an attempt counts."""
+    COMMIT = "commit"
+    """The transaction has writes, and calls the commit next."""
+    RETRY = "retry"
+    """The transaction begins another attempt. The earlier ones had no effect."""
     OK = "ok"
     """The operation took effect and has its result."""
     FAIL = "fail"
@@ -77,6 +85,7 @@ class Call(Struct, frozen=True):
 
     `began` and `ended` are positions in the order of the history, not times; FOREVER if the outcome stayed unknown.
     `told`: the client received the result. `told` is False if the effect was only found out later.
+    `snapshot_by` and `commit_from` are the positions of the events SNAPSHOT and COMMIT in the last attempt, or None.
     """
 
     process: ProcessId
@@ -88,6 +97,8 @@ class Call(Struct, frozen=True):
     ended_at: int = FOREVER
     reason: str = ""
     told: bool = False
+    snapshot_by: int | None = None
+    commit_from: int | None = None
 
     def precedes(self, other: "Call") -> bool:
         """Whether this operation ended before the other one began."""
@@ -129,6 +140,10 @@ class History:
         assert process not in self._unknown, f"process {process} ended with an unknown outcome"
         self._open[process] = operation
         self._record(Event(at, process, Phase.INVOKE, operation))
+
+    def note(self, process: ProcessId, phase: Phase, at: int) -> None:
+        """Record SNAPSHOT, COMMIT or RETRY of the operation that is under way."""
+        self._record(Event(at, process, phase, self._open[process]))
 
     def ok(self, process: ProcessId, operation: Operation, at: int) -> None:
         """Record success; `operation` contains the result."""
@@ -186,10 +201,11 @@ def load(lines: bytes) -> list[Event]:
 
 
 def merge(histories: Iterable[Sequence[Event]]) -> list[Event]:
-    """Merge the histories of several recorders. Within a tick, invocations come first, so the operations are
-    simultaneous."""
+    """Merge the histories of several recorders. Within a tick, invocations and calls of commits come first, so the
+    operations are simultaneous."""
     return sorted(
-        (event for events in histories for event in events), key=lambda event: (event.at, event.phase != Phase.INVOKE)
+        (event for events in histories for event in events),
+        key=lambda event: (event.at, event.phase not in (Phase.INVOKE, Phase.COMMIT)),
     )
 
 
@@ -211,14 +227,20 @@ def calls_of(events: Sequence[Event]) -> list[Call]:
             index = last.get(event.process)
             if index is None or calls[index].ended != FOREVER:
                 raise HistoryError(f"event {place}: process {event.process} has no operation under way")
-            calls[index] = _ended(calls[index], event, place)
+            calls[index] = _after(calls[index], event, place)
     return calls
 
 
-def _ended(call: Call, event: Event, place: int) -> Call:
+def _after(call: Call, event: Event, place: int) -> Call:
     """The operation after an event that is not an invocation."""
     replace = msgspec.structs.replace
     match event.phase:
+        case Phase.SNAPSHOT:
+            return replace(call, snapshot_by=place) if call.snapshot_by is None else call
+        case Phase.COMMIT:
+            return replace(call, commit_from=place)
+        case Phase.RETRY:
+            return replace(call, snapshot_by=None, commit_from=None)
         case Phase.OK:
             return replace(
                 call, operation=event.operation, outcome=Outcome.OK, ended=place, ended_at=event.at, told=True

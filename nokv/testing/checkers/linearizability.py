@@ -25,7 +25,7 @@ from typing import Final, NamedTuple, assert_never, cast
 
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call, Outcome
-from nokv.testing.checkers.operations import Add, Cas, Delete, Get, Put, RegisterOperation
+from nokv.testing.checkers.operations import Add, Cas, Delete, Get, Match, Put, RegisterOperation
 from nokv.testing.checkers.register import Impossible, State, only_looks, step
 
 CONFIGURATIONS_MAX: Final = 50_000
@@ -59,6 +59,8 @@ def values_seen(calls: Iterable[Call]) -> set[State] | None:
         match call.operation:
             case Get() if call.told:
                 seen.add(call.operation.value)
+            case Match():
+                seen.update(call.operation.among)
             case Cas() if call.told:
                 seen.add(call.operation.expect if call.operation.swapped else call.operation.found)
             case Cas():
@@ -149,6 +151,8 @@ class _Key:
                 return self._seen is None or None in self._seen
             case Add():
                 return True
+            case Match():
+                return operation.deletes
             case _:
                 assert_never(operation)
 

@@ -51,7 +51,15 @@ class Add(Struct, frozen=True, tag="add", omit_defaults=True):
     total: int | None = None
 
 
-RegisterOperation = Get | Put | Delete | Cas | Add
+class Match(Struct, frozen=True, tag="match", omit_defaults=True):
+    """Find one of the values `among` in a register, without learning which one. `deletes`: then delete the value."""
+
+    key: str
+    among: tuple[int | None, ...]
+    deletes: bool = False
+
+
+RegisterOperation = Get | Put | Delete | Cas | Add | Match
 
 # ---- lists: transactions over several keys --------------------------------------------------------------------------
 
@@ -86,6 +94,8 @@ class ListTransaction(Struct, frozen=True, tag="list-transaction", omit_defaults
     """The timestamp of the transaction's snapshot, for debugging. Checkers use real time and the values read."""
     is_single_write: bool = False
     """Whether the client sends the only step without a transaction. It then does not ask for an unknown outcome."""
+    is_single_read: bool = False
+    """Whether the only step is a `get` outside a transaction."""
 
 
 # ---- a bank: transfers between accounts, and looks at all of them ---------------------------------------------------
@@ -229,12 +239,109 @@ class GetAfterStart(Struct, frozen=True, tag="get-after-start", omit_defaults=Tr
     number: int | None = None
 
 
+# ---- a table with indexes -------------------------------------------------------------------------------------------
+
+
+class Row(Struct, frozen=True):
+    """A record with the primary key `id`. Each `version` is written once, and `email` has a unique index."""
+
+    id: str
+    version: int
+    email: str
+    city: str
+    team: str
+
+
+class WriteRow(Struct, frozen=True, tag="write-row", omit_defaults=True):
+    """Write a record. "update" first reads the record that it replaces: `old`. `refused_by`: the primary key of the
+    record that has the same primary key or email, so that nothing was written."""
+
+    call: Literal["insert", "put", "update"]
+    row: Row
+    old: Row | None = None
+    refused_by: str = ""
+
+
+class DeleteRow(Struct, frozen=True, tag="delete-row", omit_defaults=True):
+    """Delete a record."""
+
+    id: str
+    existed: bool = False
+
+
+class FindRows(Struct, frozen=True, tag="find-rows", omit_defaults=True):
+    """The records whose `field` begins with `prefix`, ordered by this field and then by the primary key. The lookup
+    stops after `limit` records, unless that is 0."""
+
+    field: Literal["id", "email", "city", "team"]
+    prefix: str = ""
+    reverse: bool = False
+    limit: int = 0
+    rows: tuple[Row, ...] = ()
+
+
+class CheckTable(Struct, frozen=True, tag="check-table", omit_defaults=True):
+    """Compare the indexes with the records."""
+
+    differences: tuple[str, ...] = ()
+
+
+# ---- a queue of jobs ------------------------------------------------------------------------------------------------
+
+
+class PutJob(Struct, frozen=True, tag="put-job"):
+    """Add a job. Each number is added once."""
+
+    job: int
+
+
+class TakeJob(Struct, frozen=True, tag="take-job", omit_defaults=True):
+    """Claim a job. `job` 0: no job was free."""
+
+    job: int = 0
+    attempt: int = 0
+
+
+class FinishJob(Struct, frozen=True, tag="finish-job", omit_defaults=True):
+    """Finish a job. `is_counted`: in a transaction that also adds 1 to the counter of the job."""
+
+    job: int
+    attempt: int = 1
+    is_counted: bool = False
+
+
+class CountJobs(Struct, frozen=True, tag="count-jobs", omit_defaults=True):
+    """Read the counters that exist, as (job, count), after the queue was emptied."""
+
+    counts: tuple[tuple[int, int], ...] = ()
+
+
+# ---- locks with fencing tokens --------------------------------------------------------------------------------------
+
+
+class UseLock(Struct, frozen=True, tag="use-lock", omit_defaults=True):
+    """A call of a holder. "write" appends the token to the log of the lock, in a guarded transaction. `token` 0: the
+    lock was not acquired."""
+
+    lock: str
+    call: Literal["acquire", "write", "release"]
+    token: int = 0
+
+
+class ReadTokens(Struct, frozen=True, tag="read-tokens", omit_defaults=True):
+    """Read the log of a lock."""
+
+    lock: str
+    tokens: tuple[int, ...] = ()
+
+
 Operation = (
     Get
     | Put
     | Delete
     | Cas
     | Add
+    | Match
     | ListTransaction
     | Transfer
     | Audit
@@ -249,4 +356,14 @@ Operation = (
     | WriteTogether
     | Follow
     | GetAfterStart
+    | WriteRow
+    | DeleteRow
+    | FindRows
+    | CheckTable
+    | PutJob
+    | TakeJob
+    | FinishJob
+    | CountJobs
+    | UseLock
+    | ReadTokens
 )

@@ -6,7 +6,7 @@ A state is an integer, or None if the key has no value. `step` depends only on i
 
 from typing import Final, assert_never
 
-from nokv.testing.checkers.operations import Add, Cas, Delete, Get, Put, RegisterOperation
+from nokv.testing.checkers.operations import Add, Cas, Delete, Get, Match, Put, RegisterOperation
 
 State = int | None
 
@@ -32,6 +32,10 @@ def step(state: State, operation: RegisterOperation, *, told: bool) -> State | I
         case Add():
             total = (state or 0) + operation.by
             return total if not told or operation.total in (None, total) else IMPOSSIBLE
+        case Match() if state in operation.among:
+            return None if operation.deletes else state
+        case Match():
+            return IMPOSSIBLE if told else state
         case _:
             assert_never(operation)
 
@@ -45,4 +49,6 @@ def _cas(state: State, operation: Cas, told: bool) -> State | Impossible:
 
 def only_looks(operation: RegisterOperation, *, told: bool) -> bool:
     """Whether the operation changed nothing, according to its result."""
+    if isinstance(operation, Match):
+        return not operation.deletes
     return isinstance(operation, Get) or (told and isinstance(operation, Cas) and not operation.swapped)

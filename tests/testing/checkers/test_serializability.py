@@ -118,6 +118,14 @@ def ranges(began: int, ended: int | None, *steps: RangeStep, failed: bool = Fals
     return call(RangeTransaction(steps), began, ended, failed=failed)
 
 
+def get(began: int, ended: int, *elements: int) -> Call:
+    return call(ListTransaction((ReadList("x", elements),), is_single_read=True), began, ended)
+
+
+def timed(one: Call, *, snapshot_by: int | None = None, commit_from: int | None = None) -> Call:
+    return replace(one, snapshot_by=snapshot_by, commit_from=commit_from)
+
+
 def read(key: str, *elements: int, total: int | None = None) -> ReadList:
     return ReadList(key, elements, total)
 
@@ -137,6 +145,37 @@ LIST_CASES: dict[str, tuple[str | None, list[Call]]] = {
     ),
     "lost append": ("G-single-realtime", [lists(0, 1, X1), lists(2, 3, read("x"))]),
     "late append of unknown outcome": (None, [lists(0, None, X1), lists(2, 3, read("x")), lists(4, 5, read("x", 1))]),
+    "a snapshot contains a later commit": (
+        "G1c-realtime",
+        [timed(lists(0, 4, X1), commit_from=3), timed(lists(1, 5, read("x", 1)), snapshot_by=2)],
+    ),
+    "a snapshot contains a commit in flight": (
+        None,
+        [timed(lists(0, 4, X1), commit_from=2), timed(lists(1, 5, read("x", 1)), snapshot_by=3)],
+    ),
+    "a snapshot contains a later commit of unknown outcome": (
+        "G1c-realtime",
+        [timed(lists(0, None, X1), commit_from=3), timed(lists(1, 5, read("x", 1)), snapshot_by=2)],
+    ),
+    "a writer reads a commit after its snapshot": (
+        "G1c-realtime",
+        [timed(lists(0, 5, read("x", 1), Y1), snapshot_by=1, commit_from=4), lists(2, 3, X1)],
+    ),
+    "a commit is ordered before a write that had ended": (
+        "G-single-realtime",
+        [timed(lists(0, 5, read("x"), Y1), commit_from=4), lists(2, 3, X1)],
+    ),
+    "a get misses an acknowledged append": ("stale get", [lists(0, 1, X1), get(2, 3)]),
+    "a get misses an append that was read": ("stale get", [lists(0, None, X1), get(1, 2, 1), get(3, 4)]),
+    "a get passes a commit that is under way": (
+        None,
+        [lists(0, 7, X1), timed(lists(1, 6, read("x", 1)), snapshot_by=2), get(3, 4)],
+    ),
+    "a get finds a later commit": ("G1c-realtime", [timed(lists(0, 4, X1), commit_from=3), get(1, 2, 1)]),
+    "a snapshot misses what a get has found": (
+        "G-single-realtime",
+        [lists(0, None, X1), get(1, 2, 1), lists(3, 4, read("x"))],
+    ),
     "repeated append": ("duplicate element", [lists(0, 1, X1), lists(2, 3, read("x", 1, 1))]),
     "second append lost": (
         "incomplete append",
@@ -198,6 +237,14 @@ RANGE_CASES: dict[str, tuple[str | None, list[Call]]] = {
         "G-single",
         [ranges(0, 1, B), ranges(2, None, Exclude("b"), C), ranges(4, 5, scan())],
     ),
+    "a snapshot lacks a key that is deleted later": (
+        "G-single-realtime",
+        [ranges(0, 1, B), timed(ranges(2, 7, scan()), snapshot_by=3), ranges(4, 5, Exclude("b"))],
+    ),
+    "a snapshot lacks a key that is deleted meanwhile": (
+        None,
+        [ranges(0, 1, B), timed(ranges(2, 7, scan()), snapshot_by=4), ranges(3, 5, Exclude("b"))],
+    ),
     "aborted insert": ("G1a", [ranges(0, 1, B, failed=True), ranges(2, 3, scan("b"))]),
     "own insert is missing": ("internal", [ranges(0, 1, B, scan())]),
     "wrong order": ("internal", [ranges(0, 1, B, C), ranges(2, 3, scan("c", "b"))]),
@@ -222,6 +269,15 @@ def test_the_proof_shows_the_transactions_of_a_cycle() -> None:
         "  the expiry of b was read by",
         "  T2 [scan a..n (), scan z ()] did not see the insert of",
         "  T1 [scan a..n (b), insert z]",
+    ]
+
+
+def test_the_proof_names_the_snapshot_and_the_commit_that_real_time_orders() -> None:
+    (anomaly,) = check_serial_lists(LIST_CASES["a snapshot contains a later commit"][1], total_max=0)
+    assert anomaly.describe().splitlines() == [
+        "G1c-realtime: the commit of T0 [append x 1] was read by",
+        "  the snapshot of T1 [r x (1)] had ended before the begin of",
+        "  the commit of T0 [append x 1]",
     ]
 
 

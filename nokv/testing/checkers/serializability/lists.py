@@ -5,6 +5,10 @@ A repeated append is a duplicate element, and a lost append closes a cycle with 
 which additions it contains, so each addition to a counter also appends an element to a list. The counter must then be
 the sum of the list's amounts in every read, and the list shows every value that the counter has ever had. In the
 same way, the list shows the operands of `min` and `max`.
+
+A `get` outside a transaction does not wait for a commit that is under way, so it may miss an append that precedes it in
+the order. It must find each append to its key that was acknowledged or read before it began. The appends that it finds
+precede it like those of any other read.
 """
 
 from collections.abc import Iterable, Iterator
@@ -21,11 +25,14 @@ from nokv.testing.checkers.serializability.cycles import find_cycles
 def check_serial_lists(calls: Iterable[Call], *, total_max: int) -> list[Anomaly]:
     """Return every violation. Counters must stay between 0 and `total_max`."""
     log = ListLog(calls)
-    cycles = find_cycles([one.call for one in log.transactions], dependencies(log), (), log.in_words)
+    gets = {number for number, call, _ in log.transactions if _is_get(call)}
+    ordered = [dependency for dependency in dependencies(log) if dependency[0] not in gets]
+    cycles = find_cycles([one.call for one in log.transactions], ordered, (), log.in_words)
     amounts = {(step.key, step.element): step.amount for _, step in _steps(log) if isinstance(step, AppendTo)}
     return [
         *log.anomalies,
         *cycles,
+        *_stale_gets(log),
         *_incomplete_appends(log),
         *_wrong_totals(log, amounts),
         *_wrong_extremes(log),
@@ -37,6 +44,23 @@ def _steps(log: ListLog) -> Iterator[tuple[int, Step]]:
     for number, call, _ in log.transactions:
         assert isinstance(call.operation, ListTransaction)
         yield from ((number, step) for step in call.operation.steps)
+
+
+def _is_get(call: Call) -> bool:
+    return isinstance(call.operation, ListTransaction) and call.operation.is_single_read
+
+
+def _stale_gets(log: ListLog) -> Iterator[Anomaly]:
+    for get in log.reads:
+        if not _is_get(call := log.transactions[get.reader].call):
+            continue
+        key, length = get.key, len(get.elements)
+        writers = [log.writers[key, element] for element in log.versions.get(key, ())[length:]]
+        readers = [read.reader for read in log.reads if read.key == key and len(read.elements) > length]
+        for newer in (*writers, *log.unseen_writers(key), *readers):
+            if log.transactions[newer].call.precedes(call):
+                yield Anomaly("stale get", f"{log.in_words(get.reader)} began after the end of {log.in_words(newer)}")
+                break
 
 
 def _incomplete_appends(log: ListLog) -> Iterator[Anomaly]:

@@ -85,6 +85,15 @@ def contention(rng: Random) -> Iterator[Command]:
         yield "./run", "sim", "--workload", "contention", *seeds, "--jobs", "1", "--quiet"
 
 
+def layers(rng: Random) -> Iterator[Command]:
+    """Simulate tables, queues and locks under random faults, in short runs and in long ones."""
+    command = "./run", "sim", "--workload", "table,queue,lock", "--jobs", "1", "--quiet"
+    while True:
+        first = rng.randrange(SEED_MAX)
+        yield *command, "--short", "--seeds", f"{first}:{first + 30}"
+        yield *command, "--seeds", f"{first}:{first + 2}"
+
+
 def loads(rng: Random) -> Iterator[Command]:
     """Simulate large clusters on virtual time, whose schedulers must spread a load."""
     while True:
@@ -204,6 +213,7 @@ def files_with(text: str) -> list[str]:
 COMPUTING: Mapping[str, Kind] = {
     "simulator": simulator,
     "contention": contention,
+    "layers": layers,
     "impaired": impaired,
     "recoveries": recoveries,
     "loads": loads,

@@ -40,6 +40,7 @@ def main() -> int:
         help="instead of faults: 5 nodes with 8 workers each must spread this load, and merge their regions afterwards",
     )
     parser.add_argument("--recover", action="store_true", help="lose a majority of the nodes, and recover the others")
+    parser.add_argument("--short", action="store_true", help="small clusters and few operations, for many seeds")
     parser.add_argument("--seconds", type=int, default=SECONDS, help="virtual seconds until the faults end")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="number of processes")
     parser.add_argument("--hash-seed", type=int, default=0, help="PYTHONHASHSEED of these processes")
@@ -62,6 +63,7 @@ def main() -> int:
         arguments.impair,
         arguments.load,
         arguments.recover,
+        arguments.short,
     )
     if arguments.mutants:
         return find_mutants(arguments.jobs)
@@ -112,6 +114,8 @@ def replay(seed: int, job: Job) -> str:
         words.append(f"--load {job.load}")
     if job.recover:
         words.append("--recover")
+    if job.short:
+        words.append("--short")
     if job.mutant:
         words.append(f"--mutant {job.mutant}")
     if job.seconds != SECONDS:

@@ -35,11 +35,14 @@ from nokv.testing.workloads.lists import Lists
 from nokv.testing.workloads.registers import Registers
 from nokv.testing.workloads.ring import Ring
 from nokv.testing.workloads.scans import Scans
-from nokv.testing.workloads.serializable.lists import SerialLists
-from nokv.testing.workloads.serializable.ranges import SerialRanges
+from nokv.testing.workloads.serializable.lists import SerialLists, StrictLists
+from nokv.testing.workloads.serializable.ranges import SerialRanges, StrictRanges
 from nokv.testing.workloads.site import Workload
 from nokv.testing.workloads.watch import Watching
 from tests.sim.contention import Contention
+from tests.sim.layers.lock import Locking
+from tests.sim.layers.queue import Queueing
+from tests.sim.layers.table import Records
 from tests.sim.order import Order
 from tests.sim.races import Races
 
@@ -52,6 +55,9 @@ USUAL: Final = ("registers", "hot", "lists", "lists", "bank", "counter", "ring",
 SERIALIZABLE: Final = (SerialLists.name, SerialRanges.name)
 """The workloads from which the other seeds choose. They are drawn separately: a longer USUAL would change all options
 of a seed, and the seeds of planted bugs would no longer find them."""
+STRICT: Final = (StrictLists.name, StrictRanges.name)
+LAYERS: Final = (Records.name, Queueing.name, Locking.name)
+"""The workloads that run only on request: those that record snapshots and commits, and those of the layers."""
 SERIALIZABLE_SHARE: Final = 0.25
 SCHEDULED_SHARE: Final = 0.25
 """Probability that the schedulers have other settings than the defaults."""
@@ -279,6 +285,11 @@ def make_workload(options: Options) -> Workload:
         "watch": lambda: Watching(keys=10),
         "serial-lists": lambda: SerialLists(groups=4),
         "serial-ranges": lambda: SerialRanges(slots=6),
+        "strict-lists": lambda: StrictLists(groups=3),
+        "strict-ranges": lambda: StrictRanges(slots=6),
+        "table": Records,
+        "queue": Queueing,
+        "lock": Locking,
         "snapshot-lists": lambda: SerialLists(groups=4, isolation="snapshot"),
         "snapshot-ranges": lambda: SerialRanges(slots=6, isolation="snapshot"),
     }

@@ -27,6 +27,7 @@ from tests.sim.mutants import SEEDS_MAX, Mutant, applied
 from tests.sim.options import SECONDS, draw
 from tests.sim.recovery import RecoveryWorld, draw_disaster
 from tests.sim.scaling import ScalingWorld, draw_cluster
+from tests.sim.short import ShortWorld, draw_short
 from tests.sim.trace import TraceLog
 from tests.sim.world import Report, World, run
 
@@ -45,6 +46,8 @@ class Job(Struct, frozen=True):
     """A pattern of load that the schedulers must spread, instead of faults (scaling.py)."""
     recover: bool = False
     """Whether the faults end with the loss of a majority, and a recovery (recovery.py)."""
+    short: bool = False
+    """Whether the cluster is small, and the run ends after few operations (short.py)."""
 
 
 def one(seed: int, job: Job, *, trace: bool = False) -> Report:
@@ -69,6 +72,8 @@ def _world(seed: int, job: Job, out: Callable[[str], None] | None) -> World:
         impairment = Random(f"draw {seed}").choice(impairments_of(job.impaired))
         return ImpairedWorld(draw_healthy(seed, job.workload), impairment, out)
     kinds = kinds_of(job.faults)
+    if job.short:
+        return ShortWorld(draw_short(seed, kinds, job.workload), out)
     always = frozenset(job.faults.split(",")) & frozenset(kinds)
     if job.recover:
         return RecoveryWorld(draw_disaster(seed, kinds, always), out)

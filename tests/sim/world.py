@@ -30,6 +30,7 @@ from tests.sim.clients import Clients
 from tests.sim.cluster import Cluster
 from tests.sim.contention import Contention
 from tests.sim.environment.loop import US_PER_S, VirtualLoop
+from tests.sim.environment.machine import simulated_machine
 from tests.sim.options import MS, Options, draw, make_workload
 from tests.sim.trace import Trace, TraceLog
 from tests.sim.watch import LOOK_EVERY_US, Broken, Watch
@@ -127,7 +128,8 @@ class World:
         failure, anomalies = "", tuple[str, ...]()
         fault_sites.arm(self.cluster.sites.passed)
         try:
-            self._run()
+            with simulated_machine(self.loop, self.options.seed):
+                self._run()
             anomalies = tuple(anomaly.describe() for anomaly in self.workload.check(self.history.calls()))
             failure = anomalies[0] if anomalies else ""
         except Exception:  # noqa: BLE001 - whatever it is, it is this seed's result
@@ -143,7 +145,7 @@ class World:
         loop, options = self.loop, self.options
         self.cluster.start()
         self.clients.start()
-        loop.run_until(lambda: False, until_us=WARM_UP_US)
+        self._warm_up()
         self._run_faults()
         self.cluster.heal()
         began_us = loop.now_us
@@ -160,6 +162,10 @@ class World:
         self._wait_until_unlocked()
         loop.run_until_complete(self.clients.finish(), within_us=ENDS_WITHIN_US)
         self._wait_until_equal()
+
+    def _warm_up(self) -> None:
+        """Let the cluster start without faults."""
+        self.loop.run_until(lambda: False, until_us=WARM_UP_US)
 
     def _run_faults(self) -> None:
         """Let faults occur until the time of the seed is over."""

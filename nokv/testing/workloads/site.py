@@ -16,7 +16,7 @@ from typing import ClassVar, Final, NamedTuple, Protocol, TypeVar
 
 import nokv
 from nokv.testing.checkers.finding import Anomaly
-from nokv.testing.checkers.history import Call, History, ProcessId
+from nokv.testing.checkers.history import Call, History, Phase, ProcessId
 from nokv.testing.checkers.operations import Operation
 
 Asked = TypeVar("Asked", bound=Operation)
@@ -52,6 +52,10 @@ class Site(NamedTuple):
     """Whether the client must stop early."""
     pace_s: float = 0.0
     """Mean pause between operations. 0 means no pause."""
+    step_pause_s: float = 0.0
+    """Longest of the short pauses after the begin of a transaction and before its commit. 0 means no such pauses."""
+    note: Callable[[Phase], None] = lambda _phase: None
+    """Receives the moments within a transaction. `Actor.note` records them."""
 
 
 class Workload(Protocol):
@@ -86,6 +90,10 @@ class Actor:
         self._values += 1
         assert self._values % VALUES_PER_CLIENT, "the client has used up its values"
         return self._values
+
+    def note(self, phase: Phase) -> None:
+        """Record a moment within the operation that is under way."""
+        self._site.history.note(self._process, phase, self._site.clock())
 
     async def perform(self, operation: Asked, attempt: Callable[[Asked], Awaitable[Asked]]) -> Asked | None:
         """Record an operation and run `attempt`, which returns the operation with its result. Returns None without

@@ -13,7 +13,7 @@ from typing import ClassVar, Final, NamedTuple
 import nokv
 from nokv.client.transactions.read_set import Isolation
 from nokv.testing.checkers.finding import Anomaly
-from nokv.testing.checkers.history import Call
+from nokv.testing.checkers.history import Call, Phase
 from nokv.testing.checkers.operations import AppendTo, ListTransaction, ReadList, Step
 from nokv.testing.checkers.serializability.lists import check_serial_lists
 from nokv.testing.checkers.serializability.outdated import check_outdated_reads
@@ -23,14 +23,17 @@ from nokv.testing.workloads.serializable.outdated import OUTDATING, outdate, pad
 from nokv.testing.workloads.serializable.running import (
     AUDITING,
     READ_SHARES,
+    READING_LATE,
     Source,
     audit,
     pause_perhaps,
+    read_late,
     run_client,
+    strict,
     transact,
     use_once,
 )
-from nokv.testing.workloads.site import Actor, Site, until_answered
+from nokv.testing.workloads.site import Actor, Declined, Site, until_answered
 
 NEAR: Final = key_of("group0") + b"/other/"
 """The prefix of the keys of `outdated`."""
@@ -44,6 +47,9 @@ AMOUNTS: Final = (1, 1, 2, -1, -1, -2)
 STEPS_MAX: Final = 4
 READ_AHEAD: Final = 16
 """Generations of each list that one of the last reads covers."""
+GETTING: Final = 0.15
+SWAPPING: Final = 0.05
+"""Shares of the operations of `StrictLists` that read a list with `get`, and that append to a list with `cas`."""
 
 
 class Name(NamedTuple):
@@ -111,12 +117,14 @@ class SerialLists:
             await outdate(site, actor, NEAR)
             return
         if dice < AUDITING:
-            everything = tuple(ReadList(str(name)) for group in self._current for name in group)
-            done = await actor.perform(ListTransaction(everything), partial(_audit, site))
+            done = await actor.perform(self._everything(), partial(_audit, site))
         else:
             done = await actor.perform(self._plan(site, actor), partial(self._run, site))
         if done is not None:
             self._move_on(done)
+
+    def _everything(self) -> ListTransaction:
+        return ListTransaction(tuple(ReadList(str(name)) for group in self._current for name in group))
 
     def _plan(self, site: Site, actor: Actor) -> ListTransaction:
         random = site.random
@@ -154,6 +162,30 @@ class SerialLists:
                 group[name.place] = max(group[name.place], _successor(name))
 
 
+class StrictLists(SerialLists):
+    """`SerialLists` with the moments of snapshots and commits, more snapshots that are read late, `get` and `cas`."""
+
+    name: ClassVar[str] = "strict-lists"
+
+    async def prepare(self, site: Site) -> None:
+        """Prepare no padding, which would take most of the time of a short run."""
+        await use_once(site)
+
+    async def _operate(self, site: Site, actor: Actor) -> None:
+        site, dice = strict(site, actor), site.random.random()
+        group = site.random.choice(self._current)
+        if dice < READING_LATE:
+            await actor.perform(self._everything(), partial(_read_late, site))
+        elif dice < READING_LATE + GETTING:
+            read = ReadList(str(site.random.choice(group)))
+            await actor.perform(ListTransaction((read,), is_single_read=True), partial(_get, site))
+        elif dice > 1 - SWAPPING:
+            append = AppendTo(str(site.random.choice(group[:COUNTED])), actor.new_value())
+            await actor.perform(ListTransaction((append,), is_single_write=True), partial(_swap, site))
+        else:
+            await super()._operate(site, actor)
+
+
 def _successor(name: Name) -> Name:
     return name._replace(generation=name.generation + 1)
 
@@ -165,6 +197,7 @@ async def _steps(site: Site, planned: ListTransaction, tx: "nokv.AsyncTxn") -> L
         keys = Name.parse(step.key).stored_keys()
         if isinstance(step, ReadList):
             steps.append(_answer(step, await _read(site, tx, keys)))
+            site.note(Phase.SNAPSHOT)
             continue
         if step.amount:
             await tx.add(keys[1], step.amount, min=0, max=TOTAL_MAX)
@@ -175,7 +208,7 @@ async def _steps(site: Site, planned: ListTransaction, tx: "nokv.AsyncTxn") -> L
         else:
             await tx.put(keys[0], await tx.get(keys[0], b"") + _suffix(step))
         steps.append(step)
-    return ListTransaction(tuple(steps), tx.start_ts)
+    return ListTransaction(tuple(steps))
 
 
 async def _read(site: Site, tx: "nokv.AsyncTxn", keys: Sequence[bytes]) -> dict[bytes, bytes]:
@@ -188,12 +221,33 @@ async def _read(site: Site, tx: "nokv.AsyncTxn", keys: Sequence[bytes]) -> dict[
     return {keys[0]: await tx.get(keys[0], b"")}
 
 
+async def _get(site: Site, planned: ListTransaction) -> ListTransaction:
+    (step,) = planned.steps
+    value = await site.db.get(Name.parse(step.key).stored_keys()[0])
+    return ListTransaction((ReadList(step.key, decode_list(value)),), is_single_read=True)
+
+
+async def _swap(site: Site, planned: ListTransaction) -> ListTransaction:
+    (step,) = planned.steps
+    assert isinstance(step, AppendTo)
+    key = Name.parse(step.key).stored_keys()[0]
+    old = await site.db.get(key)
+    if not (await site.db.cas(key, old, (old or b"") + _suffix(step))).swapped:
+        raise Declined("the list has changed")
+    return planned
+
+
 async def _audit(site: Site, planned: ListTransaction) -> ListTransaction:
     return await audit(site, lambda tx: _read_together(tx, planned))
 
 
+async def _read_late(site: Site, planned: ListTransaction) -> ListTransaction:
+    return await read_late(site, lambda snapshot: _read_together(snapshot, planned))
+
+
 async def _look(site: Site, planned: ListTransaction) -> ListTransaction:
     async with site.db.snapshot() as snapshot:
+        site.note(Phase.SNAPSHOT)
         await pause_perhaps(site)
         return ListTransaction((await _read_together(snapshot, planned)).steps, snapshot.ts)
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 import nokv
 from nokv.client.transactions.read_set import Isolation
 from nokv.testing.checkers.finding import Anomaly
-from nokv.testing.checkers.history import Call
+from nokv.testing.checkers.history import Call, Phase
 from nokv.testing.checkers.operations import Exclude, ExcludeRange, Include, RangeStep, RangeTransaction, ScanKeys
 from nokv.testing.checkers.serializability.outdated import check_outdated_reads
 from nokv.testing.checkers.serializability.ranges import check_serial_ranges
@@ -35,6 +35,8 @@ TTL_MS_MAX: Final = 600
 RANGE_DELETING: Final = 0.05
 """Share of the operations that delete the keys of a slot."""
 PAGES: Final = (2, 1000, 1000)
+MANY_KEYS: Final = 0.25
+"""Share of the operations of `StrictRanges` that write or read several keys with one call."""
 RECENT: Final = 8
 """Number of keys that the clients of a process remember for deletes, and for reads of single keys."""
 
@@ -58,14 +60,8 @@ class SerialRanges:
 
     async def prepare(self, site: Site) -> None:
         """Split the range of the keys. A store in memory must have the `borders` already."""
-
-        async def split() -> None:
-            starts = {route.region.start for route in await site.db.cluster.regions()}
-            if not starts.issuperset(self.borders()):
-                await site.db.cluster.split(*self.borders())
-
         await running.use_once(site)
-        await running.until_done(site, split)
+        await running.split_at(site, self.borders())
         await outdated.prepare_padding(site, NEAR)
 
     async def work(self, site: Site, operations: int) -> None:
@@ -95,11 +91,16 @@ class SerialRanges:
     def _everything(self) -> RangeTransaction:
         return RangeTransaction((ScanKeys(_slot(0), _slot(self._slots)),))
 
+    def _choose_slots(self, site: Site) -> range:
+        """The slots of one region, or all slots."""
+        slots = range(self._slots)
+        if site.random.random() >= 0.5:
+            return slots
+        first = site.random.choice(slots[::SLOTS_PER_REGION])
+        return slots[first : first + SLOTS_PER_REGION]
+
     def _plan(self, site: Site, actor: Actor) -> RangeTransaction:
-        random, slots = site.random, range(self._slots)
-        if random.random() < 0.5:
-            first = random.choice(slots[::SLOTS_PER_REGION])
-            slots = slots[first : first + SLOTS_PER_REGION]
+        random, slots = site.random, self._choose_slots(site)
         reading = random.choice(running.READ_SHARES)
         count = random.randint(2, STEPS_MAX) if reading == 0.5 else random.randint(1, 2)
         steps = [
@@ -121,10 +122,14 @@ class SerialRanges:
         random = site.random
         if random.random() < 0.35 and (names := _within(self._found, slots)):
             return Exclude(random.choice(names))
-        name = f"{_slot(random.choice(slots))}{_now(site)}.{actor.new_value()}"
-        self._planned.append(name)
+        name = self._new_name(site, actor, slots)
         ttl_ms = 1 + int(TTL_MS_MAX * random.random() ** 2)
         return Include(name, ttl_ms if random.random() < EXPIRING else 0)
+
+    def _new_name(self, site: Site, actor: Actor, slots: range) -> str:
+        name = f"{_slot(site.random.choice(slots))}{_now(site)}.{actor.new_value()}"
+        self._planned.append(name)
+        return name
 
     async def _run(self, site: Site, planned: RangeTransaction) -> RangeTransaction:
         """Run the steps with one of the calls that promise to order them."""
@@ -134,11 +139,42 @@ class SerialRanges:
             return RangeTransaction((await _step(site, site.db, step),))
         if len(scans) == len(planned.steps) and site.random.random() < 0.5:
             async with site.db.snapshot() as snapshot:
+                site.note(Phase.SNAPSHOT)
                 await running.pause_perhaps(site)
                 return RangeTransaction(tuple([await _scan(site, snapshot, scan) for scan in scans]), snapshot.ts)
         may_skew = 0 < len(scans) < len(planned.steps)
         isolation = self._isolation if may_skew or site.random.random() < 0.5 else "snapshot"
         return await running.transact(site, isolation, partial(_steps, site, planned))
+
+
+class StrictRanges(SerialRanges):
+    """`SerialRanges` with the moments of snapshots and commits, with more snapshots that are read late, and with
+    `put_many` and `get_many` of several keys."""
+
+    name: ClassVar[str] = "strict-ranges"
+
+    async def prepare(self, site: Site) -> None:
+        """Split the range of the keys. Prepare no padding, which would take most of the time of a short run."""
+        await running.use_once(site)
+        await running.split_at(site, self.borders())
+
+    async def _operate(self, site: Site, actor: Actor) -> None:
+        site, dice = running.strict(site, actor), site.random.random()
+        if dice < running.READING_LATE:
+            await actor.perform(self._everything(), partial(_read_late, site))
+        elif dice > 1 - MANY_KEYS:
+            await self._use_many_keys(site, actor)
+        else:
+            await super()._operate(site, actor)
+
+    async def _use_many_keys(self, site: Site, actor: Actor) -> None:
+        slots = self._choose_slots(site)
+        if site.random.random() < 0.5 and (names := _within(self._planned, slots)):
+            reads = tuple(ScanKeys(name, name + "\0") for name in names)
+            await actor.perform(RangeTransaction(reads), partial(_get_many, site))
+        else:
+            inserts = tuple(Include(self._new_name(site, actor, slots)) for _ in range(site.random.randint(2, 3)))
+            await actor.perform(RangeTransaction(inserts), partial(_put_many, site))
 
 
 def _slot(at: int) -> str:
@@ -165,7 +201,38 @@ async def _audit(site: Site, planned: RangeTransaction) -> RangeTransaction:
 
 async def _steps(site: Site, planned: RangeTransaction, tx: "nokv.AsyncTxn") -> RangeTransaction:
     await outdated.pad_perhaps(site, tx, NEAR)
-    return RangeTransaction(tuple([await _step(site, tx, step) for step in planned.steps]), tx.start_ts)
+    steps: list[RangeStep] = []
+    written: set[str] = set()
+    for step in planned.steps:
+        steps.append(await _step(site, tx, step))
+        if not isinstance(step, ScanKeys):
+            written.add(step.key)
+        elif step.first not in written:  # the read of an own write needs no snapshot
+            site.note(Phase.SNAPSHOT)
+    return RangeTransaction(tuple(steps))
+
+
+async def _read_late(site: Site, planned: RangeTransaction) -> RangeTransaction:
+    (scan,) = planned.steps
+    assert isinstance(scan, ScanKeys)
+    return RangeTransaction((await running.read_late(site, lambda snapshot: _scan(site, snapshot, scan)),))
+
+
+async def _put_many(site: Site, planned: RangeTransaction) -> RangeTransaction:
+    await site.db.put_many({_key(step.key): b"1" for step in planned.steps if isinstance(step, Include)})
+    return planned
+
+
+async def _get_many(site: Site, planned: RangeTransaction) -> RangeTransaction:
+    """Read single keys together, with the client or as the first use of a transaction."""
+    reads = {_key(step.first): step for step in planned.steps if isinstance(step, ScanKeys)}
+    if site.random.random() < 0.7:
+        found = await site.db.get_many(reads)
+    else:
+        found = await running.transact(site, "snapshot", lambda tx: tx.get_many(reads))
+    return RangeTransaction(
+        tuple(replace(read, keys=(read.first,) if key in found else ()) for key, read in reads.items())
+    )
 
 
 async def _step(site: Site, target: "nokv.AsyncClient | nokv.AsyncTxn", step: RangeStep) -> RangeStep:

@@ -1,0 +1,179 @@
+"""A workload of writes and lookups in a table with few records, so that writers compete for records and emails.
+
+`email` has a unique index and `city` a second one. One client at a time adds and drops an index on `team`, which only
+half of the clients declare. Some transactions wait before their commit while the definition changes. In half of the
+runs, the table begins in several regions.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from typing import ClassVar, Final, get_args
+
+from msgspec.structs import replace
+
+import nokv
+from nokv.client.transactions.read_set import Isolation
+from nokv.testing.checkers.finding import Anomaly
+from nokv.testing.checkers.history import Call
+from nokv.testing.checkers.layers.tables import check_table
+from nokv.testing.checkers.operations import CheckTable, DeleteRow, FindRows, Row, WriteRow
+from nokv.testing.workloads.serializable.running import pause_perhaps, run_client, split_at, until_done, use_once
+from nokv.testing.workloads.site import Actor, Declined, Site, until_answered
+
+NAME: Final = "rows"
+VALUES: Final = {
+    "id": ("a", "b", "c", "d", "e"),
+    "email": ("e1", "e2", "e3", "e4", "e5", "e6", "e7", "e8"),
+    "city": ("c1", "c2"),
+    "team": ("t1", "t2"),
+}
+"""The values of each field. No value is a prefix of another one."""
+BORDERS: Final = (b"i/", b"i/email/\x21e5", b"i/team/", b"r/", b"r/\x21c")
+"""Places after the prefix of the table: after the definition, inside and between indexes, and inside the records."""
+UNEXPECTED: Final = ("definition", "no_table", "no_index", "index_not_ready", "codec")
+"""The codes of errors that no fault explains."""
+WRITING: Final = 0.5
+CHANGE_PAUSE_S_MAX: Final = 0.6
+"""Longest time between two changes of the index on `team`."""
+LINGERING: Final = 0.15
+LINGER_S_MAX: Final = 8.0
+"""Probability that an update waits between its write and its commit, and the longest wait."""
+
+Table = nokv.AsyncTable[str, Row]
+
+
+class Records:
+    """See the module docstring."""
+
+    name: ClassVar[str] = "table"
+
+    def __init__(self) -> None:
+        self._changing = asyncio.Lock()
+
+    async def prepare(self, site: Site) -> None:
+        """Create the table, and perhaps split it."""
+        await use_once(site)
+        await until_done(site, _table(site, knows_team=False).create)
+        if site.random.random() < 0.5:
+            chosen = site.random.sample(BORDERS, site.random.randint(1, 2))
+            await split_at(site, sorted(b"_table/%s/%s" % (NAME.encode(), border) for border in chosen))
+
+    async def work(self, site: Site, operations: int) -> None:
+        """Write and look up records, and take turns with the other clients in changing the index."""
+        table = _table(site, knows_team=site.random.random() < 0.5)
+        await asyncio.gather(run_client(site, operations, partial(self._operate, table)), self._change_index(site))
+
+    async def conclude(self, site: Site) -> None:
+        """Complete the index on `team`, read all records by each index, and compare the indexes with the records."""
+        actor, table = Actor(site), _table(site, knows_team=True)
+        await until_done(site, table.create)
+        for lookup in (FindRows("id"), FindRows("email"), FindRows("city"), FindRows("team")):
+            await until_answered(actor, lookup, partial(_find, site, table))
+        await until_answered(actor, CheckTable(), partial(_check, table))
+
+    def check(self, calls: Sequence[Call]) -> list[Anomaly]:
+        """Return wrong results, and errors that no fault explains."""
+        refused = [Anomaly("table error", call.describe()) for call in calls if call.reason in UNEXPECTED]
+        return refused + check_table(calls)
+
+    async def _operate(self, table: Table, site: Site, actor: Actor) -> None:
+        random = site.random
+        key, email, city, team = map(random.choice, VALUES.values())
+        if (dice := random.random()) < WRITING / 5:
+            await actor.perform(DeleteRow(key), partial(_delete, table))
+        elif dice < WRITING:
+            row = Row(key, actor.new_value(), email, city, team)
+            write = WriteRow(random.choice(("insert", "put", "update")), row)
+            await actor.perform(write, partial(_write, site, table))
+        else:
+            lookup = FindRows(random.choice(("id", "email", "city", "team")))
+            prefix = random.choice(VALUES[lookup.field]) if random.random() < 0.6 else ""
+            lookup = replace(lookup, prefix=prefix, reverse=random.random() < 0.3, limit=random.choice((0, 0, 1, 2)))
+            await actor.perform(lookup, partial(_find, site, table))
+
+    async def _change_index(self, site: Site) -> None:
+        """A change that has failed is continued or reversed by the next one."""
+        actor, table = Actor(site), _table(site, knows_team=True)
+        async with self._changing:
+            while not site.stopping():
+                try:
+                    if "team" in await table.index_states() and site.random.random() < 0.7:
+                        await table.drop_index("team")
+                    else:
+                        await table.create()
+                        await actor.perform(CheckTable(), partial(_check, table))
+                except nokv.NokvError as error:
+                    if error.code in UNEXPECTED or isinstance(error, nokv.UsageError | nokv.UniqueError):
+                        raise
+                await asyncio.sleep(site.random.uniform(0.0, CHANGE_PAUSE_S_MAX))
+
+
+def _table(site: Site, *, knows_team: bool) -> Table:
+    indexes: dict[str, nokv.Index[Row]] = {"email": nokv.Index("email", unique=True), "city": nokv.Index("city")}
+    if knows_team:
+        indexes["team"] = nokv.Index("team")
+    return Table(site.db, NAME, nokv.Json(Row), key="id", indexes=indexes)
+
+
+async def _write(site: Site, table: Table, asked: WriteRow) -> WriteRow:
+    linger_s = LINGER_S_MAX * site.random.random() ** 3 if site.random.random() < LINGERING else 0.0
+
+    async def update(tx: nokv.AsyncTxn) -> Row | None:
+        old = await table.on(tx).get(asked.row.id)
+        await pause_perhaps(site)
+        await table.on(tx).put(asked.row)
+        if tx.attempt == 1:
+            await asyncio.sleep(linger_s)
+        return old
+
+    try:
+        if asked.call == "update":
+            attempts = site.db.attempts(timeout=LINGER_S_MAX, isolation=site.random.choice(get_args(Isolation)))
+            return replace(asked, old=await attempts.run(update))
+        await (table.insert if asked.call == "insert" else table.put)(asked.row)
+    except nokv.UniqueError as error:
+        return replace(asked, refused_by=str(error.keys[0]))
+    return asked
+
+
+async def _delete(table: Table, asked: DeleteRow) -> DeleteRow:
+    return replace(asked, existed=await table.delete(asked.id))
+
+
+async def _find(site: Site, table: Table, asked: FindRows) -> FindRows:
+    """Look up records with the client, in a snapshot, or as the first use of a transaction."""
+    dice = site.random.random()
+    try:
+        if dice < 0.7:
+            rows = await _select(site, table, asked)
+        elif dice < 0.85:
+            rows = await site.db.run(lambda tx: _select(site, table.on(tx), asked))
+        else:
+            async with site.db.snapshot() as snapshot:
+                await pause_perhaps(site)
+                rows = await _select(site, table.on(snapshot), asked)
+    except nokv.TableError as error:
+        if error.index == "team" and error.code in ("no_index", "index_not_ready"):
+            raise Declined("the index on team is not ready") from error
+        raise
+    return replace(asked, rows=tuple(rows))
+
+
+async def _select(site: Site, table: Table, asked: FindRows) -> list[Row]:
+    equal = (asked.prefix,) if asked.prefix else ()
+    if asked.field != "id":
+        selection = table.find(asked.field, *equal, reverse=asked.reverse)
+    elif equal:
+        return [row] if (row := await table.get(asked.prefix)) else []
+    else:
+        selection = table.scan(reverse=asked.reverse)
+    if not asked.limit:
+        return await selection.all()
+    if asked.limit == 1 and site.random.random() < 0.7:
+        return [row] if (row := await selection.first()) else []
+    return (await selection.page(asked.limit)).records
+
+
+async def _check(table: Table, _asked: CheckTable) -> CheckTable:
+    return CheckTable(tuple(map(str, (await table.check()).differences)))

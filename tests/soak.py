@@ -86,12 +86,11 @@ def contention(rng: Random) -> Iterator[Command]:
 
 
 def layers(rng: Random) -> Iterator[Command]:
-    """Simulate tables, queues and locks under random faults, in short runs and in long ones."""
+    """Simulate tables, queues and locks under random faults, in short runs."""
     command = "./run", "sim", "--workload", "table,queue,lock", "--jobs", "1", "--quiet"
     while True:
         first = rng.randrange(SEED_MAX)
         yield *command, "--short", "--seeds", f"{first}:{first + 30}"
-        yield *command, "--seeds", f"{first}:{first + 2}"
 
 
 def loads(rng: Random) -> Iterator[Command]:

@@ -25,7 +25,7 @@ from nokv.proto.frame import Kind
 from nokv.proto.placement.compaction import CompactRequest
 from nokv.proto.placement.moves import MoveWorkerRequest
 from nokv.proto.placement.scheduling import PrepareLoadRequest, SchedulersRequest
-from nokv.proto.region import printable
+from nokv.proto.region import prefix_end, printable
 from nokv.proto.region_changes import ChangePeersRequest, MergeRequest, SplitRequest
 from nokv.proto.reservations import AwaitUnlockRequest, ReserveRequest
 from nokv.proto.settings import ChangeSettingsRequest
@@ -133,6 +133,28 @@ def _extended_one_phase(rights: Rights, request: kv.ExtendedOnePhaseRequest) -> 
     return _mutations(rights, request) or _spans("read", rights.read, request.reads)
 
 
+def _conditional_write(rights: Rights, request: kv.ConditionalWriteRequest) -> str:
+    return _extended_one_phase(rights, request) or _spans("read", rights.read, (one.span for one in request.conditions))
+
+
+def _prefixes(verb: str, allowed: KeySet, prefixes: Iterable[bytes]) -> str:
+    return _spans(verb, allowed, ((prefix, prefix_end(prefix)) for prefix in prefixes))
+
+
+def _lookup(rights: Rights, request: kv.LookupRequest) -> str:
+    """The values of the page may name any key with the prefix, so all of these keys must be readable."""
+    lacking = _keys("read", rights.read, request.keys) if request.keys or not request.limit else ""
+    if lacking or not request.limit:
+        return lacking
+    followed = () if request.follow is None else (request.follow.prefix,)
+    return _range("read", rights.read, request.start, request.end) or _prefixes("read", rights.read, followed)
+
+
+def _sequence(rights: Rights, request: kv.SequenceRequest) -> str:
+    prefixes = (request.prefix, *(() if request.claim is None else request.claim.prefixes))
+    return _keys("write", rights.write, (request.receipt,)) or _prefixes("write", rights.write, prefixes)
+
+
 def _primary(rights: Rights, request: kv.PrewriteRequest | kv.CheckTxnStatusRequest | kv.TxnHeartbeatRequest) -> str:
     return _keys("write", rights.write, (request.primary,))
 
@@ -218,6 +240,9 @@ RULES: Final[dict[int, Rule]] = {
     Kind.KV_ONE_PHASE: _rule(kv.OnePhaseRequest, _mutations),
     Kind.KV_ONE_PHASE_PREFETCHED: _rule(kv.OnePhaseRequest, _mutations),
     Kind.KV_EXTENDED_ONE_PHASE: _rule(kv.ExtendedOnePhaseRequest, _extended_one_phase),
+    Kind.KV_CONDITIONAL_WRITE: _rule(kv.ConditionalWriteRequest, _conditional_write),
+    Kind.KV_SEQUENCE: _rule(kv.SequenceRequest, _sequence),
+    Kind.KV_LOOKUP: _rule(kv.LookupRequest, _lookup),
     Kind.KV_ATOMIC: _rule(kv.AtomicRequest, _atomic),
     Kind.KV_ATOMIC_PREFETCHED: _rule(kv.AtomicRequest, _atomic),
     Kind.KV_DELETE_RANGE: _rule(kv.DeleteRangeRequest, _delete_range),

@@ -14,8 +14,9 @@ Modules
 -------
 ::
 
-    _async/          the client itself: client (the public methods), reads, writes, loader, scan, snapshot, txn,
-                     commits, locks, split_ahead, cluster, access; request_sender, their only way to the nodes
+    _async/          the client itself: client (the public methods), reads, lookups, writes, loader, scan, snapshot,
+                     txn, txn_view, commits, locks, value_leases, split_ahead, cluster, access; request_sender, which
+                     finds their leaders and handles their failures
     _sync/           the same for threads, generated from _async by `ops/unasync.py`
     connections/     requests over ZeroMQ: handshake, answers, timeouts, limits in flight
     routing/         region cache, decisions after a failed attempt, key ranges
@@ -23,6 +24,7 @@ Modules
     transactions/    the commit state machine, the write buffer, the decorators
     spaces/          typed views of keys, codecs
     watching/        the changes of a key range as they happen
+    older_nodes      what to send instead of a request that a node of an older version refuses
     call_context     deadline and history of one call
     deadline         one deadline for all calls of a block
 
@@ -34,8 +36,8 @@ attempt     One request of a call to one store. It may use a part of the call's 
 route       A region with its leader, as the region cache knows it. It may be outdated; then the store refuses.
 remedy      What to do after a refusal. `proto.errors.REMEDY` defines it, and `routing/retry.py` applies it.
 link        One connection to one node, from the handshake to its end. A new connection is a new link.
-oracle      The source of timestamps in group 0. Transactions and snapshots take a timestamp from it. A single write
-            takes its start timestamp from a block that was fetched in advance, and its leader asks the oracle.
+oracle      The source of timestamps in group 0. For a write and for the first read of `run`, the region's leader asks
+            it. A write without reads takes its start timestamp from a block that was fetched in advance.
 
 Guarantees
 ----------
@@ -47,7 +49,7 @@ Guarantees
 - An error says truthfully whether something may have been written. Its `outcome` is "not_applied" only if it is certain
   that nothing was written.
 - A timestamp that orders a call is issued after this call began. Batching never returns an older one. The prefetched
-  start timestamp of a single write only identifies the write.
+  start timestamp of a write without reads only identifies the write.
 - The clock, the network and the random source can be replaced: `AsyncClient(dial=..., random=...)` on a loop with
   virtual time runs a whole program deterministically.
 

@@ -253,7 +253,7 @@ class CallContext:
         """
         self._last_now = now
         left_s = self.deadline - now
-        if left_s <= 0:
+        if left_s < CLOCK_S and (left_s <= 0 or self.deadline - self._began < CLOCK_S):
             raise self.expired()
         share_s = left_s / 2 if left_s > ATTEMPT_S_MIN else left_s
         limit_s = ATTEMPT_S if not self.timeouts else ATTEMPT_S * (1 << min(self.timeouts, ATTEMPT_DOUBLINGS_MAX))

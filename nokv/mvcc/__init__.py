@@ -90,8 +90,8 @@ timestamp when it proposes the entry:
     commit_ts < every future           so a transaction that starts after the reply sees the write, and no other
     timestamp of the oracle            start_ts or commit_ts can be equal to it (proto.ids.TS_STEP)
 
-The start_ts of a prefetched write may be seconds old, so the leader also commits such a write above a timestamp that it
-has requested after the write arrived (nokv.control).
+The start_ts of a write may be seconds old, so the leader also commits the write above a timestamp that it has requested
+after the write arrived (nokv.workers.write_timestamps).
 
 A conflict (a commit above start_ts) refuses the request, unless it is blind. All mutations of a blind request are
 committed at max(commit_ts, newest commit + 1), as long as the result is at most `ts_limit`. Up to `ts_limit`, the
@@ -135,8 +135,8 @@ as well have run at commit_ts. The *refresh* (refresh.py) confirms this, in one 
 - Between the two phases, when all keys are locked and commit_ts has come from the oracle. The refresh is a snapshot
   read at commit_ts. So it meets the lock or the commit of every writer at or below commit_ts, and later writers commit
   above it.
-- In the log entry of a one-phase commit (extended_one_phase.py). The leader cannot reserve a timestamp for each such
-  commit, and an update may raise the commit timestamp when the entry is applied. So the guarantee is one of *steps*
+- In the log entry of a one-phase commit (one_phase.py). Such commits may share a timestamp of the oracle, and an
+  update may raise the commit timestamp when the entry is applied. So the guarantee is one of *steps*
   (proto.ids.start_of_step): later writes of the region commit in the same step or in a later one.
 
 The serial order is that of the steps. Within a step, the two-phase commit at its first timestamp comes first, and then
@@ -180,6 +180,8 @@ Files
     watch          reads of the changes between two timestamps
     two_phase      the steps of two-phase commit: prewrite, commit, rollback, resolve, txn_status
     refresh        checks that the reads of a serializable transaction are unchanged
-    one_phase, extended_one_phase, atomic, delete_range    writes that are committed by one log entry
+    conditions     checks the conditions of a commit
+    lookup         reads keys, a page, and the keys that the page names
+    one_phase, atomic, sequence, delete_range    writes that are committed by one log entry
     gc             garbage collection, and a region's safe point
 """

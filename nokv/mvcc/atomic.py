@@ -22,9 +22,9 @@ from msgspec import Struct
 from nokv.mvcc.key_state import (
     ROLLED_BACK,
     KeyState,
+    current_value,
     locked_error,
     newest_commit,
-    newest_version,
     read_key_state,
     read_txn_record,
     read_value,
@@ -119,15 +119,6 @@ def _step(op: AtomicOp, operand: bytes) -> Step:
         return Append(operand)
     number = int(operand)
     return Add(number) if op is AtomicOp.ADD else Min(number) if op is AtomicOp.MIN else Max(number)
-
-
-def current_value(reader: Reader, state: KeyState, ts: Ts) -> tuple[Ts, bytes | None, int]:
-    """Commit timestamp, value and expiry of the newest version. Returns (0, None, 0) if the key has no value, or if
-    the value has expired at `ts`."""
-    version = newest_version(reader, state.encoded, state.newest)
-    if version is None or not version[1].has_value_at(ts):
-        return NO_TS, None, 0
-    return version[0], read_value(reader, state.encoded, version[1]), version[1].expire_ms
 
 
 def _repeated(

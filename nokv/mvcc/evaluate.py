@@ -11,15 +11,16 @@ from typing import Final, assert_never
 
 from nokv.mvcc.atomic import atomic
 from nokv.mvcc.delete_range import delete_range
-from nokv.mvcc.extended_one_phase import extended_one_phase
 from nokv.mvcc.gc import gc
 from nokv.mvcc.limits import APPLY_LIMITS, LIMITS, ApplyLimits, Limits
+from nokv.mvcc.lookup import lookup
 from nokv.mvcc.one_phase import one_phase
 from nokv.mvcc.reader import batch_get, get
 from nokv.mvcc.records import NO_TS
 from nokv.mvcc.refresh import refresh
 from nokv.mvcc.scan import scan
 from nokv.mvcc.scan_index.range_index import RangeIndex
+from nokv.mvcc.sequence import write_sequence
 from nokv.mvcc.two_phase.commit import commit
 from nokv.mvcc.two_phase.prewrite import prewrite
 from nokv.mvcc.two_phase.prewrite_updates import prewrite_updates
@@ -38,11 +39,13 @@ from nokv.proto.kv import (
     ChangesRequest,
     CheckTxnStatusRequest,
     CommitRequest,
+    ConditionalWriteRequest,
     DeleteRangeRequest,
     ExtendedOnePhaseRequest,
     GcRequest,
     GetRequest,
     KvReply,
+    LookupRequest,
     OnePhaseRequest,
     PrewriteRequest,
     PrewriteUpdatesRequest,
@@ -50,6 +53,7 @@ from nokv.proto.kv import (
     RefreshRequest,
     ResolveLockRequest,
     ScanRequest,
+    SequenceRequest,
     TxnHeartbeatRequest,
     WriteRequest,
 )
@@ -61,6 +65,8 @@ NEEDS_COMMIT_TS: Final = frozenset(
     {
         OnePhaseRequest,
         ExtendedOnePhaseRequest,
+        ConditionalWriteRequest,
+        SequenceRequest,
         PrewriteRequest,
         PrewriteUpdatesRequest,
         AtomicRequest,
@@ -96,12 +102,12 @@ def evaluate(
     REQUIRES: validate(request) found nothing on the node that proposed it.
     """
     match request:
-        case ExtendedOnePhaseRequest():
-            return extended_one_phase(
+        case OnePhaseRequest():
+            return one_phase(
                 engine, request, commit_ts=commit_ts, ts_limit=ts_limit, limits=limits, safe_point=safe_point
             )
-        case OnePhaseRequest():
-            return one_phase(engine, request, commit_ts=commit_ts, ts_limit=ts_limit, safe_point=safe_point)
+        case SequenceRequest():
+            return write_sequence(engine, request, commit_ts=commit_ts, region_end=region_end, safe_point=safe_point)
         case PrewriteUpdatesRequest():
             return prewrite_updates(engine, request, commit_ts=commit_ts, limits=limits, safe_point=safe_point)
         case PrewriteRequest():
@@ -174,6 +180,8 @@ def evaluate_read(
                 expiring_only=request.expiring_only,
                 index=index,
             )
+        case LookupRequest():
+            return lookup(reader, request, region_start, region_end, limits, index)
         case ChangesRequest():
             if request.after_ts < safe_point:  # versions above this timestamp may have been collected
                 return SnapshotTooOld(request.after_ts, safe_point)

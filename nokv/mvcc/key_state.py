@@ -215,6 +215,15 @@ def newest_version(
     return None if raw is None else (last_change, decode_commit(raw))
 
 
+def current_value(reader: Reader, state: KeyState, ts: Ts) -> tuple[Ts, bytes | None, int]:
+    """Commit timestamp, value and expiry of the newest version. Returns (0, None, 0) if the key has no value, or if
+    the value has expired at `ts`."""
+    version = newest_version(reader, state.encoded, state.newest)
+    if version is None or not version[1].has_value_at(ts):
+        return NO_TS, None, 0
+    return version[0], read_value(reader, state.encoded, version[1]), version[1].expire_ms
+
+
 def read_value(reader: Reader, encoded: bytes, record: CommitRecord) -> bytes | None:
     """The value of a PUT or DELETE.
 

@@ -16,7 +16,7 @@ from typing import Final
 
 from nokv.mvcc.key_state import StoredCommit, locked_error, read_value, seek_commit, visible_version
 from nokv.mvcc.reader import blocks
-from nokv.mvcc.records import decode_commit, decode_lock, is_deletion, is_permanent_put, permanent_short_value
+from nokv.mvcc.records import NO_TS, decode_commit, decode_lock, is_deletion, is_permanent_put, permanent_short_value
 from nokv.mvcc.scan_index.range_index import RangeIndex
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, Ts
@@ -49,12 +49,14 @@ def scan(
     keys_only: bool = False,
     expiring_only: bool = False,
     index: RangeIndex | None = None,
+    dead_since: Ts = NO_TS,
 ) -> ScanReply | KeyIsLocked:
     """A page of the pairs of start <= key < end (b"" as end: unbounded) that are visible at `ts`.
 
     The page ends after the pair or record that reaches `bytes_max` or `visited_max`. If `more` is set, `resume` is the
     `start` of the next page, or its `end` with `reverse`. `index`: the range index of the engine that `reader` reads.
-    The range index affects only where pages end.
+    The range index affects only where pages end. A scan at LATEST also returns expired values, so it skips only the
+    keys that have had no value from `dead_since` on.
     """
     assert limit >= 0
     assert bytes_max > 0
@@ -62,7 +64,8 @@ def scan(
     if limit == 0:
         return ScanReply(())
     low, high = encode_bounds(start, end)
-    skips = Skips(None if ts == LATEST else index, ts, empty_since=ts)  # a read at LATEST also returns expired values
+    empty_since = dead_since if ts == LATEST else ts
+    skips = Skips(index if empty_since else None, ts, empty_since=empty_since)
     versions = _versions_down(reader, low, high, skips) if reverse else versions_up(reader, low, high, skips)
     locks = Locks(reader, low, high, ts, reverse)
     pairs: list[tuple[bytes, bytes | None]] = []

@@ -16,6 +16,7 @@ from nokv.proto.errors import CommitTsTooLow, InvalidArgument, LimitExceeded
 from nokv.proto.frame import DECODE_ERRORS
 from nokv.proto.ids import LATEST, Ts, start_of_step
 from nokv.proto.kv import (
+    NAME_DIGITS,
     SPANS_MAX,
     AtomicOp,
     AtomicRequest,
@@ -24,11 +25,13 @@ from nokv.proto.kv import (
     ChangesRequest,
     CheckTxnStatusRequest,
     CommitRequest,
+    ConditionalWriteRequest,
     DeleteRangeRequest,
     ExtendedOnePhaseRequest,
     GcRequest,
     GetRequest,
     KvRequest,
+    LookupRequest,
     Mutation,
     MutationOp,
     OnePhaseRequest,
@@ -37,12 +40,14 @@ from nokv.proto.kv import (
     RefreshRequest,
     ResolveLockRequest,
     ScanRequest,
+    SequenceRequest,
     Span,
     TxnHeartbeatRequest,
     are_within,
     integer_of,
+    name_at,
 )
-from nokv.proto.region import KEY_BYTES_MAX
+from nokv.proto.region import KEY_BYTES_MAX, prefix_end
 from nokv.proto.updates import Append, decode_steps
 
 Refusal = InvalidArgument | LimitExceeded | CommitTsTooLow
@@ -66,6 +71,16 @@ def validate(request: KvRequest, limits: Limits) -> Refusal | None:
                 or _at_least("limit", request.limit, 0)
                 or _read_ts(request.ts, snapshot=True)
             )
+        case LookupRequest():
+            return (
+                _read_keys(request.keys, limits)
+                or bounds_fault(request.start, request.end)
+                or _at_least("limit", request.limit, 0)
+                or _read_ts(request.ts)
+                or (None if request.follow is None else _key("follow", request.follow.prefix))
+            )
+        case SequenceRequest():
+            return _sequence(request, limits)
         case ChangesRequest():
             return (
                 bounds_fault(request.start, request.end)
@@ -87,7 +102,7 @@ def validate(request: KvRequest, limits: Limits) -> Refusal | None:
                 or _ts("start_ts", request.start_ts)
                 or _ts("min_commit_ts", request.min_commit_ts, least=0)
                 or _spans(request.reads)
-                or (InvalidArgument("blind", "an extended commit cannot be blind") if request.blind else None)
+                or _conditions(request, limits)
             )
         case OnePhaseRequest():
             # A request without mutations leaves no record, so a repeated request could not be recognised.
@@ -150,7 +165,9 @@ def keys_of(request: KvRequest) -> tuple[bytes, ...]:
     match request:
         case GetRequest() | AtomicRequest():
             return (request.key,)
-        case BatchGetRequest() | CommitRequest() | BatchRollbackRequest():
+        case SequenceRequest():
+            return (request.receipt,)
+        case BatchGetRequest() | LookupRequest() | CommitRequest() | BatchRollbackRequest():
             return request.keys
         case ResolveLockRequest():
             return request.keys + tuple(key for decided in request.others for key in decided.keys)
@@ -170,12 +187,27 @@ def range_of(request: KvRequest) -> tuple[bytes, bytes] | None:
     match request:
         case ScanRequest() | ChangesRequest() | DeleteRangeRequest():
             return request.start, request.end
+        case LookupRequest() if request.limit:
+            return request.start, request.end
         case GcRequest():
             return request.start, b""
         case ResolveLockRequest() if not request.keys:
             return request.start, b""
         case _:
             return None
+
+
+def spans_of(request: KvRequest) -> Sequence[Span]:
+    """The keys and ranges that a request depends on, besides `keys_of` and `range_of`."""
+    match request:
+        case ConditionalWriteRequest():
+            return (*request.reads, *(condition.span for condition in request.conditions))
+        case ExtendedOnePhaseRequest() | RefreshRequest():
+            return request.reads
+        case SequenceRequest():
+            return request.spans
+        case _:
+            return ()
 
 
 def is_within(request: KvRequest, region_start: bytes, region_end: bytes) -> bool:
@@ -185,10 +217,9 @@ def is_within(request: KvRequest, region_start: bytes, region_end: bytes) -> boo
     bounds = range_of(request)
     if bounds is not None:  # an empty end means the end of the region
         start, end = bounds
-        return region_start <= start and (not region_end or (start < region_end and end <= region_end))
-    if isinstance(request, (ExtendedOnePhaseRequest, RefreshRequest)) and not are_within(
-        request.reads, region_start, region_end
-    ):
+        if start < region_start or (region_end and (start >= region_end or end > region_end)):
+            return False
+    if (spans := spans_of(request)) and not are_within(spans, region_start, region_end):
         return False
     keys = keys_of(request)
     return not keys or (region_start <= min(keys) and (not region_end or max(keys) < region_end))
@@ -202,11 +233,11 @@ def observed_ts(request: KvRequest) -> Ts:
     delete_range must remain valid at start_ts.
     """
     match request:
-        case GetRequest() | BatchGetRequest() | ScanRequest() | ChangesRequest() | RefreshRequest():
+        case GetRequest() | BatchGetRequest() | ScanRequest() | LookupRequest() | ChangesRequest() | RefreshRequest():
             return request.ts if request.ts != LATEST else NO_TS
         case ExtendedOnePhaseRequest():  # its reads are refreshed in the step of its commit timestamp
             return max(request.start_ts, start_of_step(request.min_commit_ts))
-        case OnePhaseRequest() | PrewriteRequest() | AtomicRequest() | DeleteRangeRequest():
+        case OnePhaseRequest() | PrewriteRequest() | AtomicRequest() | SequenceRequest() | DeleteRangeRequest():
             return request.start_ts
         case _:
             return NO_TS
@@ -228,6 +259,42 @@ def requested_commit_ts(request: KvRequest) -> Ts:
 
 
 # ---- requests -------------------------------------------------------------------------------------------------------
+
+
+def _conditions(request: ExtendedOnePhaseRequest, limits: Limits) -> Refusal | None:
+    is_general = isinstance(request, ConditionalWriteRequest)
+    if request.blind and (request.reads or not is_general):
+        return InvalidArgument("blind", "an extended commit cannot be blind")
+    if not isinstance(request, ConditionalWriteRequest):
+        return None
+    for at, condition in enumerate(request.conditions):
+        if condition.end is not None and condition.value is not None:
+            return InvalidArgument(f"conditions[{at}].value", "a value was given for a range")
+    size_bytes = sum(len(condition.value or b"") for condition in request.conditions)
+    if size_bytes > limits.txn_bytes_max:
+        return LimitExceeded("txn_bytes_max", limits.txn_bytes_max, size_bytes)
+    return _spans([one.span for one in request.conditions]) or _ts("commit_before", request.commit_before, least=0)
+
+
+def _sequence(request: SequenceRequest, limits: Limits) -> Refusal | None:
+    """Check the mutations for a name of the shortest length. A claim leaves out the items whose marks are too long."""
+    claim, name = request.claim, name_at(request.start_ts)[:NAME_DIGITS]
+    if request.names or (claim is None) == (not request.appended):
+        return InvalidArgument("claim", "the request must have either appended items or a claim, and no names")
+    mutations = [Mutation(MutationOp.PUT, request.prefix + name + suffix, value) for suffix, value in request.appended]
+    mutations += [] if claim is None else claim.marks_of(name)
+    prefixes = (request.prefix, *(() if claim is None else claim.prefixes))
+    if any(not prefix_end(prefix) or request.receipt.startswith(prefix) for prefix in prefixes):
+        return InvalidArgument("prefix", "a prefix has no end, or the receipt begins with it")
+    size_bytes = 0 if claim is None else claim.limit * sum(len(mark.value) for mark in claim.marks)
+    if size_bytes > limits.txn_bytes_max:
+        return LimitExceeded("txn_bytes_max", limits.txn_bytes_max, size_bytes)
+    return (
+        _key("receipt", request.receipt)
+        or _ts("start_ts", request.start_ts)
+        or _keys(prefixes)
+        or _mutations(mutations, limits, updates=True)
+    )
 
 
 def _prewrite(request: PrewriteRequest, limits: Limits) -> Refusal | None:

@@ -78,12 +78,15 @@ class Kind(IntEnum):
     KV_AWAIT_UNLOCK = 32
     """Answered when a lock has ended, or after a time (reservations.AwaitUnlockRequest)."""
     KV_ONE_PHASE_PREFETCHED = 33
-    """KV_ONE_PHASE with a start_ts that was fetched before the call began (kv.PLAIN_KINDS)."""
+    """KV_ONE_PHASE for which the leader takes a timestamp (kv.STAMPED_KINDS)."""
     KV_ATOMIC_PREFETCHED = 34
     """The same for KV_ATOMIC."""
     KV_EXTENDED_ONE_PHASE = 35
     KV_PREWRITE_UPDATES = 36
     KV_REFRESH = 37
+    KV_CONDITIONAL_WRITE = 38
+    KV_SEQUENCE = 39
+    KV_LOOKUP = 40
 
     # -- client plane, manifest (region id 0): 48..79
     TSO = 48

@@ -18,7 +18,7 @@ from msgspec import Meta, Struct
 from nokv.proto.errors import AlreadyExists, InvalidArgument, KeyIsLocked, LimitExceeded, WriteConflict
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
-from nokv.proto.region import RegionEpoch
+from nokv.proto.region import RegionEpoch, prefix_end
 
 # ---- reads ----------------------------------------------------------------------------------------------------------
 
@@ -123,6 +123,46 @@ class ScanReply(Struct, array_like=True, frozen=True):
     expiries: tuple[tuple[int, int], ...] = ()
 
 
+class Follow(Struct, array_like=True, frozen=True, gc=False):
+    """How the values of a page name other keys: a key is `prefix` and the value without its first `skip` bytes."""
+
+    prefix: bytes
+    skip: Annotated[int, Meta(ge=0)] = 0
+
+    def keys_of(self, pairs: Iterable[tuple[bytes, bytes | None]]) -> list[bytes]:
+        """The keys that these pairs name."""
+        prefix, skip = self.prefix, self.skip
+        return [prefix + (value or b"")[skip:] for _, value in pairs]
+
+
+class LookupRequest(Struct, array_like=True, frozen=True):
+    """Read `keys`, up to `limit` pairs of `start <= key < end`, and the keys that these pairs name, from one snapshot.
+
+    `ts` 0: the leader takes a timestamp after the request has arrived, and nobody else gets this timestamp. LATEST: the
+    same, but the leader may answer without a timestamp if the reply is complete.
+    """
+
+    epoch: RegionEpoch
+    keys: tuple[bytes, ...]
+    ts: Ts
+    start: bytes = b""
+    end: bytes = b""
+    limit: int = 0
+    reverse: bool = False
+    follow: Follow | None = None
+
+
+class LookupReply(Struct, array_like=True, frozen=True):
+    """`ts`: the timestamp of the snapshot, or LATEST. `values`: the keys that were read; None means no value.
+    `is_complete` False: the other keys lie in another region or did not fit. `expiries`: see GetReply."""
+
+    ts: Ts
+    values: dict[bytes, bytes | None]
+    expiries: dict[bytes, int]
+    page: ScanReply
+    is_complete: bool
+
+
 class ChangesRequest(Struct, array_like=True, frozen=True, gc=False):
     """Read the puts and deletes of `start <= key < end` with after_ts < commit_ts <= ts.
 
@@ -221,8 +261,7 @@ class MutationOp(IntEnum):
     CHECK_NOT_EXISTS = 4
     """The request fails with AlreadyExists if the key has a value. CHECK_NOT_EXISTS writes and locks nothing."""
     UPDATE = 5
-    """Atomic operations on the newest value (updates.py). Only in ExtendedOnePhaseRequest and
-    PrewriteUpdatesRequest."""
+    """Atomic operations on the newest value (updates.py). Not in OnePhaseRequest and PrewriteRequest."""
 
 
 class Mutation(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -259,6 +298,31 @@ class ExtendedOnePhaseRequest(OnePhaseRequest, frozen=True):
     blind."""
 
     reads: tuple[Span, ...] = ()
+
+
+class Condition(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """At the commit, `key` has `value` (None: no value). With `end`: no key from `key` up to `end` has a value."""
+
+    key: bytes
+    value: bytes | None = None
+    end: bytes | None = None
+
+    @property
+    def span(self) -> Span:
+        """The keys that the condition concerns."""
+        return self.key, self.end
+
+
+class ConditionalWriteRequest(ExtendedOnePhaseRequest, frozen=True):
+    """The general one-phase commit, of which the two requests above are special cases. It may be blind if it has no
+    `reads`.
+
+    The reply is ReadConflict if a condition does not hold, or if the commit timestamp would not be below
+    `commit_before` (0: no limit).
+    """
+
+    conditions: tuple[Condition, ...] = ()
+    commit_before: Ts = Ts(0)
 
 
 REFRESH_VISITED_MAX: Final = 2048
@@ -486,6 +550,90 @@ class DeleteRangeReply(Struct, array_like=True, frozen=True, gc=False):
     commit_ts: Ts
 
 
+NAME_DIGITS: Final = 16
+CLAIMED_ITEMS_MAX: Final = 256
+"""Items of one claim. A replica marks them in about 10 ms."""
+MARKS_MAX: Final = 4
+"""Marks of one item, and prefixes of each kind that a claim checks."""
+
+
+def name_at(ts: Ts) -> bytes:
+    """The beginning of the name of an item that is due at `ts`."""
+    return b"%016x" % ts
+
+
+class Mark(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """A mutation of the key `prefix` + the name of a claimed item + `suffix`."""
+
+    op: MutationOp
+    prefix: bytes
+    suffix: bytes = b""
+    value: bytes = b""
+    ttl_ms: int = 0
+
+
+class Claim(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Write `marks` for each of the first `limit` items that are due and free.
+
+    An item is free unless a key with a value is one of `unless` + its name, or begins with one of `unless_prefixed` +
+    its name. A mark that deletes the item makes the claim a pop.
+    """
+
+    limit: Annotated[int, Meta(ge=1, le=CLAIMED_ITEMS_MAX)]
+    marks: Annotated[tuple[Mark, ...], Meta(min_length=1, max_length=MARKS_MAX)]
+    unless: Annotated[tuple[bytes, ...], Meta(max_length=MARKS_MAX)] = ()
+    unless_prefixed: Annotated[tuple[bytes, ...], Meta(max_length=MARKS_MAX)] = ()
+
+    @property
+    def prefixes(self) -> tuple[bytes, ...]:
+        """The prefixes of all keys that the claim reads or writes, except for the items."""
+        return (*self.unless, *self.unless_prefixed, *(mark.prefix for mark in self.marks))
+
+    def marks_of(self, name: bytes) -> list[Mutation]:
+        """The mutations that claim an item."""
+        return [Mutation(mark.op, mark.prefix + name + mark.suffix, mark.value, mark.ttl_ms) for mark in self.marks]
+
+
+class SequenceRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Append to a sequence, or claim its first items. The *items* of a sequence are the keys with `prefix`. The rest of
+    such a key is the item's *name*, which begins with `name_at` the time from which the item is due.
+
+    `appended`: (suffix, value) of new items that are due at the commit. `receipt`: a key that gets a commit without a
+    value, by which the region recognises a repeated request. `names`: the items that the leader has found to claim.
+    """
+
+    epoch: RegionEpoch
+    receipt: bytes
+    start_ts: Ts
+    prefix: bytes
+    appended: tuple[tuple[bytes, bytes], ...] = ()
+    claim: Claim | None = None
+    names: tuple[bytes, ...] = ()
+
+    @property
+    def spans(self) -> list[Span]:
+        """The keys that must lie in the region. A claim takes only those items that the region has."""
+        if self.claim is None:
+            return [(self.receipt, None), (self.prefix, prefix_end(self.prefix))]
+        others = [(prefix, prefix_end(prefix)) for prefix in self.claim.prefixes if prefix != self.prefix]
+        return [(self.receipt, None), (self.prefix, None), *others]
+
+
+class ClaimedItem(Struct, array_like=True, frozen=True, gc=False):
+    """An item with its value. `updated`: the new values of its marks that are updates."""
+
+    name: bytes
+    value: bytes
+    updated: tuple[bytes, ...] = ()
+
+
+class SequenceReply(Struct, array_like=True, frozen=True):
+    """`claimed` None: an earlier attempt of the request was applied, and only the marks show which items it has."""
+
+    commit_ts: Ts
+    claimed: tuple[ClaimedItem, ...] | None
+
+
 class GcRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """For up to `limit` keys from `start` on, remove the records that no read at or above `safe_point` can see.
 
@@ -512,6 +660,8 @@ KvRequest = (
     GetRequest
     | BatchGetRequest
     | ScanRequest
+    | LookupRequest
+    | SequenceRequest
     | ChangesRequest
     | RefreshRequest
     | OnePhaseRequest
@@ -525,9 +675,10 @@ KvRequest = (
     | DeleteRangeRequest
     | GcRequest
 )
-ReadRequest = GetRequest | BatchGetRequest | ScanRequest | ChangesRequest | RefreshRequest
+ReadRequest = GetRequest | BatchGetRequest | ScanRequest | LookupRequest | ChangesRequest | RefreshRequest
 WriteRequest = (
     OnePhaseRequest
+    | SequenceRequest
     | PrewriteRequest
     | CommitRequest
     | BatchRollbackRequest
@@ -542,6 +693,8 @@ KvReply = (
     GetReply
     | BatchGetReply
     | ScanReply
+    | LookupReply
+    | SequenceReply
     | ChangesReply
     | RefreshReply
     | OnePhaseReply
@@ -574,6 +727,9 @@ REQUEST_OF: Final[dict[int, type]] = {
     Kind.KV_EXTENDED_ONE_PHASE: ExtendedOnePhaseRequest,
     Kind.KV_PREWRITE_UPDATES: PrewriteUpdatesRequest,
     Kind.KV_REFRESH: RefreshRequest,
+    Kind.KV_CONDITIONAL_WRITE: ConditionalWriteRequest,
+    Kind.KV_SEQUENCE: SequenceRequest,
+    Kind.KV_LOOKUP: LookupRequest,
 }
 REPLY_OF: Final[dict[int, type]] = {
     Kind.KV_GET: GetReply,
@@ -593,25 +749,40 @@ REPLY_OF: Final[dict[int, type]] = {
     Kind.KV_EXTENDED_ONE_PHASE: OnePhaseReply,
     Kind.KV_PREWRITE_UPDATES: PrewriteUpdatesReply,
     Kind.KV_REFRESH: RefreshReply,
+    Kind.KV_CONDITIONAL_WRITE: OnePhaseReply,
+    Kind.KV_SEQUENCE: SequenceReply,
+    Kind.KV_LOOKUP: LookupReply,
 }
-READ_KINDS: Final = frozenset({Kind.KV_GET, Kind.KV_BATCH_GET, Kind.KV_SCAN, Kind.KV_CHANGES, Kind.KV_REFRESH})
+READ_KINDS: Final = frozenset(
+    {Kind.KV_GET, Kind.KV_BATCH_GET, Kind.KV_SCAN, Kind.KV_LOOKUP, Kind.KV_CHANGES, Kind.KV_REFRESH}
+)
 WRITE_KINDS: Final = frozenset(REQUEST_OF) - READ_KINDS
 FORMAT_2_KINDS: Final = frozenset({Kind.KV_EXTENDED_ONE_PHASE, Kind.KV_PREWRITE_UPDATES, Kind.KV_REFRESH})
 """Requests that nodes of data format 1 do not know."""
-FORMAT_OF: Final[dict[int, int]] = dict.fromkeys(FORMAT_2_KINDS, 2)
+FORMAT_OF: Final[dict[int, int]] = dict.fromkeys(FORMAT_2_KINDS, 2) | {
+    Kind.KV_CONDITIONAL_WRITE: 4,
+    Kind.KV_SEQUENCE: 4,
+}
 """Kind -> the data format that the cluster must have (nokv.proto.formats). Other kinds need only the first format."""
 
 PLAIN_KINDS: Final[dict[int, int]] = {
     Kind.KV_ONE_PHASE_PREFETCHED: Kind.KV_ONE_PHASE,
     Kind.KV_ATOMIC_PREFETCHED: Kind.KV_ATOMIC,
 }
-"""Kind of a prefetched write -> the kind that has the same request and reply, and that is stored in the log.
-
-The start_ts of a prefetched write only identifies it. The leader commits the write above a timestamp that it requests
-after the write has arrived. Nodes of older versions reply UnknownKind.
-"""
+"""Kind of a stamped write -> the kind that has the same request and reply, and that is stored in the log."""
+STAMPED_KINDS: Final = frozenset({*PLAIN_KINDS, Kind.KV_CONDITIONAL_WRITE, Kind.KV_SEQUENCE})
+"""Writes that commit above a timestamp which the leader requests after they have arrived. The start_ts of such a write
+may be *prefetched*: if the write is blind, its start_ts only identifies it."""
+COMMIT_KINDS: Final = (
+    Kind.KV_ONE_PHASE,
+    Kind.KV_EXTENDED_ONE_PHASE,
+    Kind.KV_CONDITIONAL_WRITE,
+    Kind.KV_ATOMIC,
+    Kind.KV_SEQUENCE,
+)
+"""The kinds in the log that are a whole transaction, or decide one without a lock."""
 ORACLE_IS_SILENT: Final = "the region's leader gets no timestamp from the oracle"
-"""The reason in ServerIsBusy for a prefetched write whose client should ask the oracle itself."""
+"""The reason in ServerIsBusy for a request whose client should ask the oracle itself."""
 OVERTAKEN: Final = "a later request of the same connection writes one of the keys"
 """The reason in ServerIsBusy for a prefetched write that must not commit after a transaction or delete_range."""
 UNISSUED_START_TS: Final = InvalidArgument("start_ts", "the oracle of this cluster has not issued the timestamp")

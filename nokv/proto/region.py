@@ -152,3 +152,9 @@ def printable(key: bytes) -> str:
     """A key in readable form: quoted text if it is printable ASCII, else `hex:...`."""
     text = key_text(key)
     return hex_text(key) if not text or '"' in text or text.startswith((HEX, B64)) else f'"{text}"'
+
+
+def prefix_end(prefix: bytes) -> bytes:
+    """The smallest key above all keys with this prefix. b"" if there is none (no prefix, or only 0xff bytes)."""
+    kept = prefix.rstrip(b"\xff")
+    return kept[:-1] + bytes((kept[-1] + 1,)) if kept else b""

@@ -10,7 +10,7 @@ Each class has a twin for asyncio, whose name begins with `Async`. docs/recipes.
 
 Modules
 -------
-_async/           the recipes themselves, and their parts: leases, lines of waiters, retries
+_async/           the recipes themselves, and their parts: leases, lines of waiters, claims of jobs, retries
 _sync/            the same for threads, generated from _async by `ops/unasync.py`
 async_helper      a background task
 blocking_helper   the twin for threads

@@ -26,6 +26,7 @@ class AsyncHelper:
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
         self.is_ending = False
 
     def now(self) -> float:
@@ -49,6 +50,10 @@ class AsyncHelper:
         _running.add(self._task)
         self._task.add_done_callback(_running.discard)
 
+    def start_later(self, delay_s: float, main: Callable[[], Awaitable[None]]) -> None:
+        """Begin the work after a delay, unless `end` is called first."""
+        self._timer = self._loop.call_later(max(0.0, delay_s), self.start, main, context=Context())
+
     def notify(self) -> None:
         """Make every `wait_for` check its condition again."""
         self._changed.set()
@@ -65,6 +70,8 @@ class AsyncHelper:
     def end(self) -> None:
         """Tell `main` to return."""
         self.is_ending = True
+        if self._timer is not None:
+            self._timer.cancel()
         self.notify()
 
     async def join(self) -> None:

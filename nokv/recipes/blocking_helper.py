@@ -3,6 +3,7 @@
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import Context
 from typing import Final
 
@@ -43,6 +44,10 @@ class BlockingHelper(Forkable):
         self._thread = threading.Thread(target=Context().run, args=(main,), name=self._name, daemon=True)
         self._thread.start()
 
+    def start_later(self, delay_s: float, main: Callable[[], None]) -> None:
+        """Begin the work after a delay, unless `end` is called first. Until then, it needs no thread of its own."""
+        _starter.add(self, self.now() + delay_s, main)
+
     def notify(self) -> None:
         """Make every `wait_for` check its condition again."""
         with self._guard:
@@ -59,9 +64,53 @@ class BlockingHelper(Forkable):
         """Tell `main` to return."""
         notice_fork()
         self.is_ending = True
+        _starter.waiting.pop(self, None)
         self.notify()
 
     def join(self) -> None:
         """Wait for the end of `main`."""
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join(END_S)
+
+
+class _Starter(Forkable):
+    """Starts the helpers of a process when they are due. Its thread ends when it wakes and no helper waits."""
+
+    def __init__(self) -> None:
+        self.begin_anew()
+        restart_after_fork(self)
+
+    def begin_anew(self) -> None:
+        """See Forkable. The helpers belong to the parent."""
+        self.waiting: dict[BlockingHelper, tuple[float, Callable[[], None]]] = {}
+        self._guard = Guard()
+        self._changed = self._guard.condition()
+        self._wakes_at: float | None = None
+        """None: there is no thread."""
+
+    def add(self, helper: BlockingHelper, due: float, main: Callable[[], None]) -> None:
+        """Start a helper at a time of its clock."""
+        notice_fork()
+        with self._guard:
+            self.waiting[helper] = due, main
+            if self._wakes_at is None:
+                threading.Thread(target=Context().run, args=(self._run,), name="nokv-timer", daemon=True).start()
+                self._wakes_at = due
+            elif due < self._wakes_at:
+                self._wakes_at = due
+                self._changed.notify()
+
+    def _run(self) -> None:
+        with self._guard:
+            while self._wakes_at is not None:
+                self._changed.wait(min(max(0.0, self._wakes_at - time.monotonic()), threading.TIMEOUT_MAX))
+                if (now := time.monotonic()) < self._wakes_at:
+                    continue
+                for helper, (due, main) in self.waiting.copy().items():
+                    if due <= now and self.waiting.pop(helper, None):
+                        with suppress(RuntimeError):  # no thread can start while the interpreter exits
+                            helper.start(main)
+                self._wakes_at = min((due for due, _main in self.waiting.copy().values()), default=None)
+
+
+_starter: Final = _Starter()

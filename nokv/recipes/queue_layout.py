@@ -7,11 +7,13 @@
     dead-job:ID          the value of a job that is not tried again
     dead-reason:ID       its number of attempts, a space, and the error
     idle-worker:...      the line of workers that wait
+    intake:...           never has a value. It is the receipt of one request that adds or claims jobs
 
 A job that is tried again gets a new ID, which moves it to the end of the queue.
 """
 
 import math
+import os
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from nokv.proto.ids import Ts, physical_ms, ts_of
@@ -35,6 +37,11 @@ class QueueKeys:
         self.dead_jobs = prefix + b"dead-job:"
         self.dead_reasons = prefix + b"dead-reason:"
         self.tickets = prefix + b"idle-worker:"
+        self._receipts = prefix + b"intake:"
+
+    def new_receipt(self) -> bytes:
+        """A key that no other request uses."""
+        return self._receipts + os.urandom(10).hex().encode()
 
     def attempts(self, job_id: bytes) -> bytes:
         """The key that counts the attempts of a job."""

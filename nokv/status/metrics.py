@@ -25,6 +25,7 @@ from prometheus_client.registry import Collector
 
 from nokv import __version__
 from nokv.proto.frame import Kind
+from nokv.proto.kv import COMMIT_KINDS
 from nokv.proto.stats import Histogram
 from nokv.status.buckets import at_most, merge
 from nokv.status.cluster_state import ClusterState
@@ -48,7 +49,6 @@ BOUNDS_US: Final = tuple((1 << power) - 1 for power in range(6, 25))
 """64 us to 17 s. Durations are whole microseconds, so "below 2^k" is "at most 2^k - 1"."""
 
 _LES: Final = (*(str((bound + 1) / 1e6) for bound in BOUNDS_US), "+Inf")
-_TXN_KINDS: Final = (Kind.KV_ONE_PHASE, Kind.KV_EXTENDED_ONE_PHASE, Kind.KV_ATOMIC)
 _USUAL: Final = (Kind.KV_GET, Kind.KV_SCAN, Kind.KV_ONE_PHASE, Kind.KV_PREWRITE, Kind.KV_COMMIT, Kind.KV_RESOLVE_LOCK)
 _DROPS: Final = {
     "dropped_peer": "peer",
@@ -201,7 +201,7 @@ class NodeCollector(Collector):
         rows: Rows = [(worker, *outcome) for worker, one in self._workers for outcome in txns_of(one).items()]
         yield _counter("nokv_txn", "Ended transactions by outcome.", "worker outcome", rows)
         rows = [
-            (worker, merge([one.txn, *(op.latency for op in one.raft.ops if op.kind in _TXN_KINDS)]))
+            (worker, merge([one.txn, *(op.latency for op in one.raft.ops if op.kind in COMMIT_KINDS)]))
             for worker, one in self._workers
         ]
         yield _histogram(

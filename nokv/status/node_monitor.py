@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from nokv.proto.errors import AlreadyExists, OutcomeUnknown, WriteConflict, tag_of
 from nokv.proto.frame import Kind
 from nokv.proto.ids import WorkerId
-from nokv.proto.kv import READ_KINDS, WRITE_KINDS
+from nokv.proto.kv import COMMIT_KINDS, READ_KINDS, WRITE_KINDS
 from nokv.proto.stats import (
     ChildStatus,
     Event,
@@ -67,7 +67,6 @@ _KERNEL_STATES: Final = {
     "R": "busy, and has not written its status",
     "S": "alive, and has not written its status",
 }
-_ONE_PHASE: Final = (Kind.KV_ONE_PHASE, Kind.KV_EXTENDED_ONE_PHASE, Kind.KV_ATOMIC)
 _CONFLICTS: Final = (tag_of(WriteConflict), tag_of(AlreadyExists))
 _UNKNOWN: Final = tag_of(OutcomeUnknown)
 
@@ -321,10 +320,10 @@ def txns_of(metrics: WorkerMetrics) -> dict[str, int]:
     """The transactions of one worker by outcome."""
     totals = {"committed": 0, "conflict": 0, "rolled_back": 0, "unknown": 0, **metrics.txns}
     for op in metrics.raft.ops:
-        if op.kind in _ONE_PHASE:
+        if op.kind in COMMIT_KINDS:
             totals["committed"] += op.outcomes.get(OK_OUTCOME, 0)
             totals["conflict"] += sum(op.outcomes.get(tag, 0) for tag in _CONFLICTS)
-        if op.kind in (*_ONE_PHASE, Kind.KV_COMMIT):
+        if op.kind in (*COMMIT_KINDS, Kind.KV_COMMIT):
             totals["unknown"] += op.outcomes.get(_UNKNOWN, 0)
     return totals
 

@@ -5,8 +5,8 @@ Programs import the public names from `nokv`: `nokv.Table`, `nokv.AsyncTable`, `
 Invariants
 ----------
 1. A record and its index entries are written in one transaction with one ttl, so they change and expire together.
-2. Every writer reads the stored definition with serializable isolation. So it maintains the indexes that the table has
-   at its commit, or it fails. Writers only read the definition, so it causes no conflicts between them.
+2. Every commit of a writer depends on the stored definition: through a condition, a lease or a serializable read. So
+   it maintains the indexes that the table has at its commit, or it fails. This causes no conflicts between writers.
 3. A ready index has exactly one entry for each record. An index that is being built has no entry without a record, and
    has the entries of all records up to the position of the build.
 4. If the old version of a record has no entry yet, its writer also writes or locks the key of that entry. So a builder

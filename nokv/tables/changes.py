@@ -3,7 +3,7 @@
 Old entries are released before new entries are taken, so the records of one write may exchange their unique values.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from nokv.client.errors import CodecError, LimitError
@@ -47,7 +47,18 @@ class EntryPlan(Generic[R]):
         """The entries whose stored values `changes` needs."""
         old = [move.old for move in self._moves if move.old is not None]
         # An entry whose key contains the primary key cannot belong to another record.
-        return old + [move.new for move in self._moves if move.new is not None and move.indexer.is_unique]
+        new = [move.new for move in self._moves if move.new is not None and move.indexer.is_unique]
+        return list(dict.fromkeys(old + new))
+
+    def expected(self, expiring: Container[bytes]) -> dict[bytes, bytes | None]:
+        """The probable values of `keys`. `expiring`: the primary keys of the old records that expire."""
+        if any(move.indexer.is_building for move in self._moves):
+            return {}  # nobody knows which records the builder has reached
+        values: dict[bytes, bytes | None] = dict.fromkeys(self.keys())
+        for _indexer, primary, old, _new in self._moves:
+            if old is not None:
+                values[old] = (EXPIRING if primary in expiring else PERMANENT) + primary
+        return values
 
     def changes(self, stored: Mapping[bytes, bytes], *, expires: bool) -> EntryChanges:
         """The changes for new records that expire or do not expire.

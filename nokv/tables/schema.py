@@ -196,6 +196,7 @@ class Schema(Generic[K, R]):
 
         # Volatile
         self._last: tuple[bytes, Definition] | None = None
+        self._last_indexers: tuple[Definition, list[Indexer[R]]] | None = None
         """The last definition that was read, so that it is not decoded for every call."""
         self.verified: Definition | None = None
         """The last definition for which a writer has compared its entries with stored ones."""
@@ -206,6 +207,11 @@ class Schema(Generic[K, R]):
         for fields in (self.key.fields, *(index.definition.fields for index in indexes.values())):
             if (field := self._lacking(fields)) is not None:
                 raise UsageError(f"the record type of {subject(name)} has no field {field!r}")
+
+    @property
+    def last_stored(self) -> bytes | None:
+        """The stored definition that this object has last accepted."""
+        return None if self._last is None else self._last[0]
 
     @property
     def was_compared(self) -> bool:
@@ -278,8 +284,11 @@ class Schema(Generic[K, R]):
 
     def indexers(self, definition: Definition) -> list[Indexer[R]]:
         """The indexers of all indexes that a writer must maintain. Raises TableError."""
-        names = (name for name, index in definition.indexes.items() if index.state != "dropping")
-        return [self.indexer(definition, name) for name in names]
+        last = self._last_indexers
+        if last is None or last[0] is not definition:
+            names = (name for name, index in definition.indexes.items() if index.state != "dropping")
+            last = self._last_indexers = definition, [self.indexer(definition, name) for name in names]
+        return last[1]
 
     def encoded(self, record: R) -> NewRecord[R]:
         """A record for a write. Raises TypeError, or CodecError if the codec does not keep its primary key."""

@@ -12,12 +12,15 @@ that its request cannot be served.
   when they would leave none for garbage collection (compaction/policy.py).
 - The epoch in the request is compared with the applied description of the region. The epoch is checked again
   when the entry is applied (state_machine.py).
-- A write never overtakes a prefetched write of the same connection and key, whose caller may have given up and be
-  cleaning up. A blind write waits for a new timestamp too, and so follows the prefetched write. A transaction or
+- The leader takes a timestamp for the kinds in kv.STAMPED_KINDS, and for lookups without one. A small lookup needs none
+  while no write is in progress. The next commit then waits for a timestamp, even if its client has taken one.
+- A write never overtakes a blind prefetched write of the same connection and key, whose caller may have given up and be
+  cleaning up. A blind write waits for a new timestamp too, and so follows the prefetched write. A prewrite or
   delete_range is bound to its start_ts, so the prefetched write is refused instead.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -25,7 +28,7 @@ import msgspec
 from nokv.config import NodeConfig
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
 from nokv.mvcc.limits import LIMITS, Limits
-from nokv.mvcc.validate import is_within, keys_of, observed_ts, requested_commit_ts, validate
+from nokv.mvcc.validate import is_within, keys_of, observed_ts, requested_commit_ts, spans_of, validate
 from nokv.proto import errors
 from nokv.proto.control import TransferLeaderReply, TransferLeaderRequest
 from nokv.proto.errors import ServerIsBusy
@@ -47,13 +50,14 @@ from nokv.proto.kv import (
     GcRequest,
     GetRequest,
     KvRequest,
+    LookupRequest,
     MutationOp,
     OnePhaseRequest,
     PrewriteRequest,
-    PrewriteUpdatesRequest,
     ReadMode,
     ReadRequest,
     ResolveLockRequest,
+    SequenceRequest,
     TxnHeartbeatRequest,
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region
@@ -64,6 +68,7 @@ from nokv.workers.oracle_clock import OracleClock
 from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.reads import PendingRead, StaleRead
 from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.wait_queues import WaitQueues
 from nokv.workers.write_timestamps import WriteTimestamps
 
@@ -89,9 +94,7 @@ REFRESHED_RANGE_KEYS: Final = 256
 
 BLIND_OPS: Final = frozenset({MutationOp.PUT, MutationOp.DELETE})
 
-BEGINNINGS: Final = frozenset(
-    {OnePhaseRequest, ExtendedOnePhaseRequest, PrewriteRequest, PrewriteUpdatesRequest, AtomicRequest}
-)
+BEGINNINGS: Final = frozenset(NEEDS_COMMIT_TS - {DeleteRangeRequest})
 """Requests that begin a write. All other writes end transactions or clean up."""
 ENDINGS: Final = frozenset({CommitRequest, BatchRollbackRequest, ResolveLockRequest, CheckTxnStatusRequest})
 """Requests that remove locks."""
@@ -128,6 +131,7 @@ class Admission:
         wait_queues: WaitQueues,
         timestamps: WriteTimestamps,
         not_here: Callable[[RegionId], errors.ErrorDetail],
+        clock_ms: Callable[[], int],
     ) -> None:
         """`not_here` returns the refusal for a region without a replica in this worker."""
         self._config = config
@@ -138,6 +142,7 @@ class Admission:
         self._wait_queues: Final = wait_queues
         self._timestamps: Final = timestamps
         self._not_here: Final = not_here
+        self._clock_ms: Final = clock_ms
 
         self._throttle = _throttle_of(config)
         self.free_bytes = -1  # the disk was not checked yet
@@ -166,9 +171,9 @@ class Admission:
         self._lacking_formats = {kind: needed for kind, needed in lacking.items() if needed > data_format}
 
     def admit(self, address: bytes, frame: Frame, effects: Effects, now_ms: int, prefetched: bool) -> Replica | None:
-        """Give a read or write to its region's replica. Returns the replica, or None if the request was refused.
+        """Give a read or write to its region's replica. Returns the replica, or None if the request has its answer.
 
-        `prefetched`: see kv.PLAIN_KINDS.
+        `prefetched`: see kv.STAMPED_KINDS.
         """
         meter, kind = self.meter, frame.kind
         meter.requests += 1
@@ -201,6 +206,10 @@ class Admission:
             detail = errors.EpochNotMatch(region_id, (region,))
         elif kind in self._lacking_formats:
             detail = errors.FormatTooLow(FORMAT_OF[kind]) if replica.leads else replica.not_leader()
+        elif type(request) is LookupRequest and request.ts in (0, LATEST):
+            if request.ts and self._answer_at_once(address, frame, request, replica, effects):
+                return None
+            detail = self._offer_unstamped(address, frame, request, replica, effects, now_ms)
         elif kind in READ_KINDS:
             read: ReadRequest = request  # type: ignore[assignment]  # READ_KINDS decode to nothing else
             detail = self._offer_read(address, frame, read, replica, effects, now_ms)
@@ -239,6 +248,33 @@ class Admission:
             return replica.offer_stale_read(StaleRead(address, frame.request_id, read, deadline_ms), now_ms)
         return replica.offer_read(PendingRead(address, frame.request_id, frame.kind, read, deadline_ms, mode), read.ts)
 
+    def _answer_at_once(
+        self, address: bytes, frame: Frame, lookup: LookupRequest, replica: Replica, effects: Effects
+    ) -> bool:
+        """Answer a lookup without a timestamp if that is possible (`./run bench --compare postgres`, `find`)."""
+        if not replica.is_quiet or self._timestamps.is_silent:
+            return False
+        if (reply := replica.read_at_once(lookup, self._clock_ms)) is None:
+            return False
+        meter = self.meter
+        replica.proposals.untimed_reads += 1
+        replica.traffic.reads += 1
+        meter.reads += 1
+        meter.lease_reads += 1
+        effects.pending[address, frame.request_id] = (frame.kind, meter.now_us, frame.trace, 1)
+        effects.reply(address, frame.request_id, encode(Kind.OK, frame.request_id, frame.region_id, encode_body(reply)))
+        return True
+
+    def _offer_unstamped(
+        self, address: bytes, frame: Frame, lookup: LookupRequest, replica: Replica, effects: Effects, now_ms: int
+    ) -> errors.ErrorDetail | None:
+        deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.read_timeout_ms)
+        read = PendingRead(address, frame.request_id, frame.kind, lookup, deadline_ms)
+        refusal = self._timestamps.refusal(replica, effects, now_ms) or replica.offer_unstamped(read)
+        if refusal is None:
+            self._timestamps.waiting[replica.region_id] = replica
+        return refusal
+
     def _offer_write(
         self,
         address: bytes,
@@ -269,7 +305,11 @@ class Admission:
         if prefetched and (silent := self._timestamps.refusal(replica, effects, now_ms)):
             return silent
         queues = self._wait_queues
-        if queues.regions and (reserved := queues.admit(address, frame, request, now_ms, prefetched=prefetched)):
+        if queues.regions and (
+            reserved := queues.admit(
+                address, frame, request, now_ms, prefetched=prefetched and has_no_snapshot(request)
+            )
+        ):
             return reserved
         send_ms = (frame.end - frame.start) // SLOW_LINK_BYTES_PER_S * 1000
         deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.command_timeout_ms + send_ms)
@@ -285,14 +325,22 @@ class Admission:
                 overtaken = list(overwritten_by(request, earlier))
             else:
                 prefetched = next(overwritten_by(request, earlier), None) is not None
+        if write.assign_ts and not prefetched and replica.proposals.must_stamp:
+            prefetched = not isinstance(request, PrewriteRequest) and not self._timestamps.is_silent
         if prefetched:
-            write.prefetched, write.keys = True, keys_of(request)
+            write.prefetched, write.keys = (
+                True,
+                keys_of(request) if not write.observes or has_no_snapshot(request) else (),
+            )
+        if type(request) is SequenceRequest and request.claim is not None:
+            assert isinstance(replica.machine, RegionStateMachine)
+            write.complete = partial(_with_free_items, replica.machine, frame, request)
         if (refusal := replica.offer_write(write)) is not None:
             queues.note_refused(address, frame)
             return refusal
         if prefetched:
             self._timestamps.waiting[replica.region_id] = replica
-        elif overtaken:
+        if overtaken:
             replica.refuse_writes(overtaken, ServerIsBusy(OVERTAKEN), effects)
         return None
 
@@ -356,10 +404,23 @@ class Admission:
         return None
 
 
+def _with_free_items(
+    machine: RegionStateMachine, frame: Frame, claim: SequenceRequest, ts: Ts, taken: dict[bytes, bytes]
+) -> bytes:
+    return encode(frame.kind, frame.request_id, frame.region_id, encode_body(machine.with_free_items(claim, ts, taken)))
+
+
+def has_no_snapshot(request: KvRequest) -> bool:
+    """Whether the start_ts of a write only identifies it, and says nothing about its age."""
+    return (
+        request.blind if isinstance(request, OnePhaseRequest) else isinstance(request, AtomicRequest | SequenceRequest)
+    )
+
+
 def is_blind(request: KvRequest) -> bool:
     """Whether a write is independent of the data at its start_ts. Such a write commits above all existing versions."""
     if isinstance(request, ExtendedOnePhaseRequest):
-        return not request.reads and all(mutation.op is MutationOp.UPDATE for mutation in request.mutations)
+        return not spans_of(request) and all(mutation.op is MutationOp.UPDATE for mutation in request.mutations)
     if isinstance(request, OnePhaseRequest):
         return request.blind and all(mutation.op in BLIND_OPS for mutation in request.mutations)
     return isinstance(request, AtomicRequest)
@@ -396,8 +457,12 @@ def work_bytes_of(request: KvRequest) -> int:
     cause much work."""
     match request:
         case ExtendedOnePhaseRequest():
-            has_range = any(end is not None for _, end in request.reads)
-            keys = len(request.mutations) + len(request.reads) + (REFRESHED_RANGE_KEYS if has_range else 0)
+            spans = spans_of(request)
+            has_range = any(end is not None for _, end in spans)
+            keys = len(request.mutations) + len(spans) + (REFRESHED_RANGE_KEYS if has_range else 0)
+        case SequenceRequest():
+            claim = request.claim
+            keys = len(request.appended) if claim is None else claim.limit * (1 + len(claim.prefixes))
         case OnePhaseRequest() | PrewriteRequest():
             keys = len(request.mutations)
         case CommitRequest() | BatchRollbackRequest() | ResolveLockRequest():

@@ -33,7 +33,7 @@ from nokv.proto.errors import MalformedFrame, ProtocolMismatch, encode_error
 from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
-from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS
+from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS, STAMPED_KINDS
 from nokv.proto.link import FROM_CLIENT, FROM_MANIFEST, FROM_ROUTER, FROM_STORE, FROM_WORKER, TO_MANIFEST
 from nokv.proto.placement.compaction import decode_request
 from nokv.proto.stores import StoreStart
@@ -116,6 +116,7 @@ class Worker:
             self.wait_queues,
             host.write_timestamps,
             host.changes.refusal_for_missing,
+            clock_ms,
         )
         self.gc: Final = GarbageCollector(config.gc, self.store_id, engine, host)
         self.compactions: Final = CompactionCommands(worker_id)
@@ -298,8 +299,8 @@ class Worker:
 
     def _client_frame(self, address: bytes, frame: Frame, now_ms: int) -> None:
         host, kind = self.host, frame.kind
-        prefetched = kind in PLAIN_KINDS
-        if prefetched:
+        prefetched = kind in STAMPED_KINDS
+        if prefetched and kind in PLAIN_KINDS:
             kind = PLAIN_KINDS[kind]
             frame = frame.with_kind(kind)  # replicas of older versions can apply only this kind
         if kind not in NOT_SAMPLED:
@@ -308,7 +309,7 @@ class Worker:
                 self._loads.sample(frame)
         if kind in REQUEST_DECODERS:
             replica = self.admission.admit(address, frame, host.effects, now_ms, prefetched)
-            if replica is not None and kind in READ_KINDS:
+            if replica is not None and kind in READ_KINDS and not replica.reads.unasked:
                 return host.touch_for_reads(replica)
         elif kind == Kind.KV_AWAIT_CHANGE:
             return self.change_waits.request(address, frame, host.effects, now_ms)

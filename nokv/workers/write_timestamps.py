@@ -1,5 +1,5 @@
-"""Requests the timestamps above which prefetched writes commit. The start_ts of such a write was issued before its call
-began, so a commit just above it could precede a write that another region has already acknowledged.
+"""Requests the timestamps above which writes commit, and those at which lookups read. A commit just above its start_ts
+could precede a write that another region has already acknowledged, or a snapshot that a client has already taken.
 
 - Each write gets its own timestamp from a request that was first sent after the write had arrived. From then on the
   leader treats the write like one whose client has asked the oracle.
@@ -77,6 +77,11 @@ class WriteTimestamps:
         self._granted: list[Replica] = []  # leaders whose entries the next request waits for
         self._hold_until_ms = 0
 
+    @property
+    def is_silent(self) -> bool:
+        """Whether the oracle does not answer."""
+        return self._is_silent
+
     def due_ms(self, otherwise_ms: int) -> int:
         """The time at which a request stops waiting for entries, if that is before `otherwise_ms`."""
         return min(self._hold_until_ms, otherwise_ms) if self._granted and self.waiting else otherwise_ms
@@ -95,7 +100,7 @@ class WriteTimestamps:
             return
         waiting, self.waiting = self.waiting, {}
         for region_id, replica in waiting.items():
-            if count := replica.proposals.ask_for_timestamps():  # 0: the writes were refused in the meantime
+            if count := replica.ask_for_timestamps():  # 0: the requests were refused in the meantime
                 self._asked[region_id] = replica
                 self._count += count
         if self._count:
@@ -107,13 +112,15 @@ class WriteTimestamps:
         """Give the timestamps of a grant to the writes of its request."""
         if grant.version != self._number or not self._count:
             return
-        asked, self._asked = self._asked, {}
+        asked, self._asked, is_shared = self._asked, {}, grant.count < self._count
         self._count, self._is_silent, self._oracle_store = 0, False, grant.store_id
         # The oracle of an older version grants a single timestamp, which the writes then share.
         last = grant.ts + (max(1, grant.count) - 1) * TS_STEP
         timestamps = chain(range(grant.ts, last, TS_STEP), repeat(last))
         for region_id, replica in asked.items():
             if self._replicas.get(region_id) is replica:
+                if is_shared:  # the timestamp of a lookup may identify a transaction
+                    replica.refuse_reads(replica.reads.take_asked(), SILENT, effects)
                 replica.receive_write_timestamps(timestamps, effects, now_ms)
                 self._touch(replica)
         proposing = [replica for replica in asked.values() if not len(replica.pipeline)]

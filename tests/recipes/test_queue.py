@@ -125,10 +125,10 @@ async def test_a_claim_needs_the_same_requests_after_many_finished_jobs() -> Non
         costs = []
         for _ in range(150):
             await queue.put("job")
-            before = store.requests[Kind.KV_SCAN]
+            before = store.requests.total() - store.requests[Kind.TSO]
             async with await queue.get():
-                costs.append(store.requests[Kind.KV_SCAN] - before)
-        assert set(costs) == {2}
+                costs.append(store.requests.total() - store.requests[Kind.TSO] - before)
+        assert set(costs) == {1}
 
 
 async def test_many_workers_do_each_job_once() -> None:

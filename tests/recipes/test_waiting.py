@@ -373,4 +373,4 @@ async def test_workers_that_share_a_client_do_not_conflict_with_each_other() -> 
         store.requests.clear()
         jobs = await asyncio.gather(*(queue.get() for _ in range(30)))
         assert [job.value for job in jobs] == list(range(30))
-        assert store.requests[Kind.KV_ONE_PHASE] == 30
+        assert store.requests[Kind.KV_SEQUENCE] == 30

@@ -9,6 +9,7 @@ nokv.testing.workloads has the operations of each workload and the checks of its
 """
 
 import asyncio
+import math
 from collections.abc import Coroutine
 from contextlib import suppress
 from random import Random
@@ -16,6 +17,7 @@ from typing import Any, Final
 
 from nokv import AsyncClient, NokvError
 from nokv.config import GcSection
+from nokv.proto.frame import Kind
 from nokv.testing.checkers.history import History
 from nokv.testing.workloads.site import Site, Workload
 from tests.sim.cluster import Cluster
@@ -25,6 +27,7 @@ from tests.sim.watch import Broken
 
 OPERATOR: Final = 99
 """The number of the operator's client, which no fault affects."""
+NEW_KINDS: Final = (Kind.KV_CONDITIONAL_WRITE, Kind.KV_SEQUENCE, Kind.KV_LOOKUP)
 TASKS_EACH: Final = 2
 """Number of tasks of the workload that share a client."""
 OPERATIONS_MAX: Final = 1_000_000
@@ -68,15 +71,18 @@ class Clients:
         self._seats[seat] = client, tasks
 
     def connect(self, seat: int) -> AsyncClient:
-        """Create a client at a place of the network."""
+        """Create a client at a place of the network. Every third one sends only what nodes of version 0.3 know."""
         addresses = self._cluster.addresses
         self._numbers += 1
-        return AsyncClient(
+        client = AsyncClient(
             f"nokv://{','.join(addresses)}",
             dial=self._cluster.net.dialer(FIRST_CLIENT + seat, addresses),  # type: ignore[arg-type]
             random=self._random("client"),
             timeout=TIMEOUT_S,
         )
+        if seat % 3 == 1:
+            client._sender.older_nodes._avoided_until.update(dict.fromkeys(NEW_KINDS, math.inf))
+        return client
 
     def kill(self, seat: int) -> None:
         """Kill a client's process and start another one in its place."""

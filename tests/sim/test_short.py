@@ -12,6 +12,14 @@ from tests.sim.runner import Job, many, one
 from tests.sim.short import ShortWorld, draw_short
 
 
+@pytest.mark.sample(4)
+@pytest.mark.parametrize("seed", range(20))
+def test_snapshots_and_commits_follow_real_time(seed: int) -> None:
+    job = Job(short=True)
+    report = one(seed, job)
+    assert not report.failure, f"{replay(seed, job)}\n{report.failure}"
+
+
 @pytest.mark.parametrize("workload", LAYERS)
 def test_the_layers_keep_their_promises(workload: str) -> None:
     job = Job(workload, short=True)

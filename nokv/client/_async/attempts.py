@@ -3,16 +3,23 @@
 - An attempt is repeated only if it has written nothing (TransientError with the outcome "not_applied"), or if its
   block has exceeded a limit that the cluster has raised since.
 - After a conflict, the next attempt begins when it has reserved the keys of the failed attempt (reservations.py).
+- `run` can repeat its function at any time, so its attempts take their snapshot late, and the first one may guess
+  (txn_view.py). An attempt that has gone wrong only for these reasons is repeated at once.
 """
 
 import warnings
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Iterable, Sequence
+from contextlib import suppress
+from contextvars import Token
 from random import Random
+from threading import get_ident
 from types import TracebackType
 from typing import Concatenate, ParamSpec, TypeVar
 
-from nokv.client._async.txn import AsyncTxn, TxnParts
+from nokv.client._async.enclosing import late_start
+from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.txn_view import TxnParts
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.deadline import block_deadline
@@ -30,7 +37,7 @@ from nokv.client.routing.backoff import Backoff
 from nokv.client.routing.retry import txn_log
 from nokv.client.transactions.contention import LOOPS, Reservation, identity_of, is_nested
 from nokv.client.transactions.read_set import Isolation
-from nokv.client.transactions.txn_function import check_async
+from nokv.client.transactions.txn_function import StartTsNeeded, check_async, needs_start_ts, note_start_ts, start_async
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Span
 
@@ -73,6 +80,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         # Volatile
         self._function: Hashable = LOOPS
         self._reservation: Reservation | None = None
+        self.starts_late = self.may_guess = False
         self._count = 0
         self._limits = parts.sender.session.limits
         """The limits with which the current attempt has begun."""
@@ -121,6 +129,8 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         """
         check_async(function)
         self._function = identity_of(function)
+        self.may_guess = self._max_attempts is None
+        self.starts_late = self.may_guess and not needs_start_ts(function, self._function)
         try:
             async for attempt in self:
                 async with attempt as tx:
@@ -170,6 +180,15 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         """Record that the current attempt has committed these keys in `attempt_s` seconds."""
         self._parts.reservations.hot_keys.record(self._function, self._reservation, written, attempt_s)
 
+    def repeat_with_start_ts(self) -> None:
+        """Begin the current attempt again, with a snapshot from its beginning."""
+        self._count, self._continues, self.starts_late = self._count - 1, True, False
+        note_start_ts(self._function)
+
+    def repeat_without_guesses(self, wrong_guess: ConflictError) -> None:
+        """Let the next attempt follow at once."""
+        self._announce_retry(wrong_guess, 0.0)
+
     def may_go_on(self, error: BaseException) -> bool:
         """Whether another attempt follows after this error. If so, the error is suppressed."""
         now = self._net.now()
@@ -183,8 +202,12 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         if self.is_last or now + delay_s >= min(self._deadline, block_deadline()):
             error.gave_up(self._count, now - self.begun_s)
             return False
+        self._announce_retry(error, delay_s)
+        return True
+
+    def _announce_retry(self, error: NokvError, delay_s: float) -> None:
         self._delay_s, self._is_conflict = delay_s, isinstance(error, ConflictError | LockedError)
-        self._continues = True
+        self._continues, self.may_guess = True, False
         txn_log.debug(
             "attempt %d failed: %s/%s; next in %.3f s", self._count, type(error).__name__, error.code, delay_s
         )
@@ -193,7 +216,6 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         if self._on_retry is not None:
             self._on_retry(error, self._count)
         self._suppressed = f"{type(error).__name__}: {error}"
-        return True
 
     def _is_lifted(self, error: NokvError) -> bool:
         """Whether the error names a limit that was raised far enough during the current attempt."""
@@ -228,6 +250,22 @@ class AsyncAttempt(AsyncTxn):
         self._reservation = attempts.reservation
         self._is_last = attempts.is_last
         self._first_begun_s = attempts.begun_s
+        self._view.may_guess = attempts.may_guess
+        self._starts_late = attempts.starts_late and self._reservation is None
+        self._late_start: Token[Callable[[], Awaitable[None]] | None] | None = None
+        self._thread = 0
+        self._lacks_start_ts = False
+
+    @property
+    def start_ts(self) -> int:
+        """See the base class."""
+        if not self._view.ts and self._late_start is not None:
+            try:
+                start_async(self._view.start)
+            except StartTsNeeded:
+                self._lacks_start_ts = True
+                raise
+        return super().start_ts
 
     async def __aenter__(self) -> "AsyncTxn":
         if self._reservation is None:
@@ -249,8 +287,13 @@ class AsyncAttempt(AsyncTxn):
             reservation.is_in_use = False
         is_followed = False
         try:
+            if self._lacks_start_ts and error is None:
+                error = StartTsNeeded()  # the function has caught it
+            elif self._view.guesses and isinstance(error, Exception) and not isinstance(error, TransientError):
+                with suppress(NokvError):  # a wrong guess may have caused the error
+                    await self._view.check_guesses()
             await super().__aexit__(kind, error, trace)
-        except TransientError as failure:
+        except NokvError as failure:
             is_followed = self._is_followed(failure, at_commit=True)
             if not is_followed:
                 raise
@@ -258,15 +301,29 @@ class AsyncAttempt(AsyncTxn):
             if error is not None:
                 is_followed = self._is_followed(error, at_commit=False)
             elif (attempts := self._attempts()) is not None:
-                attempts.committed(written, self._net.now() - self._begun_s)
+                attempts.committed(written, self._net.now() - self._view.begun_s)
         finally:
+            if self._late_start is not None:
+                with suppress(ValueError):  # a coroutine that is garbage collected ends in another context
+                    late_start.reset(self._late_start)
+                self._late_start = None
             if reservation is not None and not is_followed:
                 self._parts.reservations.release(reservation, written if self._outcome == "committed" else ())
         return is_followed
 
-    async def _prepare_begin(self, ctx: CallContext) -> None:
-        if self._reservation is not None and (attempts := self._attempts()) is not None:
-            await attempts.reserve(ctx, self._reservation)
+    async def _begin(self) -> None:
+        if self._starts_late:
+            self._thread, self._late_start = get_ident(), late_start.set(self._start_for_call)
+            return
+        with self._parts.begin("begin", self._deadline) as ctx:
+            if self._reservation is not None and (attempts := self._attempts()) is not None:
+                await attempts.reserve(ctx, self._reservation)
+            self._view.adopt(await self._parts.oracle.get_timestamp(ctx))
+
+    async def _start_for_call(self) -> None:
+        """See enclosing.py. Other threads and later tasks may have a copy of the context."""
+        if self._late_start is not None and not self._is_committing and self._thread == get_ident():
+            await self._view.start()
 
     def _prepare_commit(self, ctx: CallContext) -> None:
         if self._reservation is not None:
@@ -281,9 +338,18 @@ class AsyncAttempt(AsyncTxn):
         attempts = self._attempts()
         if attempts is None:
             return False
+        is_interrupted = not isinstance(error, Exception | BaseExceptionGroup | StartTsNeeded)
+        if self._lacks_start_ts and not is_interrupted:
+            attempts.repeat_with_start_ts()
+            return True
+        if self._view.wrong_guess is not None and not is_interrupted:
+            attempts.repeat_without_guesses(self._view.wrong_guess)
+            return True
+        if at_commit and not isinstance(error, TransientError):
+            return False
         if at_commit and isinstance(error, ConflictError | LockedError):
             # Updates do not conflict, and reserving their keys would make them wait for each other.
             written = {*self._buffer.keys()}.difference(update.key for update in self._buffer.updates())
             spans = () if self._refreshed is None else self._refreshed.spans
-            attempts.add_conflict(error.key, written, spans, self._start_ts, self._net.now() - self._begun_s)
+            attempts.add_conflict(error.key, written, spans, self._view.ts, self._net.now() - self._view.begun_s)
         return attempts.may_go_on(error)

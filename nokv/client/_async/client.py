@@ -7,25 +7,30 @@ work. Nothing is sent before the arguments are checked.
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from os import PathLike
 from random import Random
 from types import TracebackType
-from typing import Concatenate, Literal, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
+from typing import Concatenate, Final, Literal, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
 from nokv.client._async.access import AsyncAccess
 from nokv.client._async.attempts import AsyncAttempts, OnRetry
 from nokv.client._async.cluster import AsyncCluster
 from nokv.client._async.commits import Commits
+from nokv.client._async.enclosing import late_start, start_enclosing
 from nokv.client._async.loader import AsyncLoader, LoaderParts
 from nokv.client._async.locks import AsyncLocks, LockResolver
+from nokv.client._async.lookups import Lookups
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
 from nokv.client._async.reservations import Reservations
 from nokv.client._async.scan import AsyncScan
 from nokv.client._async.snapshot import AsyncSnapshot
-from nokv.client._async.txn import AsyncTxn, TxnParts
-from nokv.client._async.writes import Writes, check_size
+from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.txn_view import TxnParts
+from nokv.client._async.value_leases import ValueLeases
+from nokv.client._async.writes import PendingWrite, Writes, check_size
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
@@ -49,16 +54,20 @@ from nokv.client.limits import (
     checked_ttl,
     checked_value,
 )
+from nokv.client.lookup import Found, Query
 from nokv.client.results import CasResult, Change
 from nokv.client.routing.scan_range import scan_range, watch_range
 from nokv.client.spaces.async_space import AsyncSpace
 from nokv.client.spaces.codecs import Codec
+from nokv.client.transactions.commit_machine import fits_one_phase
 from nokv.client.transactions.read_set import Isolation, checked_isolation
 from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.watching.async_watch import AsyncWatch, AsyncWatches
-from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.kv import AtomicOp, Mutation, MutationOp, ReadMode
-from nokv.proto.region import KEY_BYTES_MAX
+from nokv.proto.ids import LATEST, Ts, physical_ms
+from nokv.proto.kv import AtomicOp, Claim, Condition, Mutation, MutationOp, ReadMode, SequenceReply, SequenceRequest
+from nokv.proto.region import KEY_BYTES_MAX, RegionEpoch
+
+_NO_EPOCH: Final = RegionEpoch(0, 0)
 
 D = TypeVar("D")
 K = TypeVar("K")
@@ -150,8 +159,13 @@ class AsyncClient:
         self._reads = reads = Reads(sender, oracle, resolver)
         self._writes = Writes(sender, oracle, resolver, reservations, commits, protected)
 
+        leases = ValueLeases(sender, reads, resolver)
+        self._lookups = lookups = Lookups(sender, reads, leases)
+
         # These parts also begin calls.
-        self._txn_parts = TxnParts(self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks)
+        self._txn_parts = TxnParts(
+            self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups, leases
+        )
         self.cluster = AsyncCluster(self._begin, sender)
         self.access = AsyncAccess(self._begin, sender)
         self._loader_parts = LoaderParts(self._begin, sender, oracle, resolver, self.cluster)
@@ -244,7 +258,7 @@ class AsyncClient:
             mode, staleness_ms = checked_read_mode(read_mode), 0
         else:
             mode, staleness_ms = ReadMode.FOLLOWER, checked_staleness(max_staleness, read_mode)
-        with self._begin("get") as ctx:
+        with await self._enter("get") as ctx:
             value = await self._reads.get_newest(ctx, key, mode, staleness_ms)
         return default if value is None else value
 
@@ -255,7 +269,7 @@ class AsyncClient:
             NokvError: the request has failed.
         """
         key = checked_key(key)
-        with self._begin("exists") as ctx:
+        with await self._enter("exists") as ctx:
             return await self._reads.get_newest(ctx, key) is not None
 
     async def get_many(self, keys: Iterable[BytesLike]) -> dict[bytes, bytes]:
@@ -266,7 +280,20 @@ class AsyncClient:
         Raises:
             NokvError: the request has failed.
         """
-        return await self._reads.get_all(self._begin, list(dict.fromkeys(map(checked_key, keys))))
+        wanted = list(dict.fromkeys(map(checked_key, keys)))
+        await start_enclosing()
+        return (await self._lookups.read(partial(self._begin, "get_many"), Query(wanted), LATEST)).present(wanted)
+
+    async def lookup(self, query: Query) -> Found:
+        """Read keys, a page of a range, and the keys that the values of this page name, from one snapshot.
+
+        Within one region this takes one round trip. Tables use it to read an index together with its records.
+
+        Raises:
+            NokvError: a request has failed.
+        """
+        await start_enclosing()
+        return await self._lookups.read(partial(self._begin, "lookup"), query, LATEST)
 
     def scan(
         self,
@@ -313,7 +340,9 @@ class AsyncClient:
             UsageError: `at` is not a timestamp.
         """
         address = self.config.address
-        return AsyncSnapshot(self._begin, self._reads, self._oracle, self._session, self._protected, at, address)
+        return AsyncSnapshot(
+            self._begin, self._reads, self._oracle, self._session, self._protected, at, address, self._lookups
+        )
 
     @overload
     def watch(
@@ -381,7 +410,7 @@ class AsyncClient:
         Raises:
             NokvError: the request has failed.
         """
-        with self._begin("now") as ctx:
+        with await self._enter("now") as ctx:
             return self._reads.fences.give_out(await self._oracle.get_timestamp(ctx), self._oracle.origin)
 
     # ---- writes -----------------------------------------------------------------------------------------------------
@@ -402,7 +431,7 @@ class AsyncClient:
             await self._learn_limits((key,), (value,))
             key, value = checked_pair(key, value, self._session.limits)
         ttl_ms = checked_ttl(ttl)
-        with self._begin("put") as ctx:
+        with await self._enter("put") as ctx:
             await self._writes.write(ctx, Mutation(MutationOp.PUT, key, value, ttl_ms))
 
     async def delete(self, key: BytesLike) -> None:
@@ -412,7 +441,7 @@ class AsyncClient:
             NokvError: as for `put`.
         """
         key = checked_key(key)
-        with self._begin("delete") as ctx:
+        with await self._enter("delete") as ctx:
             await self._writes.write(ctx, Mutation(MutationOp.DELETE, key))
 
     async def put_many(
@@ -454,7 +483,7 @@ class AsyncClient:
         check_size(mutations, limits)
         if mutations:
             parts = -(-len(mutations) // limits.txn_keys_max)
-            with self._begin(name, self._timeout_s * parts) as ctx:
+            with await self._enter(name, self._timeout_s * parts) as ctx:
                 await self._writes.write_many(ctx, mutations)
 
     def loader(
@@ -511,6 +540,7 @@ class AsyncClient:
         wanted = scan_range(b"" if start is None else start, end, prefix)
         if wanted.is_empty:
             raise UsageError("the range is empty: no key satisfies all of start, end and prefix")
+        await start_enclosing()
         return await self._writes.delete_range(self._begin, wanted)
 
     def space(self, prefix: BytesLike, *, key: Codec[K], value: Codec[V]) -> AsyncSpace[K, V]:
@@ -624,7 +654,7 @@ class AsyncClient:
             NokvError: the request has failed.
         """
         key = checked_key(key)
-        with self._begin("ttl") as ctx:
+        with await self._enter("ttl") as ctx:
             ts = await self._oracle.get_timestamp(ctx)
             found = await self._reads.read_version(ctx, key, ts)
         if found.value is None:
@@ -639,7 +669,7 @@ class AsyncClient:
         """
         key = checked_key(key)
         ttl_ms = checked_ttl(ttl)
-        with self._begin("touch") as ctx:
+        with await self._enter("touch") as ctx:
             return (await self._writes.atomic(ctx, AtomicOp.TOUCH, key, None, ttl_ms=ttl_ms)).swapped
 
     # ---- operations evaluated by the store --------------------------------------------------------------------------
@@ -662,7 +692,7 @@ class AsyncClient:
         expected = None if expect is None else checked_value(expect, limits)
         value = None if new is None else checked_value(new, limits)
         ttl_ms = checked_ttl(ttl)
-        with self._begin("cas") as ctx:
+        with await self._enter("cas") as ctx:
             reply = await self._writes.atomic(ctx, AtomicOp.COMPARE_AND_SET, key, value, expected, ttl_ms=ttl_ms)
         return CasResult(reply.swapped, reply.current)
 
@@ -705,7 +735,7 @@ class AsyncClient:
         """
         await self._learn_limits((key,), (suffix,))
         key, suffix = checked_pair(key, suffix, self._session.limits)
-        with self._begin("append") as ctx:
+        with await self._enter("append") as ctx:
             reply = await self._writes.atomic(ctx, AtomicOp.APPEND, key, suffix)
         return len(reply.current or b"")
 
@@ -713,11 +743,81 @@ class AsyncClient:
         await self._learn_limits((key,), ())
         key = checked_key(key, self._session.limits.key_bytes_max)
         operand = checked_integer(operand)
-        with self._begin(name) as ctx:
+        with await self._enter(name) as ctx:
             reply = await self._writes.atomic(ctx, operation, key, b"%d" % operand)
             if reply.current is None:
                 raise ctx.failed(ProtocolError("the node's reply lacks the resulting number"))
             return int(reply.current)
+
+    # ---- writes for recipes -----------------------------------------------------------------------------------------
+
+    async def write_if(self, write: PendingWrite, *conditions: Condition) -> int | None:
+        """Commit mutations if the conditions hold, in one round trip and without reading. Returns the commit timestamp.
+
+        Returns None and does nothing if a condition does not hold, or if one request cannot do it: the keys lie in
+        several regions, or the cluster has an older data format. A transaction can then find out which.
+
+        Raises:
+            CommitUnknownError: the mutations may be committed.
+            NokvError: the request has failed.
+        """
+        began_s, outcome = self._net.check(), "unknown"
+        try:
+            with await self._enter("commit") as ctx:
+                commit_ts = await self._writes.write_if(ctx, write, conditions)
+            outcome = "committed" if commit_ts else "rolled_back"
+            return commit_ts or None
+        except NokvError as error:
+            if error.outcome == "unknown":
+                raise self._commit_unknown(write.start_ts, write.mutations[0].key) from error
+            outcome = "rolled_back"
+            raise
+        finally:
+            for hook in self._hooks if write.start_ts else ():
+                hook.commit(write.start_ts, outcome, self._net.now() - began_s)
+
+    async def settle(self, write: PendingWrite) -> None:
+        """Make sure that a `write_if` that has failed or was cancelled cannot commit from now on.
+
+        Raises:
+            NokvError: the request has failed.
+        """
+        with self._begin("settle") as ctx:
+            await self._writes.settle(ctx, write)
+
+    async def enqueue(self, prefix: bytes, items: Sequence[tuple[bytes, bytes]], *, receipt: bytes) -> bool:
+        """Put values under the keys `prefix` + the commit timestamp in 16 hex digits + a suffix, in one round trip.
+
+        Args:
+            items: pairs of a suffix and a value.
+            receipt: a new key beside the prefix. It gets no value, and lets the region recognise a repeated request.
+
+        Returns False and does nothing if one request cannot do it, as for `write_if`, or if the items are too many.
+
+        Raises:
+            LimitError: a value is too long.
+            NokvError: the request has failed.
+        """
+        await self._learn_limits((), [value for _suffix, value in items])
+        limits = self._session.limits
+        size_bytes = sum(len(prefix) + len(suffix) + len(checked_value(value, limits)) for suffix, value in items)
+        if len(items) >= limits.txn_keys_max or not fits_one_phase(len(items), size_bytes):
+            return False
+        with await self._enter("enqueue") as ctx:
+            request = SequenceRequest(_NO_EPOCH, receipt, Ts(0), prefix, tuple(items))
+            return await self._writes.sequence(ctx, request) is not None
+
+    async def claim(self, prefix: bytes, claim: Claim, *, receipt: bytes) -> SequenceReply | None:
+        """Mark the first free keys of `enqueue` whose timestamps have passed, and return them, in one round trip.
+
+        Concurrent calls get different keys and do not conflict. None: see False of `enqueue`. A transaction that locks
+        `receipt` conflicts with the request, or else prevents it.
+
+        Raises:
+            NokvError: the request has failed.
+        """
+        with await self._enter("claim") as ctx:
+            return await self._writes.sequence(ctx, SequenceRequest(_NO_EPOCH, receipt, Ts(0), prefix, claim=claim))
 
     # ---- calls ------------------------------------------------------------------------------------------------------
 
@@ -733,6 +833,12 @@ class AsyncClient:
             or (limits.key_bytes_max < KEY_BYTES_MAX and any(len(checked_key(k)) > limits.key_bytes_max for k in keys))
         ):
             await self._sender.refresh_limits()
+
+    async def _enter(self, name: str, timeout: float | None = None) -> CallContext:
+        """Begin a call that reads or writes."""
+        if (start := late_start.get()) is not None:
+            await start()
+        return self._begin(name, timeout)
 
     def _begin(self, name: str, timeout: float | None = None, until: float | None = None) -> CallContext:
         """Begin a call that must end at `until`, or else may take `timeout` seconds (None: the client's timeout).

@@ -32,13 +32,29 @@ from nokv.client.connections.net import Request
 from nokv.client.errors import BusyError, ConflictError, LockedError, NokvError, ProtocolError, error_of
 from nokv.client.routing.backoff import BACKOFF_S_MIN, pause_for_lock
 from nokv.client.routing.retry import NextStep, classify, learn, txn_log
-from nokv.client.transactions.commit_machine import BATCH_KEYS_MAX, HEARTBEAT_MS, CommitMachine, Phase, RegionRequest
+from nokv.client.transactions.commit_machine import (
+    BATCH_KEYS_MAX,
+    HEARTBEAT_MS,
+    CommitMachine,
+    Phase,
+    RegionRequest,
+    Stamp,
+)
 from nokv.client.transactions.contention import MANY_KEYS, Reservation
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail, FormatTooLow, ServerIsBusy, UnknownKind, decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import RegionId, StoreId, Ts
-from nokv.proto.kv import FORMAT_OF, REPLY_DECODERS, CommitReply, Mutation, ResolveLockRequest, TxnOutcome
+from nokv.proto.kv import (
+    FORMAT_OF,
+    PLAIN_KINDS,
+    REPLY_DECODERS,
+    STAMPED_KINDS,
+    CommitReply,
+    Mutation,
+    ResolveLockRequest,
+    TxnOutcome,
+)
 
 QUEUE_MAX: Final = 4096
 """Commits that wait for cleanup. Each one keeps its writes in memory."""
@@ -52,7 +68,9 @@ HEARTBEAT_S: Final = HEARTBEAT_MS / 1000
 
 _OK: Final = int(Kind.OK)
 _ERROR: Final = int(Kind.ERROR)
-_DECODE: Final = {int(kind): decoder.decode for kind, decoder in REPLY_DECODERS.items()}
+_DECODE: Final = {
+    int(kind): REPLY_DECODERS[PLAIN_KINDS.get(kind, kind)].decode for kind in (*REPLY_DECODERS, *PLAIN_KINDS)
+}
 
 
 class AddressedRequest(NamedTuple):
@@ -136,6 +154,8 @@ class Commits:
             NokvError: the transaction is not committed.
         """
         error: NokvError | None = None
+        if machine.stamp is Stamp.LEADER and not self._sender.older_nodes.allows(machine.stamped_kind):
+            machine.stamp = Stamp.CLIENT
         try:
             await self._decide(ctx, machine)
             if ctx.reservation is not None and ctx.reservation.contended and machine.committed and machine.has_cleanup:
@@ -289,9 +309,13 @@ async def _take_answer(
             is_final = True
         elif code == _ERROR:
             detail = decode_error(body)
-            if isinstance(detail, FormatTooLow | UnknownKind) and request.kind in FORMAT_OF:
+            if request.kind in STAMPED_KINDS and sender.older_nodes.learn(request.kind, detail):
+                machine.not_sent(request)
+                machine.stamp, is_final = Stamp.CLIENT, True
+            elif isinstance(detail, FormatTooLow | UnknownKind) and request.kind in FORMAT_OF:
                 return await _request_format(sender, ctx, machine, request)
-            is_final = machine.refused(request, detail)
+            else:
+                is_final = machine.refused(request, detail)
         elif code in (NO_ANSWER, LOST_ANSWER):
             machine.unanswered(request)
         else:

@@ -24,6 +24,7 @@ from nokv.client.connections.link import Answer, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings
 from nokv.client.errors import BusyError, LimitError, SnapshotTooOldError, UnavailableError, error_of
 from nokv.client.limits import Limits
+from nokv.client.older_nodes import OlderNodes
 from nokv.client.routing.local_reads import LocalReads
 from nokv.client.routing.region_cache import RegionCache, learn_topology
 from nokv.client.routing.retry import NextStep, OnRefusal, classify
@@ -68,6 +69,7 @@ class RequestSender:
             learn_topology(config.topology, self.cache, self.session)
         self.net: Final = AsyncNet(NetSettings.of(config, random), self.session, dial)
         self.routes: Final = RouteLoader(self.net, self.cache, connect_timeout_s=config.connect_timeout)
+        self.older_nodes: Final = OlderNodes(self.net.now)
         self._local_reads: Final = LocalReads(self.cache, config.zone)
 
     async def call(

@@ -8,7 +8,6 @@ polling. nokv.workers.replica.wait_queues has the rules of the leaders.
   released in the background, and expire if the release is lost.
 """
 
-import math
 from collections import deque
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -26,7 +25,7 @@ from nokv.client.errors import ConflictError, NokvError, UnreachableError
 from nokv.client.routing.retry import learn
 from nokv.client.transactions.contention import HOLD_MS_MIN, WAIT_MS_MIN, HotKeys, Reservation, Strictness, is_nested
 from nokv.proto.control import RegionRoute
-from nokv.proto.errors import REMEDY, KeyIsLocked, Remedy, UnknownKind, decode_error
+from nokv.proto.errors import REMEDY, KeyIsLocked, Remedy, decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import StoreId, Ts
 from nokv.proto.region import printable
@@ -36,8 +35,6 @@ REDIRECTS_MAX: Final = 2
 """Rounds of one wait that may end with a redirect. After that the attempt itself finds the leaders."""
 TICK_S: Final = 0.15
 """A leader may answer this much later than asked, because an idle worker checks deadlines once in each tick."""
-OLD_NODE_S: Final = 60.0
-"""How long the client does without reservations or prefetched writes after a node has answered UnknownKind."""
 SINGLE_WRITE_WAIT_S: Final = 1.0
 """Longest wait of a single write for reservations. A queue of slow transactions must not make the write time out."""
 UPDATE_WAIT_S: Final = 0.35
@@ -62,7 +59,6 @@ class Reservations(Forkable):
         self._oracle = oracle
         self._resolver = resolver
         self._release_task = AsyncBackgroundTask(sender.net, self._send_releases)
-        self._old_node_until = -math.inf
         self.hot_keys = HotKeys()
         self.begin_anew()
         restart_after_fork(self)
@@ -75,7 +71,7 @@ class Reservations(Forkable):
 
     def can_queue(self, allowed_s: float) -> bool:
         """Whether a call that may take `allowed_s` seconds can wait for a reservation, so that its commit can yield."""
-        return allowed_s > 2 * TICK_S and self._net.now() >= self._old_node_until and not is_nested()
+        return allowed_s > 2 * TICK_S and self._sender.older_nodes.allows(Kind.KV_RESERVE) and not is_nested()
 
     async def acquire(self, ctx: CallContext, reservation: Reservation) -> bool:
         """Wait until the keys are reserved. Returns False if they are not, at the latest when the remaining time is
@@ -211,8 +207,8 @@ class Reservations(Forkable):
                 continue
             learn(self._cache, route=route, store_id=store_id, answer=answer)
             detail = ctx.decode(decode_error, answer[1]) if answer[0] == Kind.ERROR else None
-            if isinstance(detail, UnknownKind):
-                self._old_node_until = now + OLD_NODE_S
+            if detail is not None:
+                self._sender.older_nodes.learn(Kind.KV_RESERVE, detail)
             if detail is None or REMEDY[type(detail)] is not Remedy.REROUTE:
                 return None
         return replies if len(replies) == len(asked) else []

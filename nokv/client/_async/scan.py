@@ -10,9 +10,12 @@ A range may be larger than memory, and the first pair should not wait for the la
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from copy import copy
+from functools import partial
 
+from nokv.client._async.enclosing import start_enclosing
 from nokv.client._async.protected_timestamps import Holds
 from nokv.client._async.reads import Reads
+from nokv.client._async.txn_view import TxnParts, TxnView
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import current_owner
@@ -20,7 +23,7 @@ from nokv.client.errors import WrongThreadError
 from nokv.client.results import KV, pairs_of
 from nokv.client.routing.key_range import Cursor, KeyRange, successor
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
-from nokv.client.transactions.write_buffer import WriteBuffer, value_of
+from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation
 
@@ -81,6 +84,7 @@ class AsyncScan(AsyncIterator[KV]):
         try:
             with self._begin("scan") as ctx:
                 if self._ts is None:
+                    await start_enclosing()
                     self._ts = await self._oracle.get_timestamp(ctx)
                     if self._protected is not None:
                         self._protected.protect(self, self._ts)
@@ -100,10 +104,6 @@ class AsyncScan(AsyncIterator[KV]):
             self._protected.release(self)
 
 
-async def _written_value(mutation: Mutation) -> bytes | None:
-    return value_of(mutation)
-
-
 class AsyncTxnScan(AsyncIterator[KV]):
     """The result of a transaction's `scan`, for `async for` in the task of the transaction, while that is open.
 
@@ -112,19 +112,17 @@ class AsyncTxnScan(AsyncIterator[KV]):
 
     def __init__(
         self,
-        begin: Callable[[str], CallContext],
-        reads: Reads,
-        oracle: AsyncOracle,
+        view: TxnView,
+        parts: TxnParts,
         buffer: WriteBuffer,
         use: Callable[[], None],
         wanted: KeyRange,
         *,
-        ts: Ts,
         limit: int | None,
         reverse: bool,
         keys_only: bool,
         page: int,
-        own_value: Callable[[Mutation], Awaitable[bytes | None]] = _written_value,
+        own_value: Callable[[Mutation], Awaitable[bytes | None]],
         reads_of_txn: ReadSet | None = None,
     ) -> None:
         """`use` raises an error if the transaction has ended or belongs to another task. `own_value` returns the value
@@ -139,12 +137,22 @@ class AsyncTxnScan(AsyncIterator[KV]):
         self._reverse = reverse
         self._keys_only = keys_only
         # Each delete of the transaction may hide a stored pair, so request one extra pair per delete.
-        page = page if limit is None else min(page, limit + len(buffer))
-        self._stored = AsyncScan(
-            begin, reads, oracle, wanted, ts=ts, limit=None, reverse=reverse, keys_only=keys_only, page=page
+        page = page if limit is None else min(page, limit + buffer.deletes_in(wanted, reverse=reverse, limit=page))
+        self._view = view
+        self._scan_at = partial(
+            AsyncScan,
+            view.begin_call,
+            parts.reads,
+            parts.oracle,
+            wanted,
+            limit=None,
+            reverse=reverse,
+            keys_only=keys_only,
+            page=page,
         )
 
         # Volatile
+        self._stored: AsyncScan | None = None
         self._wanted = wanted
         self._left = limit
         self._peeked: KV | None = None
@@ -171,6 +179,9 @@ class AsyncTxnScan(AsyncIterator[KV]):
     async def _peek(self) -> KV | None:
         """The next stored pair, or None after the last one."""
         if self._peeked is None and not self._exhausted:
+            if self._stored is None:
+                await self._view.start()
+                self._stored = self._scan_at(ts=self._view.ts)
             try:
                 self._peeked = await anext(self._stored)
             except StopAsyncIteration:
@@ -183,8 +194,6 @@ class AsyncTxnScan(AsyncIterator[KV]):
             assert stored is not None
             self._peeked = None
             self._continue_after(stored.key)
-            if stored.expire_ms:
-                self._scanned.has_expiring_values = True
             return stored
         value = await self._own_value(own)
         if stored is not None and stored.key == own.key:

@@ -6,9 +6,12 @@ collection keeps the versions that the snapshot reads. A timestamp that is too o
 
 from collections.abc import Callable, Iterable
 from datetime import datetime
+from functools import partial
 from types import TracebackType
 from typing import TypeVar, overload
 
+from nokv.client._async.enclosing import start_enclosing
+from nokv.client._async.lookups import Lookups
 from nokv.client._async.protected_timestamps import Holds
 from nokv.client._async.reads import Reads
 from nokv.client._async.scan import AsyncScan
@@ -16,8 +19,8 @@ from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.link import Session
 from nokv.client.errors import UsageError
-from nokv.client.fences import note_given
 from nokv.client.limits import BytesLike, checked_key, checked_page
+from nokv.client.lookup import Found, Query
 from nokv.client.routing.scan_range import scan_range
 from nokv.client.timestamps import checked_moment, snapshot_ts
 from nokv.proto.ids import LATEST, Ts
@@ -36,10 +39,12 @@ class AsyncSnapshot:
         session: Session,
         holds: Holds,
         at: int | datetime | None,
-        address: str = "",
+        address: str,
+        lookups: Lookups,
     ) -> None:
         self._begin = begin
         self._reads = reads
+        self._lookups = lookups
         self._oracle = oracle
         self._session = session
         self._protected = holds
@@ -72,12 +77,12 @@ class AsyncSnapshot:
             SnapshotTooOldError: the cluster did not exist then.
             NokvError: the oracle does not answer.
         """
+        await start_enclosing()
         with self._begin("snapshot") as ctx:
             given, now = self._ts or self._at, await self._oracle.get_timestamp(ctx)
             self._ts = now if given is None else snapshot_ts(given, origin=self._oracle.origin, now=now)
             self._origin, self._is_issued = self._oracle.origin, True
             self._protected.protect(self, self._ts, old=given is not None)
-        note_given()
         return self
 
     async def __aexit__(
@@ -107,11 +112,12 @@ class AsyncSnapshot:
         Raises:
             NokvError: the request has failed.
         """
-        wanted, ts = list(dict.fromkeys(map(checked_key, keys))), self._entered_ts()
-        if not self._is_issued:
-            with self._begin("get_many") as ctx:
-                await self._refuse_future(ctx)
-        return await self._reads.get_all(self._begin, wanted, ts)
+        wanted = list(dict.fromkeys(map(checked_key, keys)))
+        return (await self._lookup("get_many", Query(wanted))).present(wanted)
+
+    async def lookup(self, query: Query) -> Found:
+        """See the client's `lookup`."""
+        return await self._lookup("lookup", query)
 
     def scan(
         self,
@@ -138,6 +144,13 @@ class AsyncSnapshot:
             page=checked_page(page, limit, self._session.limits),
             check=self._refuse_future,
         )
+
+    async def _lookup(self, name: str, query: Query) -> Found:
+        ts = self._entered_ts()
+        if not self._is_issued:
+            with self._begin(name) as ctx:
+                await self._refuse_future(ctx)
+        return await self._lookups.read(partial(self._begin, name), query, ts)
 
     async def _refuse_future(self, ctx: CallContext) -> None:
         """Check a timestamp that is used without a block. A read in the future would hide the writes of others."""

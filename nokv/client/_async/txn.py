@@ -9,34 +9,41 @@
   one of its reads has changed.
 - Atomic operations are evaluated by the store and do not conflict. If the transaction has read the key, before or after
   the operation, the client evaluates the operation and puts the result.
+- The snapshot is taken when the block is entered. `run` delays it until the first read or write (txn_view.py).
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from types import TracebackType
-from typing import Literal, NamedTuple, TypeVar, overload
+from typing import Literal, TypeVar, overload
 
-from nokv.client._async.commits import Commits
-from nokv.client._async.protected_timestamps import ProtectedTimestamps
-from nokv.client._async.reads import Reads
-from nokv.client._async.request_sender import RequestSender
-from nokv.client._async.reservations import Reservations
+from nokv.client._async.enclosing import start_enclosing
 from nokv.client._async.scan import AsyncTxnScan
-from nokv.client.batching.async_oracle import AsyncOracle
+from nokv.client._async.txn_view import TxnParts, TxnView
+from nokv.client.batching.write_ids import is_stale
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import current_owner
 from nokv.client.errors import (
     ConflictError,
     LimitError,
     LockedError,
+    NokvError,
     TxnClosedError,
+    UnreachableError,
     UsageError,
     WrongThreadError,
 )
-from nokv.client.fences import last_given, may_be_behind
-from nokv.client.hooks import Hooks
 from nokv.client.limits import BytesLike, checked_integer, checked_key, checked_page, checked_ttl, checked_value
+from nokv.client.lookup import Found, Query
 from nokv.client.routing.scan_range import scan_range
-from nokv.client.transactions.commit_machine import CommitMachine, Phase, lock_ttl_ms
+from nokv.client.transactions.commit_machine import (
+    NO_TERMS,
+    CommitMachine,
+    Phase,
+    Stamp,
+    Terms,
+    fits_one_phase,
+    lock_ttl_ms,
+)
 from nokv.client.transactions.read_set import (
     Isolation,
     ReadSet,
@@ -53,20 +60,6 @@ from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bo
 D = TypeVar("D")
 
 TxnState = Literal["open", "committed", "rolled_back", "unknown"]
-
-
-class TxnParts(NamedTuple):
-    """What a transaction needs from its client."""
-
-    begin: Callable[[str, float], CallContext]
-    """Begins a call that must end by the given time."""
-    sender: RequestSender
-    oracle: AsyncOracle
-    reads: Reads
-    commits: Commits
-    reservations: Reservations
-    protected: ProtectedTimestamps
-    hooks: tuple[Hooks, ...]
 
 
 class AsyncTxn:
@@ -101,9 +94,7 @@ class AsyncTxn:
         """The number of the attempt, from 1."""
 
         # Set when the block is entered
-        self._start_ts = Ts(0)
-        self._begun_s = 0.0
-        self._last_given: object = None
+        self._view = TxnView(parts, deadline)
         self._owner: object = None
 
         # Volatile
@@ -116,7 +107,6 @@ class AsyncTxn:
         self._locked: set[bytes] = set()
         self._has_updates = False
         self._refreshed: ReadSpans | None = None
-        self._answered_s = 0.0
         self._commit_ts = 0
         self._outcome: TxnState = "open"
         self._is_committing = False
@@ -128,7 +118,8 @@ class AsyncTxn:
 
     def __repr__(self) -> str:
         written = f", {len(self._buffer)} keys written" if len(self._buffer) else ""
-        state = f"{self._outcome}, started at {self._start_ts}{written}" if self._start_ts else "not entered"
+        started = f", started at {self._view.ts}" if self._view.ts else ""
+        state = f"{self._outcome}{started}{written}" if self.was_entered else "not entered"
         return f"<{type(self).__name__} {self._parts.sender.config.address} {state}>"
 
     # ---- properties -------------------------------------------------------------------------------------------------
@@ -140,9 +131,9 @@ class AsyncTxn:
         Raises:
             UsageError: the block has not been entered yet.
         """
-        if not self._start_ts:
+        if not self._view.ts:
             raise UsageError("the transaction is not open: enter its with block first")
-        return self._start_ts
+        return self._view.ts
 
     @property
     def commit_ts(self) -> int | None:
@@ -182,13 +173,8 @@ class AsyncTxn:
         if self._owner is not None:
             raise UsageError("the transaction was already entered: begin a new transaction")
         self._owner = current_owner()
-        with self._parts.begin("begin", self._deadline) as ctx:
-            await self._prepare_begin(ctx)
-            self._last_given = last_given()
-            self._start_ts = await self._parts.oracle.get_timestamp(ctx)
-            self._begun_s = self._answered_s = self._net.now()
-        if self._deadline - self._begun_s > self._parts.protected.grace_s:
-            self._parts.protected.protect(self, self._start_ts)
+        await start_enclosing()
+        await self._begin()
         return self
 
     async def __aexit__(
@@ -203,7 +189,7 @@ class AsyncTxn:
                     if isinstance(error, LimitError):
                         await self._parts.sender.refresh_limits()  # the cluster's limit may be higher by now
         finally:
-            self._parts.protected.release(self)
+            self._parts.protected.release(self._view)
         return None
 
     async def commit(self) -> None:
@@ -233,6 +219,15 @@ class AsyncTxn:
         if self._managed:
             raise UsageError("rollback() was called in a managed transaction: raise an exception to roll back")
         self._outcome = "rolled_back"
+
+    async def start(self) -> None:
+        """Take the snapshot now. `run` otherwise takes it with the first read or write.
+
+        Raises:
+            NokvError: the oracle does not answer.
+        """
+        self._check_usable()
+        await self._view.start()
 
     def make_serializable(self) -> None:
         """Raise the isolation level to "serializable", also for the reads so far.
@@ -273,7 +268,10 @@ class AsyncTxn:
         if for_update:
             await self.lock(key)
         own = self._buffer.written(key)
-        value = (await self._read(key, reads)).value if own is None else await self._own_value(own, reads)
+        if own is None:
+            value = (await self._view.read("get", Query((key,)), reads)).values[key]
+        else:
+            value = await self._own_value(own, reads)
         return default if value is None else value
 
     async def exists(self, key: BytesLike, *, isolation: Isolation | None = None) -> bool:
@@ -291,7 +289,7 @@ class AsyncTxn:
             NokvError: the request has failed.
         """
         self._check_usable()
-        found = await self._read(checked_key(key), self._reads)
+        found = await self._read_version(checked_key(key), self._reads)
         return None if found.value is None else found.commit_ts
 
     async def get_many(
@@ -306,16 +304,33 @@ class AsyncTxn:
         distinct, reads = list(dict.fromkeys(map(checked_key, keys))), self._read_set(isolation)
         if for_update:
             await self.lock(*distinct)
-        own = {key: written for key in distinct if (written := self._buffer.written(key)) is not None}
-        found: dict[bytes, bytes] = {}
-        stored = [key for key in distinct if key not in own]
-        if stored:
-            found = await self._parts.reads.get_all(self._begin_call, stored, self._start_ts, reads)
-            self._answered_s = self._net.now()
-        if not own:
-            return found
-        merged = {key: await self._own_value(own[key], reads) if key in own else found.get(key) for key in distinct}
-        return {key: value for key, value in merged.items() if value is not None}
+        return (await self._lookup("get_many", Query(distinct), reads, None)).present(distinct)
+
+    async def lookup(
+        self, query: Query, *, expected: Mapping[bytes, bytes | None] | None = None, isolation: Isolation | None = None
+    ) -> Found:
+        """The client's `lookup`, with the transaction's own writes.
+
+        Args:
+            expected: the values that some of the keys probably have (None: no value). `run` then does not read
+                them. Its commit checks the guess, and if the guess was
+                wrong, the function runs again with real reads.
+            isolation: as for `get`.
+
+        Raises:
+            NokvError: the request has failed.
+        """
+        self._check_usable()
+        reads, wanted = self._read_set(isolation), query.range
+        if not query.limit or self._buffer.next_written(wanted, reverse=query.reverse) is None:
+            return await self._lookup("lookup", query, reads, expected)
+        scan = self.scan(
+            wanted.start, wanted.end or None, limit=query.limit, reverse=query.reverse, isolation=isolation
+        )
+        pairs = [pair async for pair in scan]
+        named = () if query.follow is None else query.follow.keys_of(pairs)
+        keys = Query(list(dict.fromkeys((*query.keys, *named))), stable=query.stable)
+        return (await self._lookup("lookup", keys, reads, expected))._replace(pairs=pairs)
 
     def scan(
         self,
@@ -340,15 +355,13 @@ class AsyncTxn:
             UsageError: the range or a limit is invalid. While iterating: NokvError.
         """
         self._check_usable()
-        parts, reads = self._parts, self._read_set(isolation)
+        reads = self._read_set(isolation)
         return AsyncTxnScan(
-            self._begin_call,
-            parts.reads,
-            parts.oracle,
+            self._view,
+            self._parts,
             self._buffer,
             self._check_usable,
             scan_range(start, end, prefix, after, reverse=reverse),
-            ts=self._start_ts,
             limit=limit,
             reverse=reverse,
             keys_only=keys_only,
@@ -369,8 +382,7 @@ class AsyncTxn:
         self._check_usable()
         limits = self._session.limits
         key, value = checked_key(key, limits.key_bytes_max), checked_value(value, limits)
-        if self._has_updates:
-            await self._check_replaced(key)
+        await self._prepare_writes((key,))
         self._buffer.write(Mutation(MutationOp.PUT, key, value, checked_ttl(ttl)), limits)
 
     async def put_until(self, key: BytesLike, value: BytesLike, expire_ms: int) -> None:
@@ -384,7 +396,8 @@ class AsyncTxn:
             LimitError: as for `put`.
             UsageError: as for `put`.
         """
-        await self.put(key, value, ttl=max(1, expire_ms - physical_ms(self._start_ts)) / 1000)
+        await self.start()
+        await self.put(key, value, ttl=max(1, expire_ms - physical_ms(self._view.ts)) / 1000)
         mutation = self._buffer.written(checked_key(key))
         assert mutation is not None
         self._expiry_times[mutation.key] = mutation, expire_ms
@@ -410,8 +423,7 @@ class AsyncTxn:
         """
         self._check_usable()
         key = checked_key(key)
-        if self._has_updates:
-            await self._check_replaced(key)
+        await self._prepare_writes((key,))
         self._buffer.write(Mutation(MutationOp.DELETE, key), self._session.limits)
 
     async def delete_many(self, keys: Iterable[BytesLike]) -> None:
@@ -439,8 +451,7 @@ class AsyncTxn:
             else Mutation(MutationOp.PUT, checked_key(key, limits.key_bytes_max), checked_value(value, limits), ttl_ms)
             for key, value in changes.items()
         ]
-        for mutation in mutations if self._has_updates else ():
-            await self._check_replaced(mutation.key)
+        await self._prepare_writes(mutation.key for mutation in mutations)
         self._buffer.write_all(mutations, limits)
 
     async def lock(self, *keys: BytesLike) -> None:
@@ -457,6 +468,8 @@ class AsyncTxn:
         """
         self._check_usable()
         limits = self._session.limits
+        if keys:
+            await self._prepare_writes(())
         for key in list(map(checked_key, keys)):
             self._buffer.write(Mutation(MutationOp.LOCK, key), limits)
             self._locked.add(key)
@@ -507,8 +520,9 @@ class AsyncTxn:
 
     # ---- internals --------------------------------------------------------------------------------------------------
 
-    async def _prepare_begin(self, ctx: CallContext) -> None:
-        """Wait until the transaction may take its snapshot. A transaction with a single attempt does not wait."""
+    async def _begin(self) -> None:
+        """Take the snapshot."""
+        await self._view.start()
 
     def _prepare_commit(self, ctx: CallContext) -> None:
         """Prepare the context of the commit."""
@@ -517,19 +531,35 @@ class AsyncTxn:
         """Whether the commit yields to the locks and reservations of other calls."""
         return False
 
-    def _begin_call(self, name: str) -> CallContext:
-        return self._parts.begin(name, min(self._deadline, self._net.now() + self._parts.sender.config.timeout))
-
     def _read_set(self, isolation: Isolation | None) -> ReadSet | None:
         """The set for a read with this level. None: the commit does not depend on the read."""
         if isolation is None:
             return self._reads
         return self._serializable_reads if checked_isolation(isolation) == "serializable" else None
 
-    async def _read(self, key: bytes, reads: ReadSet | None) -> GetReply:
-        with self._begin_call("get") as ctx:
-            found = await self._parts.reads.get_version(ctx, key, self._start_ts)
-        self._answered_s = self._net.now()
+    async def _lookup(
+        self, name: str, query: Query, reads: ReadSet | None, expected: Mapping[bytes, bytes | None] | None
+    ) -> Found:
+        """REQUIRES: the transaction has not written to the range."""
+        written, guessed = self._buffer.written, dict[bytes, bytes | None]()
+        own = [key for key in query.keys if written(key) is not None] if len(self._buffer) else []
+        if own:
+            stable = query.stable if written(query.stable) is None else b""
+            query = query._replace(keys=[key for key in query.keys if written(key) is None], stable=stable)
+        if expected is not None:
+            query, guessed = self._view.guess(query, expected, reads)
+        found = await self._view.read(name, query, reads)
+        for key in (*own, *found.values) if len(self._buffer) else ():
+            if (mutation := written(key)) is not None:
+                found.values[key] = await self._own_value(mutation, reads)
+                found.expiries.pop(key, None)
+        found.values.update(guessed)
+        return found
+
+    async def _read_version(self, key: bytes, reads: ReadSet | None) -> GetReply:
+        await self._view.start()
+        with self._view.begin_call("get") as ctx:
+            found = await self._parts.reads.get_version(ctx, key, self._view.ts)
         if reads is not None:
             reads.add_key(key, found.expire_ms)
         return found
@@ -538,7 +568,7 @@ class AsyncTxn:
         """The value of a key that the transaction has written. An update becomes a put unless `reads` is None."""
         if own.op is not MutationOp.UPDATE:
             return value_of(own)
-        found = await self._read(own.key, reads)
+        found = await self._read_version(own.key, reads)
         value = updated(own.key, found.value, decode_steps(own.value))
         if reads is not None:
             self._buffer.write(Mutation(MutationOp.PUT, own.key, value), self._session.limits)
@@ -546,11 +576,15 @@ class AsyncTxn:
                 await self.put_until(own.key, value, found.expire_ms)
         return value
 
-    async def _check_replaced(self, key: bytes) -> None:
-        """Check the bounds of an update that a write is about to replace. The write conflicts if the value changes."""
-        own = self._buffer.written(key)
-        if own is not None and own.op is MutationOp.UPDATE and any(map(has_bounds, decode_steps(own.value))):
-            await self._own_value(own, self._reads)
+    async def _prepare_writes(self, keys: Iterable[bytes]) -> None:
+        """Take the snapshot from which the writes conflict, unless the transaction depends only on guesses. Check the
+        bounds of updates that the writes replace. These writes conflict if the value changes."""
+        if not self._view.ts and not self._view.guesses:
+            await self._view.start()
+        for key in keys if self._has_updates else ():
+            own = self._buffer.written(key)
+            if own is not None and own.op is MutationOp.UPDATE and any(map(has_bounds, decode_steps(own.value))):
+                await self._own_value(own, self._reads)
 
     def _update(self, key: BytesLike, step: Step) -> None:
         self._check_usable()
@@ -592,42 +626,40 @@ class AsyncTxn:
     async def _commit(self) -> None:
         self._check_usable()
         try:
-            while self._before_commit:
-                await self._before_commit.pop(0)()
-            if self._has_updates:
-                await self._evaluate_read_updates()
-            if self._expiry_times:
-                await self._convert_expiry_times()
-            reads = self._refreshed = self._spans_to_refresh() if len(self._buffer) else None
+            terms = await self._complete()
         except BaseException:
             self._outcome = "rolled_back"
             raise
         if not len(self._buffer):
             self._outcome = "committed"
             return
-        parts = self._parts
+        parts, view, reads = self._parts, self._view, self._refreshed
         self._is_committing = True
         machine = CommitMachine(
-            self._buffer.mutations(), self._start_ts, begun_s=self._begun_s, yields=self._yields(), reads=reads
+            self._buffer.mutations(),
+            view.ts,
+            begun_s=view.begun_s,
+            yields=self._yields(),
+            reads=reads,
+            terms=terms,
+            stamp=Stamp.LEADER,
         )
-        if self._expiry_ts:
+        if self._expiry_ts:  # it is new, and a later timestamp would delay the expiry of the values
             machine.set_timestamp(self._expiry_ts, self._net.now())
         try:
             with parts.begin("commit", self._deadline) as ctx:
                 self._check_age()
                 self._prepare_commit(ctx)
-                age_s, pause_s = ctx.started - self._begun_s, ctx.started - self._answered_s
-                may_have_expired = reads is not None and reads.has_expiring_values
-                is_behind = may_have_expired or may_be_behind(self._last_given, age_s=age_s, pause_s=pause_s)
-                # `_expiry_ts` is new, and a later timestamp would delay the expiry of the values.
-                if is_behind and not self._expiry_ts:
-                    machine.set_timestamp(await parts.oracle.get_timestamp(ctx), self._net.now())
                 while not await self._try_commit(ctx, machine):
                     start_ts = await parts.oracle.get_timestamp(ctx)
                     machine = CommitMachine(self._buffer.mutations(), start_ts, begun_s=self._net.now())
-        except ConflictError as conflict:
-            if reads is not None and (scanned := range_with(reads.ranges(), conflict.key)) is not None:
-                conflict.in_range(*scanned)
+        except NokvError as error:
+            if view.guesses and machine.may_have_failed_for_terms:
+                view.refute(getattr(error, "key", machine.primary))
+            if terms.blind and (isinstance(error, UnreachableError) or (machine.failure and is_stale(machine.failure))):
+                parts.oracle.write_ids.drop()
+            if isinstance(error, ConflictError) and reads and (scanned := range_with(reads.ranges(), error.key)):
+                error.in_range(*scanned)
             raise
         finally:
             self._is_committing = False
@@ -635,7 +667,28 @@ class AsyncTxn:
             unknown = machine.phase is Phase.UNKNOWN
             self._outcome = "committed" if machine.committed else "unknown" if unknown else "rolled_back"
             for hook in parts.hooks:
-                hook.commit(self._start_ts, self._outcome, self._net.now() - self._begun_s)
+                hook.commit(view.ts, self._outcome, self._net.now() - view.begun_s)
+
+    async def _complete(self) -> Terms:
+        """Do all that must precede the commit: the last writes, the check of the guesses, and the start timestamp."""
+        view, buffer, terms = self._view, self._buffer, NO_TERMS
+        while self._before_commit:
+            await self._before_commit.pop(0)()
+        if self._has_updates:
+            await self._evaluate_read_updates()
+        reads = self._spans_to_refresh() if len(buffer) else None
+        guessed = len(view.guesses)
+        if guessed and len(buffer) and not self._expiry_times:
+            fits_entry = fits_one_phase(len(buffer), buffer.size_bytes) and (reads is None or reads.fits_entry)
+            terms = await view.terms(buffer.keys(), () if reads is None else reads.spans, fits_entry=fits_entry)
+        elif guessed:
+            await view.check_guesses()
+        await view.start(prefetched=terms.blind)
+        if self._expiry_times:
+            await self._convert_expiry_times()
+        # Guesses that were checked have become reads.
+        self._refreshed = self._spans_to_refresh() if len(view.guesses) < guessed and len(buffer) else reads
+        return terms
 
     async def _try_commit(self, ctx: CallContext, machine: CommitMachine) -> bool:
         """Commit, or return False if the commit must be repeated at a new start timestamp. Updates alone do not depend
@@ -652,7 +705,7 @@ class AsyncTxn:
 
     async def _convert_expiry_times(self) -> None:
         """Give the values of `put_until` the TTL that is left at a new timestamp, which the commit then carries."""
-        with self._begin_call("now") as ctx:
+        with self._view.begin_call("now") as ctx:
             self._expiry_ts = await self._parts.oracle.get_timestamp(ctx)
         for key, (mutation, expire_ms) in self._expiry_times.items():
             if self._buffer.written(key) is mutation:  # otherwise a later write has replaced it
@@ -661,7 +714,7 @@ class AsyncTxn:
 
     def _check_age(self) -> None:
         """The TTL of locks counts from start_ts, so the locks of a very old transaction would expire at once."""
-        ttl_ms = lock_ttl_ms(self._net.now() - self._begun_s, self._buffer.size_bytes)
+        ttl_ms = lock_ttl_ms(self._net.now() - self._view.begun_s, self._buffer.size_bytes)
         limit_ms = self._session.limits.lock_ttl_ms_max
         if ttl_ms > limit_ms:
             raise LimitError("lock_ttl_ms_max", limit_ms, ttl_ms)

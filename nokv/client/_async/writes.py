@@ -15,47 +15,57 @@ write, so the store recognises a repeated request and returns the first outcome.
   attempt had the same timestamp, or is known to have written nothing.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
 import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
 
 from nokv.client._async.commits import Commits
 from nokv.client._async.locks import LockResolver
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.request_sender import RequestSender
-from nokv.client._async.reservations import OLD_NODE_S, Reservations
+from nokv.client._async.reservations import Reservations
 from nokv.client.batching.async_coalescer import AsyncCoalescer
 from nokv.client.batching.async_oracle import AsyncOracle
+from nokv.client.batching.write_ids import is_stale
 from nokv.client.call_context import CallContext, Decode
 from nokv.client.connections.async_net import RenewTimestamp
 from nokv.client.connections.net import BuildBody
 from nokv.client.errors import ConflictError, LimitError, NokvError, UnreachableError
 from nokv.client.limits import Limits
+from nokv.client.older_nodes import UnsupportedError
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.retry import OnRefusal
 from nokv.client.transactions.commit_machine import BATCH_KEYS_MAX
-from nokv.proto.errors import ErrorDetail, InvalidArgument, ServerIsBusy, SnapshotTooOld, UnknownKind
+from nokv.proto.errors import CommitTsTooLow, ErrorDetail, KeyIsLocked, ReadConflict, ServerIsBusy, WriteConflict
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 from nokv.proto.kv import (
-    ORACLE_IS_SILENT,
     OVERTAKEN,
     PLAIN_KINDS,
     AtomicOp,
     AtomicReply,
     AtomicRequest,
+    Condition,
+    ConditionalWriteRequest,
     DeleteRangeReply,
     DeleteRangeRequest,
     GetReply,
     GetRequest,
     Mutation,
+    MutationOp,
     OnePhaseReply,
     OnePhaseRequest,
     ScanReply,
+    SequenceReply,
+    SequenceRequest,
+    Span,
+    are_within,
 )
-from nokv.proto.region import Region
+from nokv.proto.region import Region, RegionEpoch
 
 BATCHED_VALUE_BYTES_MAX: Final = 4096
 """Longer values are not batched: the request adds little to their cost, and messages stay short."""
@@ -63,13 +73,14 @@ DELETE_PAGE_KEYS: Final = 1000
 """Keys that one log entry deletes. This takes about 20 ms on each replica. Stores may stop earlier."""
 CLEANUP_POLL_S: Final = 0.01
 """How often a large write checks whether its locks are gone."""
-SILENT_ORACLE_S: Final = 2.0
-"""How long writes are plain after a leader has got no timestamp: about the time that group 0 needs for an election."""
 
 _PREFETCHED_KINDS: Final = {plain: prefetched for prefetched, plain in PLAIN_KINDS.items()}
 _decode_one_phase: Final = msgspec.msgpack.Decoder(OnePhaseReply).decode
 _decode_atomic: Final = msgspec.msgpack.Decoder(AtomicReply).decode
 _decode_delete_range: Final = msgspec.msgpack.Decoder(DeleteRangeReply).decode
+_CONDITIONAL: Final = int(Kind.KV_CONDITIONAL_WRITE)
+_SEQUENCE: Final = int(Kind.KV_SEQUENCE)
+_decode_sequence: Final = msgspec.msgpack.Decoder(SequenceReply).decode
 _decode_get: Final = msgspec.msgpack.Decoder(GetReply).decode
 
 T = TypeVar("T")
@@ -98,10 +109,6 @@ class _Attempts:
         self.key = key
         self.has_ttl = has_ttl
         self.start_ts = Ts(0)
-
-
-class _PrefetchRefusedError(Exception):
-    """A leader has refused a write only because it is prefetched."""
 
 
 def _last_mutations(writes: Sequence[PendingWrite]) -> Sequence[Mutation]:
@@ -233,6 +240,44 @@ class Writes:
             name_write(error, key, write.start_ts)
             raise
 
+    async def write_if(self, ctx: CallContext, write: PendingWrite, conditions: tuple[Condition, ...]) -> Ts:
+        """Commit mutations in one request if the conditions hold. Returns the commit timestamp, or 0.
+
+        Raises:
+            NokvError: see RequestSender.call.
+        """
+        spans = [*[(mutation.key, None) for mutation in write.mutations], *[one.span for one in conditions]]
+
+        def request_for(epoch: RegionEpoch) -> ConditionalWriteRequest:
+            return ConditionalWriteRequest(epoch, write.mutations, write.start_ts, True, conditions=conditions)
+
+        reply = await self._at_once(ctx, _CONDITIONAL, write, spans, request_for, _decode_one_phase)
+        return reply if isinstance(reply, int) else reply.commit_ts
+
+    async def sequence(self, ctx: CallContext, request: SequenceRequest) -> SequenceReply | None:
+        """Send a request that lacks its epoch and start_ts. None: it has no effect.
+
+        Raises:
+            NokvError: see RequestSender.call.
+        """
+        write = PendingWrite(Mutation(MutationOp.LOCK, request.receipt))
+
+        def request_for(epoch: RegionEpoch) -> SequenceRequest:
+            return replace(request, epoch=epoch, start_ts=write.start_ts)
+
+        reply = await self._at_once(ctx, _SEQUENCE, write, request.spans, request_for, _decode_sequence)
+        if isinstance(reply, int):
+            return SequenceReply(reply, None) if reply else None
+        return reply
+
+    async def settle(self, ctx: CallContext, write: PendingWrite) -> Ts:
+        """The commit timestamp of a write whose call has ended. 0: it was not applied and never will be.
+
+        Raises:
+            NokvError: see RequestSender.call.
+        """
+        return await self._find_outcome(ctx, (write.mutations[0].key,), write.start_ts) if write.start_ts else Ts(0)
+
     async def delete_range(self, begin: Callable[[str], CallContext], wanted: KeyRange) -> int:
         """Delete the keys that the range has at one timestamp and that are not written after it. Returns their number.
 
@@ -295,8 +340,48 @@ class Writes:
         try:
             return (await self._commit(ctx, Kind.KV_ONE_PHASE, write, build, _decode_one_phase, on_refusal)).commit_ts
         except ManyRegionsError:
-            if ctx.maybe_applied and (commit_ts := await self._find_outcome(ctx, writes, write.start_ts)):
+            keys = (one.mutations[0].key for one in writes)
+            if ctx.maybe_applied and (commit_ts := await self._find_outcome(ctx, keys, write.start_ts)):
                 return commit_ts
+            raise
+
+    async def _at_once(
+        self,
+        ctx: CallContext,
+        kind: int,
+        write: PendingWrite,
+        spans: list[Span],
+        request_for: Callable[[RegionEpoch], Struct],
+        decode: Decode[T],
+    ) -> T | Ts:
+        """Send a write that only one stamped request can express. If that request is refused or no longer possible,
+        this returns the result of `settle`, and a transaction may do the work instead."""
+        may_succeed_later = False
+
+        def build(region: Region) -> bytes:
+            if not are_within(spans, region.start, region.end):
+                raise UnsupportedError
+            return encode_body(request_for(region.epoch))
+
+        def check(detail: ErrorDetail) -> None:
+            nonlocal may_succeed_later
+            may_succeed_later |= isinstance(detail, KeyIsLocked | CommitTsTooLow)
+            if isinstance(detail, CommitTsTooLow | WriteConflict | ReadConflict):
+                raise UnsupportedError
+            self._check_prefetched(ctx, kind, None, detail)
+
+        if not self._sender.older_nodes.allows(kind):
+            return Ts(0)
+        write.start_ts = self._ids.take() or await self._oracle.get_timestamp(ctx, refill=True)
+        try:
+            try:
+                return await self._send(ctx, kind, write.mutations[0].key, build, decode, check)
+            except UnsupportedError:
+                return await self.settle(ctx, write) if ctx.maybe_applied or may_succeed_later else Ts(0)
+        except NokvError as error:
+            if isinstance(error, UnreachableError):
+                self._ids.drop()
+            write.identify(ctx.failed(error))
             raise
 
     async def _commit(
@@ -310,14 +395,16 @@ class Writes:
     ) -> T:
         """Send a write that has read nothing until it has a result: first with a prefetched start timestamp if there is
         one, then with new ones."""
-        write.start_ts, has_conflicted = self._ids.take(), False
+        stamped = _PREFETCHED_KINDS[kind]
+        may_prefetch = self._sender.older_nodes.allows(stamped)
+        write.start_ts, has_conflicted = self._ids.take() if may_prefetch else Ts(0), False
         if not write.start_ts:
-            write.start_ts = await self._oracle.get_timestamp(ctx, refill=True)
+            write.start_ts = await self._oracle.get_timestamp(ctx, refill=may_prefetch)
         else:
-            refused = partial(self._check_prefetched, ctx, on_refusal)
+            refused = partial(self._check_prefetched, ctx, stamped, on_refusal)
             try:
-                return await self._send(ctx, _PREFETCHED_KINDS[kind], write.key, build, decode, refused)
-            except _PrefetchRefusedError:
+                return await self._send(ctx, stamped, write.key, build, decode, refused)
+            except UnsupportedError:
                 pass
             except ConflictError as conflict:
                 has_conflicted = True
@@ -341,25 +428,22 @@ class Writes:
                 await self._pause_before_retry(ctx, conflict)
             write.start_ts = await self._oracle.get_timestamp(ctx)
 
-    def _check_prefetched(self, ctx: CallContext, on_refusal: OnRefusal | None, detail: ErrorDetail) -> None:
+    def _check_prefetched(self, ctx: CallContext, kind: int, on_refusal: OnRefusal | None, detail: ErrorDetail) -> None:
         """See OnRefusal.
 
         Raises:
-            _PrefetchRefusedError: the write may succeed if the client asks the oracle itself.
+            UnsupportedError: the write may succeed if the client asks the oracle itself.
         """
         if on_refusal is not None:
             on_refusal(detail)
-        if isinstance(detail, UnknownKind):
-            self._ids.drop(OLD_NODE_S)
-        elif isinstance(detail, ServerIsBusy) and detail.reason == ORACLE_IS_SILENT:
-            self._ids.drop(SILENT_ORACLE_S)
-        elif isinstance(detail, SnapshotTooOld) or (isinstance(detail, InvalidArgument) and detail.field == "start_ts"):
-            self._ids.drop()  # the oracle's clock has jumped, or the cluster was founded again
+        self._sender.older_nodes.check(kind, detail)
+        if is_stale(detail):
+            self._ids.drop()
             if ctx.maybe_applied:
                 return  # the region cannot tell the outcome of the earlier attempt
         elif not (isinstance(detail, ServerIsBusy) and detail.reason == OVERTAKEN):
             return
-        raise _PrefetchRefusedError
+        raise UnsupportedError
 
     async def _continue_plain(self, ctx: CallContext, write: _Attempts) -> None:
         """Prepare a prefetched write for attempts whose leader does not ask the oracle.
@@ -387,13 +471,13 @@ class Writes:
         keys = [mutation.key for write in pending_writes() for mutation in write.mutations]
         return dict.fromkeys(keys, await self._one_phase(ctx, pending_writes, on_refusal))
 
-    async def _find_outcome(self, ctx: CallContext, writes: Sequence[PendingWrite], start_ts: Ts) -> Ts:
+    async def _find_outcome(self, ctx: CallContext, keys: Iterable[bytes], start_ts: Ts) -> Ts:
         """The commit timestamp of a one-phase request that cannot be repeated. 0: it was not applied and never will be.
 
         A key of each call is checked, because another user may have committed one of them with the same start_ts.
         """
         now_ts, commit_ts = await self._oracle.get_timestamp(ctx), Ts(0)
-        for key in dict.fromkeys(write.mutations[0].key for write in writes):
+        for key in dict.fromkeys(keys):
             status = await self._resolver.ask(
                 ctx, primary=key, start_ts=start_ts, read_ts=Ts(0), now_ts=now_ts, rollback_if_missing=True
             )

@@ -18,17 +18,17 @@ from typing import Final
 import msgspec
 
 from nokv.client._sync.locks import LockResolver
-from nokv.client._sync.request_sender import RequestSender
+from nokv.client._sync.request_sender import Locate, RequestSender
 from nokv.client.batching.blocking_coalescer import BlockingCoalescer
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.net import Request
 from nokv.client.errors import LimitError, SnapshotTooOldError
 from nokv.client.fences import Fences
+from nokv.client.lookup import Found
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.retry import OnRefusal
 from nokv.client.timestamps import refuse_before_origin
-from nokv.client.transactions.read_set import ReadSet
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail, InvalidArgument, KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
@@ -107,7 +107,7 @@ class Reads:
         assert ts != LATEST
         found = self.read_version(ctx, key, ts)
         if found.value is None:
-            self._check_history(ctx, ts)
+            self.check_history(ctx, ts)
         return found
 
     def read_version(
@@ -130,29 +130,32 @@ class Reads:
             key,
             build,
             _decode_get,
-            resolve_lock=self._resolve_at_timestamp,
+            resolve_lock=self.resolve_lock,
             follower_first=mode is _FOLLOWER,
         )
 
-    def _resolve_at_timestamp(self, ctx: CallContext, lock: KeyIsLocked) -> float:
+    def resolve_lock(self, ctx: CallContext, lock: KeyIsLocked) -> float:
         """Resolve a lock, and continue a read at LATEST at a new timestamp, which later locks do not block."""
         ctx.read_ts = ctx.read_ts or self._oracle.get_timestamp(ctx)
         return self._resolver.resolve_one(ctx, lock)
 
-    def get_many(
-        self, ctx: CallContext, keys: Sequence[bytes], ts: Ts, reads: ReadSet | None = None
-    ) -> dict[bytes, bytes]:
-        """The values of distinct keys, in the order of `keys`. Keys without a value are missing.
+    def read_keys(self, ctx: CallContext, keys: Sequence[bytes], found: Found) -> None:
+        """Add distinct keys to `found`, at its timestamp.
 
-        All regions are asked at the same time. Refused requests are also retried in parallel. The keys are added to
-        `reads`.
+        All regions are asked at the same time. Refused requests are also retried in parallel.
 
         Raises:
             NokvError: see RequestSender.call.
         """
+        ts, _pairs, values, expiries = found
         assert ts != LATEST
         ctx.read_ts = ts
-        found: dict[bytes, bytes | None] = {}
+        if len(keys) == 1:
+            version = self.get_version(ctx, keys[0], ts)
+            values[keys[0]] = version.value
+            if version.expire_ms:
+                expiries[keys[0]] = version.expire_ms
+            return
         missing = list(keys)
         size = min(BATCH_KEYS, self._session.limits.batch_keys_max)
         while missing:
@@ -162,10 +165,10 @@ class Reads:
             for (route, store_id, group), answer in answers:
                 if answer[0] == Kind.OK:
                     reply = ctx.decode(_decode_batch, answer[1])
-                    found.update(zip(group, reply.values, strict=True))
-                    if reads is not None:
-                        for key, expire_ms in zip_longest(group, reply.expires):  # older nodes send no expiries
-                            reads.add_key(key, 0 if found[key] is None else expire_ms)
+                    values.update(zip(group, reply.values, strict=True))
+                    for key, expire_ms in zip_longest(group, reply.expires):  # older nodes send no expiries
+                        if expire_ms != 0 and values[key] is not None:
+                            expiries[key] = expire_ms
                     continue
                 missing += group
                 try:
@@ -179,28 +182,8 @@ class Reads:
                     size = min(size, len(group) // 2)  # the values did not fit into one reply
             if missing and delay_s:
                 self._sender.pause(ctx, delay_s)
-        if None in found.values():
-            self._check_history(ctx, ts)
-        return {key: value for key in keys if (value := found[key]) is not None}
-
-    def get_all(
-        self,
-        begin: Callable[[str], CallContext],
-        keys: Sequence[bytes],
-        ts: Ts | None = None,
-        reads: ReadSet | None = None,
-    ) -> dict[bytes, bytes]:
-        """As `get_many`, for any number of keys, at a new timestamp if none is given. Each batch has its own deadline.
-
-        Raises:
-            NokvError: see RequestSender.call.
-        """
-        found: dict[bytes, bytes] = {}
-        for at in range(0, max(1, len(keys)), CALL_KEYS):
-            with begin("get_many") as ctx:
-                ts = ts or self._timestamp_and_origin(ctx)
-                found.update(self.get_many(ctx, keys[at : at + CALL_KEYS], ts, reads))
-        return found
+        if None in values.values():
+            self.check_history(ctx, ts)
 
     def scan_page(self, ctx: CallContext, cursor: Cursor, *, limit: int, ts: Ts, keys_only: bool) -> ScanReply:
         """Read the next page, up to `limit` pairs of one region, and advance the cursor.
@@ -217,17 +200,20 @@ class Reads:
             request = ScanRequest(region.epoch, requested.start, requested.end, limit, ts, cursor.reverse, keys_only)
             return encode_body(request)
 
-        locate = self._cache.lookup_below if cursor.reverse else self._cache.lookup
-        at = cursor.end if cursor.reverse else cursor.start
+        locate, at = self.next_region(cursor)
         reply = self._sender.call(
             ctx, Kind.KV_SCAN, locate, at, build, _decode_scan, resolve_lock=self._resolver.resolve_one
         )
         if not reply.pairs:
-            self._check_history(ctx, ts)
+            self.check_history(ctx, ts)
         cursor.advance(requested, reply)
         return reply
 
-    def _check_history(self, ctx: CallContext, ts: Ts) -> None:
+    def next_region(self, cursor: Cursor) -> tuple[Locate, bytes]:
+        """How to find the region at which a scan continues."""
+        return (self._cache.lookup_below, cursor.end) if cursor.reverse else (self._cache.lookup, cursor.start)
+
+    def check_history(self, ctx: CallContext, ts: Ts) -> None:
         """Check that a read which has found nothing was answered by the cluster that issued `ts`.
 
         Only a new connection can lead to another cluster, so the oracle is asked at most once for each connection.
@@ -237,10 +223,10 @@ class Reads:
             NokvError: the oracle does not answer.
         """
         if self._session.handshakes != self._checked_handshakes:
-            self._timestamp_and_origin(ctx)
+            self.new_timestamp(ctx)
         refuse_before_origin(ts, self._oracle.origin)
 
-    def _timestamp_and_origin(self, ctx: CallContext) -> Ts:
+    def new_timestamp(self, ctx: CallContext) -> Ts:
         """A new timestamp. Its reply also names the origin that holds for all connections so far."""
         handshakes = self._session.handshakes
         ts = self._oracle.get_timestamp(ctx)

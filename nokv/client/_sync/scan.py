@@ -13,9 +13,12 @@ A range may be larger than memory, and the first pair should not wait for the la
 from collections import deque
 from collections.abc import Iterator, Awaitable, Callable
 from copy import copy
+from functools import partial
 
+from nokv.client._sync.enclosing import start_enclosing
 from nokv.client._sync.protected_timestamps import Holds
 from nokv.client._sync.reads import Reads
+from nokv.client._sync.txn_view import TxnParts, TxnView
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import current_owner
@@ -23,7 +26,7 @@ from nokv.client.errors import WrongThreadError
 from nokv.client.results import KV, pairs_of
 from nokv.client.routing.key_range import Cursor, KeyRange, successor
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
-from nokv.client.transactions.write_buffer import WriteBuffer, value_of
+from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation
 
@@ -84,6 +87,7 @@ class Scan(Iterator[KV]):
         try:
             with self._begin("scan") as ctx:
                 if self._ts is None:
+                    start_enclosing()
                     self._ts = self._oracle.get_timestamp(ctx)
                     if self._protected is not None:
                         self._protected.protect(self, self._ts)
@@ -103,10 +107,6 @@ class Scan(Iterator[KV]):
             self._protected.release(self)
 
 
-def _written_value(mutation: Mutation) -> bytes | None:
-    return value_of(mutation)
-
-
 class TxnScan(Iterator[KV]):
     """The result of a transaction's `scan`, for `for` in the thread of the transaction, while that is open.
 
@@ -115,19 +115,17 @@ class TxnScan(Iterator[KV]):
 
     def __init__(
         self,
-        begin: Callable[[str], CallContext],
-        reads: Reads,
-        oracle: BlockingOracle,
+        view: TxnView,
+        parts: TxnParts,
         buffer: WriteBuffer,
         use: Callable[[], None],
         wanted: KeyRange,
         *,
-        ts: Ts,
         limit: int | None,
         reverse: bool,
         keys_only: bool,
         page: int,
-        own_value: Callable[[Mutation], bytes | None] = _written_value,
+        own_value: Callable[[Mutation], bytes | None],
         reads_of_txn: ReadSet | None = None,
     ) -> None:
         """`use` raises an error if the transaction has ended or belongs to another task. `own_value` returns the value
@@ -142,12 +140,22 @@ class TxnScan(Iterator[KV]):
         self._reverse = reverse
         self._keys_only = keys_only
         # Each delete of the transaction may hide a stored pair, so request one extra pair per delete.
-        page = page if limit is None else min(page, limit + len(buffer))
-        self._stored = Scan(
-            begin, reads, oracle, wanted, ts=ts, limit=None, reverse=reverse, keys_only=keys_only, page=page
+        page = page if limit is None else min(page, limit + buffer.deletes_in(wanted, reverse=reverse, limit=page))
+        self._view = view
+        self._scan_at = partial(
+            Scan,
+            view.begin_call,
+            parts.reads,
+            parts.oracle,
+            wanted,
+            limit=None,
+            reverse=reverse,
+            keys_only=keys_only,
+            page=page,
         )
 
         # Volatile
+        self._stored: Scan | None = None
         self._wanted = wanted
         self._left = limit
         self._peeked: KV | None = None
@@ -174,6 +182,9 @@ class TxnScan(Iterator[KV]):
     def _peek(self) -> KV | None:
         """The next stored pair, or None after the last one."""
         if self._peeked is None and not self._exhausted:
+            if self._stored is None:
+                self._view.start()
+                self._stored = self._scan_at(ts=self._view.ts)
             try:
                 self._peeked = next(self._stored)
             except StopIteration:
@@ -186,8 +197,6 @@ class TxnScan(Iterator[KV]):
             assert stored is not None
             self._peeked = None
             self._continue_after(stored.key)
-            if stored.expire_ms:
-                self._scanned.has_expiring_values = True
             return stored
         value = self._own_value(own)
         if stored is not None and stored.key == own.key:

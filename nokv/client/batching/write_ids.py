@@ -10,7 +10,6 @@ leader gets the time of the commit from the oracle. So the write needs one messa
   than it would without blocks.
 """
 
-import math
 import time
 from collections import deque
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from typing import Final
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import Session
 from nokv.proto.control import TsoReply
+from nokv.proto.errors import ErrorDetail, InvalidArgument, SnapshotTooOld
 from nokv.proto.ids import Ts
 
 BLOCK_SIZE: Final = 128
@@ -28,6 +28,11 @@ AGE_S_MAX: Final = 10.0
 """How long a block is used."""
 LIFETIME_SHARE: Final = 0.1
 """A block is used for at most this share of `gc.lifetime_ms`. The rest is left for the retries of its writes."""
+
+
+def is_stale(detail: ErrorDetail) -> bool:
+    """Whether a write was refused for its start_ts: the oracle's clock has jumped, or the cluster was founded again."""
+    return isinstance(detail, SnapshotTooOld) or (isinstance(detail, InvalidArgument) and detail.field == "start_ts")
 
 
 class Block:
@@ -51,7 +56,6 @@ class WriteIds(Forkable):
         self._session = session
         self._clock = time.time if clock is None else clock
         self._block = Block(None, 0, 0.0)
-        self._pause = (-math.inf, -math.inf)
         self.begin_anew()
         restart_after_fork(self)
 
@@ -72,10 +76,9 @@ class WriteIds(Forkable):
         except IndexError:
             return Ts(0)
 
-    def new_block(self) -> Block | None:
-        """An empty block for a request that is about to be sent. None during a pause."""
-        now, (begin, end) = self._clock(), self._pause
-        return None if begin <= now < end else Block(self._generation, self._session.handshakes, now)
+    def new_block(self) -> Block:
+        """An empty block for a request that is about to be sent."""
+        return Block(self._generation, self._session.handshakes, self._clock())
 
     def fill(self, block: Block, reply: TsoReply, used: int) -> None:
         """Continue with the timestamps of a reply, except for the first `used` ones."""
@@ -83,9 +86,6 @@ class WriteIds(Forkable):
         block.unused.extend(range(first + used * step, first + reply.count * step, step))
         self._block = block
 
-    def drop(self, pause_s: float = 0.0) -> None:
-        """Stop using the block, and fetch no other for `pause_s` seconds."""
+    def drop(self) -> None:
+        """Stop using the block."""
         self.begin_anew()
-        if pause_s:
-            now = self._clock()
-            self._pause = (now, now + pause_s)

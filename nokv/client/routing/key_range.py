@@ -12,6 +12,7 @@ from nokv.client.errors import ProtocolError, UsageError
 from nokv.client.limits import BytesLike, checked_bound
 from nokv.proto.kv import ScanReply
 from nokv.proto.region import Region
+from nokv.proto.region import prefix_end as prefix_end
 
 
 class ManyRegionsError(Exception):
@@ -21,12 +22,6 @@ class ManyRegionsError(Exception):
 def successor(key: bytes) -> bytes:
     """The smallest key above `key`."""
     return key + b"\0"
-
-
-def prefix_end(prefix: bytes) -> bytes:
-    """The smallest key above all keys with this prefix. b"" if there is none (no prefix, or only 0xff bytes)."""
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes((kept[-1] + 1,)) if kept else b""
 
 
 class KeyRange(Struct, frozen=True):

@@ -16,6 +16,9 @@ A transaction may have *updates*, which are evaluated at the commit, and reads t
 all of these lie in the primary's region, the one-phase request includes them. Otherwise the commit has two phases: it
 locks the updates before the other keys, and refreshes the reads between TIMESTAMP and COMMIT.
 
+**The commit timestamp** is above a timestamp that the oracle has issued after the commit was called. In one phase, the
+leader takes that timestamp after the request has arrived. In two phases, the client takes it after the last prewrite.
+
 States::
 
     ONE_PHASE ── committed ──► COMMIT_SECONDARIES (none: DONE)
@@ -62,9 +65,11 @@ Invariants:
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from enum import IntEnum
+from enum import Enum, IntEnum
+from itertools import chain
 from typing import Final, NamedTuple
 
+from nokv.client.batching.write_ids import is_stale
 from nokv.client.limits import EXPIRY_TS_AGE_S_MAX
 from nokv.client.transactions.read_set import ReadSpans, range_with
 from nokv.client.transactions.refresh_progress import RefreshProgress
@@ -96,6 +101,8 @@ from nokv.proto.kv import (
     CheckTxnStatusRequest,
     CommitReply,
     CommitRequest,
+    Condition,
+    ConditionalWriteRequest,
     ExtendedOnePhaseRequest,
     Mutation,
     MutationOp,
@@ -174,10 +181,39 @@ _PREWRITES: Final = (_PREWRITE, _PREWRITE_UPDATES)
 _EXTENDED_ONE_PHASE: Final = int(Kind.KV_EXTENDED_ONE_PHASE)
 _REFRESH: Final = int(Kind.KV_REFRESH)
 _ONE_PHASE: Final = int(Kind.KV_ONE_PHASE)
+_STAMPED_ONE_PHASE: Final = int(Kind.KV_ONE_PHASE_PREFETCHED)
+_CONDITIONAL: Final = int(Kind.KV_CONDITIONAL_WRITE)
+_ONE_PHASE_KINDS: Final = (_ONE_PHASE, _EXTENDED_ONE_PHASE, _STAMPED_ONE_PHASE, _CONDITIONAL)
 _COMMIT: Final = int(Kind.KV_COMMIT)
 _ROLLBACK: Final = int(Kind.KV_BATCH_ROLLBACK)
 _STATUS: Final = int(Kind.KV_CHECK_TXN_STATUS)
 _CONFLICTS: Final = (WriteConflict, AlreadyExists, ReadConflict)
+
+
+class Stamp(Enum):
+    """Who takes the timestamp above which a one-phase request commits."""
+
+    LEADER = "the leader, after the request has arrived"
+    CLIENT = "the client, before its next request"
+    TAKEN = "the client has taken it since the commit was called"
+
+
+class Terms(NamedTuple):
+    """What must hold at a commit, besides its reads. Otherwise the commit fails with ReadConflict."""
+
+    conditions: tuple[Condition, ...] = ()
+    commit_before: Ts = Ts(0)
+    """The commit timestamp is below this one. 0: no limit."""
+    blind: bool = False
+    """The transaction has no snapshot, and its start_ts only identifies it."""
+
+    @property
+    def need_one_request(self) -> bool:
+        """Whether only a single stamped request can commit the transaction."""
+        return self.blind or bool(self.conditions)
+
+
+NO_TERMS: Final = Terms()
 
 KeyGroup = tuple[RegionRoute, Sequence[bytes]]
 """Keys of one region."""
@@ -203,6 +239,11 @@ def lock_ttl_ms(elapsed_s: float, size_bytes: int) -> int:
     if size_bytes > LARGE_TXN_BYTES:
         base_ms = min(LOCK_TTL_MS_MAX, LOCK_TTL_MS * 2 * (size_bytes / LARGE_TXN_BYTES) ** 0.5)
     return int(elapsed_s * 1000 + base_ms)
+
+
+def fits_one_phase(keys: int, size_bytes: int) -> bool:
+    """Whether one request may commit this many keys and bytes."""
+    return keys <= ONE_PHASE_KEYS_MAX and size_bytes <= ONE_PHASE_BYTES_MAX
 
 
 def _is_failed_update(detail: ErrorDetail) -> bool:
@@ -236,7 +277,6 @@ class CommitMachine:
         "_round_s",
         "_size_bytes",
         "_timestamp_s",
-        "_timestamp_too_low",
         "_updates",
         "_was_refused",
         "_younger_locks",
@@ -247,7 +287,9 @@ class CommitMachine:
         "phase",
         "primary",
         "reservation_met",
+        "stamp",
         "start_ts",
+        "terms",
         "yields",
     )
 
@@ -259,6 +301,8 @@ class CommitMachine:
         begun_s: float,
         yields: bool = False,
         reads: ReadSpans | None = None,
+        terms: Terms = NO_TERMS,
+        stamp: Stamp = Stamp.TAKEN,
     ) -> None:
         """Begin the commit of mutations of distinct keys. At least one of them must lock its key.
 
@@ -275,6 +319,7 @@ class CommitMachine:
         self._all_keys_lock = True
         self._has_expiring_values = False
         self._reads: Final = reads
+        self.terms: Final = terms
         self._updates: dict[bytes, None] = {}
         self.primary = b""
         for mutation in mutations:
@@ -294,7 +339,8 @@ class CommitMachine:
         assert self.primary
 
         # Volatile
-        small = len(self._mutations) <= ONE_PHASE_KEYS_MAX and self._size_bytes <= ONE_PHASE_BYTES_MAX
+        small = fits_one_phase(len(self._mutations), self._size_bytes)
+        assert small or not terms.need_one_request
         self.phase = Phase.ONE_PHASE if small else Phase.PREWRITE
         self.commit_ts = Ts(0)
         self.failure: ErrorDetail | None = None
@@ -321,7 +367,7 @@ class CommitMachine:
         self._one_phase_may_succeed = False
         """Whether a one-phase request was refused for a reason that may pass."""
         self._needs_two_phases = reads is not None and not reads.fits_entry
-        self._timestamp_too_low = False
+        self.stamp = stamp
         self._prewrite_unanswered = False
         self._refresh: RefreshProgress | None = None
         self._failed_update: ErrorDetail | None = None
@@ -359,7 +405,23 @@ class CommitMachine:
     @property
     def has_only_updates(self) -> bool:
         """Whether the commit has no other writes and no reads, so that nothing conflicts with it."""
-        return len(self._updates) == len(self._mutations) and self._reads is None
+        return len(self._updates) == len(self._mutations) and self._reads is None and self.terms == NO_TERMS
+
+    @property
+    def may_have_failed_for_terms(self) -> bool:
+        """Whether the commit has written nothing, and might have succeeded with reads instead of its terms."""
+        if self.failure is None or self.committed or self.phase is Phase.UNKNOWN:
+            return False
+        if isinstance(self.failure, ReadConflict):
+            return self.failure.key in (self.primary, *(condition.key for condition in self.terms.conditions))
+        may_pass = isinstance(self.failure, WriteConflict | KeyIsLocked) or is_stale(self.failure)
+        return isinstance(self.failure, RolledBack) or (self.terms.blind and may_pass)
+
+    @property
+    def stamped_kind(self) -> int:
+        """The kind of the one-phase request if the leader takes the timestamp."""
+        is_plain = self._reads is None and not self._updates and self.terms == NO_TERMS
+        return _STAMPED_ONE_PHASE if is_plain else _CONDITIONAL
 
     def keys(self) -> Sequence[bytes]:
         """The keys whose regions `requests` needs."""
@@ -373,8 +435,10 @@ class CommitMachine:
         The lifetime of an expiring value begins at the commit, and a one-phase commit may count it from the timestamp
         that the request carries. So this timestamp is renewed when it is too old, unless reads or updates depend on it.
         """
-        if self.phase is Phase.TIMESTAMP or self._timestamp_too_low:
+        if self.phase is Phase.TIMESTAMP or (self.stamp is Stamp.CLIENT and self.phase <= Phase.PREWRITE_OTHERS):
             return True
+        if self.stamp is Stamp.LEADER:
+            return False
         if self._refresh is not None or (self._updates and self.phase is Phase.COMMIT):
             return False
         return self._has_expiring_values and now_s > self._timestamp_s + EXPIRY_TS_AGE_S_MAX
@@ -443,6 +507,9 @@ class CommitMachine:
         if may_have_effect:
             self.phase = Phase.CHECK_STATUS
             return [self._request(_STATUS, route, (self.primary,))]
+        if self.terms.need_one_request:
+            self.failure, self.phase = ReadConflict(self.primary, self.start_ts), Phase.DONE
+            return []
         if self._prewritten or not can_decide:
             self._change_to_two_phases()
             return self._prewrites(groups, now_s)
@@ -455,16 +522,22 @@ class CommitMachine:
         """Whether one log entry of the region can evaluate all updates and refresh all reads."""
         if self._needs_two_phases or (self._updates and not region.covers_all(tuple(self._updates))):
             return False
-        return self._reads is None or are_within(self._reads.spans, region.start, region.end)
+        if self.terms != NO_TERMS and self.stamp is not Stamp.LEADER:
+            return False
+        spans = chain(self._reads.spans if self._reads else (), (one.span for one in self.terms.conditions))
+        return are_within(spans, region.start, region.end)
 
     def _decision(self, route: RegionRoute, keys: tuple[bytes, ...]) -> RegionRequest:
         epoch, mutations = route.region.epoch, tuple(map(self._mutations.__getitem__, keys))
-        if self._reads is None and not self._updates:
-            request = OnePhaseRequest(epoch, mutations, self.start_ts, False, self._min_commit_ts)
-            return RegionRequest(_ONE_PHASE, route, keys, request)
+        kind, terms, is_stamped = self.stamped_kind, self.terms, self.stamp is Stamp.LEADER
+        common = epoch, mutations, self.start_ts, terms.blind, self._min_commit_ts
+        if kind == _STAMPED_ONE_PHASE:
+            return RegionRequest(kind if is_stamped else _ONE_PHASE, route, keys, OnePhaseRequest(*common))
         spans = () if self._reads is None else self._reads.spans
-        request = ExtendedOnePhaseRequest(epoch, mutations, self.start_ts, False, self._min_commit_ts, spans)
-        return RegionRequest(_EXTENDED_ONE_PHASE, route, keys, request)
+        if not is_stamped:
+            return RegionRequest(_EXTENDED_ONE_PHASE, route, keys, ExtendedOnePhaseRequest(*common, spans))
+        request = ConditionalWriteRequest(*common, spans, terms.conditions, terms.commit_before)
+        return RegionRequest(kind, route, keys, request)
 
     def _takes_long(self, now_s: float) -> bool:
         """Whether locks outside the primary's region need a heartbeat, which only a locked primary can have."""
@@ -554,7 +627,7 @@ class CommitMachine:
     def set_timestamp(self, ts: Ts, now_s: float) -> None:
         """Take a new timestamp of the oracle; see `needs_timestamp`. The transaction commits at it or above it."""
         self._min_commit_ts = max(self._min_commit_ts, ts)
-        self._timestamp_s, self._timestamp_too_low = now_s, False
+        self._timestamp_s, self.stamp = now_s, Stamp.TAKEN
         if self.phase is Phase.TIMESTAMP:
             assert ts > self.start_ts
             # Normally `ts` is above the min_commit_ts of the prewrites. A read at a timestamp in the future can push
@@ -570,6 +643,8 @@ class CommitMachine:
                 self.phase, self._refresh = Phase.REFRESH, RefreshProgress(self._reads.spans)
         elif self.phase is Phase.COMMIT and not self.may_be_committed:
             self.commit_ts = self._min_commit_ts
+        if 0 < self.terms.commit_before <= self.commit_ts and self.is_open:
+            self._fail(ReadConflict(self.primary, self.start_ts))
 
     def sent(self, request: RegionRequest) -> None:
         """Record that the request is being sent and may have an effect from now on."""
@@ -640,7 +715,7 @@ class CommitMachine:
         if REMEDY[type(detail)] in (Remedy.REROUTE, Remedy.BACK_OFF) or isinstance(detail, DeadlineExceeded):
             return False
         match request.kind:
-            case Kind.KV_ONE_PHASE | Kind.KV_EXTENDED_ONE_PHASE:
+            case kind if kind in _ONE_PHASE_KINDS:
                 self._one_phase_refused(detail)
             case Kind.KV_PREWRITE | Kind.KV_PREWRITE_UPDATES:
                 self._prewrite_refused(detail)
@@ -691,7 +766,7 @@ class CommitMachine:
     def _decides(self, request: RegionRequest) -> bool:
         """Whether executing the request commits the transaction."""
         kind = request.kind
-        return kind in (_ONE_PHASE, _EXTENDED_ONE_PHASE) or (kind == _COMMIT and self.phase is Phase.COMMIT)
+        return kind in _ONE_PHASE_KINDS or (kind == _COMMIT and self.phase is Phase.COMMIT)
 
     def _decided(self, commit_ts: Ts) -> None:
         self.commit_ts = commit_ts
@@ -738,11 +813,14 @@ class CommitMachine:
             self._met(detail)
             return
         if isinstance(detail, CommitTsTooLow):
-            self._one_phase_may_succeed = self._timestamp_too_low = True
+            self._one_phase_may_succeed = True
+            self.stamp = Stamp.LEADER if self.stamp is Stamp.LEADER else Stamp.CLIENT
             return
         if isinstance(detail, LimitExceeded) and detail.what == REFRESH_LIMIT:
             self._one_phase_may_succeed = self._needs_two_phases = True
-            if not self.may_be_committed:  # otherwise the next request asks for the status
+            if not (
+                self.may_be_committed or self.terms.need_one_request
+            ):  # otherwise the next request asks for the status
                 self._change_to_two_phases()
             return
         if isinstance(detail, _CONFLICTS) or _is_failed_update(detail):

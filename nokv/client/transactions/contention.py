@@ -86,7 +86,10 @@ class Reservation:
 
     def add_conflict(self, key: bytes, written: Iterable[bytes], start_ts: Ts, attempt_s: float) -> None:
         """Record an attempt that has failed because of `key`. The next attempt probably writes the same keys."""
-        wanted = chain((key,) if key else (), sorted(written), self.keys)
+        written = sorted(written)
+        # One change of a key that many transactions only read must not make their next attempts take turns.
+        is_wanted = key and (self.priority or key in written or not written)
+        wanted = chain((key,) if is_wanted else (), written, self.keys)
         self.keys = tuple(islice(dict.fromkeys(wanted), RESERVED_KEYS_MAX))
         self.priority = self.priority or start_ts
         self.attempt_s = attempt_s

@@ -36,7 +36,7 @@ def checked_isolation(isolation: object) -> Isolation:
 class ScannedRange:
     """The part of its range that a scan has read."""
 
-    __slots__ = ("_reverse", "_wanted", "has_expiring_values", "pairs", "reached")
+    __slots__ = ("_reverse", "_wanted", "pairs", "reached")
 
     def __init__(self, wanted: KeyRange, *, reverse: bool) -> None:
         self._wanted: Final = wanted
@@ -44,7 +44,6 @@ class ScannedRange:
         self.reached: bytes | None = b""
         """The last key that the scan has passed. b"": none yet. None: the scan has reached the end of its range."""
         self.pairs = 0
-        self.has_expiring_values = False
 
     def read(self) -> KeyRange | None:
         """The keys that the results depend on."""
@@ -59,14 +58,12 @@ class ScannedRange:
 class ReadSet:
     """Keys and scans."""
 
-    __slots__ = ("dropped", "has_expiring_values", "keys", "scans")
+    __slots__ = ("dropped", "keys", "scans")
 
     def __init__(self) -> None:
         self.keys: dict[bytes, bool] = {}
         """Key -> whether its value may expire."""
         self.scans: list[ScannedRange] = []
-        self.has_expiring_values = False
-        """Whether the value of one of the keys may expire."""
         self.dropped = 0
         """Number of reads that the set has forgotten because of its limit."""
 
@@ -75,8 +72,7 @@ class ReadSet:
 
     def add_key(self, key: bytes, expire_ms: int | None) -> None:
         """Add a key with the expiry of its value. 0: it has no value that expires. None: the expiry is not known."""
-        self.keys[key] = may_expire = expire_ms != 0
-        self.has_expiring_values |= may_expire
+        self.keys[key] = expire_ms != 0
         if len(self.keys) > READS_MAX:
             self._drop()
 
@@ -102,7 +98,6 @@ class ReadSpans(NamedTuple):
     """Disjoint, in key order."""
     fits_entry: bool
     """Whether one log entry can probably refresh all of them."""
-    has_expiring_values: bool
 
     def ranges(self) -> list[tuple[bytes, bytes]]:
         """The spans that are ranges."""
@@ -120,14 +115,13 @@ def read_spans(sets: Sequence[ReadSet], written: Container[bytes]) -> ReadSpans:
         raise LimitError("txn_reads_max", READS_MAX, count)
     keys = {key for one in sets for key, may_expire in one.keys.items() if may_expire or key not in written}
     scans = [scan for one in sets for scan in one.scans]
-    expires = any(one.has_expiring_values for one in sets)
     if not scans:
-        return ReadSpans(tuple([(key, None) for key in sorted(keys)]), len(keys) <= SPANS_MAX, expires)
+        return ReadSpans(tuple([(key, None) for key in sorted(keys)]), len(keys) <= SPANS_MAX)
     ranges = _merged(scans)
     spans: list[Span] = [*ranges, *((key, None) for key in keys if range_with(ranges, key) is None)]
     spans.sort(key=lambda span: span[0])
     fits_entry = len(spans) <= SPANS_MAX and sum(scan.pairs for scan in scans) <= ENTRY_PAIRS_MAX
-    return ReadSpans(tuple(spans), fits_entry, expires or any(scan.has_expiring_values for scan in scans))
+    return ReadSpans(tuple(spans), fits_entry)
 
 
 def range_with(ranges: Sequence[tuple[bytes, bytes]], key: bytes) -> tuple[bytes, bytes] | None:

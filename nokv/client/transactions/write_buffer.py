@@ -5,7 +5,8 @@
 - The limits of a transaction hold after every call. A call that would exceed one changes nothing.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from itertools import islice
 from typing import Final
 
 from sortedcontainers import SortedList
@@ -110,15 +111,19 @@ class WriteBuffer:
 
     def next_written(self, wanted: KeyRange, *, reverse: bool) -> Mutation | None:
         """The first put, delete or update in a range, in scan direction."""
+        return next((found for found in self._within(wanted, reverse=reverse) if found.op is not _LOCK), None)
+
+    def deletes_in(self, wanted: KeyRange, *, reverse: bool, limit: int) -> int:
+        """The number of deletes among the first `limit` mutations of a range, in scan direction."""
+        return sum(found.op is MutationOp.DELETE for found in islice(self._within(wanted, reverse=reverse), limit))
+
+    def _within(self, wanted: KeyRange, *, reverse: bool) -> Iterator[Mutation]:
         if not self._by_key or wanted.is_empty:
-            return None
+            return iter(())
         if self._in_order is None:
             self._in_order = SortedList(self._by_key)
-        for key in self._in_order.irange(wanted.start, wanted.end or None, (True, False), reverse=reverse):
-            found = self._by_key[key]
-            if found.op is not _LOCK:
-                return found
-        return None
+        keys = self._in_order.irange(wanted.start, wanted.end or None, (True, False), reverse=reverse)
+        return map(self._by_key.__getitem__, keys)
 
     def mutations(self) -> list[Mutation]:
         """All mutations in key order."""

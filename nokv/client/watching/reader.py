@@ -20,6 +20,7 @@ from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.connection import Endpoint
 from nokv.client.errors import NokvError
+from nokv.client.lookup import Found
 from nokv.client.routing.key_range import Cursor, KeyRange
 from nokv.client.routing.retry import learn
 from nokv.client.timestamps import check_position
@@ -322,7 +323,8 @@ class RangeReader:
         Raises:
             SnapshotTooOldError: garbage collection may have removed the data. NokvError: a region does not answer.
         """
-        return await self._parts.reads.get_many(self.context(), keys, ts)
+        await self._parts.reads.read_keys(self.context(), keys, found := Found(ts, [], {}, {}))
+        return found.present(keys)
 
 
 async def _together(reads: Sequence[Coroutine[object, object, None]]) -> None:

@@ -7,8 +7,7 @@ value of its key, and the result is locked like a put. The lock keeps the value 
 - If one key is refused, no key is changed. A repeated request does not evaluate a locked key again.
 """
 
-from nokv.mvcc.atomic import current_value
-from nokv.mvcc.key_state import KeyState, locked_error, read_key_state
+from nokv.mvcc.key_state import KeyState, current_value, locked_error, read_key_state
 from nokv.mvcc.limits import ApplyLimits
 from nokv.mvcc.records import NO_TS, LockRecord, WriteKind
 from nokv.mvcc.two_phase.prewrite import write_lock

@@ -8,7 +8,10 @@ from typing import Final, Generic, Self, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.writes import PendingWrite
 from nokv.client.errors import NokvError
+from nokv.client.spaces.codecs import Codec
+from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
 from nokv.recipes._async.lease import TTL_S, AsyncLease, Terms
 from nokv.recipes._async.retries import Retries, clean_up, log, transact
@@ -25,6 +28,7 @@ V = TypeVar("V")
 
 async def add_job(tx: AsyncTxn, keys: QueueKeys, suffix: bytes, value: bytes, delay_s: float = 0.0) -> bytes:
     """Add a job that is due after `delay_s`, and return its ID."""
+    await tx.start()
     job_id = job_id_at(tx.start_ts, suffix, delay_s)
     await tx.put(keys.jobs + job_id, value)
     if delay_s:
@@ -70,6 +74,16 @@ def error_text(error: BaseException) -> str:
     with suppress(Exception):  # `__str__` is code of the program
         return f"{type(error).__name__}: {error}".removesuffix(": ")
     return type(error).__name__
+
+
+def decode_job(codec: Codec[V], raw: bytes) -> V:
+    """Decode a job. Raises ValueError also for a codec of the program that raises other errors, as pickle does."""
+    try:
+        return codec.decode(raw)
+    except Exception as error:
+        if isinstance(error, ValueError):
+            raise
+        raise ValueError(error_text(error)) from error
 
 
 class AsyncJob(Generic[V]):
@@ -129,7 +143,7 @@ class AsyncJob(Generic[V]):
         """
         if tx is None:
             self._lease.stop()
-            if not await transact(self._db, self._remove, needs_claim=True):
+            if not (await self._remove_at_once() or await transact(self._db, self._remove, needs_claim=True)):
                 raise self._lease.lost()
             self._is_finished = True
         elif await self._is_ours(tx, needs_claim=True):
@@ -167,8 +181,11 @@ class AsyncJob(Generic[V]):
         async def remove(tx: AsyncTxn) -> bool:
             return await self._remove(tx, needs_claim=self._raises_if_lost and not retries.has_failed)
 
+        async def finish() -> bool:
+            return await self._remove_at_once() or await transact(self._db, remove)
+
         try:
-            self._is_finished = await retries.run(lambda: transact(self._db, remove))
+            self._is_finished = await retries.run(finish)
         except BaseException as error:
             await clean_up(self._db, remove, after=error, within_s=self._lease.terms.ttl)
             raise
@@ -207,6 +224,17 @@ class AsyncJob(Generic[V]):
         found = await tx.get_many((self._claim_key, count_key), isolation="snapshot")
         has_claim = found.get(self._claim_key) == self._lease.terms.value
         return found.get(count_key) == self._attempts and (has_claim or not (needs_claim or self._is_given_back))
+
+    async def _remove_at_once(self) -> bool:
+        """As `_remove` without reading, if the claim probably exists. False: nothing was changed."""
+        lease, count_key = self._lease, self._keys.attempts(self._id)
+        if self._may_be_finished or lease.ends_with is not None or not lease.is_recent:
+            return False
+        deletes = [Mutation(MutationOp.DELETE, key) for key in (self._key, count_key)]
+        is_ours = Condition(self._claim_key, lease.terms.value), Condition(count_key, self._attempts)
+        self._may_be_finished = True
+        self._may_be_finished = bool(await self._db.write_if(PendingWrite(*deletes, *lease.terms.removal()), *is_ours))
+        return self._may_be_finished
 
     async def _remove(self, tx: AsyncTxn, *, needs_claim: bool) -> bool:
         if not await self._is_ours(tx, needs_claim=needs_claim):

@@ -14,7 +14,7 @@ one watches the ticket before its own. Of the waiters that share a client, only 
 
 import math
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from nokv.client._async.client import AsyncClient
@@ -25,7 +25,7 @@ from nokv.client.results import Change
 from nokv.client.watching.async_watch import AsyncWatch
 from nokv.recipes._async.lease import Written, run_timed
 from nokv.recipes._async.retries import ISOLATION, Retries, clean_up, is_temporary, transact
-from nokv.recipes.local_line import Place, line_of
+from nokv.recipes.local_line import LocalLine, Place, line_of
 
 CHECK_S: Final = 3.0
 """How often a waiter checks for dead waiters before it."""
@@ -67,6 +67,9 @@ class Resource(Protocol[T]):
     tried: T | None
     """What the last transaction has tried to take. Its outcome may be unknown."""
 
+    async def take_at_once(self) -> tuple[T, Written] | None:
+        """Take the resource without a transaction and without a turn, if that is possible."""
+
     async def take(self, tx: AsyncTxn, *, has_turn: bool) -> T | Blocked:
         """Take the resource if it is free. Without `has_turn`, it may be left to those who wait."""
 
@@ -94,13 +97,19 @@ class Waiter(Generic[T]):
         self._resource = resource
         self._retries = retries
         self._now = retries.helper.now
-        self._local = line_of(db, prefix)
-        self._arrivals = line_of(db, prefix + b"arrivals")
 
         # Volatile
         self._ticket: Place | None = None
         self._rewrite_at = 0.0
         self._was_reserved = False
+
+    @cached_property
+    def _local(self) -> LocalLine:
+        return line_of(self._db, self._prefix)
+
+    @cached_property
+    def _arrivals(self) -> LocalLine:
+        return line_of(self._db, self._prefix + b"arrivals")
 
     async def take(self) -> tuple[T, Written] | None:
         """Wait for the resource and take it. None: it was not free within the timeout.
@@ -112,7 +121,7 @@ class Waiter(Generic[T]):
             return await self._retries.run(self._take)
         except BaseException as error:
             self._leave_local()
-            if self._ticket is not None or self._resource.tried is not None:
+            if self._ticket is not None or self._must_give_back():
                 await clean_up(self._db, self._withdraw, after=error, within_s=CLEANUP_S)
             has_waited = self._ticket is not None and not self._retries.left_s and self._now() < block_deadline()
             if has_waited and isinstance(error, NokvError) and is_temporary(error):
@@ -125,9 +134,14 @@ class Waiter(Generic[T]):
         while True:
             is_last = not self._retries.left_s
             with deadline(math.inf if self._ticket is None else self._retries.left_s + OVERTIME_S):
-                if self._resource.tried is not None:
+                if self._must_give_back():
                     await transact(self._db, self._give_back)
                     self._resource.tried = None
+                if self._ticket is None:
+                    if (taken := await self._resource.take_at_once()) is not None:
+                        return taken
+                    if self._must_give_back():
+                        continue
                 if is_last:
                     self._leave_local()
                 elif self._ticket is not None and not await self._is_first(self._ticket):
@@ -143,6 +157,9 @@ class Waiter(Generic[T]):
             if not found.is_soon:
                 return None
             await self._retries.wait_for(lambda: False, found.retry_s)
+
+    def _must_give_back(self) -> bool:
+        return self._resource.tried is not None
 
     async def _try_in_order(self, *, is_last: bool) -> tuple[T | Blocked, Written]:
         """Calls of one client that have no ticket try one at a time, because they would all take the same thing."""

@@ -1,11 +1,11 @@
 """Locks with leases and fencing tokens, and the election of a leader.
 
-The key of a lock has a value while somebody holds it: the token and the name of the owner. The token is the start
-timestamp of the transaction that took the lock. The store refuses a transaction if the key was written after the
-transaction started, so each token is higher than all earlier ones. Further keys begin with the key and SUFFIX:
+The key of a lock has a value while somebody holds it: a unique number and the name of the owner. The token is the
+commit timestamp of this value. Holders of version 0.3 use the start timestamp of their transaction, which fails if the
+key was written since. So each token is higher than all earlier ones. Further keys begin with the key and SUFFIX:
 
     fence         has no value. Every new holder locks it, and so does a guarded transaction that overlaps a renewal
-    marker:TOKEN  the marker of a short lease, see `lease`
+    marker:NUMBER the marker of a short lease, see `lease`
     wait:...      the line of waiters
 """
 
@@ -21,12 +21,16 @@ from weakref import WeakKeyDictionary, ref
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.writes import PendingWrite
 from nokv.client.errors import ConflictError, NokvError, UsageError, WatchCompactedError
-from nokv.client.limits import BytesLike, checked_key
+from nokv.client.limits import BytesLike, checked_key, checked_ttl
+from nokv.client.lookup import Query
 from nokv.client.results import KV, Change
+from nokv.client.routing.key_range import KeyRange, prefix_end
 from nokv.client.watching.async_watch import AsyncWatch
+from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import KEY_BYTES_MAX, printable
-from nokv.recipes._async.lease import TTL_S, AsyncLease, Predecessors, Terms, checked_lease_ttl
+from nokv.recipes._async.lease import TTL_S, AsyncLease, Predecessors, Terms, Written, checked_lease_ttl, new_token
 from nokv.recipes._async.line import Blocked, Waiter
 from nokv.recipes._async.retries import Retries, clean_up
 from nokv.recipes.async_helper import AsyncHelper
@@ -50,6 +54,14 @@ class _Keys:
         self.fence = self.further + b"fence"
         self.markers = self.further + b"marker:"
         self.tickets = self.further + b"wait:"
+        self.end = prefix_end(self.further)
+
+
+class _Try(NamedTuple):
+    """A lease that may be stored."""
+
+    terms: Terms
+    blind_write: PendingWrite | None = None
 
 
 class _Holding(NamedTuple):
@@ -105,7 +117,7 @@ class AsyncLock:
         self._holding: _Holding | None = None
         self._replaced: WeakKeyDictionary[object, _Holding] = WeakKeyDictionary()
         """Threads or tasks that have lost the lock to another user of this object, and have not released it yet."""
-        self._leftover: tuple[int, Terms | None] = 0, None
+        self._leftover: tuple[int, _Try | None] = 0, None
         """A process id, and the last lease of that process while it may be stored. The next turn removes it."""
 
     # ---- taking and releasing ---------------------------------------------------------------------------------------
@@ -174,7 +186,7 @@ class AsyncLock:
             self._leftover = pid, resource.tried
         if taken is None:
             return None
-        lease = AsyncLease(db, *taken, auto_renew=self._auto_renew)
+        lease = AsyncLease(db, taken[0].terms, taken[1], auto_renew=self._auto_renew)
         if not lease.is_held:  # the commit took most of the ttl
             try:
                 with suppress(NokvError):
@@ -243,7 +255,7 @@ class AsyncLock:
         lease = self._taken().lease
         if not lease.is_held:
             raise lease.lost()
-        return int(lease.terms.value.partition(b" ")[0])
+        return int(lease.taken_ts)
 
     async def guard(self, tx: AsyncTxn) -> None:
         """Make the transaction fail if another owner takes the lock before the commit.
@@ -310,32 +322,57 @@ class _FreeLock:
         self._owner = owner
         self._predecessors = Predecessors(db)
         self._has_markers = False
-        self.tried: Terms | None = None
+        self._is_first_try = True
+        self.tried: _Try | None = None
 
-    async def take(self, tx: AsyncTxn, *, has_turn: bool) -> Terms | Blocked:
-        keys, ts = self._keys, tx.start_ts
-        is_taken = await tx.exists(keys.lock)
+    async def take_at_once(self) -> tuple[_Try, Written] | None:
+        """The deleted markers of a short lease would soon be too many for the condition, so it is taken by `take`."""
+        db, keys, terms = self._db, self._keys, self._new_terms()
+        if terms.marker or not self._is_first_try:
+            return None
+        put = Mutation(MutationOp.PUT, keys.lock, terms.value, checked_ttl(terms.ttl))
+        write, since = PendingWrite(put, Mutation(MutationOp.LOCK, keys.fence)), db.expiry_clock().now()
+        self._is_first_try, self.tried = False, _Try(terms, write)
+        if ts := await db.write_if(write, Condition(keys.lock), Condition(keys.markers, None, keys.end)):
+            return self.tried, Written(since, ts)
+        self.tried = None
+        return None
+
+    async def take(self, tx: AsyncTxn, *, has_turn: bool) -> _Try | Blocked:
+        keys = self._keys
+        further = KeyRange(keys.markers, keys.tickets if has_turn else keys.end)
+        ts, pairs, values, _ = await tx.lookup(Query((keys.lock,), further, 1))
+        is_taken = values[keys.lock] is not None
         if is_taken and not has_turn:
             return Blocked(ts)
         markers: list[KV] = []
-        async for pair in tx.scan(keys.markers, keys.tickets if has_turn else None, prefix=keys.further, page=2):
-            if pair.key.startswith(keys.tickets):
-                return Blocked(ts, is_reserved=True)
-            markers.append(pair)
+        if pairs and pairs[0].key.startswith(keys.tickets):
+            return Blocked(ts, is_reserved=True)
+        if pairs:
+            async for pair in tx.scan(further.start, further.end, page=2):
+                if pair.key.startswith(keys.tickets):
+                    return Blocked(ts, is_reserved=True)
+                markers.append(pair)
         self._has_markers = bool(markers)
         wait_s = self._predecessors.wait_s(markers, ts)
         if is_taken:
             return Blocked(ts)
         if wait_s:
             return Blocked(ts, wait_s, is_soon=True)
-        terms = Terms(keys.lock, b"%d %s" % (ts, self._owner.encode()), self._ttl)
-        terms = terms.exclusive(b"%s%016x" % (keys.markers, ts), self._db.expiry_clock().jump_s)
+        terms = self._new_terms()
         await terms.write(tx)
         await tx.lock(keys.fence)
-        return terms
+        return _Try(terms)
 
-    async def give_back(self, tx: AsyncTxn, tried: Terms) -> None:
-        await tried.remove(tx)
+    def _new_terms(self) -> Terms:
+        keys, number = self._keys, new_token()
+        terms = Terms(keys.lock, b"%d %s" % (number, self._owner.encode()), self._ttl)
+        return terms.exclusive(b"%s%016x" % (keys.markers, number), self._db.expiry_clock().jump_s)
+
+    async def give_back(self, tx: AsyncTxn, tried: _Try) -> None:
+        if tried.blind_write is not None:  # it would not conflict with this transaction
+            await self._db.settle(tried.blind_write)
+        await tried.terms.remove(tx)
 
     async def is_free(self) -> bool:
         return not await self._db.exists(self._keys.lock)

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.txn import Txn
+from nokv.client._sync.writes import PendingWrite
 from nokv.client.deadline import deadline
 from nokv.client.errors import (
     ACCESS_ERRORS,
@@ -34,9 +35,10 @@ from nokv.client.errors import (
 from nokv.client.limits import checked_seconds, checked_ttl
 from nokv.client.results import KV
 from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
 from nokv.recipes._sync.renewer import Renewer
-from nokv.recipes._sync.retries import ISOLATION, clean_up, log
+from nokv.recipes._sync.retries import clean_up, log, transact
 from nokv.recipes.blocking_helper import BlockingHelper
 from nokv.recipes.errors import LeaseLostError
 
@@ -63,6 +65,11 @@ class Terms(NamedTuple):
     """The key of the marker, if the lease needs one."""
     marker_ttl: float = 0.0
 
+    @property
+    def marker_value(self) -> bytes:
+        """For how many milliseconds the owner considers the lease valid."""
+        return b"%d" % math.ceil(SAFE_PART * self.ttl * 1000)
+
     def exclusive(self, marker: bytes, jump_s: float) -> "Terms":
         """The same with a marker, unless the TTL covers a jump of the oracle's clock by `jump_s`."""
         marker_ttl = SAFE_PART * self.ttl + jump_s
@@ -72,7 +79,11 @@ class Terms(NamedTuple):
         """Store the lease with a full TTL."""
         tx.put(self.key, self.value, ttl=self.ttl)
         if self.marker:
-            tx.put(self.marker, b"%d" % math.ceil(SAFE_PART * self.ttl * 1000), ttl=self.marker_ttl)
+            tx.put(self.marker, self.marker_value, ttl=self.marker_ttl)
+
+    def removal(self) -> list[Mutation]:
+        """What `remove` writes if the lease exists."""
+        return [Mutation(MutationOp.DELETE, key) for key in (self.key, self.marker) if key]
 
     def remove(self, tx: Txn) -> bool:
         """Remove the lease, and return whether it existed. A write of it that is still in flight fails afterwards."""
@@ -98,11 +109,12 @@ class Written(NamedTuple):
 def run_timed(db: Client, work: Callable[[Txn], R]) -> tuple[R, Written]:
     """As `db.run`, and also return when the last attempt ran."""
     now = db.expiry_clock().now
-    for attempt in db.attempts(isolation=ISOLATION):
-        since = now()
-        with attempt as tx:
-            result = work(tx)
-    return result, Written(since, attempt.commit_ts or math.inf)
+
+    def timed(tx: Txn) -> tuple[float, R, Txn]:
+        return now(), work(tx), tx
+
+    since, result, last = transact(db, timed)
+    return result, Written(since, last.commit_ts or math.inf)
 
 
 def run_repeatable(db: Client, work: Callable[[Txn], R]) -> tuple[R, Written]:
@@ -110,9 +122,13 @@ def run_repeatable(db: Client, work: Callable[[Txn], R]) -> tuple[R, Written]:
     try:
         return run_timed(db, work)
     except CommitUnknownError as error:
-        timeout = TimeoutError(str(error), outcome="unknown")
-        timeout.primary, timeout.start_ts = error.primary, error.start_ts
-        raise timeout from error
+        raise _as_timeout(error) from error
+
+
+def _as_timeout(error: CommitUnknownError) -> TimeoutError:
+    timeout = TimeoutError(str(error), outcome="unknown")
+    timeout.primary, timeout.start_ts = error.primary, error.start_ts
+    return timeout
 
 
 class Predecessors:
@@ -152,6 +168,7 @@ class Lease:
         # Constant
         self._db = db
         self.terms = terms
+        self.taken_ts = written.ts
         self._renewer = Renewer(terms.key, written.ts) if restores else None
         self._now = db.expiry_clock().now
         self._helper = helper = BlockingHelper("nokv-lease")
@@ -168,7 +185,7 @@ class Lease:
 
         if auto_renew:
             lease, pause_s = weakref.ref(self), written.since + terms.ttl / RENEWALS - self._now()
-            helper.start(lambda: _keep(lease, terms, helper, pause_s))
+            helper.start_later(pause_s, lambda: _keep(lease, terms, helper))
 
     def __del__(self) -> None:
         if self._is_unnecessary():  # the renewal ends without a warning. A finalizer must not take the lock of `end`
@@ -178,7 +195,12 @@ class Lease:
     def is_held(self) -> bool:
         """Whether the lease is valid, as far as the owner knows."""
         is_over = self._helper.is_ending or self.is_inherited or self._is_unnecessary()
-        return not is_over and self._now() < self._since + SAFE_PART * self.terms.ttl - ROUNDING_S
+        return not is_over and self.is_recent
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether the lease cannot have expired yet."""
+        return self._now() < self._since + SAFE_PART * self.terms.ttl - ROUNDING_S
 
     @property
     def is_inherited(self) -> bool:
@@ -263,11 +285,21 @@ class Lease:
         self._check_process()
         try:
             self.stop()
-            was_valid, _ = run_repeatable(self._db, self._remove)
+            was_valid = self._remove_at_once() or (run_repeatable(self._db, self._remove))[0]
         except BaseException as error:
             clean_up(self._db, self._remove, after=error, within_s=self.terms.ttl)
             raise
         return was_valid
+
+    def _remove_at_once(self) -> bool:
+        """Remove a lease that probably exists, without reading it. A shared value does not show whose it is."""
+        terms = self.terms
+        if self._renewer is not None or not self.is_recent:
+            return False
+        try:
+            return bool(self._db.write_if(PendingWrite(*terms.removal()), Condition(terms.key, terms.value)))
+        except CommitUnknownError as error:
+            raise _as_timeout(error) from error
 
     def _remove(self, tx: Txn) -> bool:
         if self._renewer is not None and self._renewer.is_foreign(tx):
@@ -301,8 +333,9 @@ class Lease:
         return period_s
 
 
-def _keep(reference: "weakref.ref[Lease]", terms: Terms, helper: BlockingHelper, pause_s: float) -> None:
+def _keep(reference: "weakref.ref[Lease]", terms: Terms, helper: BlockingHelper) -> None:
     """Renew a lease as long as the program refers to it."""
+    pause_s = 0.0
     while not helper.wait_for(lambda: helper.is_ending, pause_s):
         lease = reference()
         if lease is None:
@@ -310,6 +343,11 @@ def _keep(reference: "weakref.ref[Lease]", terms: Terms, helper: BlockingHelper,
             return
         pause_s = lease.maintain()
         del lease
+
+
+def new_token() -> int:
+    """A number that tells the lease of one owner from all others."""
+    return int.from_bytes(os.urandom(8))
 
 
 def seconds_until(expire_ms: int, ts: int) -> float:

@@ -4,77 +4,33 @@
 """A queue of jobs for any number of workers, which may die at any time. `queue_layout` describes its keys.
 
 Each job is a key, in the order in which the jobs are due. A worker takes the first job without a claim, and writes the
-claim: a lease. The same transaction reads the claims and writes the new one, so two workers never take a job at the
-same time. A worker reads only up to the first job that is not due yet, and the store skips the keys of finished jobs.
-So the time to take a job does not grow with the number of jobs.
+claim: a lease (`claiming`).
 """
 
-import math
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Iterable, Mapping
 from itertools import count
-from random import SystemRandom
-from typing import Final, Generic, NamedTuple, Self, TypeVar
+from typing import Final, Self, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.txn import Txn
-from nokv.client.errors import CodecError, TimeoutError, UsageError
+from nokv.client.errors import CodecError, PermissionDeniedError, TimeoutError, UsageError
 from nokv.client.limits import VALUE_TTL_MS_MAX, BytesLike, as_bytes, checked_seconds
-from nokv.client.results import Change
 from nokv.client.spaces.codecs import Codec
-from nokv.client.watching.blocking_watch import Watch
+from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
-from nokv.recipes._sync.job import Job, add_job, error_text, give_back_job, make_dead, remove_job
-from nokv.recipes._sync.lease import TTL_S, Lease, Predecessors, Terms, checked_lease_ttl, seconds_until
-from nokv.recipes._sync.line import Blocked, Waiter
+from nokv.recipes._sync.claiming import NextJobs, Undecodable
+from nokv.recipes._sync.job import Job, add_job, decode_job
+from nokv.recipes._sync.lease import TTL_S, Lease, checked_lease_ttl
+from nokv.recipes._sync.line import Waiter
 from nokv.recipes._sync.retries import Retries, log, transact
-from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, due_ms, job_id_at
+from nokv.recipes.queue_layout import DeadJob, QueueKeys, RetryPolicy, job_id_at
 
-CHOICE: Final = 32
-"""After a conflict with another worker, a worker picks at random among this many jobs."""
-PAGE: Final = 256
-"""Keys in one request. A worker reads up to this many keys of delayed jobs in vain."""
-
+KEYS_PER_JOB: Final = 8
+"""The most keys that the claim of a job writes."""
 NO_JOB: Final = "the queue had no free job within the timeout"
-NO_RESULT: Final = "the claim has expired: the worker has died, was cut off, or has dropped the job"
 
 V = TypeVar("V")
-
-
-class _Claims(NamedTuple):
-    """The claims of the jobs before `end` (None: of all further jobs)."""
-
-    taken: set[bytes]
-    attempts: dict[bytes, int]
-    retry_s: float
-    """When the first claim expires or the next job is due."""
-    end: bytes | None
-    is_last: bool
-    """Whether no job from `end` on is due."""
-
-
-class _Free(NamedTuple):
-    """A job that can be taken."""
-
-    job_id: bytes
-    raw: bytes
-    attempts: int
-
-
-class _Claimed(NamedTuple, Generic[V]):
-    """A job that was claimed."""
-
-    job_id: bytes
-    value: V
-    attempt: int
-    claim: Terms
-
-
-class _Undecodable(NamedTuple):
-    """A job that was moved to the dead jobs instead."""
-
-    job_id: bytes
-    error: Exception
 
 
 class Queue(Iterator[Job[V]]):
@@ -89,7 +45,7 @@ class Queue(Iterator[Job[V]]):
 
     - A job is done at least once: if a worker dies, another one gets the job `ttl` seconds later.
     - A job is finished exactly once. `job.finish(tx)` does it together with the writes of a transaction.
-    - Jobs are taken in the order in which they are due, except by workers that take jobs at the same moment.
+    - Jobs are taken in the order in which they are due, except by idle workers that wake at the same moment.
     - A job that fails moves to the end of the queue. After `max_attempts` it becomes a dead job.
     - Idle workers get jobs in the order in which they began to wait. A new job wakes one of them.
     - The loop continues after an outage, a lost claim, or a job that cannot be decoded.
@@ -134,6 +90,8 @@ class Queue(Iterator[Job[V]]):
 
         # Volatile
         self._numbers = count()
+        self._may_enqueue = True
+        self._seems_empty = False
 
     def put(self, value: V, *, tx: Txn | None = None, delay: float = 0.0) -> None:
         """Add a job at the end. With `tx` it is added when that transaction commits.
@@ -146,13 +104,40 @@ class Queue(Iterator[Job[V]]):
             UsageError: the delay is invalid.
             NokvError: the request has failed.
         """
-        delay_s, encoded = _checked_delay("delay", delay), self._codec.encode(value)
+        self.put_many((value,), tx=tx, delay=delay)
+
+    def put_many(self, values: Iterable[V], *, tx: Txn | None = None, delay: float = 0.0) -> None:
+        """Add all these jobs or none, in their order. See `put`.
+
+        Raises:
+            LimitError: the jobs exceed the limits of a transaction (10,000 keys; a delayed job has two).
+        """
+        if isinstance(values, str | bytes | Mapping):
+            raise TypeError(f"pass a list of jobs, not {values!r:.80}; put() adds one job")
+        db, keys, delay_s = self._db, self._keys, _checked_delay("delay", delay)
+        jobs = [(self._new_suffix(), self._codec.encode(value)) for value in values]
+
+        def add(tx: Txn) -> None:
+            for suffix, encoded in jobs:
+                add_job(tx, keys, suffix, encoded, delay_s)
+
         if tx is not None:
-            add_job(tx, self._keys, self._new_suffix(), encoded, delay_s)
-        elif delay_s:
-            transact(self._db, add_job, self._keys, self._new_suffix(), encoded, delay_s)
-        else:
-            self._db.put(self._keys.jobs + job_id_at(self._db.now(), self._new_suffix()), encoded)
+            add(tx)
+        elif jobs and (delay_s or not self._enqueue(jobs)):
+            if len(jobs) == 1 and not delay_s:
+                db.put(keys.jobs + job_id_at(db.now(), jobs[0][0]), jobs[0][1])
+            else:
+                transact(db, add)
+
+    def _enqueue(self, jobs: list[tuple[bytes, bytes]]) -> bool:
+        """Let the leader choose the IDs, if that is possible."""
+        try:
+            return self._may_enqueue and self._db.enqueue(self._keys.jobs, jobs, receipt=self._keys.new_receipt())
+        except PermissionDeniedError as error:
+            if error.outcome != "not_applied":
+                raise
+            self._may_enqueue = False  # the user may have rights only for the keys of jobs
+            return False
 
     def _new_suffix(self) -> bytes:
         # The number keeps the order within a transaction, and random bytes tell apart the jobs of several objects.
@@ -177,7 +162,7 @@ class Queue(Iterator[Job[V]]):
     def __next__(self) -> Job[V]:
         while True:
             try:
-                return self._get(None, raises_if_lost=False)
+                return (self._get(1, None, raises_if_lost=False))[0]
             except CodecError as error:
                 log.warning("%s", error)
 
@@ -189,22 +174,54 @@ class Queue(Iterator[Job[V]]):
             CodecError: the codec cannot read the job. It is a dead job now.
             NokvError: the cluster has not answered within the timeout, or a retry cannot help.
         """
-        return self._get(timeout, raises_if_lost=True)
+        return (self._get(1, timeout, raises_if_lost=True))[0]
 
-    def _get(self, timeout: float | None, *, raises_if_lost: bool) -> Job[V]:
+    def get_many(self, limit: int, timeout: float | None = None) -> list[Job[V]]:
+        """Claim the next jobs that are free: at least one, and at most `limit` or 256. See `get`.
+
+        Use each of them in a `with` block. A job that cannot be decoded becomes a dead job and is logged. It raises
+        CodecError only if there is no other job.
+
+        Raises:
+            UsageError: `limit` is not an int above 0.
+        """
+        if not isinstance(limit, int) or isinstance(limit, bool) or limit < 1:
+            raise UsageError(f"the limit of get_many must be an int above 0, not {limit!r:.80}")
+        limit = min(limit, CLAIMED_ITEMS_MAX, max(1, self._db.limits.txn_keys_max // KEYS_PER_JOB))
+        return self._get(limit, timeout, raises_if_lost=True)
+
+    def _get(self, limit: int, timeout: float | None, *, raises_if_lost: bool) -> list[Job[V]]:
         db, keys = self._db, self._keys
         retries = Retries(f"waiting for a job of {printable(self._prefix)}", timeout)
-        taken = Waiter(db, keys.tickets, _NextJob(db, keys, self._codec, self._ttl, self._policy), retries).take()
-        if taken is None:
+        wanted = NextJobs(db, keys, self._codec, self._ttl, self._policy, limit, seems_empty=self._seems_empty)
+        result = Waiter(db, keys.tickets, wanted, retries).take()
+        self._seems_empty = wanted.was_empty
+        if result is None:
             raise TimeoutError(NO_JOB)
-        job, written = taken
-        key = keys.jobs + job.job_id
-        if isinstance(job, _Undecodable):
-            raise CodecError(f"{job.error}; the job was moved to the dead jobs", key=key) from job.error
-        lease = Lease(db, job.claim, written)
-        return Job(
-            db, key, job.claim.key, job.value, job.attempt, lease, policy=self._policy, raises_if_lost=raises_if_lost
-        )
+        (_token, _receipt, taken), written = result
+        jobs = []
+        for job in taken:
+            key = keys.jobs + job.job_id
+            if not isinstance(job, Undecodable):
+                lease = Lease(db, job.claim, written)
+                jobs.append(
+                    Job(
+                        db,
+                        key,
+                        job.claim.key,
+                        job.value,
+                        job.attempt,
+                        lease,
+                        policy=self._policy,
+                        raises_if_lost=raises_if_lost,
+                    )
+                )
+                continue
+            error = CodecError(f"{job.error}; the job was moved to the dead jobs", key=key)
+            if not jobs and job is taken[-1]:
+                raise error from job.error
+            log.warning("%s", error)
+        return jobs
 
     # ---- dead jobs --------------------------------------------------------------------------------------------------
 
@@ -224,7 +241,7 @@ class Queue(Iterator[Job[V]]):
         for job_id, raw in values.items():
             attempts, _, error = reasons.get(keys.dead_reasons + job_id, b"0").partition(b" ")
             try:
-                value = _decode(self._codec, raw)
+                value = decode_job(self._codec, raw)
             except ValueError:
                 value = None
             found.append(DeadJob(job_id.decode(), value, raw, int(attempts), error.decode()))
@@ -263,113 +280,6 @@ class Queue(Iterator[Job[V]]):
         if raw is not None:
             tx.delete_many((self._keys.dead_jobs + job_id, self._keys.dead_reasons + job_id))
         return raw
-
-
-class _NextJob(Generic[V]):
-    """The resource that a worker waits for. See line.Resource."""
-
-    def __init__(self, db: Client, keys: QueueKeys, codec: Codec[V], ttl: float, policy: RetryPolicy) -> None:
-        self._db = db
-        self._keys = keys
-        self._codec = codec
-        self._ttl = ttl
-        self._policy = policy
-        self._predecessors = Predecessors(db)
-        self.tried: _Claimed[V] | _Undecodable | None = None
-
-    def take(self, tx: Txn, *, has_turn: bool) -> _Claimed[V] | _Undecodable | Blocked:
-        """A worker that is awake takes a free job even without its turn, because waking another one costs more."""
-        free, blocked = self._find(tx, 1 if tx.attempt == 1 else CHOICE)
-        if not free:
-            return blocked
-        keys, (job_id, raw, attempts) = self._keys, SystemRandom().choice(free)
-        if self._policy.is_exhausted(attempts):
-            make_dead(tx, keys, job_id, raw, attempts, NO_RESULT)
-            return Blocked(tx.start_ts, retry_s=0.0)
-        try:
-            value = _decode(self._codec, raw)
-        except ValueError as error:
-            make_dead(tx, keys, job_id, raw, attempts, f"cannot be decoded: {error}")
-            return _Undecodable(job_id, error)
-        if attempts:  # jobs that keep killing their workers must not stay at the front
-            remove_job(tx, keys, job_id)
-            job_id = add_job(tx, keys, job_id[TS_DIGITS:], raw)
-        claim = Terms(keys.claims + job_id, b"%d" % tx.start_ts, self._ttl)
-        claim = claim.exclusive(keys.markers + job_id + os.urandom(4).hex().encode(), self._db.expiry_clock().jump_s)
-        claim.write(tx)
-        tx.put(keys.attempts(job_id), b"%d" % (attempts + 1))
-        return _Claimed(job_id, value, attempts + 1, claim)
-
-    def _find(self, tx: Txn, wanted: int) -> tuple[list[_Free], Blocked]:
-        """The first free jobs, and how long to wait if there is none."""
-        keys, start = self._keys, b"0"  # IDs are hex digits
-        free, blocked = list[_Free](), Blocked(tx.start_ts)
-        while True:
-            claims = self._read_claims(tx, start)
-            blocked = blocked._replace(retry_s=min(blocked.retry_s, claims.retry_s))
-            end = None if claims.end is None else keys.jobs + claims.end
-            page = min(len(claims.taken) + wanted, PAGE)
-            for key, raw in tx.scan(keys.jobs + start, end, prefix=keys.jobs, page=page):
-                job_id = key.removeprefix(keys.jobs)
-                if job_id in claims.taken:
-                    continue
-                if job_id in claims.attempts and (wait_s := self._wait_s(tx, job_id)):
-                    blocked = Blocked(tx.start_ts, min(blocked.retry_s, wait_s), is_soon=True)
-                    continue
-                free.append(_Free(job_id, raw, claims.attempts.get(job_id, 0)))
-                if len(free) == wanted:
-                    break
-            if free or claims.end is None or claims.is_last:
-                return free, blocked
-            start = claims.end
-
-    def _read_claims(self, tx: Txn, start: bytes) -> _Claims:
-        """One page of the claims from the job `start` on."""
-        prefix, ts = self._keys.claims, tx.start_ts
-        taken, attempts, retry_s = set[bytes](), dict[bytes, int](), math.inf
-        pairs = [pair for pair in tx.scan(prefix + start, prefix=prefix, limit=PAGE)]
-        for pair in pairs:
-            job_id, _, is_attempt = pair.key.removeprefix(prefix).partition(b":")
-            if is_attempt:
-                attempts[job_id] = int(pair.value)
-                continue
-            if pair.value == DELAYED and (delay_s := seconds_until(due_ms(job_id), ts)) > 0:
-                return _Claims(taken, attempts, min(retry_s, delay_s), job_id, is_last=True)
-            taken.add(job_id)
-            if pair.expire_ms:
-                retry_s = min(retry_s, seconds_until(pair.expire_ms, ts))
-        is_last = len(pairs) < PAGE
-        return _Claims(taken, attempts, retry_s, None if is_last else job_id, is_last)
-
-    def _wait_s(self, tx: Txn, job_id: bytes) -> float:
-        """How long the last worker of a job may still consider its expired claim valid."""
-        markers = [marker for marker in tx.scan(prefix=self._keys.markers + job_id)]
-        return self._predecessors.wait_s(markers, tx.start_ts)
-
-    def give_back(self, tx: Txn, tried: _Claimed[V] | _Undecodable) -> None:
-        """The attempt does not count."""
-        if isinstance(tried, _Claimed):
-            give_back_job(tx, self._keys, tried.job_id, tried.claim, tried.attempt)
-
-    def is_free(self) -> bool:
-        free, _ = transact(self._db, self._find, 1)
-        return bool(free)
-
-    def watch(self, since: int) -> Watch[Change[bytes, bytes]]:
-        return self._db.watch(prefix=self._keys.jobs, since=since)
-
-    def may_free(self, change: Change[bytes, bytes]) -> bool:
-        return change.kind == "put"
-
-
-def _decode(codec: Codec[V], raw: bytes) -> V:
-    """Decode a job. Raises ValueError also for a codec of the program that raises other errors, as pickle does."""
-    try:
-        return codec.decode(raw)
-    except Exception as error:
-        if isinstance(error, ValueError):
-            raise
-        raise ValueError(error_text(error)) from error
 
 
 def _checked_delay(name: str, seconds: float) -> float:

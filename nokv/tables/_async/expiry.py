@@ -6,6 +6,7 @@ from weakref import WeakKeyDictionary
 
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.txn import AsyncTxn
+from nokv.client.lookup import Found
 from nokv.client.routing.key_range import successor
 
 
@@ -27,6 +28,14 @@ async def expiry_of(view: AsyncReadable, key: bytes) -> Expiry | None:
     async for pair in view.scan(key, successor(key), limit=1, keys_only=True):
         return Expiry(at_ms=pair.expire_ms) if pair.expire_ms else _WRITTEN.get(view, {}).get(key, NEVER)
     return None
+
+
+async def expiry_in(tx: AsyncTxn, found: Found, key: bytes) -> Expiry | None:
+    """As `expiry_of`, for a record that the transaction has found."""
+    if key not in found.expiries:
+        return _WRITTEN.get(tx, {}).get(key, NEVER)
+    at_ms = found.expiries[key]
+    return await expiry_of(tx, key) if at_ms is None else Expiry(at_ms=at_ms)
 
 
 async def write_with(

@@ -8,13 +8,17 @@ import base64
 import hashlib
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from typing import Any, Final, Generic, NoReturn, TypeVar
+from typing import Any, Final, Generic, NoReturn, TypeVar, cast
 
 from nokv.client._async.client import AsyncClient
+from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable
+from nokv.client._async.txn import AsyncTxn
 from nokv.client.errors import UsageError
+from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.results import KV
-from nokv.client.routing.key_range import successor
+from nokv.client.routing.key_range import KeyRange, successor
+from nokv.proto.kv import Follow
 from nokv.tables import values
 from nokv.tables._async.conditions import Row, check_types
 from nokv.tables.bounds import Bounds, selected_ranges
@@ -66,11 +70,17 @@ class AsyncSelection(Generic[R]):
 
     async def __aiter__(self) -> AsyncIterator[R]:
         """The records, from one snapshot, however long the iteration takes."""
+        after, size = None, FIRST_CHUNK
+        if isinstance(self._target, AsyncClient):  # a short selection needs no snapshot that lasts
+            pairs, records = await self._read(self._target, after, size)
+            if len(pairs) < size:
+                for record in records:
+                    yield record
+                return
         async with one_snapshot(self._target) as view:
-            after, size = None, FIRST_CHUNK
             while True:
-                pairs = await self._pairs(view, after, size)
-                for record in await self._records(view, pairs):
+                pairs, records = await self._read(view, after, size)
+                for record in records:
                     yield record
                 if len(pairs) < size:
                     return
@@ -82,19 +92,18 @@ class AsyncSelection(Generic[R]):
 
     async def first(self) -> R | None:
         """The first record, or None."""
-        async with one_snapshot(self._target) as view:
-            after = None
-            while True:
-                pairs = await self._pairs(view, after, 1)
-                if (records := await self._records(view, pairs)) or not pairs:
-                    return records[0] if records else None
-                after = pairs[0].key
+        after = None
+        while True:
+            pairs, records = await self._read(self._target, after, 1)
+            if records or not pairs:
+                return records[0] if records else None
+            after = pairs[0].key
 
     async def count(self) -> int:
         """The number of records. This reads all their keys, because a stored counter could not follow their expiry."""
         found = 0
         async with one_snapshot(self._target) as view:
-            await self._records(view, [])  # checks the definition and the bounds
+            await self._check(view, await view.get(self._schema.layout.definition))
             for low, high in self._ranges:
                 async for _ in view.scan(low, high, keys_only=True, page=10_000):
                     found += 1
@@ -109,35 +118,49 @@ class AsyncSelection(Generic[R]):
         if not isinstance(size, int) or size < 1:
             raise UsageError(f"the size of a page must be an int above 0, not {size!r:.80}")
         last = None if after is None else self._key_of(after)
-        async with one_snapshot(self._target) as view:
-            pairs = await self._pairs(view, last, size + 1)
-            records = await self._records(view, pairs[:size])
+        pairs, records = await self._read(self._target, last, size + 1, decoded=size)
         return Page(records, self._token(pairs[size - 1].key) if len(pairs) > size else None)
 
-    async def _pairs(self, view: AsyncReadable, after: bytes | None, limit: int) -> list[KV]:
-        """The next entries, or the next records if there is no index."""
-        pairs: list[KV] = []
-        for low, high in reversed(self._ranges) if self._reverse else self._ranges:
-            if after is not None:
-                low, high = (low, min(high, after)) if self._reverse else (max(low, successor(after)), high)
-            if low < high and len(pairs) < limit:
-                pairs += [pair async for pair in view.scan(low, high, limit=limit - len(pairs), reverse=self._reverse)]
-        return pairs
+    async def _read(
+        self, target: AsyncReadable, after: bytes | None, limit: int, *, decoded: int | None = None
+    ) -> tuple[list[KV], list[R]]:
+        """The next entries (the next records if there is no index), and the records of the first `decoded` of them.
 
-    async def _records(self, view: AsyncReadable, pairs: list[KV]) -> list[R]:
-        """The records of `pairs`. The same round trip reads the definition, which must allow the lookup."""
+        The same round trip reads the definition, which must allow the lookup.
+        """
         schema, layout = self._schema, self._schema.layout
-        wanted = [] if self._index is None else [layout.records + value[1:] for _, value in pairs]
-        found = await view.get_many([layout.definition, *wanted])
-        definition = schema.definition(found.pop(layout.definition, None))
+        ranges = self._ranges[::-1] if self._reverse else self._ranges
+        if after is not None:
+            ranges = [
+                (low, min(high, after)) if self._reverse else (max(low, successor(after)), high) for low, high in ranges
+            ]
+        wanted = [KeyRange(low, high) for low, high in ranges if low < high] or [NO_RANGE]
+        follow = None if self._index is None else Follow(layout.records, 1)
+        pairs: list[KV] = []
+        stored: dict[bytes, bytes | None] = {}
+        async with one_snapshot(target) if len(wanted) > 1 else nullcontext(target) as view:
+            for one in wanted:
+                if len(pairs) < limit:
+                    query = Query(
+                        (layout.definition,), one, limit - len(pairs), self._reverse, follow, layout.definition
+                    )
+                    found = await cast("AsyncClient | AsyncTxn | AsyncSnapshot", view).lookup(query)
+                    pairs += found.pairs
+                    stored |= found.values
+            await self._check(view, stored[layout.definition])
+        # An entry lacks its record while a restore is running.
+        raws = pairs[:decoded] if follow is None else [(key, stored[key]) for key in follow.keys_of(pairs[:decoded])]
+        return pairs, [schema.decoded(key[len(layout.records) :], raw) for key, raw in raws if raw is not None]
+
+    async def _check(self, view: AsyncReadable, stored_definition: bytes | None) -> None:
+        """Raises an error unless the definition allows the lookup, and the bounds have the types of their fields."""
+        schema, layout = self._schema, self._schema.layout
+        definition = schema.definition(stored_definition)
         fields = definition.key if self._index is None else schema.ready_index(definition, self._index).fields
         if fields and self._fields_used > len(fields):
             text = f"is ordered by ({', '.join(fields)}), but the lookup has conditions on {self._fields_used} fields"
             raise UsageError(f"{subject(layout.name, self._index)} {text}")
         await check_types(view, schema, self._index, fields, self._rows)
-        # An entry lacks its record while a restore is running.
-        stored = pairs if self._index is None else found.items()
-        return [schema.decoded(key[len(layout.records) :], raw) for key, raw in stored]
 
     def _token(self, key: bytes) -> str:
         digest = hashlib.sha256(b"%d %d %s" % (self._reverse, len(self._base), key)).digest()[:_DIGEST_BYTES]

@@ -1,7 +1,8 @@
 """Writes records together with their index entries in a transaction.
 
-A write reads twice: the definition with the old records, and then the entries. It changes the transaction only after
-all checks, in one step. So a caller that catches an error can still commit.
+A write depends on the definition, the old records and their entries. It tells the transaction which values it expects,
+so that `run` reads only old records. It changes the transaction only after all checks, in one step. So a caller that
+catches an error can still commit.
 """
 
 from collections.abc import Mapping, Sequence
@@ -10,7 +11,8 @@ from typing import Any, Final, Literal, TypeVar
 
 from nokv.client._async.txn import AsyncTxn
 from nokv.client.errors import CodecError
-from nokv.tables._async.expiry import NEVER, Expiry, expiry_of, write_with
+from nokv.client.lookup import Query
+from nokv.tables._async.expiry import NEVER, Expiry, expiry_in, write_with
 from nokv.tables.changes import EntryPlan, new_entries, old_entries
 from nokv.tables.definition import Definition
 from nokv.tables.errors import UniqueError
@@ -44,8 +46,12 @@ async def write(
     """
     layout = schema.layout
     keys = {layout.records + primary: primary for primary in (*puts, *deletes)}
-    found = await tx.get_many([layout.definition, *keys], isolation="serializable")
-    definition = schema.definition(found.pop(layout.definition, None))
+    expected: dict[bytes, bytes | None] = dict.fromkeys(keys if mode == "insert" else ())
+    if schema.last_stored is not None:
+        expected[layout.definition] = schema.last_stored
+    query = Query([*keys, layout.definition], stable=layout.definition)
+    records = await tx.lookup(query, expected=expected, isolation="serializable")
+    definition, found = schema.definition(records.values[layout.definition]), records.present(keys)
     indexers = await verified_indexers(tx, schema, definition)
     if mode == "insert" and found:
         taken = next(iter(found))
@@ -56,7 +62,7 @@ async def write(
     expiry = Expiry(ttl)
     if mode == "keep_ttl" and found:
         (kept,) = found
-        expiry = await expiry_of(tx, kept) or expiry
+        expiry = await expiry_in(tx, records, kept) or expiry
     if indexers:
         new = new_entries(schema, indexers, puts.values())
         old, unreadable = old_entries(schema, indexers, {keys[key]: raw for key, raw in found.items()})
@@ -68,7 +74,10 @@ async def write(
             locks = [layout.build_position(indexer.name) for indexer in indexers if indexer.is_building]
         plan = EntryPlan(indexers, old, new)
         # The commit needs no refresh of these reads: it writes an entry, or else the record that the entry belongs to.
-        stored = await tx.get_many(plan.keys(), isolation="snapshot")
+        expected = plan.expected({keys[key] for key in found if key in records.expiries})
+        stored = (await tx.lookup(Query(wanted := plan.keys()), expected=expected, isolation="snapshot")).present(
+            wanted
+        )
         try:
             entries = plan.changes(stored, expires=expiry != NEVER)
         except UniqueError as error:

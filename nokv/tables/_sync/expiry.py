@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.txn import Txn
+from nokv.client.lookup import Found
 from nokv.client.routing.key_range import successor
 
 
@@ -30,6 +31,14 @@ def expiry_of(view: Readable, key: bytes) -> Expiry | None:
     for pair in view.scan(key, successor(key), limit=1, keys_only=True):
         return Expiry(at_ms=pair.expire_ms) if pair.expire_ms else _WRITTEN.get(view, {}).get(key, NEVER)
     return None
+
+
+def expiry_in(tx: Txn, found: Found, key: bytes) -> Expiry | None:
+    """As `expiry_of`, for a record that the transaction has found."""
+    if key not in found.expiries:
+        return _WRITTEN.get(tx, {}).get(key, NEVER)
+    at_ms = found.expiries[key]
+    return expiry_of(tx, key) if at_ms is None else Expiry(at_ms=at_ms)
 
 
 def write_with(

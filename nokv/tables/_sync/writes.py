@@ -3,8 +3,9 @@
 # ruff: noqa
 """Writes records together with their index entries in a transaction.
 
-A write reads twice: the definition with the old records, and then the entries. It changes the transaction only after
-all checks, in one step. So a caller that catches an error can still commit.
+A write depends on the definition, the old records and their entries. It tells the transaction which values it expects,
+so that `run` reads only old records. It changes the transaction only after all checks, in one step. So a caller that
+catches an error can still commit.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,7 +14,8 @@ from typing import Any, Final, Literal, TypeVar
 
 from nokv.client._sync.txn import Txn
 from nokv.client.errors import CodecError
-from nokv.tables._sync.expiry import NEVER, Expiry, expiry_of, write_with
+from nokv.client.lookup import Query
+from nokv.tables._sync.expiry import NEVER, Expiry, expiry_in, write_with
 from nokv.tables.changes import EntryPlan, new_entries, old_entries
 from nokv.tables.definition import Definition
 from nokv.tables.errors import UniqueError
@@ -47,8 +49,12 @@ def write(
     """
     layout = schema.layout
     keys = {layout.records + primary: primary for primary in (*puts, *deletes)}
-    found = tx.get_many([layout.definition, *keys], isolation="serializable")
-    definition = schema.definition(found.pop(layout.definition, None))
+    expected: dict[bytes, bytes | None] = dict.fromkeys(keys if mode == "insert" else ())
+    if schema.last_stored is not None:
+        expected[layout.definition] = schema.last_stored
+    query = Query([*keys, layout.definition], stable=layout.definition)
+    records = tx.lookup(query, expected=expected, isolation="serializable")
+    definition, found = schema.definition(records.values[layout.definition]), records.present(keys)
     indexers = verified_indexers(tx, schema, definition)
     if mode == "insert" and found:
         taken = next(iter(found))
@@ -59,7 +65,7 @@ def write(
     expiry = Expiry(ttl)
     if mode == "keep_ttl" and found:
         (kept,) = found
-        expiry = expiry_of(tx, kept) or expiry
+        expiry = expiry_in(tx, records, kept) or expiry
     if indexers:
         new = new_entries(schema, indexers, puts.values())
         old, unreadable = old_entries(schema, indexers, {keys[key]: raw for key, raw in found.items()})
@@ -71,7 +77,10 @@ def write(
             locks = [layout.build_position(indexer.name) for indexer in indexers if indexer.is_building]
         plan = EntryPlan(indexers, old, new)
         # The commit needs no refresh of these reads: it writes an entry, or else the record that the entry belongs to.
-        stored = tx.get_many(plan.keys(), isolation="snapshot")
+        expected = plan.expected({keys[key] for key in found if key in records.expiries})
+        stored = (tx.lookup(Query(wanted := plan.keys()), expected=expected, isolation="snapshot")).present(
+            wanted
+        )
         try:
             entries = plan.changes(stored, expires=expiry != NEVER)
         except UniqueError as error:

@@ -7,13 +7,16 @@ issue.
 
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS, evaluate, evaluate_read
 from nokv.mvcc.limits import LIMITS
 from nokv.mvcc.records import NO_TS
+from nokv.mvcc.sequence import free_names
 from nokv.mvcc.validate import is_within, observed_ts, requested_commit_ts, validate
 from nokv.proto.errors import EpochNotMatch, ErrorDetail
-from nokv.proto.ids import TS_STEP, Ts
-from nokv.proto.kv import UNISSUED_START_TS, KvReply, KvRequest, ReadRequest
+from nokv.proto.ids import LATEST, TS_STEP, Ts
+from nokv.proto.kv import UNISSUED_START_TS, KvReply, KvRequest, LookupRequest, ReadRequest, SequenceRequest
 from nokv.proto.region import Region
 from nokv.storage.engine import Engine
 
@@ -31,10 +34,12 @@ class Leader:
         self._new_ts = new_ts
 
     def serve(self, request: KvRequest, *, prefetched: bool = False) -> KvReply | ErrorDetail:
-        """Answer one request. `prefetched`: see kv.PLAIN_KINDS."""
+        """Answer one request. `prefetched`: see kv.STAMPED_KINDS."""
         refusal = validate(request, LIMITS) or self._misrouted(request)
         if refusal is not None:
             return refusal
+        if isinstance(request, LookupRequest) and request.ts in (0, LATEST):
+            request = replace(request, ts=self._new_ts())
         ts = self._new_ts() if prefetched else observed_ts(request)
         if prefetched and ts <= observed_ts(request):
             return UNISSUED_START_TS
@@ -42,6 +47,8 @@ class Leader:
         region = self.region
         if isinstance(request, ReadRequest):
             return evaluate_read(self._engine, request, region_start=region.start, region_end=region.end, limits=LIMITS)
+        if isinstance(request, SequenceRequest) and request.claim is not None:
+            request = replace(request, names=free_names(self._engine, request, b"", ts, region.end))
         assigned = type(request) in NEEDS_COMMIT_TS
         if self.read_ts_max % TS_STEP == TS_STEP - 1:  # the next number may be a timestamp of the oracle
             self.read_ts_max = max(self.read_ts_max, self._new_ts())

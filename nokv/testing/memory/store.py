@@ -200,7 +200,7 @@ class MemoryStore:
         leader = self._leaders.get(RegionId(frame.region_id))
         if leader is None:
             return EpochNotMatch(RegionId(frame.region_id))
-        return leader.serve(decoder.decode(frame.body), prefetched=frame.kind in kv.PLAIN_KINDS)
+        return leader.serve(decoder.decode(frame.body), prefetched=frame.kind in kv.STAMPED_KINDS)
 
     def _look_for_change(self, frame: Frame) -> msgspec.Struct:
         """A real node waits for a change, but this store answers at once and clients poll. So clients notice when a

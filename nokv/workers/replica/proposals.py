@@ -6,6 +6,8 @@ answered.
 - A commit timestamp is above every snapshot read that this leader or a leader before it has answered, and below
   every timestamp that the oracle will issue from now on (`ts_limit`).
 - A write that refreshes reads counts as a read in the step of `ts_limit`, so no later write commits in an earlier step.
+- A prefetched write commits in the step of its own timestamp, and the writes of an entry are in the order of these
+  timestamps. So its reads and conditions count as a read only for the following entries.
 - A new leader proposes nothing before it has a timestamp floor (timestamp_floor.py).
 - A prefetched write is gathered only when it has a new timestamp (nokv.workers.write_timestamps). It counts towards
   the limits while it waits.
@@ -142,6 +144,9 @@ class Proposals:
         self._max_read_ts = Ts(0)  # highest timestamp of an answered snapshot read
         self.max_known_ts = Ts(0)
         """Highest timestamp that the oracle is known to have issued."""
+        self.untimed_reads = 0
+        """Number of lookups that were answered without a timestamp."""
+        self._untimed_asked = self._untimed_passed = 0  # that number at the last request, and at that of the last grant
 
     def __len__(self) -> int:
         return len(self._gathered) + len(self._unasked) + len(self._asked)
@@ -174,7 +179,7 @@ class Proposals:
         return None
 
     def _gather(self, write: PendingWrite) -> None:
-        if write.observes:
+        if write.observes and not write.prefetched:
             self.note_read(write.start_ts)
         elif write.start_ts > self.max_known_ts:
             self.max_known_ts = write.start_ts
@@ -206,13 +211,24 @@ class Proposals:
         self.has_timestamp_floor = True
         self.max_known_ts = max(self.max_known_ts, parent.max_known_ts)
         self._max_read_ts = max(self._max_read_ts, parent._max_read_ts)
+        self.untimed_reads += parent.must_stamp
 
     # ---- prefetched writes -------------------------------------------------------------------------------------------
+
+    @property
+    def must_stamp(self) -> bool:
+        """Whether every commit needs a new timestamp, because it must follow a lookup that had none."""
+        return self._untimed_passed < self.untimed_reads
+
+    @property
+    def reads_engine(self) -> bool:
+        """Whether `propose` needs the engine."""
+        return any(write.complete is not None for write in self._stamped)
 
     def ask_for_timestamps(self) -> int:
         """Assign the prefetched writes that have arrived to a request that is sent now. Returns their number."""
         assert not self._asked, "one request is in flight at a time"
-        self._asked, self._unasked = self._unasked, []
+        self._asked, self._unasked, self._untimed_asked = self._unasked, [], self.untimed_reads
         return len(self._asked)
 
     def receive_timestamps(self, timestamps: Iterator[int]) -> list[PendingWrite]:
@@ -222,7 +238,12 @@ class Proposals:
         for write in asked:
             ts = Ts(next(timestamps))
             self._prefetched_bytes -= write.cost_bytes
+            if self._untimed_passed < self._untimed_asked:
+                self._untimed_passed = self._untimed_asked
+                self.note_read(ts)
             if write.start_ts < ts:
+                if write.observes:
+                    self.note_read(write.start_ts)
                 write.start_ts = ts
                 self._gather(write)
                 self._stamped.append(write)
@@ -262,7 +283,10 @@ class Proposals:
             batch.sort(key=_start_ts)
             if any(map(_refreshes, batch)):
                 self.note_read(self.max_known_ts)
-            floor = self._max_read_ts
+            floor, taken = self._max_read_ts, dict[bytes, bytes]()
+            for write in batch:
+                if write.complete is not None:
+                    write.frame = write.complete(self.max_known_ts, taken)
             commands = [(max(write.start_ts, floor) + 1 if write.assign_ts else 0, write.frame) for write in batch]
             ts_limit = Ts(self.max_known_ts + TS_STEP - 1)
             sequence = pipeline.next_sequence()
@@ -272,6 +296,8 @@ class Proposals:
             if not self._append(sequence, command.encode_commands(origin, commands), batch):
                 refused += batch
             for write in batch:
+                if write.observes and write.prefetched:
+                    self.note_read(write.start_ts)
                 write.frame = b""  # the entry contains the frame; the write object is kept until its result arrives
         return refused
 

@@ -12,6 +12,8 @@ same rounds. A follower has no lease; it asks the leader for rounds (Raft thesis
 - A `StaleRead` is also proven by a round that began shortly before its arrival (freshness.py). The age of the
   round is measured with a clock value from after the arrival. A later suspension does no harm, because the
   allowed age counts from the beginning of the client's call.
+- A lookup for which the leader takes the timestamp joins the queue only when the timestamp has arrived. An earlier
+  proof would not exclude a new leader that commits below the timestamp.
 - A read waits at most until its deadline.
 """
 
@@ -79,12 +81,30 @@ class ReadQueue:
         self._lease: Final = lease
 
         self._waiting: list[PendingRead] = []
+        self.unasked: list[PendingRead] = []
+        """Lookups for the next request to the oracle."""
+        self._asked: list[PendingRead] = []
         self._freshness: Final = Freshness()
         self.has_stale = False
         """Whether a `StaleRead` may wait for its proof."""
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._waiting) + len(self.unasked) + len(self._asked)
+
+    def ask_for_timestamps(self) -> int:
+        """Assign the lookups that have arrived to a request that is sent now. Returns their number."""
+        self._asked, self.unasked = self.unasked, []
+        return len(self._asked)
+
+    def take_asked(self) -> list[PendingRead]:
+        """Remove and return the lookups of the request in flight."""
+        asked, self._asked = self._asked, []
+        return asked
+
+    def take_unstamped(self) -> list[PendingRead]:
+        """Remove and return all lookups that wait for a timestamp."""
+        unasked, self.unasked = self.unasked, []
+        return self.take_asked() + unasked
 
     def add(self, read: PendingRead, wait_index: LogIndex) -> None:
         """Queue a read. REQUIRES: the caller has checked epoch, range and leadership."""
@@ -193,7 +213,7 @@ class ReadQueue:
     def abandon(self) -> list[PendingRead]:
         """Remove and return all reads."""
         left, self._waiting, self.has_stale = self._waiting, [], False
-        return left
+        return left + self.take_unstamped()
 
 
 def evaluate_reads(

@@ -16,11 +16,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from nokv.config import NodeConfig, lease_ms
 from nokv.proto import command, errors
 from nokv.proto.frame import Kind, encode
 from nokv.proto.ids import LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
-from nokv.proto.kv import UNISSUED_START_TS, ReadMode
+from nokv.proto.kv import UNISSUED_START_TS, LookupRequest, ReadMode
 from nokv.proto.raft import Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata
 from nokv.proto.region import PeerRole, Region, RegionState
 from nokv.proto.region_changes import CommitMerge
@@ -37,6 +39,7 @@ from nokv.raft import (
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.workers.change_tracker import Change, ChangeTracker
+from nokv.workers.checkpoint import Checkpoint
 from nokv.workers.effects import Effects
 from nokv.workers.metrics.meter import CONFLICTS, Meter, Traffic
 from nokv.workers.region_changes.conf_changes import apply_change, removes
@@ -110,6 +113,8 @@ class Host(Protocol):
     def meter(self) -> Meter: ...
     @property
     def tracker(self) -> ChangeTracker["Replica"]: ...
+    @property
+    def checkpoint(self) -> Checkpoint: ...
     @property
     def events(self) -> list[Event]: ...
     def begin_snapshot(self, replica: "Replica", message: Message) -> bool: ...
@@ -365,6 +370,23 @@ class Replica:
         outcome = self.machine.read(request)
         return outcome if self.lease.valid(self.term, clock_ms()) else None
 
+    def offer_unstamped(self, read: PendingRead) -> errors.ErrorDetail | None:
+        """Queue a lookup for which this leader takes the timestamp, or return why it is refused."""
+        if not self.leads:
+            return self.not_leader()
+        if not self.accepts_requests:
+            return PAUSED
+        self.reads.unasked.append(read)
+        return None
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether the state is readable, and every write that has arrived is applied. The state is then that of a
+        timestamp which the oracle would issue now, provided that all later writes get their timestamps later."""
+        proposals = self.proposals
+        is_busy = len(proposals) or len(self.pipeline) or self._host.checkpoint.blocks_engine
+        return proposals.has_timestamp_floor and not is_busy
+
     def offer_stale_read(self, read: StaleRead, now_ms: int) -> errors.ErrorDetail | None:
         """As `offer_read`. A replica whose state is recent enough for the read needs no leader."""
         if not self.leader and not self.reads.is_fresh_for(read, self.applied, now_ms):
@@ -379,16 +401,31 @@ class Replica:
         if self.leads and term == self.term:
             self.timestamp_floor.received(ts, now_ms, version)
 
+    def ask_for_timestamps(self) -> int:
+        """Assign the waiting lookups and writes to a request that is sent now. Returns their number."""
+        return self.reads.ask_for_timestamps() + self.proposals.ask_for_timestamps()
+
     def receive_write_timestamps(self, timestamps: Iterator[int], effects: Effects, now_ms: int) -> None:
-        """Handle the timestamps that were requested for prefetched writes (nokv.workers.write_timestamps)."""
+        """Handle the timestamps of that request (nokv.workers.write_timestamps). The lookups get the lower ones, so
+        that each write can commit in its own step."""
+        for read in self.reads.take_asked():
+            assert isinstance(read.request, LookupRequest)
+            read.request = replace(read.request, ts=(ts := Ts(next(timestamps))))
+            if (refusal := self.offer_read(read, ts)) is not None:
+                self._answer_all((read,), refusal, effects)
         if late := self.proposals.expire(now_ms):
             self._answer_all(late, errors.DeadlineExceeded("propose"), effects)
         if unissued := self.proposals.receive_timestamps(timestamps):
             self._answer_all(unissued, UNISSUED_START_TS, effects)
 
     def refuse_prefetched(self, detail: errors.ErrorDetail, effects: Effects) -> None:
-        """Refuse the writes that wait for a timestamp."""
+        """Refuse the lookups and writes that wait for a timestamp."""
+        self._answer_all(self.reads.take_unstamped(), detail, effects)
         self._answer_all(self.proposals.take_prefetched(), detail, effects)
+
+    def refuse_reads(self, reads: Sequence[PendingRead], detail: errors.ErrorDetail, effects: Effects) -> None:
+        """Refuse reads that have left the queue."""
+        self._answer_all(reads, detail, effects)
 
     def refuse_writes(self, writes: Sequence[PendingWrite], detail: errors.ErrorDetail, effects: Effects) -> None:
         """Refuse writes that were offered and are not proposed yet."""
@@ -537,6 +574,8 @@ class Replica:
             return
         if not self.leads:
             self._answer_all(proposals.take_all(), self.not_leader(), effects)
+        elif self._host.checkpoint.blocks_engine and proposals.reads_engine:
+            return  # the host visits this replica again after the checkpoint
         elif self.commit - self.applied < self.config.limits.apply_backlog_entries_max:
             refused = proposals.propose(self.region.epoch)
             if refused:
@@ -817,7 +856,9 @@ class Replica:
         for read in self.reads.expire(now_ms):
             self._answer_error(read.address, read.request_id, errors.DeadlineExceeded("read"), effects)
 
-    def _answer_all(self, waiters: Sequence[Waiter], detail: errors.ErrorDetail, effects: Effects) -> None:
+    def _answer_all(
+        self, waiters: Sequence[Waiter | PendingRead], detail: errors.ErrorDetail, effects: Effects
+    ) -> None:
         for waiter in waiters:
             self._answer_error(waiter.address, waiter.request_id, detail, effects)
 

@@ -16,20 +16,24 @@ import msgspec
 from nokv.mvcc.evaluate import evaluate, evaluate_read
 from nokv.mvcc.gc import read_gc_state, write_gc_state
 from nokv.mvcc.limits import Limits
+from nokv.mvcc.lookup import newest_lookup
 from nokv.mvcc.scan_index.range_index import index_of
+from nokv.mvcc.sequence import free_names
 from nokv.mvcc.watch.recent_changes import RecentChanges
 from nokv.proto.command import ADMIN, COMMANDS, ORIGIN_BYTES, EntryError, Origin, commands_of, decode_origin
 from nokv.proto.errors import REMEDY, EpochNotMatch, InvalidArgument, MalformedFrame, StaleCommand, UnknownKind
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode_body
-from nokv.proto.ids import RegionId, Ts
+from nokv.proto.ids import LATEST, RegionId, Ts
 from nokv.proto.kv import (
     WRITE_DECODERS,
     ChangesRequest,
     GcReply,
     GcRequest,
+    LookupRequest,
     OnePhaseRequest,
     PrewriteRequest,
     ReadRequest,
+    SequenceRequest,
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region, RegionState
 from nokv.proto.region_changes import (
@@ -137,6 +141,8 @@ class RegionStateMachine:
         self.commands = self.mutations = 0
         self.refused = 0
         self._txns: Final = txns
+        self.issued_ts = Ts(0)
+        """A recent timestamp below all that the oracle will issue. Values that have expired by then stay expired."""
 
     def apply(self, origin: Origin, data: bytes, *, answer: bool) -> list[Result]:
         """See StateMachine. An entry that was proposed at another epoch has no effect."""
@@ -148,6 +154,7 @@ class RegionStateMachine:
         if origin.marker != COMMANDS:
             raise EntryError(f"marker {origin.marker:#x} in the log of region {self.region.id}")
         stale |= self.frozen
+        self.issued_ts = max(self.issued_ts, origin.ts_limit)
         results: list[Result] = []
         for commit_ts, frame in commands_of(data):
             self.commands += 1
@@ -270,12 +277,17 @@ class RegionStateMachine:
         self.record_changes(None)
 
     def read(self, request: object) -> msgspec.Struct | None:
-        """See StateMachine. This method never returns None."""
+        """See StateMachine. Only a lookup at LATEST may have no result."""
         assert isinstance(request, ReadRequest)
         if (
             request.epoch != self.region.epoch
         ):  # the region changed while the read waited, and another region may have newer versions of the keys
             return EpochNotMatch(self.region.id, (self.region,))
+        if type(request) is LookupRequest and request.ts == LATEST:
+            region = self.region
+            return newest_lookup(
+                self._engine, request, region.start, region.end, self.limits, self._index, self.issued_ts
+            )
         if isinstance(request, ChangesRequest) and self.recent is not None and request.recorder == self.recent.id:
             self.recent.known_at(request.ts)
         return evaluate_read(
@@ -288,6 +300,13 @@ class RegionStateMachine:
             index=self._index,
             recent=self.recent,
         )
+
+    def with_free_items(self, request: SequenceRequest, ts: Ts, taken: dict[bytes, bytes]) -> SequenceRequest:
+        """The claim with the names of the items that are free at `ts`. `taken`: see PendingWrite.complete."""
+        names = free_names(self._engine, request, taken.get(request.prefix, b""), ts, self.region.end, self._index)
+        if names:
+            taken[request.prefix] = names[-1]
+        return msgspec.structs.replace(request, names=names)
 
 
 def decode_change(data: bytes) -> AdminCommand:

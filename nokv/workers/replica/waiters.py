@@ -1,5 +1,7 @@
 """Clients that wait for the result of a command."""
 
+from collections.abc import Callable
+
 from msgspec import Struct
 
 from nokv.proto.ids import Ts
@@ -27,10 +29,12 @@ class PendingWrite(Waiter, gc=False):
     refreshes: bool = False
     """Whether the write refreshes reads, which must then hold for every timestamp at which it may commit."""
     prefetched: bool = False
-    """Whether the write must wait for a new timestamp: `start_ts` is older than the call, or the write follows such a
-    write (nokv.workers.admission)."""
+    """Whether the write waits for a new timestamp (nokv.workers.admission)."""
     keys: tuple[bytes, ...] = ()
-    """The keys of a prefetched write."""
+    """The keys of a prefetched write that is blind, which a later write of its connection must not overtake."""
+    complete: Callable[[Ts, dict[bytes, bytes]], bytes] | None = None
+    """For a claim: returns the frame with the items that are free at a timestamp. The dict has the last name that the
+    claims of this entry have taken from each sequence."""
     work_bytes: int = 0
     """Cost of applying the write, as extra bytes that count towards the size limit of an entry."""
     cost_bytes: int = 0

@@ -5,7 +5,8 @@ and uses only the public interface of the last release.
     client.py check URL JOURNAL   read the keys of all operations in a journal, and print a line for each wrong one
 
 Every operation writes new keys, so that a later write cannot hide the loss of an earlier one. The operations are in
-turn a put and a transaction over several regions. The value of a key is the name of its operation.
+turn a put and a transaction over several regions. The value of a key is the name of its operation. Some operations
+also use a table, a queue and a lock that the clients share (`Shared`), if the data format allows tables.
 """
 
 import hashlib
@@ -17,14 +18,52 @@ from pathlib import Path
 from typing import Final
 
 import nokv
+import nokv.recipes
 
 TIMEOUT_S: Final = 60.0
 """Longer than the restart of a node on a busy machine, so that no call has a reason to fail."""
 TRANSACTION_KEYS: Final = 3
+SHARED_EVERY: Final = 10
+
+
+class Shared:
+    """Each turn inserts a record and adds a job, finishes a job of any client, and counts itself under a lock."""
+
+    def __init__(self, db: "nokv.Client") -> None:
+        self.db = db
+        indexes = {"upper": nokv.Index[dict[str, str]]("upper", unique=True)}
+        self.table = nokv.Table[str, dict[str, str]](db, "turns", nokv.Json(dict), key="name", indexes=indexes)
+        self.queue = nokv.recipes.Queue(db, b"turns:", nokv.Utf8())
+        self.lock = nokv.recipes.Lock(db, b"lock:turns")
+
+    def take_turn(self, name: str) -> str:
+        """Returns the error; "" if there was none."""
+        try:
+            self.table.create()
+            self.table.insert({"name": name, "upper": name.upper()})
+            self.queue.put(name)
+            with self.queue.get(timeout=TIMEOUT_S) as job:
+                self.db.run(lambda tx: (job.finish(tx), tx.append(b"done:" + job.value.encode(), b"x")))
+            with self.lock:
+                self.db.put(b"turns", b"%d" % (int(self.db.get(b"turns", b"0")) + 1))
+        except nokv.UpgradeRequiredError:
+            pass  # the cluster has format 1, so the insert has written nothing
+        except nokv.NokvError as error:
+            return f"{type(error).__name__}: {error}"
+        return ""
+
+    def check(self) -> None:
+        """Print what is wrong after all clients have ended."""
+        self.table.create()
+        report, done = self.table.check(), dict(self.db.scan(prefix=b"done:"))
+        counts = {report.records, int(self.db.get(b"turns", b"0")), len(done), sum(map(len, done.values()))}
+        if report.differences or len(counts) > 1 or self.queue.size():
+            print(f"the turns have the counts {counts}, {self.queue.size()} jobs left, and {report.differences}")
 
 
 def write(db: "nokv.Client", journal: Path) -> None:
     """Write and read back new keys until stdin ends, which also happens when the parent process dies."""
+    shared = Shared(db)
     with journal.open("a", buffering=1) as lines:
         for number in count():
             if select.select([sys.stdin], [], [], 0)[0]:
@@ -32,6 +71,8 @@ def write(db: "nokv.Client", journal: Path) -> None:
             name = f"{journal.stem} {number}"
             keys = [_key(name, at) for at in range(TRANSACTION_KEYS if number % 2 else 1)]
             error = _write_and_read(db, keys, name.encode())
+            if not error and number % SHARED_EVERY == 0:
+                error = shared.take_turn(name)
             print(json.dumps({"name": name, "keys": [key.hex() for key in keys], "error": error}), file=lines)
 
 
@@ -60,6 +101,7 @@ def _write_and_read(db: "nokv.Client", keys: list[bytes], value: bytes) -> str:
 
 def check(db: "nokv.Client", journal: Path) -> None:
     """Print each operation without an error whose keys do not all have its value."""
+    Shared(db).check()
     stored = {key.hex(): value for key, value in db.scan()}
     for operation in map(json.loads, journal.read_text().splitlines()):
         found = [stored.get(key) for key in operation["keys"]]

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.client._async.reservations import OLD_NODE_S
 from nokv.client.batching.write_ids import AGE_S_MAX, BLOCK_SIZE
+from nokv.client.older_nodes import OLD_NODE_S
 from nokv.proto.errors import ErrorDetail, ServerIsBusy, SnapshotTooOld, UnknownKind
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts

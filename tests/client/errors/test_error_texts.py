@@ -16,7 +16,7 @@ CALLS: dict[str, Callable[[nokv.AsyncClient], Awaitable[object]]] = {
     "put": lambda db: db.put(b"a", b"1"),
     "delete": lambda db: db.delete(b"a"),
     "add": lambda db: db.add(b"a"),
-    "get_many": lambda db: db.get_many([b"a"]),
+    "get_many": lambda db: db.get_many([b"%d" % number for number in range(2000)]),
     "put_many": lambda db: db.put_many({b"a": b"1", b"z": b"1"}),
     "scan": lambda db: anext(db.scan()),
 }

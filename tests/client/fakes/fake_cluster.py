@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nokv.mvcc.evaluate import evaluate, evaluate_read, observed_ts
+from nokv.mvcc.sequence import free_names
 from nokv.mvcc.validate import is_within
 from nokv.proto import kv
 from nokv.proto.changes import AwaitChangeReply
@@ -232,7 +233,13 @@ class FakeCluster:
     def _answer(self, store_id: StoreId, frame: Frame) -> bytes:
         kind = Kind(kv.PLAIN_KINDS.get(frame.kind, frame.kind))
         received = ReceivedRequest(
-            store_id, kind, RegionId(frame.region_id), frame.body, frame.deadline_ms, frame.trace, kind != frame.kind
+            store_id,
+            kind,
+            RegionId(frame.region_id),
+            frame.body,
+            frame.deadline_ms,
+            frame.trace,
+            frame.kind in kv.STAMPED_KINDS,
         )
         self.received.append(received)
         decision = next((found for rule in self.rules if (found := rule(received)) is not None), None)
@@ -289,9 +296,11 @@ class FakeCluster:
             return self._not_leader(region.id)
         request = kv.REQUEST_DECODERS[received.kind].decode(received.body)
         if request.epoch != region.epoch or (
-            received.kind in kv.FORMAT_2_KINDS and not is_within(request, region.start, region.end)
+            received.kind in (*kv.FORMAT_OF, Kind.KV_LOOKUP) and not is_within(request, region.start, region.end)
         ):
             return EpochNotMatch(region.id, tuple(self.regions.values()))
+        if isinstance(request, kv.LookupRequest) and request.ts in (0, LATEST):
+            request = replace(request, ts=self.next_ts())
         if isinstance(request, kv.ReadRequest):
             if request.ts != LATEST:
                 self.max_read = max(self.max_read, request.ts)
@@ -299,6 +308,8 @@ class FakeCluster:
             return evaluate_read(self.engine, request, safe_point=self.safe_point, **bounds)
         self.max_read = max(self.max_read, self.next_ts() if received.prefetched else observed_ts(request))
         commit_ts = Ts(max(getattr(request, "start_ts", 0), self.max_read) + 1)
+        if isinstance(request, kv.SequenceRequest) and request.claim is not None:
+            request = replace(request, names=free_names(self.engine, request, b"", commit_ts, region.end))
         return evaluate(
             self.engine,
             request,

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 import nokv
 from nokv.proto.control import StatusReply
 from nokv.proto.errors import FormatTooLow, ServerIsBusy, UnknownKind
-from nokv.proto.formats import NodeFormats
+from nokv.proto.formats import NEWEST_FORMAT, NodeFormats
 from nokv.proto.frame import Kind
 from nokv.proto.ids import StoreId
-from nokv.proto.kv import FORMAT_2_KINDS
+from nokv.proto.kv import FORMAT_OF
 from nokv.testing import MemoryClient
 from tests.client.fakes.fake_cluster import FakeCluster, Fault, ReceivedRequest
 from tests.client.fakes.simulation import Simulation
@@ -61,7 +61,7 @@ def commit(sim: Simulation, transaction: Transaction) -> tuple[nokv.NokvError | 
 
 
 def refuse_new_kinds(sim: Simulation, control: FormatTooLow) -> None:
-    sim.cluster.rule(lambda received: FormatTooLow(2) if received.kind in FORMAT_2_KINDS else None)
+    sim.cluster.rule(lambda received: FormatTooLow(2) if received.kind in FORMAT_OF else None)
     sim.cluster.rule(lambda received: control if received.kind == Kind.RAISE_FORMAT else None)
 
 
@@ -75,7 +75,7 @@ def test_a_commit_sends_no_additional_request_if_the_cluster_has_the_format(tran
 @transactions
 def test_the_first_commit_waits_until_the_format_is_raised(transaction: Transaction) -> None:
     sim = cluster()
-    for kind in FORMAT_2_KINDS:
+    for kind in FORMAT_OF:
         sim.cluster.fail_next(kind, FormatTooLow(2), FormatTooLow(2))
     sim.cluster.fail_next(Kind.RAISE_FORMAT, ServerIsBusy("raising"), ServerIsBusy("raising"))
     error, data = commit(sim, transaction)
@@ -103,7 +103,7 @@ def test_older_nodes_are_named_although_they_do_not_know_the_requests(transactio
     def older_nodes(received: ReceivedRequest) -> object:
         if received.kind == Kind.STATUS and received.store_id != 2:
             return StatusReply(replace(sim.cluster.status(received.store_id), formats=NodeFormats()))
-        return UnknownKind(received.kind) if received.kind in {*FORMAT_2_KINDS, Kind.RAISE_FORMAT} else None
+        return UnknownKind(received.kind) if received.kind in {*FORMAT_OF, Kind.RAISE_FORMAT} else None
 
     error, data = commit(sim, transaction)
     assert isinstance(error, nokv.UpgradeRequiredError)
@@ -134,4 +134,4 @@ def test_the_outcome_is_known_although_an_earlier_attempt_got_no_answer() -> Non
 
 def test_a_store_in_memory_has_the_newest_format() -> None:
     with MemoryClient() as db:
-        assert db.cluster.raise_data_format() == db.cluster.status().nodes[0].status.formats.cluster == 3
+        assert db.cluster.raise_data_format() == db.cluster.status().nodes[0].status.formats.cluster == NEWEST_FORMAT

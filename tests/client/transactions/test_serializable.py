@@ -266,7 +266,7 @@ def test_too_many_reads_fail_only_a_serializable_transaction_that_writes(monkeyp
 
 # ---- requests -------------------------------------------------------------------------------------------------------
 
-COMMIT_KINDS = (Kind.KV_EXTENDED_ONE_PHASE, Kind.KV_PREWRITE, Kind.KV_REFRESH, Kind.KV_COMMIT)
+COMMIT_KINDS = (Kind.KV_CONDITIONAL_WRITE, Kind.KV_PREWRITE, Kind.KV_REFRESH, Kind.KV_COMMIT)
 
 
 async def copy(tx: nokv.AsyncTxn, read: list[bytes], written: list[bytes]) -> None:
@@ -277,8 +277,8 @@ async def copy(tx: nokv.AsyncTxn, read: list[bytes], written: list[bytes]) -> No
 @pytest.mark.parametrize(
     ("read", "written", "kinds"),
     [
-        ([b"a", b"b"], [b"c"], [Kind.KV_EXTENDED_ONE_PHASE]),
-        ([b"a", b"z"], [b"b", b"z"], [Kind.KV_PREWRITE, Kind.KV_EXTENDED_ONE_PHASE]),
+        ([b"a", b"b"], [b"c"], [Kind.KV_CONDITIONAL_WRITE]),
+        ([b"a", b"z"], [b"b", b"z"], [Kind.KV_PREWRITE, Kind.KV_CONDITIONAL_WRITE]),
         ([b"a", b"z"], [b"b"], [Kind.KV_PREWRITE, Kind.KV_REFRESH, Kind.KV_REFRESH, Kind.KV_COMMIT]),
     ],
 )
@@ -297,7 +297,7 @@ def test_reads_need_their_own_requests_only_if_they_lie_outside_the_deciding_reg
 @pytest.mark.parametrize("fault", Fault)
 @pytest.mark.parametrize("kind", COMMIT_KINDS)
 def test_a_lost_message_does_not_make_a_transaction_conflict_with_itself(kind: Kind, fault: Fault) -> None:
-    sim = Simulation(FakeCluster(cuts=() if kind is Kind.KV_EXTENDED_ONE_PHASE else (b"h",)))
+    sim = Simulation(FakeCluster(cuts=() if kind is Kind.KV_CONDITIONAL_WRITE else (b"h",)))
     sim.cluster.fail_next(kind, fault)
 
     async def scenario() -> bytes | None:

@@ -40,6 +40,10 @@ def _one_phase(key: bytes) -> list[Struct]:
     return [kv.OnePhaseRequest(EPOCH, _puts(OWN) + _puts(key, op=op), TS) for op in kv.MutationOp]
 
 
+def _marks(prefix: bytes) -> tuple[kv.Mark, ...]:
+    return (kv.Mark(kv.MutationOp.PUT, prefix),)
+
+
 def _atomic(key: bytes) -> list[Struct]:
     return [kv.AtomicRequest(EPOCH, op, key, b"1", TS) for op in kv.AtomicOp]
 
@@ -61,11 +65,32 @@ READS: Final[Samples] = {
     Kind.KV_EXTENDED_ONE_PHASE: lambda key: [
         kv.ExtendedOnePhaseRequest(EPOCH, _puts(OWN), TS, reads=((key, end),)) for end in (None, _after(key))
     ],
+    Kind.KV_CONDITIONAL_WRITE: lambda key: [
+        *(kv.ConditionalWriteRequest(EPOCH, _puts(OWN), TS, reads=((key, end),)) for end in (None, _after(key))),
+        *(
+            kv.ConditionalWriteRequest(EPOCH, _puts(OWN), TS, conditions=(kv.Condition(key, None, end),))
+            for end in (None, _after(key))
+        ),
+    ],
+    Kind.KV_LOOKUP: lambda key: [
+        kv.LookupRequest(EPOCH, (OWN, key), LATEST),
+        kv.LookupRequest(EPOCH, (OWN,), LATEST, key, _after(key), 9),
+        kv.LookupRequest(EPOCH, (), LATEST, OWN, _after(OWN), 9, follow=kv.Follow(key)),
+    ],
 }
 WRITES: Final[Samples] = {
     Kind.KV_ONE_PHASE: _one_phase,
     Kind.KV_ONE_PHASE_PREFETCHED: _one_phase,
     Kind.KV_EXTENDED_ONE_PHASE: _one_phase,
+    Kind.KV_CONDITIONAL_WRITE: _one_phase,
+    Kind.KV_SEQUENCE: lambda key: [
+        kv.SequenceRequest(EPOCH, key, TS, OWN, ((b"", b""),)),
+        kv.SequenceRequest(EPOCH, OWN, TS, OWN, claim=kv.Claim(1, _marks(OWN), unless=(key,))),
+        kv.SequenceRequest(EPOCH, OWN, TS, OWN, claim=kv.Claim(1, _marks(OWN), unless_prefixed=(key,))),
+        kv.SequenceRequest(EPOCH, OWN, TS, key, ((b"", b""),)),
+        kv.SequenceRequest(EPOCH, OWN, TS, OWN, claim=kv.Claim(1, _marks(key))),
+        kv.SequenceRequest(EPOCH, OWN, TS, key, claim=kv.Claim(1, _marks(OWN))),
+    ],
     Kind.KV_ATOMIC: _atomic,
     Kind.KV_ATOMIC_PREFETCHED: _atomic,
     Kind.KV_DELETE_RANGE: lambda key: [kv.DeleteRangeRequest(EPOCH, key, _after(key), TS, 9)],

@@ -15,11 +15,15 @@ from nokv.proto.kv import (
     BatchGetRequest,
     ChangesRequest,
     CheckTxnStatusRequest,
+    Condition,
+    ConditionalWriteRequest,
     DeleteRangeRequest,
     ExtendedOnePhaseRequest,
+    Follow,
     GcRequest,
     GetRequest,
     KvRequest,
+    LookupRequest,
     Mutation,
     MutationOp,
     OnePhaseRequest,
@@ -29,6 +33,7 @@ from nokv.proto.kv import (
     RefreshRequest,
     ResolveLockRequest,
     ScanRequest,
+    SequenceRequest,
     TxnOutcome,
     WriteRequest,
 )
@@ -82,6 +87,10 @@ FINE: list[KvRequest] = [
     RefreshRequest(E, ((b"k", None), (b"", b"")), ms(1), ms(1)),
     one_phase(10, put(b"k", b"v" * 300), absent(b"kkkk")),
     ExtendedOnePhaseRequest(E, (UPDATE,), ms(10), reads=((b"r", None),)),
+    ConditionalWriteRequest(
+        E, (UPDATE,), ms(10), True, conditions=(Condition(b"c", b"v"), Condition(b"d", None, b"e"))
+    ),
+    LookupRequest(E, (b"k",), ms(1), b"a", b"b", 1, follow=Follow(b"r", 1)),
     PrewriteUpdatesRequest(E, (UPDATE,), b"k", ms(10), 1000),
     prewrite(10, primary=b"p", ttl=1),
     prewrite(10, put(b"k", b""), ttl=0),
@@ -302,7 +311,8 @@ def test_each_request_has_the_expected_keys_range_and_observed_timestamp(
 
 
 def test_every_kind_of_request_is_tried_here() -> None:
-    assert {type(request) for request in FINE} == {*get_args(KvRequest), *REQUEST_OF.values()}
+    """The keys of a sequence are longer than SMALL allows, so writes/test_conditions.py has its requests."""
+    assert {type(request) for request in FINE} | {SequenceRequest} == {*get_args(KvRequest), *REQUEST_OF.values()}
     assert all(issubclass(kind, get_args(WriteRequest)) for kind in NEEDS_COMMIT_TS)
 
 

@@ -88,14 +88,14 @@ def test_the_leader_is_found_through_any_node_and_its_reply_is_stored(
     assert read_join_record(data.path) == record and record.complete
 
 
-@pytest.mark.parametrize("data_format", [1, 2, 3])
+@pytest.mark.parametrize("data_format", [1, 2, 3, 4])
 def test_the_directory_gets_the_format_of_the_cluster(
     join: Callable[..., JoinRecord], data: DataDir, data_format: int
 ) -> None:
     cluster = Cluster()
     cluster.data_format = data_format
     join(cluster)
-    assert cluster.requests[0].known_format == 3
+    assert cluster.requests[0].known_format == 4
     assert inspect(data.path, DirectoryKind.NODE).format == data_format
 
 

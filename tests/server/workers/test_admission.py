@@ -58,10 +58,12 @@ def test_a_new_kind_of_request_is_refused_until_the_cluster_has_its_format(kind:
         Kind.KV_EXTENDED_ONE_PHASE: kv.ExtendedOnePhaseRequest(FIRST_EPOCH, updates, start_ts),
         Kind.KV_PREWRITE_UPDATES: kv.PrewriteUpdatesRequest(FIRST_EPOCH, updates, b"k", start_ts, 3000),
         Kind.KV_REFRESH: kv.RefreshRequest(FIRST_EPOCH, ((b"a", b"b"),), start_ts, cluster.timestamp()),
+        Kind.KV_CONDITIONAL_WRITE: kv.ConditionalWriteRequest(FIRST_EPOCH, updates, start_ts),
+        Kind.KV_SEQUENCE: kv.SequenceRequest(FIRST_EPOCH, b"receipt", start_ts, b"item:", ((b"", b"v"),)),
     }[kind]
-    assert cluster.answer(cluster.send(leader, kind, request)).detail == errors.FormatTooLow(2)
+    assert cluster.answer(cluster.send(leader, kind, request)).detail == errors.FormatTooLow(kv.FORMAT_OF[kind])
     assert isinstance(cluster.answer(cluster.send(leader % 3 + 1, kind, request)).detail, errors.NotLeader)
-    for data_format in (2, 1):  # a manifest that has restarted may not know the format yet
+    for data_format in (kv.FORMAT_OF[kind], 1):  # a manifest that has restarted may not know the format yet
         stores = control.Stores(cluster.core(leader).stores.stores, data_format=data_format)
         cluster.stores[leader].inbox.append((b"M", encode(Kind.STORES, 0, 0, encode_body(stores))))
     assert not cluster.answer(cluster.send(leader, kind, request)).refused

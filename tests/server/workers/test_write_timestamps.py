@@ -7,7 +7,7 @@ from nokv.config import LimitsSection, NodeConfig
 from nokv.proto import command, errors, kv
 from nokv.proto.control import PeerTsoGrant, PeerTsoRequest
 from nokv.proto.frame import Frame, Kind, encode, encode_body
-from nokv.proto.ids import TS_STEP, RegionId, StoreId, Ts, ts_of
+from nokv.proto.ids import LATEST, TS_STEP, RegionId, StoreId, Ts, ts_of
 from nokv.proto.region import FIRST_EPOCH
 from nokv.workers.write_timestamps import FORGET_MS, HOLD_MS, NO_TERM, REPEAT_MS, SILENCE_MS, SILENT
 from tests.server.workers.cluster import Cluster, Store, region
@@ -331,3 +331,46 @@ def test_a_leader_that_has_resigned_redirects_its_waiting_writes(granted: bool) 
         scene.grant()
 
     assert all(isinstance(scene.cluster.answer(write).detail, errors.NotLeader) for write in writes)
+
+
+# ---- lookups --------------------------------------------------------------------------------------------------------
+
+
+def look_up(scene: Scene, ts: int) -> Token:
+    token = scene.cluster.send(1, Kind.KV_LOOKUP, kv.LookupRequest(FIRST_EPOCH, (b"k",), Ts(ts)))
+    scene.cluster.run(1)
+    return token
+
+
+def found(scene: Scene, token: Token) -> kv.LookupReply:
+    answer = scene.cluster.answer(token)
+    assert not answer.refused, answer.detail
+    return msgspec.msgpack.decode(answer.frame.body, type=kv.LookupReply)
+
+
+def test_the_leader_takes_the_timestamp_of_a_first_read() -> None:
+    scene = Scene()
+    token = look_up(scene, 0)
+    assert scene.waits(token)
+    assert scene.grant() == found(scene, token).ts
+
+
+def test_a_lookup_needs_no_timestamp_unless_a_write_has_arrived() -> None:
+    scene = Scene()
+    scene.cluster.answer(scene.cluster.get(1, b"k"))  # the leader gets a lease
+    assert (found(scene, look_up(scene, LATEST)).ts, scene.requests) == (LATEST, [])
+    scene.add()
+    token = look_up(scene, LATEST)
+    scene.grant()
+    scene.grant()
+    assert found(scene, token).values == {b"k": b"1"}
+
+
+def test_a_write_with_an_old_timestamp_commits_after_a_lookup_without_one() -> None:
+    scene = Scene()
+    scene.cluster.answer(scene.cluster.get(1, b"k"))  # the leader gets a lease
+    start_ts = scene.cluster.timestamp()
+    assert found(scene, look_up(scene, LATEST)).values == {b"k": None}
+    token = scene.cluster.send(1, Kind.KV_ATOMIC, kv.AtomicRequest(FIRST_EPOCH, kv.AtomicOp.ADD, b"k", b"1", start_ts))
+    assert scene.waits(token)
+    assert scene.grant() < scene.reply(token).commit_ts

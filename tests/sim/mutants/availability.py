@@ -40,7 +40,7 @@ def leaders_need_no_answers() -> Patches:
     return [patch.object(replication, "check_quorum", lambda _raft: None)]
 
 
-@mutant(impaired="node-lossy", workload="registers", seed=5)
+@mutant(impaired="node-lossy", workload="registers", seed=3)
 def leaderships_stay_with_a_lossy_network() -> Patches:
     """A store that loses half of its packets continues to lead."""
     return [patch.object(LeaderEviction, "_leave_lossy_network", lambda _self, _ticks: None)]

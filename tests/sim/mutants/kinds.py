@@ -3,9 +3,15 @@
 import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final
+from unittest.mock import patch
 
 from msgspec import Struct
 
+from nokv.client._async.commits import Commits
+from nokv.client.call_context import CallContext
+from nokv.client.older_nodes import OlderNodes
+from nokv.client.transactions.commit_machine import CommitMachine, Stamp
+from nokv.proto.frame import Kind
 from tests.sim.options import SECONDS
 
 Patches = Sequence[Any]
@@ -56,3 +62,15 @@ def mutant(
         return plant
 
     return register
+
+
+def unstamped() -> Patches:
+    """A commit has no new timestamp, like that of a short transaction of version 0.3. A new one hides some bugs."""
+    commit = Commits.commit
+
+    async def patched(self: Commits, ctx: CallContext, machine: CommitMachine) -> None:
+        machine.stamp = Stamp.TAKEN
+        await commit(self, ctx, machine)
+
+    allows = patch.object(OlderNodes, "allows", lambda _self, kind: kind != Kind.KV_LOOKUP)
+    return [patch.object(Commits, "commit", patched), allows]

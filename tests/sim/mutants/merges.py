@@ -58,7 +58,7 @@ def merging_forgotten_at_restart() -> Patches:
     return [patch.object(region_host, "stored_region", patched)]
 
 
-@mutant(faults=CHANGES + ",net,process", workload="bank", seed=16, seconds=8)
+@mutant(faults=CHANGES + ",net,process", workload="bank", seed=6, seconds=8)
 def target_does_not_wait_for_the_source() -> Patches:
     """A store commits a merge although its replica of the source region lacks entries."""
 

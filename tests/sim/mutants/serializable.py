@@ -8,31 +8,32 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from nokv.client._async.commits import Commits
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.txn_view import TxnView
 from nokv.client.call_context import CallContext
+from nokv.client.lookup import Found, Query
 from nokv.client.routing.key_range import KeyRange, successor
 from nokv.client.transactions.commit_machine import CommitMachine, KeyGroup, RegionRequest
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.client.transactions.refresh_progress import RefreshProgress
-from nokv.mvcc import extended_one_phase, refresh
+from nokv.mvcc import one_phase, refresh
 from nokv.mvcc.key_state import KeyState, read_key_state
 from nokv.mvcc.two_phase import prewrite_updates
 from nokv.proto import updates
 from nokv.proto.errors import LimitExceeded, ReadConflict
 from nokv.proto.frame import Kind
 from nokv.proto.ids import LATEST, Ts
-from nokv.proto.kv import GetReply, RefreshReply, Span
+from nokv.proto.kv import RefreshReply, Span
 from nokv.workers.replica import proposals
 from nokv.workers.replica.proposals import Proposals
 from nokv.workers.replica.reads import PendingRead
 from nokv.workers.replica.replica import Replica
-from tests.sim.mutants.kinds import CYCLE, Patches, mutant
+from tests.sim.mutants.kinds import CYCLE, Patches, mutant, unstamped
 
 REPEATED: Final = "duplicate element|internal|G1a"
 """Matches the anomalies of a transaction that has taken effect twice, or once although it has failed."""
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=1, seconds=4)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=3, seconds=4)
 def phantom_at_a_region_border() -> Patches:
     """The refresh of a range ends at the border of its first region."""
     confirm = RefreshProgress.confirm
@@ -60,7 +61,7 @@ def refresh_before_the_commit_timestamp() -> Patches:
     return [patch.object(Commits, "_decide", hasty), patch.object(CommitMachine, "_refreshes", patched)]
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=146, seconds=3)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=6, seconds=3)
 def expiry_is_no_change() -> Patches:
     """A refresh accepts a value that has expired since the transaction has read it."""
     change = refresh._Check._change
@@ -89,30 +90,31 @@ def refresh_is_not_a_read() -> Patches:
         with patch.object(Proposals, "note_read", lambda *_given: None):
             return offer(self, read, ts)
 
-    return [patch.object(Replica, "offer_read", patched)]
+    return [patch.object(Replica, "offer_read", patched), *unstamped()]
 
 
 @mutant(faults="", workload="races", anomaly=CYCLE, seed=146, seconds=4)
 def write_below_a_refreshing_commit() -> Patches:
     """An update raises a one-phase commit to a later step, and a key that it has read is then written below it."""
-    return [patch.object(proposals, "_refreshes", lambda _write: False)]
+    return [patch.object(proposals, "_refreshes", lambda _write: False), *unstamped()]
 
 
 @mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=58, seconds=4)
 def absent_key_is_not_remembered() -> Patches:
-    """A `get` that finds no value does not add its key to the read set."""
-    read = AsyncTxn._read
+    """A read that finds no value does not add its key to the read set."""
+    read = TxnView.read
 
-    async def patched(self: AsyncTxn, key: bytes, reads: ReadSet | None) -> GetReply:
-        found = await read(self, key, None)
-        if reads is not None and found.value is not None:
-            reads.add_key(key, found.expire_ms)
+    async def patched(self: TxnView, name: str, query: Query, reads: ReadSet | None) -> Found:
+        found = await read(self, name, query, reads if query.limit else None)
+        for key in found.present(found.values):
+            if reads is not None:
+                reads.add_key(key, found.expiries.get(key, 0))
         return found
 
-    return [patch.object(AsyncTxn, "_read", patched)]
+    return [patch.object(TxnView, "read", patched)]
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=150, seconds=3)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=35, seconds=3)
 def stopped_scan_forgets_its_last_key() -> Patches:
     """The range of a scan that has stopped early ends before the last key that it has returned."""
     read = ScannedRange.read
@@ -136,7 +138,7 @@ def update_is_applied_twice() -> Patches:
         state.outcome = None
         return state
 
-    return [patch.object(extended_one_phase, "read_key_state", patched)]
+    return [patch.object(one_phase, "read_key_state", patched)]
 
 
 @mutant(faults="", workload="serial-lists", anomaly="bound passed", seed=146, seconds=3)
@@ -150,17 +152,10 @@ def locked_update_ignores_its_bounds() -> Patches:
 
 
 @mutant(faults="", workload="serial-lists", anomaly="commit after an outdated read", seed=58, seconds=3)
-def get_many_misses_an_expiry() -> Patches:
-    """A `get_many` adds its keys to the read set, but not that their values expire."""
-    get_many = AsyncTxn.get_many
-
-    async def patched(self: AsyncTxn, *given: Any, **options: Any) -> dict[bytes, bytes]:
-        before = self._reads.has_expiring_values
-        found = await get_many(self, *given, **options)
-        self._reads.has_expiring_values = before
-        return found
-
-    return [patch.object(AsyncTxn, "get_many", patched)]
+def read_misses_an_expiry() -> Patches:
+    """A read adds its keys to the read set, but not that their values expire."""
+    add_key = ReadSet.add_key
+    return [patch.object(ReadSet, "add_key", lambda self, key, _expire_ms: add_key(self, key, 0))]
 
 
 @mutant(faults="", workload="serial-lists", anomaly="BoundsError after an outdated read", seed=1, seconds=3)
@@ -169,13 +164,13 @@ def bounds_before_the_refresh() -> Patches:
     return [patch.object(CommitMachine, "_spans_that_conflict", lambda _self: [])]
 
 
-@mutant(faults="", workload="serial-lists", anomaly="commit after an outdated read", seed=1, seconds=3)
+@mutant(faults="", workload="serial-lists", anomaly="commit after an outdated read", seed=18, seconds=3)
 def refresh_ends_at_its_limit() -> Patches:
     """A one-phase commit accepts the reads that it has not checked because of the limit of a log entry."""
-    refresh_in_entry = extended_one_phase.refresh_in_entry
+    refresh_in_entry = one_phase.refresh_in_entry
 
     def patched(*given: Any) -> Any:
         refusal = refresh_in_entry(*given)
         return None if isinstance(refusal, LimitExceeded) else refusal
 
-    return [patch.object(extended_one_phase, "refresh_in_entry", patched)]
+    return [patch.object(one_phase, "refresh_in_entry", patched)]

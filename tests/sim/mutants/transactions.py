@@ -27,7 +27,7 @@ from nokv.workers.effects import Effects
 from nokv.workers.gc.lock_cleanup import LockCleanup
 from nokv.workers.replica.proposals import Proposals
 from nokv.workers.write_timestamps import WriteTimestamps
-from tests.sim.mutants.kinds import Patches, mutant
+from tests.sim.mutants.kinds import Patches, mutant, unstamped
 
 
 @mutant(faults="process,net", workload="bank", seed=0, seconds=8)
@@ -80,7 +80,7 @@ def locks_not_seen_by_readers() -> Patches:
     return [patch.object(reader, "blocks", patched), patch("nokv.mvcc.scan.blocks", patched)]
 
 
-@mutant(faults="net", workload="counter", seed=11, seconds=5)
+@mutant(faults="net", workload="counter", seed=19, seconds=5)
 def retry_not_recognised() -> Patches:
     """A repeated write does not find the commit record of its first attempt."""
 
@@ -194,7 +194,7 @@ def decision_below_a_fence() -> Patches:
         locked = isinstance(reply, kv.PrewriteReply) and not reply.errors
         accepted(self, order, kv.PrewriteReply() if locked else reply)
 
-    return [patch.object(CommitMachine, "accepted", patched)]
+    return [patch.object(CommitMachine, "accepted", patched), *unstamped()]
 
 
 @mutant(faults="", workload="contention", seconds=3)

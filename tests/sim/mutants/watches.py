@@ -119,7 +119,7 @@ def recent_changes_used_too_early() -> Patches:
     return [patch.object(RecentChanges, "since", property(lambda self: self._forgotten_ts))]
 
 
-@mutant(workload="watch", seed=0, seconds=4)
+@mutant(workload="watch", seed=6, seconds=4)
 def watch_begins_without_a_fence() -> Patches:
     """A watch begins at a timestamp below which a write in flight can still commit."""
 
@@ -129,7 +129,7 @@ def watch_begins_without_a_fence() -> Patches:
     return [patch.object(RangeReader, "fence", no_fence)]
 
 
-@mutant(workload="watch", seed=2, seconds=4)
+@mutant(workload="watch", seed=6, seconds=4)
 def get_after_now_without_a_fence() -> Patches:
     """A write in flight can commit after a get, and below the timestamp that `now` has returned before the get."""
     return [patch.object(Fences, "give_out", lambda _self, ts, _origin: ts)]

@@ -47,6 +47,11 @@ def one_of_each_kind(cluster: Cluster) -> dict[int, kv.KvRequest]:
         Kind.KV_CHANGES: kv.ChangesRequest(FIRST_EPOCH, b"", b"", first, cluster.timestamp(), 10),
         Kind.KV_REFRESH: kv.RefreshRequest(FIRST_EPOCH, reads, first, cluster.timestamp()),
         Kind.KV_EXTENDED_ONE_PHASE: kv.ExtendedOnePhaseRequest(FIRST_EPOCH, (add,), cluster.timestamp(), reads=reads),
+        Kind.KV_CONDITIONAL_WRITE: kv.ConditionalWriteRequest(
+            FIRST_EPOCH, (add,), cluster.timestamp(), conditions=(kv.Condition(b"absent"),)
+        ),
+        Kind.KV_SEQUENCE: kv.SequenceRequest(FIRST_EPOCH, b"receipt", cluster.timestamp(), b"item:", ((b"", b"v"),)),
+        Kind.KV_LOOKUP: kv.LookupRequest(FIRST_EPOCH, (b"k",), Ts(0), b"item:", b"item;", 10),
         Kind.KV_PREWRITE_UPDATES: kv.PrewriteUpdatesRequest(FIRST_EPOCH, (add,), b"sum", cluster.timestamp(), 3000),
     }
 

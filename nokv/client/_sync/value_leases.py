@@ -1,0 +1,159 @@
+# Generated from _async/value_leases.py by `python ops/unasync.py`. Do not edit.
+# fmt: off
+# ruff: noqa
+"""Leases on the values of keys that many calls depend on and that seldom change, such as the definition of a table.
+While a client has the lease, its calls in other regions neither read the key nor refresh it at their commit.
+
+- A lease is a lock on the key that changes nothing and is never committed, extended or rolled back before it expires.
+  So writers of all versions wait for its end, and readers ignore it. All clients share the one lock.
+- The end of a lease is a timestamp. A read that relies on the lease has a lower timestamp, and so has a commit
+  (`Terms.commit_before`). The client's clock only decides whether that is worth a try.
+- A client takes a lease in the background, and only for a key that its calls need several times in a second.
+"""
+
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import msgspec
+
+from nokv.client._sync.locks import LockResolver
+from nokv.client._sync.reads import Reads
+from nokv.client._sync.request_sender import RequestSender
+from nokv.client.call_context import CallContext
+from nokv.client.connections.blocking_background import BlockingBackgroundTask
+from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.errors import NokvError
+from nokv.proto.errors import KeyIsLocked
+from nokv.proto.frame import Kind, encode_body
+from nokv.proto.ids import Ts, physical_ms, ts_of
+from nokv.proto.kv import Mutation, MutationOp, PrewriteReply, PrewriteRequest
+from nokv.proto.region import Region
+
+LEASE_MS: Final = 1000
+"""The lifetime of a lease, for which a writer of the key may wait. It also marks the lock as a lease."""
+MARGIN_S: Final = 0.05
+"""A call does not use a lease that ends sooner, because its commit would probably come too late."""
+USES_MIN: Final = 4
+"""Calls during the lifetime of one lease that make the next lease worth its requests."""
+
+_LEASE_S: Final = LEASE_MS / 1000
+_decode: Final = msgspec.msgpack.Decoder(PrewriteReply).decode
+
+
+class ValueLease(NamedTuple):
+    """A key has `value` at all timestamps from `since` and below `until`. That is at about the time `ends_s`."""
+
+    value: bytes | None
+    since: Ts
+    until: Ts
+    ends_s: float
+    handshakes: int
+    """A later connection may lead to a cluster that was founded again."""
+
+
+class _Demand:
+    """The calls that have needed a key in the period that ends at `ends_s`, and the lease for that period."""
+
+    __slots__ = ("ends_s", "lease", "may_ask", "own_ts", "uses")
+
+    def __init__(self, ends_s: float, *, may_ask: bool) -> None:
+        self.ends_s = ends_s
+        self.may_ask = may_ask
+        """Whether the client may ask for a lease before the period ends."""
+        self.uses = 0
+        self.lease: ValueLease | None = None
+        self.own_ts = Ts(0)
+        """The start_ts of the lock, if this client has written it."""
+
+
+class ValueLeases(Forkable):
+    """The leases of one client. Any thread may use it."""
+
+    def __init__(self, sender: RequestSender, reads: Reads, resolver: LockResolver) -> None:
+        self._net = sender.net
+        self._sender = sender
+        self._reads = reads
+        self._resolver = resolver
+        self._task = BlockingBackgroundTask(sender.net, self._run)
+        self.is_enabled = True
+        self.begin_anew()
+        restart_after_fork(self)
+
+    def begin_anew(self) -> None:
+        """See Forkable."""
+        self._demands: dict[bytes, _Demand] = {}
+
+    def use(self, key: bytes) -> ValueLease | None:
+        """Count a call that needs the key, and return the lease if the call can probably use it."""
+        now, demand = self._net.now(), self._demands.get(key)
+        if demand is None or (demand.may_ask and now >= demand.ends_s):
+            demand = self._demands[key] = _Demand(now + _LEASE_S, may_ask=True)
+        demand.uses += 1
+        if demand.may_ask and demand.uses == USES_MIN and self.is_enabled:
+            self._task.wake()
+        lease = demand.lease
+        if lease is None or now >= lease.ends_s - MARGIN_S or lease.handshakes != self._sender.session.handshakes:
+            return None
+        return lease
+
+    def _run(self) -> None:
+        while True:
+            for key, demand in self._demands.copy().items():
+                is_over = self._net.now() >= demand.ends_s
+                if demand.uses >= USES_MIN and (is_over or demand.may_ask):
+                    self._renew(key)
+                elif is_over:
+                    self._demands.pop(key, None)
+                    self._remove_lock(key, demand.own_ts)
+            next_s = min((demand.ends_s for demand in self._demands.copy().values()), default=None)
+            if not self._task.wait(None if next_s is None else max(0.0, next_s - self._net.now())):
+                return
+
+    def _renew(self, key: bytes) -> None:
+        """Begin the next period, with a lease if that is possible."""
+        demand = self._demands[key] = _Demand(self._net.now() + _LEASE_S, may_ask=False)
+        if not self._sender.older_nodes.allows(Kind.KV_CONDITIONAL_WRITE):
+            return
+        ctx = self._context()
+        with suppress(NokvError):
+            handshakes, lock_ts = self._sender.session.handshakes, self._lock(ctx, key, demand)
+            asked_s, since = self._net.now(), self._reads.new_timestamp(ctx)
+            until_ms = physical_ms(lock_ts) + LEASE_MS
+            if lock_ts and not (found := self._reads.get_version(ctx, key, since)).expire_ms:
+                left_s = (until_ms - physical_ms(since)) / 1000
+                demand.lease = ValueLease(found.value, since, ts_of(until_ms), asked_s + left_s, handshakes)
+                demand.ends_s = self._net.now() + max(0.0, left_s) + 0.002  # the lock has expired by then
+
+    def _lock(self, ctx: CallContext, key: bytes, demand: _Demand) -> Ts:
+        """Write the lock of a lease, or find that of another client. Returns its start_ts. 0: a writer has the key."""
+
+        def build(region: Region) -> bytes:
+            return encode_body(PrewriteRequest(region.epoch, (Mutation(MutationOp.LOCK, key),), key, ts, LEASE_MS))
+
+        while True:
+            ts = self._reads.new_timestamp(ctx)
+            reply = self._sender.call(ctx, Kind.KV_PREWRITE, self._sender.cache.lookup, key, build, _decode)
+            if not reply.errors:
+                demand.own_ts = ts
+                return ts
+            if not isinstance(lock := reply.errors[0], KeyIsLocked):
+                return Ts(0)
+            is_lease = (lock.primary, lock.kind, lock.ttl_ms, lock.txn_size) == (key, MutationOp.LOCK, LEASE_MS, 0)
+            if is_lease and physical_ms(ts) <= physical_ms(lock.start_ts) + LEASE_MS:
+                return lock.start_ts
+            if self._resolver.resolve(ctx, (lock,)):
+                return Ts(0)
+
+    def _remove_lock(self, key: bytes, own_ts: Ts) -> None:
+        """Ask for the status of the last lease, which removes its lock if it has expired."""
+        ctx = self._context()
+        with suppress(NokvError):
+            if own_ts:
+                now_ts = self._reads.new_timestamp(ctx)
+                self._resolver.ask(
+                    ctx, primary=key, start_ts=own_ts, read_ts=Ts(0), now_ts=now_ts, rollback_if_missing=False
+                )
+
+    def _context(self) -> CallContext:
+        now = self._net.now()
+        return CallContext("lease", now, now + _LEASE_S, self._sender.random)

@@ -1,0 +1,43 @@
+"""The argument and the result of `lookup`, which reads keys, a page of a range, and the keys that the page names."""
+
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from nokv.client.results import KV
+from nokv.client.routing.key_range import KeyRange
+from nokv.proto.ids import Ts
+from nokv.proto.kv import Follow
+
+NO_RANGE: Final = KeyRange(b"\0", b"\0")
+
+
+class Query(NamedTuple):
+    """What to read from one snapshot. Within one region, this takes one round trip."""
+
+    keys: Sequence[bytes] = ()
+    """Distinct keys."""
+    range: KeyRange = NO_RANGE
+    limit: int = 0
+    """The number of pairs to read from `range`."""
+    reverse: bool = False
+    follow: Follow | None = None
+    """How the value of each pair names a key, which is read too."""
+    stable: bytes = b""
+    """One of `keys` that many calls read and that seldom changes. The client may hold a lease on its value."""
+
+
+class Found(NamedTuple):
+    """The result of a query."""
+
+    ts: Ts
+    """The timestamp of the snapshot, or LATEST if the result has needed none."""
+    pairs: list[KV]
+    values: dict[bytes, bytes | None]
+    """The keys of the query and those that the pairs name. None: the key has no value."""
+    expiries: dict[bytes, int | None]
+    """When these values expire, if they do (see `KV.expire_ms`). None: a node of an older version has not said it."""
+
+    def present(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
+        """The values of those of the keys that have one, in their order."""
+        values = self.values
+        return {key: value for key in keys if (value := values[key]) is not None}

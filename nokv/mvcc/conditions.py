@@ -1,0 +1,92 @@
+"""Checks the conditions of a commit in its log entry: a key has a given value or none, or a range is empty. A client
+that can guess this state need not read it first.
+
+- A condition concerns the state at the commit, whatever happened since start_ts.
+- The commit must follow the versions that satisfy its conditions, so it depends on them like an update.
+- A lock that may commit in the same step or earlier refuses the request, like a read.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from nokv.mvcc.key_state import StoredCommit, locked_error, newest_version, read_value, seek_commit
+from nokv.mvcc.reader import blocks
+from nokv.mvcc.records import NO_TS, decode_commit, decode_lock, permanent_short_value
+from nokv.mvcc.scan import Skips, versions_up
+from nokv.proto.errors import KeyIsLocked, ReadConflict
+from nokv.proto.ids import LATEST, Ts, end_of_step
+from nokv.proto.kv import Condition
+from nokv.storage.engine import ColumnFamily, Reader
+from nokv.storage.keys import decode_key, decode_ts, encode_bounds, encode_key
+
+VISITED_MAX: Final = 128
+"""Records that the ranges of one commit may have. Replicas of all versions must agree on this number."""
+
+_Outcome = Ts | ReadConflict | KeyIsLocked
+
+
+def check_conditions(reader: Reader, conditions: Sequence[Condition], start_ts: Ts, commit_ts: Ts) -> _Outcome:
+    """The newest version that the conditions depend on (0: none), or the first refusal.
+
+    A range with more than VISITED_MAX records counts as not empty. The client then reads the range itself.
+    """
+    newest_ts, visited = NO_TS, 0
+    for condition in conditions:
+        if condition.end is None:
+            found = _check_key(reader, condition, start_ts, commit_ts)
+        else:
+            found, visited = _check_range(reader, condition.key, condition.end, start_ts, commit_ts, visited)
+        if not isinstance(found, int):
+            return found
+        newest_ts = max(newest_ts, found)
+    return newest_ts
+
+
+def has_no_records(reader: Reader, low: bytes, high: bytes) -> bool:
+    """Whether no encoded key from `low` up to `high` has a lock or a commit. This takes two seeks."""
+    for family in (ColumnFamily.LOCK, ColumnFamily.WRITE):
+        if (first := reader.seek_key(family, low)) is not None and (not high or first < high):
+            return False
+    return True
+
+
+def _check_key(reader: Reader, condition: Condition, start_ts: Ts, commit_ts: Ts) -> _Outcome:
+    key, encoded = condition.key, encode_key(condition.key)
+    raw = reader.get(ColumnFamily.LOCK, encoded)
+    if raw is not None and blocks(lock := decode_lock(raw), key, end_of_step(commit_ts)):
+        return locked_error(key, lock)
+    version_ts, value = _newest_value(reader, encoded, seek_commit(reader, encoded, LATEST), commit_ts)
+    return version_ts if value == condition.value else ReadConflict(key, start_ts, version_ts)
+
+
+def _check_range(
+    reader: Reader, start: bytes, end: bytes, start_ts: Ts, commit_ts: Ts, visited: int
+) -> tuple[_Outcome, int]:
+    """`visited`: the records of earlier ranges. The result has the new number."""
+    newest_ts, (low, high) = NO_TS, encode_bounds(start, end)
+    if has_no_records(reader, low, high):
+        return newest_ts, visited
+    for encoded, raw in reader.scan(ColumnFamily.LOCK, low, high):
+        key, lock = decode_key(encoded), decode_lock(raw)
+        if blocks(lock, key, end_of_step(commit_ts)):
+            return locked_error(key, lock), visited
+        if (visited := visited + 1) > VISITED_MAX:
+            return ReadConflict(start, start_ts), visited
+    for encoded, commit, cost in versions_up(reader, low, high, Skips(None, LATEST, empty_since=LATEST)):
+        version_ts, value = _newest_value(reader, encoded, commit, commit_ts)
+        newest_ts, visited = max(newest_ts, version_ts), visited + cost
+        if value is not None or visited > VISITED_MAX:
+            return ReadConflict(start, start_ts, version_ts), visited
+    return newest_ts, visited
+
+
+def _newest_value(reader: Reader, encoded: bytes, commit: StoredCommit | None, ts: Ts) -> tuple[Ts, bytes | None]:
+    """The timestamp of the newest version (0: none), and its value unless that has expired at `ts`."""
+    if commit is None:
+        return NO_TS, None
+    if (value := permanent_short_value(commit[1])) is not None:
+        return decode_ts(commit[0]), value
+    version = newest_version(reader, encoded, (decode_ts(commit[0]), decode_commit(commit[1])))
+    if version is None:
+        return NO_TS, None
+    return version[0], read_value(reader, encoded, version[1]) if version[1].has_value_at(ts) else None

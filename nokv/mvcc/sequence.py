@@ -1,0 +1,157 @@
+"""Appends items to a sequence, and claims its first free items, in one log entry. The region chooses the keys, so
+concurrent clients do not conflict. `kv.SequenceRequest` defines the terms.
+
+- The leader looks for free items when it proposes the request (`free_names`), and writes their names into the entry.
+  Replicas check only these names, because the search uses the scan index, which differs between replicas.
+- An item that is no longer free is left out. So a claim may return fewer items than the sequence has.
+- The keys differ between the attempts of a request. So only the receipt key shows whether the request was applied.
+  After any commit of that key, the request writes nothing and returns no items. So a client can also end a request
+  whose outcome it does not know, by a transaction that locks the key.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from nokv.mvcc.conditions import has_no_records
+from nokv.mvcc.key_state import read_key_state
+from nokv.mvcc.limits import APPLY_LIMITS
+from nokv.mvcc.one_phase import one_phase
+from nokv.mvcc.reader import get
+from nokv.mvcc.records import NO_TS
+from nokv.mvcc.scan import scan
+from nokv.mvcc.scan_index.range_index import RangeIndex
+from nokv.proto.errors import ErrorDetail, KeyIsLocked
+from nokv.proto.ids import Ts, end_of_step
+from nokv.proto.kv import (
+    Claim,
+    ClaimedItem,
+    ConditionalWriteRequest,
+    Mutation,
+    MutationOp,
+    OnePhaseReply,
+    ScanReply,
+    SequenceReply,
+    SequenceRequest,
+    name_at,
+)
+from nokv.proto.region import KEY_BYTES_MAX, prefix_end
+from nokv.storage.engine import ColumnFamily, Engine, Reader
+from nokv.storage.keys import encode_bounds
+
+SEARCHED_ITEMS_MAX: Final = 4096
+"""Items that a leader passes in the search for free ones, at about 10 µs each."""
+VISITED_MAX: Final = 2048
+"""Records that one scan of the search reads."""
+CLAIMED_BYTES_MAX: Final = 1 << 20
+"""Bytes of values after which a claim ends. It is equal on all replicas."""
+
+_PAGE: Final = 32
+
+
+def free_names(
+    reader: Reader, request: SequenceRequest, after: bytes, ts: Ts, region_end: bytes, index: RangeIndex | None = None
+) -> tuple[bytes, ...]:
+    """The names of the first items above the name `after` that are due and free at `ts`, up to the claim's limit."""
+    prefix, claim = request.prefix, request.claim
+    assert claim is not None
+    end = prefix + name_at(Ts(end_of_step(ts) + 1))
+    start, end = prefix + after + b"\0", min(end, region_end or end)
+    names: list[bytes] = []
+    searched, size = 0, claim.limit + 3
+    while start < end and searched < SEARCHED_ITEMS_MAX:
+        page = scan(
+            reader,
+            start,
+            end,
+            ts,
+            size,
+            bytes_max=CLAIMED_BYTES_MAX,
+            visited_max=VISITED_MAX,
+            keys_only=True,
+            index=index,
+        )
+        if isinstance(page, KeyIsLocked):  # the items before the lock may be free
+            before = scan(
+                reader, start, page.key, ts, _PAGE, bytes_max=CLAIMED_BYTES_MAX, visited_max=VISITED_MAX, keys_only=True
+            )
+            page = ScanReply(() if isinstance(before, KeyIsLocked) else before.pairs, True, page.key + b"\0")
+        for key, _value in page.pairs:
+            if _is_free(reader, claim, name := key[len(prefix) :], ts, region_end):
+                names.append(name)
+                if len(names) == claim.limit:
+                    return tuple(names)
+        if not page.more or page.resume >= end:
+            break
+        start, searched, size = page.resume, searched + size, max(_PAGE, size)
+    return tuple(names)
+
+
+def write_sequence(
+    engine: Engine, request: SequenceRequest, *, commit_ts: Ts, region_end: bytes, safe_point: Ts = NO_TS
+) -> SequenceReply | ErrorDetail:
+    """Append and claim at `commit_ts`.
+
+    REQUIRES: as for a one-phase commit with conditions.
+    """
+    if applied_ts := read_key_state(engine, request.receipt, request.start_ts).newest_ts:
+        return SequenceReply(applied_ts, None)
+    claim, stamp = request.claim, request.prefix + name_at(commit_ts)
+    mutations = {request.receipt: Mutation(MutationOp.LOCK, request.receipt)}
+    for suffix, value in request.appended:
+        mutations[stamp + suffix] = Mutation(MutationOp.PUT, stamp + suffix, value)
+    claimed = [] if claim is None else list(_claimable(engine, request, claim, commit_ts, region_end))
+    mutations.update((mark.key, mark) for _name, _value, marks in claimed for mark in marks)
+    write = ConditionalWriteRequest(request.epoch, tuple(mutations.values()), request.start_ts, blind=True)
+    ts_limit = end_of_step(commit_ts)
+    reply = one_phase(engine, write, commit_ts=commit_ts, ts_limit=ts_limit, limits=APPLY_LIMITS, safe_point=safe_point)
+    if not isinstance(reply, OnePhaseReply):
+        return reply
+    items = [ClaimedItem(name, value, _updated(engine, marks, ts_limit)) for name, value, marks in claimed]
+    return SequenceReply(reply.commit_ts, tuple(items))
+
+
+def _claimable(
+    reader: Reader, request: SequenceRequest, claim: Claim, commit_ts: Ts, region_end: bytes
+) -> Iterator[tuple[bytes, bytes, list[Mutation]]]:
+    """The names, values and marks of the proposed items that still exist and are free."""
+    size_bytes, ts = 0, end_of_step(commit_ts)
+    for name in request.names:
+        state = read_key_state(reader, request.prefix + name, request.start_ts)
+        if state.lock is not None or state.newest_ts > ts or size_bytes >= CLAIMED_BYTES_MAX:
+            continue
+        item = get(reader, state.key, ts)
+        if (
+            not isinstance(item, KeyIsLocked)
+            and item.value is not None
+            and _is_free(reader, claim, name, ts, region_end)
+        ):
+            size_bytes += len(item.value)
+            yield name, item.value, claim.marks_of(name)
+
+
+def _is_free(reader: Reader, claim: Claim, name: bytes, ts: Ts, region_end: bytes) -> bool:
+    """Whether the region can mark the item, and no mark forbids that."""
+    for mark in claim.marks:
+        key = mark.prefix + name + mark.suffix
+        if len(key) > KEY_BYTES_MAX or (region_end and key >= region_end):
+            return False
+    for prefix in claim.unless:
+        found = get(reader, prefix + name, ts) if len(prefix + name) <= KEY_BYTES_MAX else None
+        if found is None or isinstance(found, KeyIsLocked) or found.value is not None:
+            return False
+    return all(is_empty(reader, prefix + name, prefix_end(prefix + name), ts) for prefix in claim.unless_prefixed)
+
+
+def is_empty(reader: Reader, start: bytes, end: bytes, ts: Ts) -> bool:
+    """Whether the range is known to have neither a lock nor a value at `ts`."""
+    bounds = encode_bounds(start, end)
+    if has_no_records(reader, *bounds):
+        return True
+    if next(reader.scan(ColumnFamily.LOCK, *bounds), None) is not None:
+        return False
+    return scan(reader, start, end, ts, 1, bytes_max=1, visited_max=_PAGE, keys_only=True) == ScanReply(())
+
+
+def _updated(reader: Reader, marks: list[Mutation], ts: Ts) -> tuple[bytes, ...]:
+    found = (get(reader, mark.key, ts) for mark in marks if mark.op is MutationOp.UPDATE)
+    return tuple([one.value or b"" for one in found if not isinstance(one, KeyIsLocked)])

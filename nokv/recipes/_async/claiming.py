@@ -1,0 +1,264 @@
+"""Claims the first free jobs of a queue for one call. `queue_layout` describes the keys.
+
+Usually the leader of the queue's region chooses and claims the jobs in one request, so workers do not conflict. If that
+finds no job, a transaction reads the claims and the jobs. It also finds out how long to wait, and it works for a queue
+in several regions. It reads only up to the first job that is not due yet, and the store skips the keys of finished
+jobs. So the time to take a job does not grow with the number of jobs.
+"""
+
+import math
+from functools import partial
+from random import SystemRandom
+from typing import Final, Generic, NamedTuple, TypeVar
+
+from msgspec.structs import astuple
+
+from nokv.client._async.client import AsyncClient
+from nokv.client._async.txn import AsyncTxn
+from nokv.client.limits import checked_ttl
+from nokv.client.lookup import Query
+from nokv.client.results import Change
+from nokv.client.routing.key_range import KeyRange, prefix_end
+from nokv.client.spaces.codecs import Codec
+from nokv.client.watching.async_watch import AsyncWatch
+from nokv.proto.kv import Claim, Mark, MutationOp
+from nokv.proto.updates import Add, encode_steps
+from nokv.recipes._async.job import add_job, decode_job, give_back_job, make_dead, remove_job
+from nokv.recipes._async.lease import Predecessors, Terms, Written, new_token, run_timed, seconds_until
+from nokv.recipes._async.line import Blocked
+from nokv.recipes._async.retries import transact
+from nokv.recipes.queue_layout import ATTEMPT, DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, due_ms, job_id_at
+
+CHOICE: Final = 32
+"""After a conflict with another worker, a transaction picks at random among this many further jobs."""
+PAGE: Final = 256
+"""Keys in one request. A worker reads up to this many keys of delayed jobs in vain."""
+NO_RESULT: Final = "the claim has expired: the worker has died, was cut off, or has dropped the job"
+
+_COUNT: Final = encode_steps((Add(1, None, None),))
+
+V = TypeVar("V")
+
+
+class _Claims(NamedTuple):
+    """The claims of the jobs before `end` (None: of all further jobs)."""
+
+    taken: set[bytes]
+    attempts: dict[bytes, int]
+    retry_s: float
+    """When the first claim expires or the next job is due."""
+    end: bytes | None
+    is_last: bool
+    """Whether no job from `end` on is due."""
+
+
+class _Free(NamedTuple):
+    """A job that can be taken."""
+
+    job_id: bytes
+    raw: bytes
+    attempts: int
+
+
+class Claimed(NamedTuple, Generic[V]):
+    """A job that was claimed."""
+
+    job_id: bytes
+    value: V
+    attempt: int
+    claim: Terms
+
+
+class Undecodable(NamedTuple):
+    """A job that was moved to the dead jobs instead."""
+
+    job_id: bytes
+    error: Exception
+
+
+class Taken(NamedTuple, Generic[V]):
+    """One try to take jobs. Its claims have the value `token`, and its commit locks the key `receipt`."""
+
+    token: bytes
+    receipt: bytes
+    jobs: list[Claimed[V] | Undecodable]
+
+
+class NextJobs(Generic[V]):
+    """The resource that a worker waits for. See line.Resource."""
+
+    def __init__(
+        self,
+        db: AsyncClient,
+        keys: QueueKeys,
+        codec: Codec[V],
+        ttl: float,
+        policy: RetryPolicy,
+        limit: int,
+        *,
+        seems_empty: bool,
+    ) -> None:
+        self._db = db
+        self._keys = keys
+        self._codec = codec
+        self._ttl = ttl
+        self._policy = policy
+        self._limit = limit
+        self._predecessors = Predecessors(db)
+        self._skips_leader = seems_empty
+        self.was_empty = False
+        """Whether the call has found no free job at some time."""
+        self.tried: Taken[V] | None = None
+
+    async def take_at_once(self) -> tuple[Taken[V], Written] | None:
+        """A claim is a log entry even if it finds no job, so a worker that is mostly idle reads first."""
+        if self._skips_leader or self.was_empty:
+            return None
+        since, keys = self._db.expiry_clock().now(), self._keys
+        taken = self.tried = self._new_try()
+        reply = await self._db.claim(keys.jobs, self._request(taken), receipt=taken.receipt)
+        if reply is not None and reply.claimed is None:  # the first reply was lost, so the jobs are given back
+            return None
+        if reply is None or not reply.claimed:
+            self.tried, self._skips_leader = None, True
+            return None
+        to_move = []
+        for job_id, raw, (attempt,) in map(astuple, reply.claimed):
+            try:
+                if attempt == b"1":
+                    taken.jobs.append(Claimed(job_id, decode_job(self._codec, raw), 1, self._terms(taken, job_id)))
+                    continue
+            except ValueError:
+                pass
+            to_move.append(_Free(job_id, raw, int(attempt) - 1))
+        written = Written(since, reply.commit_ts)
+        if to_move:
+            moved, _ = await run_timed(self._db, partial(self._move, taken=taken, jobs=to_move))
+            taken.jobs.extend(moved)
+            written = Written(since, math.inf)
+        return (taken, written) if taken.jobs else None
+
+    async def take(self, tx: AsyncTxn, *, has_turn: bool) -> Taken[V] | Blocked:
+        """A worker that is awake takes a free job even without its turn, because waking another one costs more."""
+        free, blocked = await self._find(tx, self._limit + (0 if tx.attempt == 1 else CHOICE - 1))
+        if not free:
+            self.was_empty = True
+            return blocked
+        taken = self._new_try()
+        for job in sorted(SystemRandom().sample(free, min(len(free), self._limit))):
+            taken.jobs.extend(await self._claim(tx, taken, job))
+        await tx.lock(taken.receipt)
+        return taken if taken.jobs else Blocked(tx.start_ts, retry_s=0.0)
+
+    async def give_back(self, tx: AsyncTxn, tried: Taken[V]) -> None:
+        """The attempts do not count."""
+        keys = self._keys
+        await tx.lock(tried.receipt)
+        claims = tx.scan(keys.claims, keys.claims + job_id_at(tx.start_ts, b"~"))
+        pairs = [pair async for pair in claims if pair.value == tried.token and not pair.key.endswith(ATTEMPT)]
+        for job_id in (pair.key.removeprefix(keys.claims) for pair in pairs):
+            attempt = int(await tx.get(keys.attempts(job_id), b"1"))
+            await give_back_job(tx, keys, job_id, self._terms(tried, job_id), attempt)
+
+    def _new_try(self) -> Taken[V]:
+        return Taken(b"%d" % new_token(), self._keys.new_receipt(), [])
+
+    def _terms(self, taken: Taken[V], job_id: bytes) -> Terms:
+        claim = Terms(self._keys.claims + job_id, taken.token, self._ttl)
+        return claim.exclusive(self._keys.markers + job_id + taken.receipt[-8:], self._db.expiry_clock().jump_s)
+
+    def _request(self, taken: Taken[V]) -> Claim:
+        """What `_claim` writes for a new job."""
+        keys, terms = self._keys, self._terms(taken, b"")
+        marks = [
+            Mark(MutationOp.PUT, keys.claims, b"", terms.value, checked_ttl(terms.ttl)),
+            Mark(MutationOp.UPDATE, keys.claims, ATTEMPT, _COUNT),
+        ]
+        if terms.marker:
+            suffix = terms.marker.removeprefix(keys.markers)
+            marks.append(Mark(MutationOp.PUT, keys.markers, suffix, terms.marker_value, checked_ttl(terms.marker_ttl)))
+        return Claim(self._limit, tuple(marks), (keys.claims,), (keys.markers,))
+
+    async def _move(self, tx: AsyncTxn, taken: Taken[V], jobs: list[_Free]) -> list[Claimed[V] | Undecodable]:
+        """Claim jobs again that the leader has claimed, but that must first move to the end or to the dead jobs."""
+        moved: list[Claimed[V] | Undecodable] = []
+        await tx.get_many([self._keys.claims + job.job_id for job in jobs])
+        for job in jobs:
+            if await self._terms(taken, job.job_id).remove(tx):
+                moved += await self._claim(tx, taken, job)
+        return moved
+
+    async def _claim(self, tx: AsyncTxn, taken: Taken[V], job: _Free) -> list[Claimed[V] | Undecodable]:
+        """Claim a free job. The result is empty if the job has had all its attempts."""
+        keys, (job_id, raw, attempts) = self._keys, job
+        if self._policy.is_exhausted(attempts):
+            await make_dead(tx, keys, job_id, raw, attempts, NO_RESULT)
+            return []
+        try:
+            value = decode_job(self._codec, raw)
+        except ValueError as error:
+            await make_dead(tx, keys, job_id, raw, attempts, f"cannot be decoded: {error}")
+            return [Undecodable(job_id, error)]
+        if attempts:  # jobs that keep killing their workers must not stay at the front
+            await remove_job(tx, keys, job_id)
+            job_id = await add_job(tx, keys, job_id[TS_DIGITS:], raw)
+        claim = self._terms(taken, job_id)
+        await claim.write(tx)
+        await tx.put(keys.attempts(job_id), b"%d" % (attempts + 1))
+        return [Claimed(job_id, value, attempts + 1, claim)]
+
+    async def _find(self, tx: AsyncTxn, wanted: int) -> tuple[list[_Free], Blocked]:
+        """The first free jobs, and how long to wait if there is none."""
+        keys, start = self._keys, b"0"  # IDs are hex digits
+        claims = await self._read_claims(tx, start)
+        free, blocked = list[_Free](), Blocked(tx.start_ts)
+        while True:
+            blocked = blocked._replace(retry_s=min(blocked.retry_s, claims.retry_s))
+            end = None if claims.end is None else keys.jobs + claims.end
+            page = min(len(claims.taken) + wanted, PAGE)
+            async for key, raw in tx.scan(keys.jobs + start, end, prefix=keys.jobs, page=page):
+                job_id = key.removeprefix(keys.jobs)
+                if job_id in claims.taken:
+                    continue
+                if job_id in claims.attempts and (wait_s := await self._wait_s(tx, job_id)):
+                    blocked = Blocked(tx.start_ts, min(blocked.retry_s, wait_s), is_soon=True)
+                    continue
+                free.append(_Free(job_id, raw, claims.attempts.get(job_id, 0)))
+                if len(free) == wanted:
+                    break
+            if free or claims.end is None or claims.is_last:
+                return free, blocked
+            claims = await self._read_claims(tx, start := claims.end)
+
+    async def _read_claims(self, tx: AsyncTxn, start: bytes) -> _Claims:
+        """One page of the claims from the job `start` on."""
+        prefix = self._keys.claims
+        taken, attempts, retry_s = set[bytes](), dict[bytes, int](), math.inf
+        ts, pairs, _, _ = await tx.lookup(Query((), KeyRange(prefix + start, prefix_end(prefix)), PAGE))
+        for pair in pairs:
+            job_id, _, is_attempt = pair.key.removeprefix(prefix).partition(b":")
+            if is_attempt:
+                attempts[job_id] = int(pair.value)
+                continue
+            if pair.value == DELAYED and (delay_s := seconds_until(due_ms(job_id), ts)) > 0:
+                return _Claims(taken, attempts, min(retry_s, delay_s), job_id, is_last=True)
+            taken.add(job_id)
+            if pair.expire_ms:
+                retry_s = min(retry_s, seconds_until(pair.expire_ms, ts))
+        is_last = len(pairs) < PAGE
+        return _Claims(taken, attempts, retry_s, None if is_last else job_id, is_last)
+
+    async def _wait_s(self, tx: AsyncTxn, job_id: bytes) -> float:
+        """How long the last worker of a job may still consider its expired claim valid."""
+        markers = [marker async for marker in tx.scan(prefix=self._keys.markers + job_id)]
+        return self._predecessors.wait_s(markers, tx.start_ts)
+
+    async def is_free(self) -> bool:
+        free, _ = await transact(self._db, self._find, 1)
+        return bool(free)
+
+    def watch(self, since: int) -> AsyncWatch[Change[bytes, bytes]]:
+        return self._db.watch(prefix=self._keys.jobs, since=since)
+
+    def may_free(self, change: Change[bytes, bytes]) -> bool:
+        return change.kind == "put"

@@ -1,0 +1,128 @@
+"""Several jobs in one call, and a queue compared with a list."""
+
+from contextlib import suppress
+
+import pytest
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+
+import nokv
+from nokv.recipes import Queue
+from nokv.testing import ManualClock, MemoryClient
+
+SPLITS = [(), (b"queue:i",), (b"queue:job:0",)]
+
+
+@pytest.fixture(params=SPLITS, ids=["one region", "claims apart", "jobs apart"])
+def queue(request: pytest.FixtureRequest):
+    with MemoryClient(splits=request.param) as db:
+        yield Queue(db, b"queue:", nokv.Int())
+
+
+def finish(jobs: list) -> list[int]:
+    for job in jobs:
+        job.finish()
+    return [job.value for job in jobs]
+
+
+def test_many_jobs_are_added_and_taken_in_their_order(queue: Queue) -> None:
+    queue.put_many(range(300))
+    queue.put_many([])
+    assert [finish(queue.get_many(limit)) for limit in (2, 1000, 1000)] == [
+        [0, 1],
+        [*range(2, 258)],
+        [*range(258, 300)],
+    ]
+    with pytest.raises(nokv.TimeoutError):
+        queue.get_many(5, timeout=0)
+
+
+def test_no_job_is_added_if_one_is_invalid(queue: Queue) -> None:
+    with pytest.raises(TypeError):
+        queue.put_many([1, "two"])
+    with pytest.raises(nokv.LimitError, match="txn_keys_max"):
+        queue.put_many(range(10_001))
+    with pytest.raises(TypeError, match="list of jobs"):
+        queue.put_many("12")
+    assert queue.size() == 0
+
+
+@pytest.mark.parametrize("limit", [0, -1, 1.5, "3", True, None])
+def test_a_wrong_limit_is_refused(queue: Queue, limit: object) -> None:
+    with pytest.raises(nokv.UsageError, match="limit"):
+        queue.get_many(limit)
+
+
+def test_a_job_that_cannot_be_decoded_does_not_hide_the_others(queue: Queue) -> None:
+    other = Queue(queue._db, b"queue:", nokv.Utf8())
+    queue.put(1)
+    other.put("not a number, and long")
+    queue.put(2)
+    assert finish(queue.get_many(5)) == [1, 2]
+    assert [dead.raw for dead in queue.dead()] == [b"not a number, and long"]
+
+
+class QueueAsList(RuleBasedStateMachine):
+    """The model has the free jobs in their order, as pairs of the value and the attempts so far."""
+
+    @initialize(splits=st.sampled_from(SPLITS), ttl=st.sampled_from([5, 60]))
+    def connect(self, splits: tuple[bytes, ...], ttl: int) -> None:
+        self.clock = ManualClock()
+        self.db = MemoryClient(splits=splits, clock=self.clock)
+        self.queue = Queue(self.db, b"queue:", nokv.Int(), ttl=ttl, backoff=0)
+        self.jobs: list[list[int]] = []
+        self.held: dict[int, nokv.recipes.Job] = {}
+        self.next = 0
+
+    @rule(size=st.integers(1, 4), in_transaction=st.booleans())
+    def put(self, size: int, in_transaction: bool) -> None:
+        values, self.next = range(self.next, self.next + size), self.next + size
+        if in_transaction:
+            self.db.run(lambda tx: self.queue.put_many(values, tx=tx))
+        else:
+            self.queue.put_many(values)
+        self.jobs += [[value, 0] for value in values]
+
+    @rule(limit=st.integers(1, 3))
+    def get(self, limit: int) -> None:
+        free = [job for job in self.jobs if job[0] not in self.held][:limit]
+        try:
+            taken = self.queue.get_many(limit, timeout=0)
+        except nokv.TimeoutError:
+            taken = []
+        assert sorted([job.value, job.attempt - 1] for job in taken) == sorted(free)
+        self.held.update((job.value, job) for job in taken)
+        for job in sorted(free):
+            if job[1]:
+                self.jobs.remove(job)
+                self.jobs.append(job)
+            job[1] += 1
+
+    @precondition(lambda self: self.held)
+    @rule(data=st.data(), error=st.sampled_from([None, OSError, SystemExit]))
+    def end(self, data: st.DataObject, error: type[BaseException] | None) -> None:
+        value = data.draw(st.sampled_from(sorted(self.held)))
+        (job,) = [job for job in self.jobs if job[0] == value]
+        with suppress(OSError, SystemExit), self.held.pop(value):
+            if error is not None:
+                raise error
+        if error is SystemExit:
+            job[1] -= 1
+            return
+        self.jobs.remove(job)
+        if error is not None:
+            self.jobs.append(job)
+
+    @invariant()
+    def has_the_size(self) -> None:
+        assert self.queue.size() == len(self.jobs)
+
+    def teardown(self) -> None:
+        if hasattr(self, "db"):
+            finish(list(self.held.values()))
+            self.db.close()
+
+
+TestQueueAsList = QueueAsList.TestCase
+TestQueueAsList.settings = settings(max_examples=25, stateful_step_count=20)

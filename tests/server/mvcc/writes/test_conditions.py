@@ -1,0 +1,150 @@
+"""Conditions of a commit, and requests for sequences."""
+
+import pytest
+from msgspec.structs import replace
+
+from nokv.mvcc.conditions import VISITED_MAX
+from nokv.mvcc.evaluate import evaluate
+from nokv.mvcc.limits import LIMITS
+from nokv.mvcc.sequence import free_names
+from nokv.mvcc.validate import validate
+from nokv.proto import errors, kv
+from nokv.proto.ids import Ts, end_of_step
+from nokv.proto.region import FIRST_EPOCH
+from tests.server.mvcc.backends.ask import LONG, Store, delete, lock, ms, one_phase, prewrite, put
+
+
+def apply(store: Store, request: kv.WriteRequest, at: int) -> object:
+    assert validate(replace(request, names=()) if hasattr(request, "names") else request, LIMITS) is None
+    return evaluate(store.engine, request, commit_ts=Ts(ms(at) + 1), ts_limit=end_of_step(ms(at)))
+
+
+def write_if(*conditions: kv.Condition, before: int = 0) -> kv.ConditionalWriteRequest:
+    return kv.ConditionalWriteRequest(FIRST_EPOCH, (put(b"z"),), ms(1), True, Ts(0), (), conditions, ms(before))
+
+
+@pytest.fixture
+def store() -> Store:
+    store = Store()
+    mutations = (
+        put(b"short", b"1"),
+        put(b"long", LONG),
+        put(b"deleted"),
+        kv.Mutation(kv.MutationOp.PUT, b"old", b"1", 5),
+    )
+    apply(store, one_phase(10, *mutations), 10)
+    apply(store, one_phase(11, delete(b"deleted"), lock(b"short")), 11)
+    return store
+
+
+@pytest.mark.parametrize(
+    ("condition", "holds"),
+    [
+        (kv.Condition(b"short", b"1"), True),
+        (kv.Condition(b"short", b"2"), False),
+        (kv.Condition(b"short"), False),
+        (kv.Condition(b"long", LONG), True),
+        (kv.Condition(b"never"), True),
+        (kv.Condition(b"never", b""), False),
+        (kv.Condition(b"deleted"), True),
+        (kv.Condition(b"old"), True),
+        (kv.Condition(b"old", b"1"), False),
+        (kv.Condition(b"a", None, b"long"), True),
+        (kv.Condition(b"m", None, b"p"), True),
+        (kv.Condition(b"a", None, b"long\0"), False),
+    ],
+)
+def test_a_commit_needs_its_conditions(store: Store, condition: kv.Condition, holds: bool) -> None:
+    answer = apply(store, write_if(condition), 20)
+    assert isinstance(answer, kv.OnePhaseReply if holds else errors.ReadConflict)
+    assert store.value(b"z", 21) == (b"v" if holds else None)
+
+
+def test_a_repeated_request_keeps_its_outcome_when_the_condition_changes(store: Store) -> None:
+    accepted, refused = write_if(kv.Condition(b"k")), replace(write_if(kv.Condition(b"k", b"v")), start_ts=ms(2))
+    first = apply(store, accepted, 20)
+    assert isinstance(apply(store, refused, 21), errors.ReadConflict)
+    apply(store, one_phase(22, put(b"k")), 22)
+
+    assert apply(store, accepted, 23) == first
+    assert isinstance(apply(store, refused, 23), errors.WriteConflict)
+
+
+@pytest.mark.parametrize("end", [None, b"l"])
+def test_a_lock_delays_a_condition_unless_it_changes_nothing(store: Store, end: bytes | None) -> None:
+    store.ask(prewrite(15, put(b"k"), lock(b"j")))
+    assert isinstance(apply(store, write_if(kv.Condition(b"k", None, end)), 20), errors.KeyIsLocked)
+    assert isinstance(apply(store, write_if(kv.Condition(b"j", None, end and b"k")), 20), kv.OnePhaseReply)
+
+
+def test_a_range_with_many_deleted_keys_counts_as_not_empty(store: Store) -> None:
+    apply(store, one_phase(15, *(delete(b"k%d" % number) for number in range(VISITED_MAX + 1))), 15)
+    assert isinstance(apply(store, write_if(kv.Condition(b"k", None, b"l")), 20), errors.ReadConflict)
+
+
+@pytest.mark.parametrize(("before", "holds"), [(21, True), (20, False)])
+def test_a_commit_stays_below_its_limit(store: Store, before: int, holds: bool) -> None:
+    assert isinstance(apply(store, write_if(before=before), 20), kv.OnePhaseReply if holds else errors.ReadConflict)
+
+
+# ---- sequences ------------------------------------------------------------------------------------------------------
+
+CLAIM = kv.Claim(2, (kv.Mark(kv.MutationOp.PUT, b"claim:", b"", b"mine", 50),), (b"claim:",), (b"held:",))
+
+
+def append(store: Store, at: int, *values: bytes) -> object:
+    items = tuple((value, value) for value in values)
+    return apply(store, kv.SequenceRequest(FIRST_EPOCH, b"receipt:" + values[0], ms(1), b"item:", items), at)
+
+
+def proposed(store: Store, at: int, claim: kv.Claim = CLAIM) -> kv.SequenceRequest:
+    request = kv.SequenceRequest(FIRST_EPOCH, b"receipt:%d" % at, Ts(ms(1) + at * 16), b"item:", claim=claim)
+    return replace(request, names=free_names(store.engine, request, b"", ms(at), b""))
+
+
+def claimed(store: Store, at: int, claim: kv.Claim = CLAIM) -> list[bytes]:
+    return [item.value for item in apply(store, proposed(store, at, claim), at).claimed]
+
+
+def test_claims_get_the_items_in_the_order_of_their_commits_until_a_mark_expires(store: Store) -> None:
+    append(store, 20, b"b", b"c")
+    append(store, 21, b"a")
+    assert [claimed(store, at) for at in (30, 31, 32, 80)] == [[b"b", b"c"], [b"a"], [], [b"b", b"c"]]
+
+
+def test_a_repeated_request_appends_and_claims_nothing(store: Store) -> None:
+    first = append(store, 20, b"a", b"b", b"c")
+    assert append(store, 21, b"a", b"b", b"c") == kv.SequenceReply(first.commit_ts, None)
+    request = proposed(store, 30)
+    apply(store, request, 30)
+    assert apply(store, replace(request, names=proposed(store, 31).names), 31).claimed is None
+    assert claimed(store, 32) == [b"c"]
+
+
+def test_items_that_are_not_due_locked_or_marked_are_passed(store: Store) -> None:
+    names = [kv.name_at(ms(at)) for at in (12, 13, 14, 99)]
+    apply(store, one_phase(15, *(put(b"item:" + name, name) for name in names), put(b"held:" + names[0] + b"x")), 15)
+    store.ask(prewrite(16, delete(b"item:" + names[1])))
+    assert claimed(store, 30) == [names[2]]
+
+
+def test_an_item_that_was_taken_since_the_proposal_is_left_out(store: Store) -> None:
+    append(store, 20, b"a", b"b")
+    late = proposed(store, 30)
+    assert claimed(store, 31, replace(CLAIM, limit=1)) == [b"a"]
+    assert [item.value for item in apply(store, late, 32).claimed] == [b"b"]
+
+
+def test_a_mark_that_deletes_pops_the_items(store: Store) -> None:
+    append(store, 20, b"a", b"b", b"c")
+    pop = kv.Claim(2, (kv.Mark(kv.MutationOp.DELETE, b"item:"),))
+    assert [claimed(store, at, pop) for at in (30, 31, 32)] == [[b"a", b"b"], [b"c"], []]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"appended": ()}, {"claim": CLAIM}, {"names": (b"x",)}, {"prefix": b""}, {"receipt": b"item:1"}, {"receipt": b""}],
+)
+def test_an_invalid_request_for_a_sequence_is_refused(change: dict) -> None:
+    request = kv.SequenceRequest(FIRST_EPOCH, b"receipt", ms(1), b"item:", ((b"", b"v"),))
+    assert isinstance(validate(replace(request, **change), LIMITS), errors.InvalidArgument)

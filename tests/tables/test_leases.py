@@ -1,0 +1,103 @@
+"""Calls in other regions than that of the definition rely on a lease, and a change of the definition waits for it."""
+
+import asyncio
+from itertools import count
+
+import nokv
+from nokv.client._async.value_leases import LEASE_MS
+from nokv.proto.frame import Kind
+from nokv.proto.ids import ts_of
+from tests.client.fakes.fake_cluster import FakeCluster
+from tests.client.fakes.simulation import Simulation
+
+DEFINITION = b"_table/t/"
+
+
+def simulation() -> Simulation:
+    """The definition has its own region, and the oracle follows the virtual time."""
+    sim = Simulation(FakeCluster(cuts=(DEFINITION + b"\0",)))
+    first_ts, began_s = sim.cluster.last_ts, sim.now()
+
+    @sim.cluster.rule
+    def follow_the_clock(_received: object) -> None:
+        sim.cluster.last_ts = max(sim.cluster.last_ts, first_ts + ts_of(int((sim.now() - began_s) * 1000)))
+
+    return sim
+
+
+def table_of(db: nokv.AsyncClient, *indexes: str) -> nokv.AsyncTable:
+    return nokv.AsyncTable(db, "t", nokv.Json(dict), key="id", indexes={name: nokv.Index(name) for name in indexes})
+
+
+async def insert_for(table: nokv.AsyncTable, numbers, calls: int) -> None:
+    for _ in range(calls):
+        await table.insert({"id": (number := next(numbers)), "a": number, "b": -number})
+        assert (await table.find("a", number).first())["id"] == number
+        await asyncio.sleep(0.02)
+
+
+def test_busy_clients_share_leases_and_leave_no_lock() -> None:
+    sim, numbers = simulation(), count()
+
+    async def scenario() -> int:
+        async with sim.client() as one, sim.client() as other:
+            await table_of(one, "a").create()
+            sim.cluster.received.clear()
+            await asyncio.gather(*(insert_for(table_of(db, "a"), numbers, 150) for db in (one, other)))
+            region_id = sim.cluster.region_of(DEFINITION).id
+            asked = sum(received.region_id == region_id for received in sim.cluster.received)
+            await asyncio.sleep(3 * LEASE_MS / 1000)
+            return asked
+
+    assert sim.run(scenario()) < 600 / 4, "the leader of the definition must not get a request for each call"
+    assert sim.cluster.locks() == 0
+
+
+def test_a_client_with_few_calls_takes_no_lease() -> None:
+    sim = simulation()
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            await (table := table_of(db, "a")).create()
+            sim.cluster.received.clear()
+            for _ in range(10):
+                assert await table.find("a", 1).first() is None
+                await asyncio.sleep(0.5)
+
+    sim.run(scenario())
+    assert sim.cluster.count(Kind.KV_PREWRITE) == 0
+
+
+def test_an_index_that_is_added_while_writers_have_leases_is_complete() -> None:
+    sim, numbers = simulation(), count()
+
+    async def scenario() -> None:
+        async with sim.client() as one, sim.client() as other, sim.client() as admin:
+            await table_of(admin, "a").create()
+            writers = asyncio.gather(*(insert_for(table_of(db, "a"), numbers, 400) for db in (one, other)))
+            await asyncio.sleep(1.5)
+            await (table := table_of(admin, "a", "b")).create()
+            assert not writers.done(), "the leases must not delay the change for long"
+            await writers
+            report = await table.check()
+            assert (report.records, report.entries, report.differences) == (800, {"a": 800, "b": 800}, ())
+
+    sim.run(scenario())
+
+
+def test_a_commit_that_arrives_after_the_lease_is_repeated_with_the_new_definition() -> None:
+    sim, numbers = simulation(), count()
+
+    async def scenario() -> None:
+        async with sim.client() as db, sim.client() as admin:
+            await (table := table_of(db, "a")).create()
+            await insert_for(table, numbers, 10)
+            lease = db._txn_parts.leases.use(DEFINITION)
+            assert lease is not None
+            await asyncio.sleep(3)
+            await (changed := table_of(admin, "a", "b")).create()
+            db._txn_parts.leases.use = lambda _key: lease  # as if the client's clock had stopped
+            await insert_for(table, numbers, 1)
+            assert (await changed.check()).entries == {"a": 11, "b": 11}
+
+    sim.run(scenario())

@@ -14,26 +14,23 @@ Needs `etcd` on the PATH, and its own load generator `benchmark`: ops/bench/buil
 """
 
 import argparse
-import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from nokv.cli.common.output import emit_json
-from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_USAGE
+from nokv.runtime.exit_codes import EXIT_USAGE
 from ops.bench import etcd_peer
-from ops.bench.comparison import results
-from ops.bench.comparison.options import add_options, argument, finish
+from ops.bench.comparison import command
+from ops.bench.comparison.options import add_options, finish
 from ops.bench.comparison.plot import plot
-from ops.bench.comparison.rounds import Peer, Period, measure_rounds
-from ops.bench.etcd_load import KINDS, MissingError, find_generator
-from ops.bench.nokv_peer import NokvPeer, Version, parse_version
+from ops.bench.comparison.rounds import MissingError, Peer
+from ops.bench.etcd_load import KINDS, find_generator
+from ops.bench.nokv_peer import NokvPeer, add_versions, chosen_versions
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the comparison. Exit code 0; 3 if a request failed; 2 if a program is missing."""
     options = parse(arguments)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl+C: `timeout` sends it
     try:
         generators = {f"etcd-{kind}": find_generator(kind) for kind in options.etcd_load}
     except MissingError as error:
@@ -42,23 +39,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     peers: list[Peer] = [etcd_peer.EtcdPeer(name, generator) for name, generator in generators.items()]
     base = peers[0].name
     peers[1:1] = map(NokvPeer, options.versions)  # measured right after the base, or right before it
-    samples = measure_rounds(
-        peers,
-        options.cases,
-        rounds=options.rounds,
-        period=Period(options.seconds, options.warmup),
-        folder=options.dir,
-        log=lambda line: print(line, file=sys.stderr),
-    )
+    samples = command.measure(peers, options)
     about = f"{etcd_peer.version()}, load by {' and by '.join(one.name for one in generators.values())}"
     if options.plot is not None:
         options.plot.write_text(plot(options.cases, samples, about))
-    if options.as_json:
-        document = results.document(options, samples, base)
-        emit_json("nokv.compare-etcd.v3", {"about": about, **document})
-    else:
-        print(f"{about}\n{results.render(options, samples, base)}")
-    return EXIT_DEGRADED if results.errors(samples) else EXIT_FINE
+    return command.report("nokv.compare-etcd.v3", options, samples, base, about)
 
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -66,25 +51,14 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="./run bench --compare etcd", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument(
-        "--nokv-python",
-        dest="versions",
-        action="append",
-        type=argument(parse_version),
-        metavar="NAME=PATH",
-        help="a version of NoKV to measure, instead of this checkout: an interpreter or environment that has it "
-        "installed, or another checkout; may be repeated",
-    )
+    add_versions(parser)
     parser.add_argument(
         "--etcd-load", nargs="+", choices=KINDS, default=KINDS, help="what sends the requests to etcd; default: both"
     )
     add_options(parser)
     parser.add_argument("--plot", type=Path, metavar="FILE.svg", help="draw the CPU time of the requests")
     options = finish(parser, parser.parse_args(arguments))
-    options.versions = options.versions or [Version("nokv")]
-    names = [*(f"etcd-{kind}" for kind in KINDS), *(version.name for version in options.versions)]
-    if len(set(names)) < len(names):
-        parser.error("two systems have the same name: write --nokv-python NAME=PATH")
+    options.versions = chosen_versions(parser, options, others=[f"etcd-{kind}" for kind in KINDS])
     return options
 
 

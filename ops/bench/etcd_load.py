@@ -19,11 +19,12 @@ from nokv.testing.lost_writes.writers import key_of
 from ops.bench import python_clients
 from ops.bench.comparison.cases import Case, Layout
 from ops.bench.comparison.cpu_time import CpuTime
-from ops.bench.comparison.rounds import Load, Period
+from ops.bench.comparison.rounds import Load, MissingError, Period
 from ops.bench.etcd_cluster import in_base64, post
 
 KINDS: Final = ("python", "generator")
 """The kinds of load: Python clients, and a load generator in a compiled language."""
+CLIENT: Final = "aetcd"
 BUILD: Final = "run ops/bench/build_etcd DIRECTORY, and put DIRECTORY on the PATH"
 KEY_BYTES: Final = 16
 """The mean length of the keys that NoKV gets."""
@@ -77,10 +78,6 @@ class Generator(Protocol):
         ...
 
 
-class MissingError(Exception):
-    """A program or library is not installed. The message says how to install it."""
-
-
 def find_generator(kind: str) -> Generator:
     """The generator of one of KINDS.
 
@@ -90,7 +87,7 @@ def find_generator(kind: str) -> Generator:
     if shutil.which("etcd") is None:
         raise MissingError(f"etcd is not on the PATH: {BUILD}")
     if kind == "python":
-        if util.find_spec(python_clients.ETCD_CLIENT) is None:
+        if util.find_spec(CLIENT) is None:
             raise MissingError(f"etcd's Python client is missing: run {sys.executable} -m pip install -e '.[bench]'")
         return PythonClients()
     if shutil.which("benchmark") is not None:
@@ -125,7 +122,7 @@ class PythonClients:
     @property
     def name(self) -> str:
         """The libraries with their versions."""
-        return " with ".join(f"{name} {metadata.version(name)}" for name in (python_clients.ETCD_CLIENT, "grpcio"))
+        return " with ".join(f"{name} {metadata.version(name)}" for name in (CLIENT, "grpcio"))
 
     def prepare(self, url: str, folder: Path, layout: Layout) -> None:
         """Write every key once."""
@@ -133,8 +130,8 @@ class PythonClients:
 
     def run(self, url: str, case: Case, period: Period, seed: int, meter: CpuTime) -> Load:
         """Send requests in a closed loop."""
-        command = (sys.executable, "-m", python_clients.__name__)
-        return python_clients.run(command, {}, python_clients.Spec(url, case, period, seed), meter.watch)
+        spec = python_clients.Spec("ops.bench.calls.etcd_pairs", url, case, period, seed)
+        return python_clients.run(python_clients.COMMAND, {}, spec, meter.watch)
 
 
 class Benchmark:

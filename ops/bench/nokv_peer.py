@@ -1,14 +1,15 @@
 """A version of NoKV as a peer of the comparisons: an interpreter that has it installed, or a checkout."""
 
+import argparse
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from nokv.cli.bench.clients import Launch, Watch, measure
 from nokv.cli.bench.command import summarise
@@ -17,6 +18,7 @@ from ops.bench import python_clients
 from ops.bench.comparison.cases import Case, Layout
 from ops.bench.comparison.consistency import inconsistencies
 from ops.bench.comparison.cpu_time import CpuTime
+from ops.bench.comparison.options import argument
 from ops.bench.comparison.rounds import Load, Period, Sample, sample_of
 from ops.bench.version_process import ClusterSpec, Serving
 
@@ -60,6 +62,30 @@ def parse_version(text: str) -> Version:
     raise ValueError(f"{place}: neither an interpreter, nor an environment, nor a checkout of NoKV")
 
 
+def add_versions(parser: argparse.ArgumentParser) -> None:
+    """Add the option that names the versions which are compared with another system."""
+    parser.add_argument(
+        "--nokv-python",
+        dest="versions",
+        action="append",
+        type=argument(parse_version),
+        metavar="NAME=PATH",
+        help="a version of NoKV to measure, instead of this checkout: an interpreter or environment that has it "
+        "installed, or another checkout; may be repeated",
+    )
+
+
+def chosen_versions(
+    parser: argparse.ArgumentParser, options: argparse.Namespace, others: Sequence[str]
+) -> list[Version]:
+    """The versions that this option names, or else this checkout. `others` are the names of the other peers."""
+    versions: list[Version] = options.versions or [Version("nokv")]
+    names = [*others, *(version.name for version in versions)]
+    if len(set(names)) < len(names):
+        parser.error("two systems have the same name: write --nokv-python NAME=PATH")
+    return versions
+
+
 class NokvPeer:
     """Clusters and clients of one version, one cluster at a time."""
 
@@ -82,7 +108,7 @@ class NokvPeer:
         Raises:
             RuntimeError: it did not start.
         """
-        spec = ClusterSpec(str(folder), layout.regions, layout.workers, layout.keys, layout.value_bytes)
+        spec = ClusterSpec(str(folder), structs.asdict(layout))
         log_path = folder / "cluster.log"
         with log_path.open("wb") as log:
             self._process = subprocess.Popen(
@@ -106,9 +132,10 @@ class NokvPeer:
 
     def run(self, case: Case, period: Period, seed: int, watch: Watch) -> Load:
         """Run the clients of one case, with `watch` beside them."""
-        if case.is_single:
-            single = python_clients.Spec(self._serving.url, case, period, seed)
-            return python_clients.run(self._version.command("python-clients"), self._version.environ, single, watch)
+        if case.is_single or case.layout.application:
+            calls = "ops.bench.calls.nokv_pairs" if case.is_single else "ops.bench.calls.nokv_shop"
+            clients = python_clients.Spec(calls, self._serving.url, case, period, seed)
+            return python_clients.run(self._version.command("python-clients"), self._version.environ, clients, watch)
         spec = LoadSpec(
             url=self._serving.url,
             workload=case.workload,
@@ -130,7 +157,7 @@ class NokvPeer:
         return Load(round(per_s * period.seconds), per_s, p50_ms, p99_ms, result.errors + result.wrong)
 
     def check(self, layout: Layout) -> None:
-        """Check that the cluster has its keys, and that its replicas are equal.
+        """Check that the cluster has its data, and that its replicas are equal.
 
         Raises:
             RuntimeError: the data are damaged.

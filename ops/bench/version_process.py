@@ -3,7 +3,7 @@
 PYTHON is the interpreter of an environment with that version, which may be older or newer than this checkout. The load
 program always comes from this checkout, so that all versions get the same work.
 
-`cluster` starts three nodes, fills them, prints a `Serving` as JSON, and stops when its standard input is closed.
+`cluster` starts the nodes, fills them, prints a `Serving` as JSON, and stops when its standard input is closed.
 `client` is the program nokv/cli/bench/load.py, and `python-clients` is python_clients.py.
 """
 
@@ -23,13 +23,11 @@ CLIENTS = {"client": "nokv.cli.bench.load", "python-clients": "ops.bench.python_
 
 
 class ClusterSpec(Struct, frozen=True):
-    """The cluster to start, and the keys that it gets."""
+    """The cluster to start."""
 
     folder: str
-    regions: int
-    workers: int
-    keys: int
-    value_bytes: int
+    layout: dict[str, Any]
+    """The fields of a `Layout`, whose module can only be imported after `use_from_checkout`."""
 
 
 class Serving(Struct, frozen=True):
@@ -52,24 +50,35 @@ def use_from_checkout(package: str) -> None:
     spec.loader.exec_module(module)
 
 
+def write_keys(db: Any, keys: int, value_bytes: int) -> None:
+    """Write the keys in key order, because in a large store each random key would change a page of its own."""
+    from nokv.testing.lost_writes.writers import key_of
+
+    pairs = ((key, bytes(value_bytes)) for key in sorted(map(key_of, range(keys))))
+    if hasattr(db, "loader"):
+        db.loader(pairs).run()
+    else:  # an older version
+        while batch := dict(islice(pairs, FILL_BATCH)):
+            db.put_many(batch)
+
+
 def serve(spec: ClusterSpec) -> None:
     """Run a cluster until standard input is closed."""
     import nokv
     from nokv.testing.cluster import LocalCluster
-    from nokv.testing.lost_writes.writers import key_of
+    from ops.bench.comparison.cases import Layout
 
+    layout = Layout(**spec.layout)
     # One region is the start of a cluster with default settings. Older versions have a fixed layout by default.
     can_choose = "fixed_layout" in inspect.signature(LocalCluster).parameters
-    layout: dict[str, Any] = {"fixed_layout": spec.regions > 1} if can_choose else {}
-    with LocalCluster(3, spec.workers, regions=spec.regions, data_dir=Path(spec.folder), **layout) as cluster:
+    fixed: dict[str, Any] = {"fixed_layout": layout.regions > 1} if can_choose else {}
+    folder = Path(spec.folder)
+    with LocalCluster(layout.nodes, layout.workers, regions=layout.regions, data_dir=folder, **fixed) as cluster:
         with nokv.Client(cluster.url, timeout=30.0) as db:
-            # In key order, because in a large store each random key would change a page of its own.
-            pairs = ((key, bytes(spec.value_bytes)) for key in sorted(map(key_of, range(spec.keys))))
-            if hasattr(db, "loader"):
-                db.loader(pairs).run()
-            else:  # an older version
-                while batch := dict(islice(pairs, FILL_BATCH)):
-                    db.put_many(batch)
+            if layout.application:
+                importlib.import_module("ops.bench.calls.nokv_shop").fill(db, layout)
+            else:
+                write_keys(db, layout.keys, layout.value_bytes)
         processes = {
             kind: [process.pid for node in cluster.nodes for process in node.children(kind)]
             for kind in ("router", "worker", "manifest")
@@ -82,12 +91,12 @@ def serve(spec: ClusterSpec) -> None:
 def main() -> int:
     """Run what the arguments say."""
     use_from_checkout("nokv.testing.lost_writes")
+    use_from_checkout("ops.bench")
     role = sys.argv.pop(1)
     if role == "cluster":
         serve(msgspec.json.decode(sys.argv[1], type=ClusterSpec))
         return 0
     use_from_checkout("nokv.cli.bench")
-    use_from_checkout("ops.bench")
     code: int = importlib.import_module(CLIENTS[role]).main()
     return code
 

@@ -4,15 +4,20 @@ import json
 import subprocess
 import sys
 import time
+from importlib import util
 from pathlib import Path
+from random import Random
 from xml.etree import ElementTree
 
 import pytest
 
 import nokv
 from nokv.testing.lost_writes.writers import key_of
-from ops.bench import compare_etcd, compare_versions
-from ops.bench.comparison.cases import CASES, Case, Layout, choose
+from ops.bench import compare_etcd, compare_postgres, compare_versions, postgres_cluster
+from ops.bench.calls import nokv_shop
+from ops.bench.calls.shop import Shop
+from ops.bench.comparison import command
+from ops.bench.comparison.cases import APPLICATION_CALLS, CASES, Case, Layout, choose
 from ops.bench.comparison.cpu_time import CpuTime, cpu_seconds
 from ops.bench.comparison.plot import plot
 from ops.bench.comparison.results import busiest_thread, compare, median
@@ -204,6 +209,22 @@ def test_the_cpu_time_of_another_process_is_known_while_it_runs() -> None:
         cpu_seconds(process.pid)
 
 
+def test_the_cpu_time_of_a_server_includes_children_that_end_in_the_period() -> None:
+    child = "import time\nwhile time.process_time() < 0.1: pass"
+    program = f"import subprocess, sys\ninput('.')\nsubprocess.run([sys.executable, '-c', {child!r}])\ninput('.')"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        process.stdout.read(1)
+        meter = CpuTime({"postgres": [process.pid]}, with_children=True)
+        with meter.around_children():
+            process.stdin.write(b"\n")
+            process.stdin.flush()
+            process.stdout.read(1)
+        process.kill()
+    assert meter.seconds["postgres"] >= 0.08, "the kernel counts ended children in steps of 10 ms"
+
+
 def test_the_busiest_thread_of_a_process_is_measured_apart_from_the_others() -> None:
     program = "import threading as t\nt.Thread(target=exec, args=['while 1: pass'], daemon=True).start()\ninput('.')"
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
@@ -223,6 +244,52 @@ def test_a_missing_etcd_is_explained(monkeypatch: pytest.MonkeyPatch, capsys: py
     monkeypatch.setenv("PATH", "")
     assert compare_etcd.main([]) == 2
     assert "etcd is not on the PATH: run ops/bench/build_etcd" in capsys.readouterr().err
+
+
+def test_a_missing_postgres_is_explained(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.setattr(postgres_cluster, "DEBIAN_VERSIONS", tmp_path)
+    assert compare_postgres.main([]) == 2
+    assert "run apt install postgresql" in capsys.readouterr().err
+
+
+def test_each_application_call_is_measured_with_both_kinds_of_clients_on_one_node_and_on_three() -> None:
+    cases = compare_postgres.parse(["--cases", "job-*"]).cases
+    found = [(case.layout.nodes, case.processes, case.in_flight, case.blocking) for case in cases]
+    assert found == [(1, 8, 8, True), (1, 8, 64, False), (3, 8, 8, True), (3, 8, 64, False)]
+    assert len(compare_postgres.parse([]).cases) == 4 * len(APPLICATION_CALLS)
+
+
+def test_low_rates_of_blocking_calls_and_failed_calls_are_missed_limits(capsys: pytest.CaptureFixture[str]) -> None:
+    options = compare_postgres.parse(["--cases", "find-8?-1n,job-8b-1n", "--json"])
+    samples = {
+        "find-8b-1n": {"postgres": [sample(100)], "nokv": [sample(10)]},
+        "find-8c-1n": {"postgres": [sample(100)], "nokv": [sample(10)]},
+        "job-8b-1n": {"postgres": [sample(100)], "nokv": [sample(50, errors=2)]},
+    }
+
+    low = compare_postgres.low_rates(options.cases, samples)
+
+    assert command.report("test", options, samples, "postgres", missed=low) == 3
+    assert json.loads(capsys.readouterr().out)["missed"] == [
+        "find-8b-1n of nokv has 0.100 times the rate of PostgreSQL instead of 0.22",
+        "2 requests have failed or got a wrong answer",
+    ]
+
+
+SHOP = Layout(1, 1, keys=30, application=True)
+
+
+def test_the_application_calls_get_right_answers_and_lost_stock_is_noticed(nokv_memory: nokv.Client) -> None:
+    nokv_shop.fill(nokv_memory, SHOP)
+    calls = nokv_shop.Blocking(nokv_memory, Shop(SHOP, Random(1)))
+
+    assert [name for name in APPLICATION_CALLS if not getattr(calls, name)()] == []
+    assert nokv_shop.damage(nokv_memory, SHOP) == []
+    nokv_memory.run(lambda tx: tx.add(nokv_shop.STOCK_KEY % 0, -1))
+    assert nokv_shop.damage(nokv_memory, SHOP) == ["there are 1 orders, but 2 items were taken from the stock"]
 
 
 def test_the_report_of_the_load_generator_of_etcd_is_understood() -> None:
@@ -294,6 +361,19 @@ def test_two_versions_are_measured_in_one_run(tmp_path: Path, capsys: pytest.Cap
         assert report["ratios"][case]["new"]["cpu"] > 0
         cpu_us = report["medians"][case]["old"]["cpu_us"]
         assert min(cpu_us[kind] for kind in ("client", "router", "worker", "manifest")) > 0
+
+
+@pytest.mark.processes
+@pytest.mark.soak
+@pytest.mark.skipif(util.find_spec("psycopg") is None, reason="needs the dependency group bench, and PostgreSQL")
+def test_all_application_calls_work_on_nokv_and_on_postgres_with_standbys(capsys: pytest.CaptureFixture[str]) -> None:
+    small = ["--cases", "*-3n", "--procs", "1", "--in-flight", "2", "--keys", "100", "--dir", "/tmp"]
+    compare_postgres.main([*small, "--rounds", "1", "--seconds", "0.2", "--warmup", "0", "--json"])
+    medians = json.loads(capsys.readouterr().out)["medians"]
+    assert len(medians) == 2 * len(APPLICATION_CALLS)
+    for of_case in medians.values():
+        assert [(name, one["errors"]) for name, one in of_case.items()] == [("postgres", 0), ("nokv", 0)]
+        assert of_case["postgres"]["cpu_us"]["postgres"] > 0
 
 
 @pytest.mark.processes

@@ -15,12 +15,15 @@ BATCH_KEYS: Final = 1000
 
 
 class Layout(Struct, frozen=True, order=True):
-    """The initial regions of a cluster, the workers of each of its three nodes, and the data."""
+    """The initial regions of a cluster, the workers of each of its nodes, and the data."""
 
     regions: int
     workers: int
     value_bytes: int = 128
     keys: int = 10_000
+    nodes: int = 3
+    application: bool = False
+    """The data are the tables of the application calls, with `keys` users, instead of plain keys."""
 
 
 class Case(Struct, frozen=True):
@@ -43,7 +46,17 @@ class Case(Struct, frozen=True):
     @property
     def is_single(self) -> bool:
         """Whether all requests are puts of one key, or all are gets of one key."""
-        return self.workload in ("put", "get")
+        return self.workload in ("put", "get") and not self.layout.application
+
+
+class Catalog(Struct, frozen=True):
+    """The cases that a comparison offers."""
+
+    usual: tuple[Case, ...]
+    quick: tuple[str, ...]
+    """The patterns of a short run."""
+    by_name: tuple[Case, ...] = ()
+    """Cases that are only measured if their full names are given."""
 
 
 LAYOUTS: Final = (Layout(1, 1), Layout(8, 2))
@@ -82,22 +95,38 @@ LARGE: Final = (
     Case("put-100k-keys", "put", 8, Layout(8, 2, keys=100_000)),
     Case("put-10m-keys", "put", 8, Layout(8, 2, keys=10_000_000)),
 )
-"""Cases that take minutes to prepare. They are only measured if their full names are given."""
-QUICK: Final = ("put-8c-1r", "get-8c-1r", "put-1b-1r", "put-16b-1r", "get-16b-1r")
-"""The cases of a short run."""
+"""Cases that take minutes to prepare."""
+APPLICATION_CALLS: Final = ("get", "find", "page", "insert", "update", "order", "job", "lock")
+APPLICATION: Final = tuple(
+    Case(f"{call}-8{kind}-{nodes}n", call, 8, Layout(1, 1, 100, 20_000, nodes, True), in_flight, blocking=kind == "b")
+    for nodes in (1, 3)
+    for call in APPLICATION_CALLS
+    for kind, in_flight in (("b", 8), ("c", IN_FLIGHT))
+)
+"""Named after the call, the number of blocking (b) or asyncio (c) processes, and the number of nodes (n)."""
+
+CATALOG: Final = Catalog(
+    CASES, ("put-8c-1r", "get-8c-1r", "put-1b-1r", "put-16b-1r", "get-16b-1r"), (*LARGE, *APPLICATION)
+)
+APPLICATION_CATALOG: Final = Catalog(APPLICATION, ("*-8b-1n",))
 
 
-def choose(patterns: Sequence[str]) -> tuple[Case, ...]:
-    """The cases that match any of `patterns`, such as "put-*", in the order of CASES.
+def choose(patterns: Sequence[str], catalog: Catalog = CATALOG) -> tuple[Case, ...]:
+    """The cases that match any of `patterns`, such as "put-*", in the order of the catalog.
 
     Raises:
         ValueError: a pattern matches no case.
     """
+    offered = (*catalog.usual, *catalog.by_name)
     found = [
-        [case for case in CASES if fnmatchcase(case.name, pattern)] + [case for case in LARGE if case.name == pattern]
+        [
+            case
+            for case in offered
+            if case.name == pattern or (case in catalog.usual and fnmatchcase(case.name, pattern))
+        ]
         for pattern in patterns
     ]
     if not all(found):
-        names = ", ".join(case.name for case in (*CASES, *LARGE))
+        names = ", ".join(case.name for case in offered)
         raise ValueError(f"no case is called {patterns[found.index([])]!r}; there are: {names}")
-    return tuple(case for case in (*CASES, *LARGE) if any(case in matching for matching in found))
+    return tuple(case for case in offered if any(case in matching for matching in found))

@@ -7,9 +7,11 @@ machine with enough cores, the busiest thread limits the rate.
 import resource
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
+
+import psutil
 
 CLIENT: Final = "client"
 
@@ -24,6 +26,16 @@ def cpu_seconds(pid: int) -> float:
         OSError: there is no such process.
     """
     return time.clock_gettime((~pid << 3) | 2)  # clock_getcpuclockid() of glibc
+
+
+def children_seconds(pid: int) -> float:
+    """The CPU time that the children of a process have taken, with those that have ended."""
+    parent, seconds = psutil.Process(pid), 0.0
+    for child in parent.children():
+        with suppress(OSError):  # it has just ended, and counts below
+            seconds += cpu_seconds(child.pid)
+    ended = parent.cpu_times()
+    return seconds + ended.children_user + ended.children_system
 
 
 def thread_seconds(kind: str, pid: int) -> dict[Thread, float]:
@@ -46,9 +58,14 @@ def thread_seconds(kind: str, pid: int) -> dict[Thread, float]:
 class CpuTime:
     """The CPU time of the processes of a cluster and of its clients."""
 
-    def __init__(self, processes: Mapping[str, Sequence[int]]) -> None:
-        """`processes` are the process ids of the cluster by kind."""
+    def __init__(self, processes: Mapping[str, Sequence[int]], *, with_children: bool = False) -> None:
+        """`processes` are the process ids of the cluster by kind.
+
+        Args:
+            with_children: their children count too, for servers whose processes start and end at any time.
+        """
         self._processes = processes
+        self._with_children = with_children
         self.seconds: dict[str, float] = {}
         """By kind, for the last period."""
         self.busiest: dict[str, float] = {}
@@ -75,17 +92,24 @@ class CpuTime:
 
     @contextmanager
     def _measuring(self, processes: Mapping[str, Sequence[int]]) -> Iterator[None]:
-        began = {kind: sum(map(cpu_seconds, pids)) for kind, pids in processes.items()}
+        began = {kind: self._seconds(kind, pids) for kind, pids in processes.items()}
         threads_began = self._threads()
         yield
-        self.seconds = {kind: sum(map(cpu_seconds, pids)) - began[kind] for kind, pids in processes.items()}
+        self.seconds = {kind: self._seconds(kind, pids) - began[kind] for kind, pids in processes.items()}
         self.busiest = {}
         for (name, id_), seconds in self._threads().items():
             self.busiest[name] = max(self.busiest.get(name, 0.0), seconds - threads_began.get((name, id_), 0.0))
+
+    def _seconds(self, kind: str, pids: Sequence[int]) -> float:
+        children = sum(map(children_seconds, pids)) if self._with_children and kind != CLIENT else 0.0
+        return sum(map(cpu_seconds, pids)) + children
 
     def _threads(self) -> dict[Thread, float]:
         found: dict[Thread, float] = {}
         for kind, pids in self._processes.items():
             for pid in pids:
                 found |= thread_seconds(kind, pid)
+                for child in psutil.Process(pid).children() if self._with_children else ():
+                    with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+                        found |= thread_seconds(kind, child.pid)
         return found

@@ -7,12 +7,12 @@ from typing import Final, TypeVar
 
 from msgspec import structs
 
-from ops.bench.comparison.cases import CASES, LARGE, QUICK, Case, choose
+from ops.bench.comparison.cases import CATALOG, Case, Catalog, choose
 
 T = TypeVar("T")
 
-QUICK_DEFAULTS: Final = {"cases": choose(QUICK), "rounds": 2, "seconds": 2.0, "warmup": 0.5}
-DEFAULTS: Final = {"cases": CASES, "rounds": 3, "seconds": 3.0, "warmup": 1.0}
+QUICK_DEFAULTS: Final = {"rounds": 2, "seconds": 2.0, "warmup": 0.5}
+DEFAULTS: Final = {"rounds": 3, "seconds": 3.0, "warmup": 1.0}
 
 
 def argument(parse: Callable[[str], T]) -> Callable[[str], T]:
@@ -27,16 +27,14 @@ def argument(parse: Callable[[str], T]) -> Callable[[str], T]:
     return convert
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
+def add_options(parser: argparse.ArgumentParser, catalog: Catalog = CATALOG) -> None:
     """Add the common options."""
+    usual, by_name = (", ".join(case.name for case in cases) for cases in (catalog.usual, catalog.by_name))
     parser.add_argument(
         "--cases",
-        type=argument(lambda text: choose(text.split(","))),
+        type=argument(lambda text: choose(text.split(","), catalog)),
         metavar="PATTERN,...",
-        help="for example 'put-*,txn-8c-8r'. Cases: "
-        + ", ".join(case.name for case in CASES)
-        + "; only if named in full: "
-        + ", ".join(case.name for case in LARGE),
+        help=f"for example 'get-*'. Cases: {usual}" + (f"; only if named in full: {by_name}" if by_name else ""),
     )
     parser.add_argument("--quick", action="store_true", help="few cases and short rounds: about two minutes")
     parser.add_argument("--rounds", type=int, help="default 3, with --quick 2")
@@ -45,7 +43,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     for name, what in {
         "in-flight": "requests that asyncio tasks have in flight in total",
         "procs": "client processes",
-        "keys": "keys in the store",
+        "keys": "keys or users in the store",
         "value": "bytes of each value",
     }.items():
         parser.add_argument(f"--{name}", type=int, metavar="N", help=f"{what}, instead of the number of each case")
@@ -53,8 +51,12 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", dest="as_json", action="store_true", help="print one JSON object with all rounds")
 
 
-def finish(parser: argparse.ArgumentParser, options: argparse.Namespace) -> argparse.Namespace:
+def finish(
+    parser: argparse.ArgumentParser, options: argparse.Namespace, catalog: Catalog = CATALOG
+) -> argparse.Namespace:
     """Check the common options and set those that were not given."""
+    if options.cases is None:
+        options.cases = choose(catalog.quick, catalog) if options.quick else catalog.usual
     for name, value in (QUICK_DEFAULTS if options.quick else DEFAULTS).items():
         if getattr(options, name) is None:
             setattr(options, name, value)

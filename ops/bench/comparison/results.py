@@ -16,7 +16,7 @@ from ops.bench.comparison.cases import Case
 from ops.bench.comparison.cpu_time import CLIENT
 from ops.bench.comparison.rounds import Sample, Samples
 
-KINDS: Final = (CLIENT, "router", "worker", "manifest", "etcd")
+KINDS: Final = (CLIENT, "router", "worker", "manifest", "etcd", "postgres")
 """Kinds of processes with a column of their own in tables."""
 
 
@@ -128,7 +128,8 @@ def render(options: argparse.Namespace, samples: Samples, base: str) -> str:
             )
     columns = ("per s", "p50 ms", "p99 ms", "CPU us", *kinds, "other", "rate", "p50", "CPU", "busiest thread us")
     names = ("case", "system", *columns, "errors")
-    title = f"three nodes each, median of {rounds(samples)} rounds x {options.seconds:g} s"
+    nodes = " and ".join(map(str, sorted({case.layout.nodes for case in options.cases})))
+    title = f"nodes: {nodes}, median of {rounds(samples)} rounds x {options.seconds:g} s"
     return f"{title}, ratios to {base}   {host(options.dir)}\n{table(names, rows)}"
 
 

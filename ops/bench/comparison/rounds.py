@@ -59,6 +59,10 @@ class Period(Struct, frozen=True):
     warmup_s: float
 
 
+class MissingError(Exception):
+    """A program or library that a peer needs is not installed. The message says how to install it."""
+
+
 class Peer(Protocol):
     """A system that is compared with others."""
 

@@ -25,7 +25,8 @@ import psutil
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 from ops.bench.comparison.options import argument
 from ops.bench.comparison.results import file_system
-from ops.bench.etcd_load import KINDS, MissingError, find_generator
+from ops.bench.comparison.rounds import MissingError
+from ops.bench.etcd_load import KINDS, find_generator
 from ops.bench.nokv_peer import parse_version
 from ops.bench.published.run import RESULTS, ROOT, Machine, Measurement, Report, Run, load, save
 from ops.cluster_tests.program import log_to_stderr as log

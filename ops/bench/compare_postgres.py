@@ -1,0 +1,84 @@
+"""`./run bench --compare postgres`: compares the calls of an application on NoKV and on PostgreSQL, on this machine.
+
+    get      read a record by its primary key
+    find     read a record by a unique index
+    page     read 20 records by a second index
+    insert   insert a record into a table with these two indexes
+    update   read a record and write it back, in a transaction
+    order    in a serializable transaction, read a user, take an item from the stock and insert an order
+    job      add a job to a queue, take a job and finish it
+    lock     acquire and release a lock that is free
+
+A case is named after the call, the clients and the nodes: "find-8b-1n" has 8 blocking processes and one node, and
+"find-8c-3n" has 8 processes with 8 asyncio tasks each and three nodes. With three nodes, PostgreSQL has two standbys
+and waits for one. Both systems have default settings, sync every commit, and are measured in interleaved rounds.
+
+The columns "rate", "p50" and "CPU" are medians of the ratios to PostgreSQL in the same round. CPU time is that of one
+call, summed over the clients and all processes of all nodes.
+
+Needs PostgreSQL's server programs (apt install postgresql), and psycopg from the dependency group `bench`.
+"""
+
+import argparse
+import sys
+from collections.abc import Sequence
+from typing import Final
+
+from nokv.runtime.exit_codes import EXIT_USAGE
+from ops.bench.comparison import command, results
+from ops.bench.comparison.cases import APPLICATION_CATALOG, Case
+from ops.bench.comparison.options import add_options, finish
+from ops.bench.comparison.rounds import MissingError, Samples
+from ops.bench.nokv_peer import NokvPeer, add_versions, chosen_versions
+from ops.bench.postgres_peer import PostgresPeer
+
+RATE_RATIO_MIN: Final = {
+    "find": 0.22,
+    "page": 0.18,
+    "insert": 0.18,
+    "update": 0.3,
+    "order": 0.35,
+    "job": 0.22,
+    "lock": 0.22,
+}
+"""The limits for blocking processes: the ratios to PostgreSQL that follow from the round trips which a call needs."""
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the comparison. Exit code 0; 3 if a call failed or a limit is missed; 2 if a program is missing."""
+    options = parse(arguments)
+    try:
+        postgres = PostgresPeer()
+    except MissingError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return EXIT_USAGE
+    samples = command.measure([postgres, *map(NokvPeer, options.versions)], options)
+    missed = low_rates(options.cases, samples)
+    return command.report("nokv.compare-postgres.v1", options, samples, postgres.name, postgres.about(), missed)
+
+
+def low_rates(cases: Sequence[Case], samples: Samples) -> list[str]:
+    """One line for each rate that is below its limit."""
+    return [
+        f"{case.name} of {name} has {ratios.rate:.3f} times the rate of PostgreSQL instead of {limit:g}"
+        for case in cases
+        if case.blocking and (limit := RATE_RATIO_MIN.get(case.workload))
+        for name, ratios in results.compare(case, samples, PostgresPeer.name).items()
+        if ratios.rate < limit
+    ]
+
+
+def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+    """The options of a command line."""
+    parser = argparse.ArgumentParser(
+        prog="./run bench --compare postgres", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add_versions(parser)
+    add_options(parser, APPLICATION_CATALOG)
+    options = finish(parser, parser.parse_args(arguments), APPLICATION_CATALOG)
+    options.versions = chosen_versions(parser, options, others=[PostgresPeer.name])
+    return options
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,62 @@
+"""PostgreSQL as a peer of the comparisons: its servers, and Python clients that make the application calls."""
+
+import sys
+from importlib import import_module, metadata, util
+from pathlib import Path
+from typing import Final
+
+from ops.bench import python_clients
+from ops.bench.comparison.cases import Case, Layout
+from ops.bench.comparison.cpu_time import CpuTime
+from ops.bench.comparison.rounds import MissingError, Period, Sample, sample_of
+from ops.bench.postgres_cluster import PostgresCluster, find_programs, version
+
+CLIENT: Final = "psycopg"
+CALLS: Final = "ops.bench.calls.postgres_shop"
+
+
+class PostgresPeer:
+    """Clusters of PostgreSQL, one at a time."""
+
+    name = "postgres"
+
+    def __init__(self) -> None:
+        """Raises MissingError if the server or its client is not installed."""
+        self._programs = find_programs()
+        if util.find_spec(CLIENT) is None:
+            raise MissingError(f"{CLIENT} is missing: run {sys.executable} -m pip install -e '.[bench]'")
+        self._cluster: PostgresCluster | None = None
+
+    def about(self) -> str:
+        """The versions of server and client."""
+        return f"{version(self._programs)} with {CLIENT} {metadata.version(CLIENT)}"
+
+    def has(self, case: Case) -> bool:
+        """The application calls."""
+        return case.layout.application
+
+    def start(self, layout: Layout, folder: Path) -> None:
+        """Start new servers with their data in `folder`, and fill them.
+
+        Raises:
+            RuntimeError: they did not start.
+        """
+        self._cluster = PostgresCluster(self._programs, folder, layout.nodes)
+        self._cluster.start()
+        import_module(CALLS).fill(self._cluster.url, layout)
+
+    def measure(self, case: Case, period: Period, seed: int) -> Sample:
+        """Measure one case."""
+        assert self._cluster is not None
+        meter = CpuTime({self.name: self._cluster.pids}, with_children=True)
+        spec = python_clients.Spec(CALLS, self._cluster.url, case, period, seed)
+        return sample_of(python_clients.run(python_clients.COMMAND, {}, spec, meter.watch), meter)
+
+    def check(self, layout: Layout) -> None:
+        """The data of PostgreSQL are not checked."""
+
+    def stop(self) -> None:
+        """Stop the servers, if they run."""
+        if self._cluster is not None:
+            self._cluster.stop()
+            self._cluster = None

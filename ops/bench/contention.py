@@ -139,6 +139,16 @@ def compare(url: str, call: str, keys: list[bytes], options: argparse.Namespace)
         )
 
 
+def missed_limits(one: Summary, options: argparse.Namespace) -> list[str]:
+    """One line for each limit that a result misses."""
+    faults = {
+        "has failed calls": one.failures > 0,
+        f"has less than {options.rate_ratio:g} times the rate of one process": one.rate_ratio < options.rate_ratio,
+        f"has a fairness below {options.fairness:g}": one.fairness < options.fairness,
+    }
+    return [f"{one.call} with {one.processes} processes {fault}" for fault, is_true in faults.items() if is_true]
+
+
 def main() -> int:
     """Run the command."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
@@ -155,15 +165,13 @@ def main() -> int:
         with nokv.Client(cluster.url) as db:
             keys = [route.region.start + b"hot" for route in db.cluster.regions()]
         results = [one for call in options.calls for one in compare(cluster.url, call, keys, options)]
-    holds = all(
-        not one.failures and one.rate_ratio >= options.rate_ratio and one.fairness >= options.fairness
-        for one in results
-    )
+    missed = [line for one in results for line in missed_limits(one, options)]
     if options.as_json:
-        emit_json("nokv.contention.v1", {"results": results, "passed": holds})
+        report = {"rounds": options.rounds, "results": results, "missed": missed, "passed": not missed}
+        emit_json("nokv.contention.v1", report)
     else:
-        print("\n".join(one.line() for one in results))
-    return EXIT_FINE if holds else EXIT_DEGRADED
+        print("\n".join([*(one.line() for one in results), *(f"missed: {line}" for line in missed)]))
+    return EXIT_DEGRADED if missed else EXIT_FINE
 
 
 if __name__ == "__main__":

@@ -187,12 +187,18 @@ def main() -> int:
                 return EXIT_UNEXPECTED
     first, last = results[0], results[-1]
     shares = {"get": last.get_per_s / first.get_per_s, "put": last.put_per_s / first.put_per_s}
-    passed = min(shares.values()) >= options.share_min and last.restart_s <= options.restart_s and not last.errors
-    emit_json(
-        "nokv.many_regions/1",
-        {"clusters": [structs.asdict(result) for result in results], "shares": shares, "passed": passed},
-    )
-    return EXIT_FINE if passed else EXIT_DEGRADED
+    faults = {
+        f"keep less than {options.share_min:g} of the {workload}s per second of {first.regions:,} regions": (
+            share < options.share_min
+        )
+        for workload, share in shares.items()
+    }
+    faults[f"need more than {options.restart_s:g} s to restart"] = last.restart_s > options.restart_s
+    faults["have failed calls"] = last.errors > 0
+    missed = [f"{last.regions:,} regions {fault}" for fault, is_true in faults.items() if is_true]
+    clusters = [structs.asdict(result) for result in results]
+    emit_json("nokv.many_regions/1", {"clusters": clusters, "shares": shares, "missed": missed, "passed": not missed})
+    return EXIT_DEGRADED if missed else EXIT_FINE
 
 
 if __name__ == "__main__":

@@ -60,6 +60,8 @@ class Report(Struct):
     """The result of a run."""
 
     limit_s: float
+    rounds: int
+    """Each round is one loss."""
     losses: list[Loss] = field(default_factory=list)
     acknowledged: int = 0
     stale: int = 0
@@ -119,7 +121,7 @@ def bring_back(nodes: list[LocalNode], way: str) -> None:
 
 async def lose_zones(cluster: LocalCluster, zones: list[str], options: Options, log: Log) -> Report:
     """Lose zones under load, and check the data."""
-    report = Report(options.limit_s)
+    report = Report(options.limit_s, options.losses)
     load = CheckedLoad(cluster, log, writers=3 * options.regions, keys_each=4, readers=2)
     cases = list(product(WAYS, dict.fromkeys(zones)))
     async with nokv.AsyncClient(cluster.url) as db:

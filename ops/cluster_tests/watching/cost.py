@@ -63,6 +63,7 @@ class Sample(Struct, frozen=True):
 class Report(Struct):
     """The result of a run."""
 
+    rounds: int
     puts: dict[str, Sample] = {}
     figures: dict[str, float] = {}
 
@@ -146,7 +147,7 @@ def _started_processes(count: int) -> Executor:
 
 def run(options: Options, *, log: Log) -> Report:
     """Run on a new cluster. Raises ClusterError."""
-    parts, report = options.parts.split(","), Report()
+    parts, report = options.parts.split(","), Report(options.rounds)
     if unknown := set(parts) - set(PARTS):
         raise ClusterError(f"--parts has {', '.join(sorted(unknown))}: choose among {', '.join(PARTS)}")
     _soft, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -1,18 +1,18 @@
 """Checks the data of a NoKV cluster after its measurements, because the speed of wrong results is of no interest."""
 
+from collections.abc import Iterable
 from typing import Final
 
 import nokv
+from nokv.cli.doctor.facts import ReplicaFacts
+from nokv.cli.doctor.replica_facts import compare_replicas
 from nokv.node.admin import Address, AdminClient
-from nokv.testing.lost_writes.audit import compare_replicas
 from nokv.testing.lost_writes.writers import key_of
 from ops.bench.calls import nokv_shop
 from ops.bench.comparison.cases import Layout
 
 READ_KEYS_MAX: Final = 100_000
 """Maximum number of keys that are read, which takes a few seconds. Replicas are compared completely."""
-ATTEMPTS: Final = 3
-"""The comparison of replicas is repeated if the schedulers have changed a region meanwhile."""
 
 
 def inconsistencies(url: str, layout: Layout) -> list[str]:
@@ -21,12 +21,21 @@ def inconsistencies(url: str, layout: Layout) -> list[str]:
         # The reads also resolve the locks that clients have left.
         damage = nokv_shop.damage(db, layout) if layout.application else _wrong_values(db, layout)
         addresses = {store.info.id: Address(store.info.client_addr) for store in db.cluster.stores()}
-        for _ in range(ATTEMPTS):
-            routes = db.cluster.regions()
-            regions = compare_replicas(admin, addresses, routes)
-            if [route.region for route in routes] == [route.region for route in db.cluster.regions()]:
-                break
-    return [*(f"replicas differ: {region.describe()}" for region in regions if not region.equal), *damage]
+        # As `doctor` compares them: while garbage collection scans a region, its replicas are never idle.
+        return [*unequal_regions(compare_replicas(admin, addresses, db.cluster.regions())), *damage]
+
+
+def unequal_regions(replicas: Iterable[ReplicaFacts]) -> list[str]:
+    """One line for each region whose replicas differ or could not be read."""
+    regions: dict[tuple[int, int], list[ReplicaFacts]] = {}
+    for replica in replicas:
+        regions.setdefault((replica.region_id, replica.version), []).append(replica)
+    return [
+        f"the replicas of region {region_id} differ: "
+        + "; ".join(f"store {one.store_id}: {one.error or one.digest.hex()[:16]}" for one in found)
+        for (region_id, _version), found in regions.items()
+        if any(one.error or one.digest != found[0].digest for one in found)
+    ]
 
 
 def _wrong_values(db: nokv.Client, layout: Layout) -> list[str]:

@@ -77,6 +77,10 @@ class Generator(Protocol):
         """Send requests in a closed loop, and let `meter` measure the time after the warm-up."""
         ...
 
+    def stop(self) -> None:
+        """End the processes that stay between two runs."""
+        ...
+
 
 def find_generator(kind: str) -> Generator:
     """The generator of one of KINDS.
@@ -119,6 +123,9 @@ def run_twice(program: Callable[[float], Load], period: Period, meter: CpuTime) 
 class PythonClients:
     """Python processes with a gRPC client."""
 
+    def __init__(self) -> None:
+        self._clients = python_clients.Launcher()
+
     @property
     def name(self) -> str:
         """The libraries with their versions."""
@@ -131,7 +138,11 @@ class PythonClients:
     def run(self, url: str, case: Case, period: Period, seed: int, meter: CpuTime) -> Load:
         """Send requests in a closed loop."""
         spec = python_clients.Spec("ops.bench.calls.etcd_pairs", url, case, period, seed)
-        return python_clients.run(python_clients.COMMAND, {}, spec, meter.watch)
+        return self._clients.run(spec, meter.watch)
+
+    def stop(self) -> None:
+        """End the program that forks the clients."""
+        self._clients.stop()
 
 
 class Benchmark:
@@ -151,6 +162,9 @@ class Benchmark:
         if case.name not in self._rates:
             self._rates[case.name] = self._run(url, case, FIRST_COUNT).per_s
         return run_twice(lambda seconds: self._run_for(url, case, seconds), period, meter)
+
+    def stop(self) -> None:
+        """No process stays after a run."""
 
     def _run_for(self, url: str, case: Case, seconds: float) -> Load:
         load = self._run(url, case, max(1, round(self._rates[case.name] * seconds)))
@@ -204,6 +218,9 @@ class Wrk:
     def run(self, url: str, case: Case, period: Period, seed: int, meter: CpuTime) -> Load:
         """Send requests in a closed loop, for at least one second."""
         return run_twice(lambda seconds: self._run_for(url, case, seconds, seed), period, meter)
+
+    def stop(self) -> None:
+        """No process stays after a run."""
 
     def _run_for(self, url: str, case: Case, seconds: float, seed: int) -> Load:
         options = [f"-t{THREADS}", f"-c{case.in_flight}", f"-d{max(1, round(seconds))}s"]

@@ -48,7 +48,8 @@ class EtcdPeer:
         """The data of etcd are not checked."""
 
     def stop(self) -> None:
-        """Stop the cluster, if it runs."""
+        """Stop the generator and the cluster, if they run."""
+        self._generator.stop()
         if self._cluster is not None:
             self._cluster.stop()
             self._cluster = None

@@ -92,6 +92,7 @@ class NokvPeer:
     def __init__(self, version: Version) -> None:
         self._version = version
         self._process: subprocess.Popen[bytes] | None = None
+        self._clients = python_clients.Launcher(version.command("python-clients"), version.environ)
 
     @property
     def name(self) -> str:
@@ -134,8 +135,7 @@ class NokvPeer:
         """Run the clients of one case, with `watch` beside them."""
         if case.is_single or case.layout.application:
             calls = "ops.bench.calls.nokv_pairs" if case.is_single else "ops.bench.calls.nokv_shop"
-            clients = python_clients.Spec(calls, self._serving.url, case, period, seed)
-            return python_clients.run(self._version.command("python-clients"), self._version.environ, clients, watch)
+            return self._clients.run(python_clients.Spec(calls, self._serving.url, case, period, seed), watch)
         spec = LoadSpec(
             url=self._serving.url,
             workload=case.workload,
@@ -166,7 +166,8 @@ class NokvPeer:
             raise RuntimeError("\n".join([f"{self.name} has damaged data after the measurements:", *found]))
 
     def stop(self) -> None:
-        """Stop the cluster, if it runs."""
+        """Stop the clients and the cluster, if they run."""
+        self._clients.stop()
         if self._process is None:
             return
         assert self._process.stdin is not None

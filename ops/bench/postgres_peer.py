@@ -26,6 +26,7 @@ class PostgresPeer:
         if util.find_spec(CLIENT) is None:
             raise MissingError(f"{CLIENT} is missing: run {sys.executable} -m pip install -e '.[bench]'")
         self._cluster: PostgresCluster | None = None
+        self._clients = python_clients.Launcher()
 
     def about(self) -> str:
         """The versions of server and client."""
@@ -50,13 +51,14 @@ class PostgresPeer:
         assert self._cluster is not None
         meter = CpuTime({self.name: self._cluster.pids}, with_children=True)
         spec = python_clients.Spec(CALLS, self._cluster.url, case, period, seed)
-        return sample_of(python_clients.run(python_clients.COMMAND, {}, spec, meter.watch), meter)
+        return sample_of(self._clients.run(spec, meter.watch), meter)
 
     def check(self, layout: Layout) -> None:
         """The data of PostgreSQL are not checked."""
 
     def stop(self) -> None:
-        """Stop the servers, if they run."""
+        """Stop the clients and the servers, if they run."""
+        self._clients.stop()
         if self._cluster is not None:
             self._cluster.stop()
             self._cluster = None

@@ -3,8 +3,9 @@
 All systems get their requests from this one program, so they differ only in their module of `calls`. A process is
 either blocking, with one call at a time, or runs several asyncio tasks.
 
-`run` starts the program, which imports the library once and forks the clients, so that a measurement starts quickly.
-The program prints a `Started` and a `Load`, and ends when its standard input is closed.
+A `Launcher` starts the program, which imports the library once and forks new clients for each measurement: the imports
+take about as long as a measurement. For each `Spec` on its standard input, the program prints a `Started`, waits for an
+empty line, ends the clients and prints a `Load`.
 """
 
 import asyncio
@@ -52,21 +53,42 @@ class Started(Struct, frozen=True):
     begin_s: float
 
 
-def run(command: Sequence[str], environ: Mapping[str, str], spec: Spec, watch: Watch) -> Load:
-    """Run this program with `command`, and `watch` beside it.
+class Launcher:
+    """Runs this program with `command`, from the first measurement until `stop`."""
 
-    Raises:
-        RuntimeError: the program has failed.
-    """
-    arguments = (*command, msgspec.json.encode(spec).decode())
-    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=os.environ | environ) as child:
-        assert child.stdout is not None
+    def __init__(self, command: Sequence[str] = COMMAND, environ: Mapping[str, str] | None = None) -> None:
+        self._command = command
+        self._environ = {**os.environ, **(environ or {})}
+        self._program: subprocess.Popen[bytes] | None = None
+
+    def run(self, spec: Spec, watch: Watch) -> Load:
+        """Run one measurement, and `watch` beside it.
+
+        Raises:
+            RuntimeError: the program has failed.
+        """
         try:
-            started = msgspec.json.decode(child.stdout.readline(), type=Started)
+            started = msgspec.json.decode(self._ask(msgspec.json.encode(spec)), type=Started)
             watch(started.pids, started.begin_s, started.begin_s + spec.period.seconds)
-            return msgspec.json.decode(child.stdout.readline(), type=Load)
-        except msgspec.DecodeError:
+            return msgspec.json.decode(self._ask(b""), type=Load)
+        except (msgspec.DecodeError, BrokenPipeError):
             raise RuntimeError(f"the clients of {spec.case.name} have failed; their error is printed above") from None
+
+    def stop(self) -> None:
+        """End the program, if it runs."""
+        if self._program is not None:
+            self._program.communicate()
+            self._program = None
+
+    def _ask(self, line: bytes) -> bytes:
+        if self._program is None:
+            pipe = subprocess.PIPE
+            self._program = subprocess.Popen(self._command, stdin=pipe, stdout=pipe, env=self._environ)
+        assert self._program.stdin is not None
+        assert self._program.stdout is not None
+        self._program.stdin.write(line + b"\n")
+        self._program.stdin.flush()
+        return self._program.stdout.readline()
 
 
 class Client:
@@ -141,25 +163,23 @@ def _print(message: Struct) -> None:
     print(msgspec.json.encode(message).decode(), flush=True)
 
 
-def main() -> int:
-    """Run the measurement that the first argument describes (a `Spec` as JSON)."""
-    spec = msgspec.json.decode(sys.argv[1], type=Spec)
+def _measure(spec: Spec) -> Load:
     calls = cast(Calls, import_module(spec.calls))
     for number in range(min(spec.case.layout.keys, KEYS_KEPT) if spec.case.is_single else 0):
         key_of(number)  # fills the cache for all clients
     context = multiprocessing.get_context("fork")
-    clients, pids = [], []
+    clients, processes = [], []
     for index in range(min(spec.case.processes, spec.case.in_flight)):
         ours, theirs = context.Pipe()
         process = context.Process(target=Client(spec, calls, index, theirs).run, daemon=True)
         process.start()
         theirs.close()
         clients.append(ours)
-        pids.append(process.pid or 0)
+        processes.append(process)
     for client in clients:
         _receive(client, GRACE_S)
     begin_s = time.monotonic() + spec.period.warmup_s
-    _print(Started(pids, begin_s))
+    _print(Started([process.pid or 0 for process in processes], begin_s))
     for client in clients:
         client.send(begin_s)
     times, errors = Histogram(), 0
@@ -167,9 +187,19 @@ def main() -> int:
         packed, failed = _receive(client, spec.period.warmup_s + spec.period.seconds + GRACE_S)
         times.add(Histogram.unpack(packed))
         errors += failed
+    sys.stdin.readline()  # the launcher has read the CPU time of the clients
+    for process in processes:
+        process.kill()
+    for process in processes:
+        process.join()
     p50_ms, p99_ms = times.percentile(50) / 1000, times.percentile(99) / 1000
-    _print(Load(times.count, times.count / spec.period.seconds, p50_ms, p99_ms, errors))
-    sys.stdin.read()
+    return Load(times.count, times.count / spec.period.seconds, p50_ms, p99_ms, errors)
+
+
+def main() -> int:
+    """Run the measurements that the standard input describes, until it is closed."""
+    while line := sys.stdin.readline():
+        _print(_measure(msgspec.json.decode(line, type=Spec)))
     return 0
 
 

@@ -60,7 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def low_rates(cases: Sequence[Case], samples: Samples) -> list[str]:
     """One line for each rate that is below its limit."""
     return [
-        f"{case.name} of {name} has {ratios.rate:.3f} times the rate of PostgreSQL instead of {limit:g}"
+        f"{case.name}: {name} has {ratios.rate:.3f} times the rate of PostgreSQL, less than {limit:g}"
         for case in cases
         if case.blocking and (limit := RATE_RATIO_MIN.get(case.workload))
         for name, ratios in results.compare(case, samples, PostgresPeer.name).items()

@@ -5,8 +5,9 @@ others or the recovery after a power failure.
 
 For each number of regions, the program starts `--nodes` nodes on loopback, writes `--keys` keys distributed over all
 regions, and measures gets and puts of random keys (closed loop, one client process). Then it kills all processes,
-starts the nodes again, and measures the time until a key of every region has been read. With `--dir` the data stay in
-that folder, and the next run with the same numbers uses them.
+starts the nodes again, and measures the time until a key of every region has been read. It repeats the measurements
+and the restart `--rounds` times, and reports the medians. With `--dir` the data stay in that folder, and the next run
+with the same numbers uses them.
 
 Prints one JSON object last. Exit code: 0 if the last number of regions keeps `--share-min` of the rates of the first
 one and has recovered within `--restart-s`; 1 if a cluster did not start; else 3.
@@ -19,6 +20,7 @@ import sys
 import time
 from bisect import bisect_left
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Final
 
@@ -89,6 +91,12 @@ async def read_every_region(url: str, borders: list[bytes]) -> None:
         await asyncio.gather(*(read() for _ in range(PROBES)))
 
 
+def medians(rounds: list[Result]) -> Result:
+    """The median of each rate and time, and the sum of the errors."""
+    middle = Result(*map(median, zip(*map(structs.astuple, rounds), strict=True)))
+    return structs.replace(middle, regions=rounds[0].regions, errors=sum(one.errors for one in rounds))
+
+
 def run_one(options: argparse.Namespace, regions: int, folder: Path) -> Result:
     """Start a cluster with this number of regions, measure it, kill it, and wait until it has recovered."""
     settings = dict(setting.split("=", 1) for setting in options.settings)
@@ -108,17 +116,20 @@ def run_one(options: argparse.Namespace, regions: int, folder: Path) -> Result:
                 result.load_s = time.monotonic() - began
                 loaded.touch()
                 tell(f"{options.keys:,} keys loaded in {result.load_s:.1f} s")
-            for workload in ("get", "put"):
-                measure_one(options, cluster.url, workload, result)
-            if options.restart_s:
-                for node in cluster.nodes:
-                    node.kill()
-                began = time.monotonic()
-                cluster.start()
-                runner.run(read_every_region(cluster.url, borders))
-                result.restart_s = time.monotonic() - began
-                tell(f"killed, started again: every region read after {result.restart_s:.1f} s")
-            return result
+            rounds = [structs.replace(result) for _ in range(options.rounds)]
+            for one in rounds:
+                for workload in ("get", "put"):
+                    measure_one(options, cluster.url, workload, one)
+                if options.restart_s:
+                    for node in cluster.nodes:
+                        node.kill()
+                    began = time.monotonic()
+                    cluster.start()
+                    runner.run(read_every_region(cluster.url, borders))
+                    one.restart_s = time.monotonic() - began
+                    tell(f"killed, started again: every region read after {one.restart_s:.1f} s")
+                    cluster.wait_ready(READY_TIMEOUT_S)
+            return medians(rounds)
         finally:
             cluster.stop()
 
@@ -165,12 +176,16 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--value", type=int, default=100, help="bytes")
     parser.add_argument("--in-flight", type=int, default=64)
     parser.add_argument("--seconds", type=float, default=10.0, help="of each measurement")
+    parser.add_argument("--rounds", type=int, default=1, help="on each cluster")
     parser.add_argument("--warmup", type=float, default=3.0)
     parser.add_argument("--share-min", type=float, default=0.5, help="of the first cluster's rates")
     parser.add_argument("--restart-s", type=float, default=15.0, help="bound for the restart; 0: do not kill anything")
     parser.add_argument("--dir", type=Path, help="keep the data here")
     parser.add_argument("--settings", nargs="*", default=[], metavar="PATH=VALUE")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if options.rounds < 1:
+        parser.error(f"--rounds {options.rounds} is too low: give more than 0")
+    return options
 
 
 def main() -> int:
@@ -194,10 +209,11 @@ def main() -> int:
         for workload, share in shares.items()
     }
     faults[f"need more than {options.restart_s:g} s to restart"] = last.restart_s > options.restart_s
-    faults["have failed calls"] = last.errors > 0
     missed = [f"{last.regions:,} regions {fault}" for fault, is_true in faults.items() if is_true]
+    missed += [f"{result.regions:,} regions have failed calls" for result in results if result.errors]
     clusters = [structs.asdict(result) for result in results]
-    emit_json("nokv.many_regions/1", {"clusters": clusters, "shares": shares, "missed": missed, "passed": not missed})
+    report = {"rounds": options.rounds, "clusters": clusters, "shares": shares, "missed": missed, "passed": not missed}
+    emit_json("nokv.many_regions/1", report)
     return EXIT_DEGRADED if missed else EXIT_FINE
 
 

@@ -117,6 +117,7 @@ class Report(Struct):
     """Rounds without an acknowledged write or a read. They prove nothing, so the run fails."""
     complaints: list[str]
     """Tracebacks and failed assertions in the nodes' logs."""
+    missed: list[str]
     passed: bool
     each: list[Round]
 
@@ -143,7 +144,15 @@ def summarize(options: Options, rounds: list[Round], complaints: list[str]) -> R
     counted = ("acknowledged", "unknown", "refused", "reads", "stale", "lost", "differing")
     sums = {name: sum(getattr(one, name) for one in rounds) for name in counted}
     void = sum(not one.acknowledged or not one.reads for one in rounds)
-    failed = sums["lost"] or sums["differing"] or sums["stale"] or void or complaints
+    faults = {
+        "writes were lost": sums["lost"],
+        "replicas differ": sums["differing"],
+        "reads were stale": sums["stale"],
+        "a round had no writes or no reads": void,
+        "the logs of the nodes contain errors": complaints,
+        f"only {len(rounds)} of {options.rounds} rounds have ended": len(rounds) != options.rounds,
+    }
+    missed = [fault for fault, is_true in faults.items() if is_true]
     return Report(
         kill=options.kill,
         rounds=len(rounds),
@@ -159,7 +168,8 @@ def summarize(options: Options, rounds: list[Round], complaints: list[str]) -> R
         others_gap_s_worst=round(max(one.others_gap_s for one in rounds), 3),
         void_rounds=void,
         complaints=complaints,
-        passed=not failed and len(rounds) == options.rounds,
+        missed=missed,
+        passed=not missed,
         each=rounds,
     )
 

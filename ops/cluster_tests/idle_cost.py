@@ -14,10 +14,10 @@ The run passes if every node is within --cpu-share and --rss-mib.
 
 import time
 from collections.abc import Sequence
-from typing import Final
+from typing import Annotated, Final
 
 import psutil
-from msgspec import Struct, field
+from msgspec import Meta, Struct, field
 
 import nokv
 from nokv.testing.cluster import LocalCluster
@@ -42,6 +42,7 @@ class Options(Struct, frozen=True):
     regions: int = 1000
     settle: float = 20.0
     seconds: float = 30.0
+    rounds: Annotated[int, Meta(ge=1)] = 1
     cpu_share: float = 0.05
     rss_mib: float = 250.0
     settings: tuple[str, ...] = ()
@@ -73,14 +74,28 @@ class Report(Struct):
 
     regions: int
     seconds: float
+    rounds: int
     cpu_share_max: float
     rss_mib_max: float
     nodes: list[NodeCost] = field(default_factory=list)
+    """For each node, the round with the median CPU time."""
+
+    @property
+    def missed(self) -> list[str]:
+        """One line for each limit that a node exceeds."""
+        cpu_share, rss_mib = max(node.cpu_share for node in self.nodes), max(node.rss_mib for node in self.nodes)
+        faults = {
+            f"an idle node uses {cpu_share:.1%} of a core, more than {self.cpu_share_max:.1%}": (
+                cpu_share > self.cpu_share_max
+            ),
+            f"an idle node has {rss_mib:.0f} MiB, more than {self.rss_mib_max:g} MiB": rss_mib > self.rss_mib_max,
+        }
+        return [fault for fault, is_true in faults.items() if is_true]
 
     @property
     def passed(self) -> bool:
         """Whether every node is within the limits."""
-        return all(node.cpu_share <= self.cpu_share_max and node.rss_mib <= self.rss_mib_max for node in self.nodes)
+        return not self.missed
 
 
 def processes_of(node: LocalNode) -> list[tuple[str, psutil.Process]]:
@@ -145,7 +160,7 @@ def log_cost(cost: NodeCost, log: Log) -> None:
 
 def run(options: Options, *, log: Log) -> Report:
     """Run on a new cluster. Raises ClusterError."""
-    report = Report(options.regions, options.seconds, options.cpu_share, options.rss_mib)
+    report = Report(options.regions, options.seconds, options.rounds, options.cpu_share, options.rss_mib)
     settings = settings_of(options.settings)
     cluster = LocalCluster(options.nodes, options.workers, regions=options.regions, settings=settings)
     try:
@@ -157,7 +172,9 @@ def run(options: Options, *, log: Log) -> Report:
             for region in cluster.topology.regions:
                 db.put(region.start or b"\0", b"idle")
         wait_for_hibernation(cluster, options, log)
-        report.nodes = measure(cluster.nodes, options.seconds)
+        rounds = [measure(cluster.nodes, options.seconds) for _ in range(options.rounds)]
+        for costs in zip(*rounds, strict=True):
+            report.nodes.append(sorted(costs, key=lambda cost: cost.cpu_share)[len(costs) // 2])
     finally:
         cluster.stop()
     for cost in report.nodes:
@@ -172,7 +189,8 @@ PROGRAM: Final = Program(
     __doc__,
     {
         "settle": {"help": "seconds for which all regions hibernate before the measurement"},
-        "seconds": {"help": "length of the measurement"},
+        "seconds": {"help": "length of a round"},
+        "rounds": {"help": "the round with the median CPU time counts"},
         "cpu_share": {"help": "limit for each node, as a share of a core"},
         "rss_mib": {"help": "limit for all processes of a node together"},
         "settings": SETTINGS,

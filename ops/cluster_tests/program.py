@@ -30,7 +30,10 @@ class Skipped(Exception):
 
 
 class Program(Struct, frozen=True):
-    """A program. Its report is a Struct, which has the attribute `passed` unless the program only measures."""
+    """A program. Its report is a Struct, which has the attribute `passed` unless the program only measures.
+
+    A report whose results are published also has `missed`, with one line for each missed limit.
+    """
 
     schema: str
     """Name of the JSON object."""
@@ -56,7 +59,8 @@ def execute(name: str, program: Program, arguments: Sequence[str]) -> int:
         log_to_stderr(f"skipped: {reason}")
         return SKIPPED
     passed = program.only_measures or report.passed
-    emit_json(program.schema, {**structs.asdict(report), "passed": passed})
+    missed = {"missed": report.missed} if hasattr(report, "missed") else {}
+    emit_json(program.schema, {**structs.asdict(report), **missed, "passed": passed})
     return EXIT_FINE if passed else EXIT_DEGRADED
 
 

@@ -70,10 +70,24 @@ class Report(Struct):
     complaints: list[str] = field(default_factory=list)
 
     @property
+    def missed(self) -> list[str]:
+        """One line for each condition of the run that does not hold."""
+        faults = {
+            f"a region took no write for more than {self.limit_s:g} s": any(
+                loss.served_s > self.limit_s for loss in self.losses
+            ),
+            "`status` did not notice the loss of a zone": not all(loss.noticed for loss in self.losses),
+            "reads were stale": self.stale,
+            "writes were lost": self.lost,
+            "replicas differ": self.unequal,
+            "the logs of the nodes contain errors": self.complaints,
+        }
+        return [fault for fault, is_true in faults.items() if is_true]
+
+    @property
     def passed(self) -> bool:
         """Whether every loss was survived in time, and nothing is wrong."""
-        in_time = all(loss.served_s <= self.limit_s and loss.noticed for loss in self.losses)
-        return in_time and not (self.stale or self.lost or self.unequal or self.complaints)
+        return not self.missed
 
 
 def survives_a_zone(cluster: LocalCluster) -> bool:

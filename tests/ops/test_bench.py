@@ -12,12 +12,14 @@ from xml.etree import ElementTree
 import pytest
 
 import nokv
+from nokv.cli.doctor.facts import ReplicaFacts
 from nokv.testing.lost_writes.writers import key_of
-from ops.bench import compare_etcd, compare_postgres, compare_versions, postgres_cluster
+from ops.bench import compare_etcd, compare_postgres, compare_versions, many_regions, postgres_cluster
 from ops.bench.calls import nokv_shop
 from ops.bench.calls.shop import Shop
 from ops.bench.comparison import command
 from ops.bench.comparison.cases import APPLICATION_CALLS, CASES, Case, Layout, choose
+from ops.bench.comparison.consistency import unequal_regions
 from ops.bench.comparison.cpu_time import CpuTime, cpu_seconds
 from ops.bench.comparison.plot import plot
 from ops.bench.comparison.results import busiest_thread, compare, median
@@ -274,7 +276,7 @@ def test_low_rates_of_blocking_calls_and_failed_calls_are_missed_limits(capsys: 
 
     assert command.report("test", options, samples, "postgres", missed=low) == 3
     assert json.loads(capsys.readouterr().out)["missed"] == [
-        "find-8b-1n of nokv has 0.100 times the rate of PostgreSQL instead of 0.22",
+        "find-8b-1n: nokv has 0.100 times the rate of PostgreSQL, less than 0.22",
         "2 requests have failed or got a wrong answer",
     ]
 
@@ -290,6 +292,21 @@ def test_the_application_calls_get_right_answers_and_lost_stock_is_noticed(nokv_
     assert nokv_shop.damage(nokv_memory, SHOP) == []
     nokv_memory.run(lambda tx: tx.add(nokv_shop.STOCK_KEY % 0, -1))
     assert nokv_shop.damage(nokv_memory, SHOP) == ["there are 1 orders, but 2 items were taken from the stock"]
+
+
+def test_replicas_that_differ_or_cannot_be_read_are_damage() -> None:
+    digests = {1: (b"a", b"a"), 2: (b"a", b"b")}
+    replicas = [ReplicaFacts(region, at, 9, one) for region, found in digests.items() for at, one in enumerate(found)]
+
+    assert unequal_regions([*replicas, ReplicaFacts(3, 0, error="no answer")]) == [
+        "the replicas of region 2 differ: store 0: 61; store 1: 62",
+        "the replicas of region 3 differ: store 0: no answer",
+    ]
+
+
+def test_rounds_with_many_regions_give_medians_and_all_errors() -> None:
+    rounds = [many_regions.Result(8, 1.0, put_per_s=per_s, errors=n) for per_s, n in ((9.0, 1), (1.0, 0), (2.0, 0))]
+    assert many_regions.medians(rounds) == many_regions.Result(8, 1.0, put_per_s=2.0, errors=1)
 
 
 def test_the_report_of_the_load_generator_of_etcd_is_understood() -> None:

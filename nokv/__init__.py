@@ -10,20 +10,20 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from nokv.client._async.attempts import AsyncAttempts as AsyncAttempts
     from nokv.client._async.client import AsyncClient as AsyncClient
     from nokv.client._async.loader import AsyncLoader as AsyncLoader
     from nokv.client._async.scan import AsyncScan as AsyncScan
     from nokv.client._async.scan import AsyncTxnScan as AsyncTxnScan
     from nokv.client._async.snapshot import AsyncSnapshot as AsyncSnapshot
-    from nokv.client._async.txn import AsyncTxn as AsyncTxn
-    from nokv.client._sync.attempts import Attempts as Attempts
+    from nokv.client._async.transactions.attempts import AsyncAttempts as AsyncAttempts
+    from nokv.client._async.transactions.txn import AsyncTxn as AsyncTxn
     from nokv.client._sync.client import Client as Client
     from nokv.client._sync.loader import Loader as Loader
     from nokv.client._sync.scan import Scan as Scan
     from nokv.client._sync.scan import TxnScan as TxnScan
     from nokv.client._sync.snapshot import Snapshot as Snapshot
-    from nokv.client._sync.txn import Txn as Txn
+    from nokv.client._sync.transactions.attempts import Attempts as Attempts
+    from nokv.client._sync.transactions.txn import Txn as Txn
     from nokv.client.config import ClientConfig as ClientConfig
     from nokv.client.deadline import deadline as deadline
     from nokv.client.errors import AlreadyExistsError as AlreadyExistsError
@@ -105,8 +105,8 @@ _HOMES: Final = {
         "AsyncTxnScan",
     ),
     "nokv.client._async.snapshot": ("AsyncSnapshot",),
-    "nokv.client._async.txn": ("AsyncTxn",),
-    "nokv.client._async.attempts": ("AsyncAttempts",),
+    "nokv.client._async.transactions.txn": ("AsyncTxn",),
+    "nokv.client._async.transactions.attempts": ("AsyncAttempts",),
     "nokv.client._sync.client": ("Client",),
     "nokv.client._sync.loader": ("Loader",),
     "nokv.client._sync.scan": (
@@ -114,8 +114,8 @@ _HOMES: Final = {
         "TxnScan",
     ),
     "nokv.client._sync.snapshot": ("Snapshot",),
-    "nokv.client._sync.txn": ("Txn",),
-    "nokv.client._sync.attempts": ("Attempts",),
+    "nokv.client._sync.transactions.txn": ("Txn",),
+    "nokv.client._sync.transactions.attempts": ("Attempts",),
     "nokv.client.deadline": ("deadline",),
     "nokv.client.config": ("ClientConfig",),
     "nokv.client.errors": (

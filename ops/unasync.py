@@ -124,9 +124,9 @@ def generated() -> dict[Path, str]:
         (RECIPES / "_async", RECIPES / "_sync", "The recipes for threads"),
         (TABLES / "_async", TABLES / "_sync", "Tables for threads"),
     ):
-        for path in sorted(source.glob("*.py")):
-            if path.name != "__init__.py":
-                found[target / path.name] = HEADER.format(name=path.name) + blocking(path.read_text())
+        for path in sorted(source.rglob("*.py")):
+            name = path.relative_to(source)
+            found[target / name] = HEADER.format(name=name.as_posix()) + blocking(path.read_text())
         found[target / "__init__.py"] = f'"""{subject}, generated from `_async` by `ops/unasync.py`."""\n'
     return found
 
@@ -142,7 +142,7 @@ def main(arguments: list[str]) -> int:
             print(f"{path} differs from the code in _async: run python ops/unasync.py", file=sys.stderr)
         return 1 if stale else 0
     for directory in directories:
-        directory.mkdir(exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
     for path in stale:
         if path in wanted:
             path.write_text(wanted[path])

@@ -37,9 +37,9 @@ from nokv.proto.access import (
     SwitchAccess,
     User,
 )
-from nokv.proto.cluster_records import ClusterRecords
 from nokv.proto.frame import encode_body
 from nokv.proto.region import KEY_BYTES_MAX, printable
+from nokv.proto.replication.cluster_records import ClusterRecords
 
 ENABLED_RECORD: Final = "access/enabled"
 LAST_CHANGE_RECORD: Final = "access/last-change"

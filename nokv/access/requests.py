@@ -17,8 +17,6 @@ import msgspec
 
 from nokv.access.rights import KeySet, Rights
 from nokv.proto import kv
-from nokv.proto.changes import AwaitChangeRequest
-from nokv.proto.cluster_records import RECORDS_FORMAT
 from nokv.proto.control import AllocIdsRequest, ChaosRequest, TransferLeaderRequest, TsoRequest
 from nokv.proto.formats import RaiseFormatRequest
 from nokv.proto.frame import Kind
@@ -26,10 +24,12 @@ from nokv.proto.placement.compaction import CompactRequest
 from nokv.proto.placement.moves import MoveWorkerRequest
 from nokv.proto.placement.scheduling import PrepareLoadRequest, SchedulersRequest
 from nokv.proto.region import prefix_end, printable
-from nokv.proto.region_changes import ChangePeersRequest, MergeRequest, SplitRequest
-from nokv.proto.reservations import AwaitUnlockRequest, ReserveRequest
+from nokv.proto.replication.cluster_records import RECORDS_FORMAT
+from nokv.proto.replication.region_changes import ChangePeersRequest, MergeRequest, SplitRequest
 from nokv.proto.settings import ChangeSettingsRequest
 from nokv.proto.stores import DecommissionRequest
+from nokv.proto.waiting.changes import AwaitChangeRequest
+from nokv.proto.waiting.reservations import AwaitUnlockRequest, ReserveRequest
 
 TIMESTAMPS_MAX: Final = 2048
 """Timestamps in one request of a user who is no administrator. Clients ask for about half as many at most. Each 16,384

@@ -14,9 +14,8 @@ Modules
 -------
 ::
 
-    _async/          the client itself: client (the public methods), reads, lookups, writes, loader, scan, snapshot,
-                     txn, txn_view, commits, locks, value_leases, split_ahead, cluster, access; request_sender, which
-                     finds their leaders and handles their failures
+    _async/          the client itself: client (the public methods), reads, lookups, writes, loader, scan, snapshot;
+                     transactions/; admin/; request_sender, which finds their leaders and handles their failures
     _sync/           the same for threads, generated from _async by `ops/unasync.py`
     connections/     requests over ZeroMQ: handshake, answers, timeouts, limits in flight
     routing/         region cache, decisions after a failed attempt, key ranges

@@ -17,9 +17,9 @@ from nokv.proto import errors as wire
 from nokv.proto.access import is_denial
 from nokv.proto.formats import HOLD_SETTING, RAISE_COMMAND
 from nokv.proto.region import printable
-from nokv.proto.region_changes import ChangeRefusalReason
-from nokv.proto.reservations import reserved_key
+from nokv.proto.replication.region_changes import ChangeRefusalReason
 from nokv.proto.stores import StoreRefusalReason
+from nokv.proto.waiting.reservations import reserved_key
 
 Outcome = Literal["not_applied", "unknown"]
 """Whether the call may have changed anything."""

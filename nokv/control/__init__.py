@@ -126,8 +126,9 @@ transactions that begin after the reply see the value.
 
 Issued timestamps are multiples of 16 (TS_STEP). So S + 1 to S + 15 meet all three conditions. If the key already has a
 newer commit, a blind write may get a higher commit timestamp, up to 15 above the newest timestamp that the leader of
-the region knows to be issued (`ts_limit` in nokv.proto.command). A new leader of a region knows no issued timestamp, so
-it first requests one from the oracle (PEER_TSO). That timestamp is above all reads that earlier leaders have answered.
+the region knows to be issued (`ts_limit` in nokv.proto.replication.command). A new leader of a region knows no issued
+timestamp, so it first requests one from the oracle (PEER_TSO). That timestamp is above all reads that earlier leaders
+have answered.
 
 Prefetched writes: one message for a write that has read nothing
 ----------------------------------------------------------------

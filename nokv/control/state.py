@@ -24,7 +24,6 @@ from nokv.control.directory import Directory, region_fault
 from nokv.control.safe_point import HoldOutcome, SafePoint
 from nokv.control.store_lifecycle import TRANSITIONS, event_fault, join_fault, store_with_nonce
 from nokv.control.tso import TS_MAX
-from nokv.proto.cluster_records import RECORDS_BYTES_MAX, RECORDS_FORMAT, ChangeRecords, ClusterRecords, RecordsChanged
 from nokv.proto.control import (
     AdvanceCollection,
     AdvanceSafePoint,
@@ -42,6 +41,13 @@ from nokv.proto.formats import FIRST_FORMAT, RaiseFormat
 from nokv.proto.frame import encode_body
 from nokv.proto.ids import StoreId, Ts
 from nokv.proto.region import Region
+from nokv.proto.replication.cluster_records import (
+    RECORDS_BYTES_MAX,
+    RECORDS_FORMAT,
+    ChangeRecords,
+    ClusterRecords,
+    RecordsChanged,
+)
 from nokv.proto.stores import ChangeStore, RegisterStore, StoreRecord, StoreRefusalReason, StoreStart, StoreState
 from nokv.region.route_table import tiling_fault
 from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader

@@ -15,12 +15,13 @@ from typing import assert_never
 from msgspec import Struct
 
 from nokv.control.cluster_view import FRESH_MS, INFINITE_MS, ClusterView, RegionView
-from nokv.proto import control, region_changes
+from nokv.proto import control
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId, WorkerId
 from nokv.proto.placement.moves import MoveWorkerRequest
 from nokv.proto.region import PeerRole, printable
-from nokv.proto.region_changes import ChangePeersRequest, MergeRequest, PeerChange, PeerChangeKind
+from nokv.proto.replication import region_changes
+from nokv.proto.replication.region_changes import ChangePeersRequest, MergeRequest, PeerChange, PeerChangeKind
 
 
 class TransferLeader(Struct, frozen=True):

@@ -31,7 +31,7 @@ from msgspec import Struct
 from nokv.proto.ids import PeerId, StoreId
 from nokv.proto.labels import Labels
 from nokv.proto.region import Peer, PeerRole, Region
-from nokv.proto.region_changes import PeerChange, PeerChangeKind
+from nokv.proto.replication.region_changes import PeerChange, PeerChangeKind
 from nokv.proto.stores import StoreState
 from nokv.region.spread import Spread, losses_survived
 

@@ -5,8 +5,8 @@ from typing import Final
 
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import WorkerId
-from nokv.proto.link import worker_address
 from nokv.proto.placement.compaction import COMMANDS_MAX, CompactionReport, CompactReply, CompactRequest
+from nokv.proto.replication.link import worker_address
 from nokv.workers.effects import Effects
 
 

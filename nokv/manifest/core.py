@@ -43,11 +43,12 @@ from nokv.manifest.stores.lifecycle import StoreLifecycle
 from nokv.manifest.stores.membership import ALIAS_STEP, StoreMembership
 from nokv.manifest.stores.runs import Runs, RunStatus
 from nokv.proto import access, control, errors, formats, stores
-from nokv.proto.cluster_records import RECORDS_FORMAT, ChangeRecords, RecordsChanged
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, WorkerId, physical_ms
 from nokv.proto.labels import Layout
-from nokv.proto.link import (
+from nokv.proto.placement import compaction, moves, scheduling
+from nokv.proto.replication.cluster_records import RECORDS_FORMAT, ChangeRecords, RecordsChanged
+from nokv.proto.replication.link import (
     FROM_CLIENT,
     FROM_COMBINER,
     FROM_FORMER_STORE,
@@ -56,7 +57,6 @@ from nokv.proto.link import (
     FROM_STORE,
     FROM_WORKER,
 )
-from nokv.proto.placement import compaction, moves, scheduling
 from nokv.proto.settings import ChangeSettingsRequest, SettingsRequest
 from nokv.proto.stats import NodeStatus
 from nokv.proto.stores import StoreLocation

@@ -23,12 +23,12 @@ from nokv.manifest.reconciliation import merged_replicas, missing_replicas, plac
 from nokv.manifest.status import NodeStatusBoard
 from nokv.proto import control
 from nokv.proto.access import Freshness
-from nokv.proto.cluster_records import ClusterRecords
 from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId, WorkerId
-from nokv.proto.link import TO_ROUTER, worker_address
-from nokv.proto.region_changes import PeerRemoved
+from nokv.proto.replication.cluster_records import ClusterRecords
+from nokv.proto.replication.link import TO_ROUTER, worker_address
+from nokv.proto.replication.region_changes import PeerRemoved
 from nokv.proto.stores import StoreStart
 from nokv.region.membership import without_peers
 from nokv.settings.cluster import Effective

@@ -22,7 +22,7 @@ from nokv.manifest.catalog import Catalog, CatalogEntry
 from nokv.proto.control import AssignedRegion, RegionStatus
 from nokv.proto.ids import StoreId, WorkerId
 from nokv.proto.region import Region, RegionState
-from nokv.proto.region_changes import PeerRemoved
+from nokv.proto.replication.region_changes import PeerRemoved
 from nokv.region.membership import was_removed
 from nokv.region.merge import touches
 from nokv.runtime.fault_sites import site

@@ -5,12 +5,11 @@ log. This package imports msgspec, but no other package of the project.
 - `frame`             the 32-byte header before every body, and the kinds of messages
 - `errors`            the typed errors of nodes, each with its remedy
 - `kv`                requests and replies for keys and transactions
-- `command`           how client requests are stored in a Raft log entry
+- `waiting`           requests that wait at a leader: for changes, locks and reserved keys
 - `region`            a region's range, epoch, replicas and state
 - `key_text`          keys as text, with `hex:` for other bytes
-- `region_changes`    splits, merges and membership changes
 - `raft`              messages and entries of the Raft core, and chunks of snapshots
-- `group_heartbeats`  heartbeats between two workers for all Raft groups they share
+- `replication`       log entries, changes of regions, heartbeats of many groups, and links within a node
 - `control`           the control plane: routes, timestamps, ids, safe point, heartbeats, and messages within a
   node
 - `stores`            addresses, states, joining and leaving of stores

@@ -10,12 +10,12 @@ from typing import Any, Final
 from msgspec import Struct, field
 
 from nokv.proto.access import Freshness
-from nokv.proto.cluster_records import ChangeRecords, ClusterRecords
 from nokv.proto.formats import FIRST_FORMAT, RaiseFormat
 from nokv.proto.ids import ClusterId, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts, WorkerId
 from nokv.proto.labels import NO_LABELS, Labels, Layout
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region
+from nokv.proto.replication.cluster_records import ChangeRecords, ClusterRecords
 from nokv.proto.stats import NodeStatus, NodeSummary, RouterStats, WorkerStats
 from nokv.proto.stores import ChangeStore, FoundingReport, LogExtent, RegisterStore, StoreLocation, StoreStart
 from nokv.proto.stores import StoreInfo as StoreInfo

@@ -107,7 +107,7 @@ class _Starter(Forkable):
                 if (now := time.monotonic()) < self._wakes_at:
                     continue
                 for helper, (due, main) in self.waiting.copy().items():
-                    if due <= now and self.waiting.pop(helper, None):
+                    if due <= now and self.waiting.pop(helper, None) is not None:
                         with suppress(RuntimeError):  # no thread can start while the interpreter exits
                             helper.start(main)
                 self._wakes_at = min((due for due, _main in self.waiting.copy().values()), default=None)

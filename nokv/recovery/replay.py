@@ -23,11 +23,11 @@ from msgspec import Struct
 from nokv.manifest.catalog import Catalog
 from nokv.manifest.moves.rehoming import Part, replica_records
 from nokv.mvcc.limits import LIMITS
-from nokv.proto.command import ADMIN, COMMANDS, EntryError, Origin, decode_origin
 from nokv.proto.ids import LogIndex, RegionId, StoreId, Ts, WorkerId, start_of_step
 from nokv.proto.raft import Entry, EntryType, decode_conf_change
 from nokv.proto.region import Region
-from nokv.proto.region_changes import CommitMerge
+from nokv.proto.replication.command import ADMIN, COMMANDS, EntryError, Origin, decode_origin
+from nokv.proto.replication.region_changes import CommitMerge
 from nokv.storage.engine import Engine
 from nokv.storage.keys import encode_bounds
 from nokv.storage.raft_log import RaftLog

@@ -17,12 +17,12 @@ from nokv.control.state import ControlState, decode_command
 from nokv.manifest.identity import StoreIdentity
 from nokv.manifest.moves.rehoming import Part
 from nokv.mvcc.records import decode_commit, decode_lock
-from nokv.proto.command import ADMIN, COMMANDS, CONTROL, ORIGIN_BYTES, EntryError, commands_of
 from nokv.proto.frame import DECODE_ERRORS
 from nokv.proto.ids import GROUP_ZERO, ClusterId, LogIndex, StoreId, Term, Ts, WorkerId
 from nokv.proto.kv import WRITE_DECODERS, AtomicRequest, DeleteRangeRequest, OnePhaseRequest, PrewriteRequest
 from nokv.proto.raft import EntryType, decode_conf_change
 from nokv.proto.region import Region
+from nokv.proto.replication.command import ADMIN, COMMANDS, CONTROL, ORIGIN_BYTES, EntryError, commands_of
 from nokv.proto.stores import StoreStart
 from nokv.recovery.replay import (
     ReplayedReplica,

@@ -26,7 +26,7 @@ from msgspec import Struct
 from nokv.proto.ids import PeerId, StoreId
 from nokv.proto.raft import ConfChangeSingle, ConfChangeType, ConfState
 from nokv.proto.region import JOINT_ROLES, Peer, PeerRole, Region, RegionEpoch, RegionState
-from nokv.proto.region_changes import ChangeRefusalReason, PeerChange, PeerChangeKind
+from nokv.proto.replication.region_changes import ChangeRefusalReason, PeerChange, PeerChangeKind
 
 PEERS_MAX: Final = 9
 """Maximum number of replicas of a region, including learners. The leader sends every entry to each replica."""

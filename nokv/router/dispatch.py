@@ -43,9 +43,9 @@ from nokv.proto.frame import (
     encode_body,
     split,
 )
-from nokv.proto.group_heartbeats import EVERY_WORKER
 from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId
-from nokv.proto.link import (
+from nokv.proto.replication.group_heartbeats import EVERY_WORKER
+from nokv.proto.replication.link import (
     CLIENT_PREFIX_BYTES,
     FORMER_STORE,
     MISDIRECTED,
@@ -59,7 +59,7 @@ from nokv.proto.link import (
     combiner_address,
     worker_address,
 )
-from nokv.proto.region_changes import decode_new_regions
+from nokv.proto.replication.region_changes import decode_new_regions
 from nokv.proto.stats import RouterStats
 from nokv.router.client_hello import (
     ACCEPTED,
@@ -147,7 +147,7 @@ class Dispatcher:
 
     def __init__(self, config: NodeConfig, version: str, incarnation: Incarnation, index: int = 0) -> None:
         """A router without a routing knows only its manifest. `version` is the version of the program, which clients
-        get. `incarnation` is a random number that identifies this process. `index`: see nokv.proto.link."""
+        get. `incarnation` is a random number that identifies this process. `index`: see nokv.proto.replication.link."""
         self._index: Final = index
         self._routers: Final = router_count(config)
         self._client_prefix: Final = client_prefix(index)

@@ -3,7 +3,7 @@ stands between the client plane and the dispatcher, which is the only way from a
 
 - Each message is checked against the key of its connection, so a withdrawal also applies to open connections.
 - The guard keeps nothing about connections or requests. The dispatcher gets each identity with the sender's key in
-  front of it (proto.link.caller_tag), so replies and the manifest name the sender too.
+  front of it (proto.replication.link.caller_tag), so replies and the manifest name the sender too.
 - Until the manifest has confirmed the users and roles, only nodes are served. Monitors get a status without keys.
 - A refused request reaches no other process.
 
@@ -27,8 +27,8 @@ from nokv.proto.access import RIGHTS_UNKNOWN, AccessPolicy, Freshness, Role, den
 from nokv.proto.control import Routing
 from nokv.proto.frame import DECODE_ERRORS, HEADER, HEADER_BYTES, MAGIC, VERSION, Kind, encode, encode_body
 from nokv.proto.kv import CheckTxnStatusRequest, PrewriteUpdatesReply
-from nokv.proto.link import CALLER_TAG_BYTES, caller_tag, parse_caller_tag
-from nokv.proto.reservations import ReserveReply, decode_reserve, decode_reserve_reply
+from nokv.proto.replication.link import CALLER_TAG_BYTES, caller_tag, parse_caller_tag
+from nokv.proto.waiting.reservations import ReserveReply, decode_reserve, decode_reserve_reply
 from nokv.router.auth import Gate, Standing
 from nokv.router.dispatch import Dispatcher
 from nokv.router.frames import FIELDS, FROM_CLIENTS, PREFIX

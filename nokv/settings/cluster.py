@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from nokv.config import ConfigError, NodeConfig, check
-from nokv.proto.cluster_records import ClusterRecords
+from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.settings.dependent_defaults import RULES, following, refuse_large_values, with_rules
 from nokv.settings.values import (
     CLUSTER_ORIGIN,

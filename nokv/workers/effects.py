@@ -8,10 +8,10 @@ from those that must wait for a log sync.
 
 from typing import Final
 
-from nokv.proto.group_heartbeats import GroupMessage
 from nokv.proto.ids import StoreId
-from nokv.proto.link import TO_MANIFEST
 from nokv.proto.region import Region
+from nokv.proto.replication.group_heartbeats import GroupMessage
+from nokv.proto.replication.link import TO_MANIFEST
 from nokv.workers.metrics.meter import Ended, outcome_of
 
 Pending = dict[tuple[bytes, int], tuple[int, int, int, int]]

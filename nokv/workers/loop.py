@@ -21,7 +21,7 @@ from nokv.config import NodeConfig
 from nokv.proto.control import Stores
 from nokv.proto.frame import FRAME_BYTES_MAX, Kind, trace_text
 from nokv.proto.ids import StoreId
-from nokv.proto.link import TO_OWN_STORE
+from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.runtime.fault_sites import site
 from nokv.status.process_status import OUTCOMES
 from nokv.storage.engine import Engine, OutOfSpaceError

@@ -13,11 +13,11 @@ from nokv.mvcc.limits import Limits
 from nokv.proto.control import PeerTsoGrant
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind
-from nokv.proto.group_heartbeats import decode_group_heartbeats
 from nokv.proto.ids import Incarnation, RegionId, StoreId, WorkerId
 from nokv.proto.raft import Message
 from nokv.proto.region import Region
-from nokv.proto.region_changes import decode_ids_grant
+from nokv.proto.replication.group_heartbeats import decode_group_heartbeats
+from nokv.proto.replication.region_changes import decode_ids_grant
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal

@@ -34,8 +34,8 @@ from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
 from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS, STAMPED_KINDS
-from nokv.proto.link import FROM_CLIENT, FROM_MANIFEST, FROM_ROUTER, FROM_STORE, FROM_WORKER, TO_MANIFEST
 from nokv.proto.placement.compaction import decode_request
+from nokv.proto.replication.link import FROM_CLIENT, FROM_MANIFEST, FROM_ROUTER, FROM_STORE, FROM_WORKER, TO_MANIFEST
 from nokv.proto.stores import StoreStart
 from nokv.runtime.fault_sites import site
 from nokv.settings.values import with_overrides

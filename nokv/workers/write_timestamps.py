@@ -26,7 +26,7 @@ from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, TS_STEP, Incarnation, RegionId, StoreId, Term
 from nokv.proto.kv import ORACLE_IS_SILENT
-from nokv.proto.link import TO_MANIFEST
+from nokv.proto.replication.link import TO_MANIFEST
 from nokv.workers.effects import Effects
 from nokv.workers.replica.replica import Replica
 

@@ -30,7 +30,14 @@ CLIENT: Final = (
     *(
         f"client.{flavour}.{name}"
         for flavour in ("_async", "_sync")
-        for name in ("commits", "reads", "request_sender", "writes")
+        for name in (
+            "transactions.commits",
+            "transactions.commit_rounds",
+            "transactions.background_commits",
+            "reads",
+            "request_sender",
+            "writes",
+        )
     ),
 )
 """The inner modules of the client. Public classes stay Python, so that programs can extend and patch them, and get

@@ -4,7 +4,7 @@ import re
 
 import nokv
 from nokv.config import NodeConfig
-from nokv.proto.region_changes import ChangeRefusalReason
+from nokv.proto.replication.region_changes import ChangeRefusalReason
 from nokv.proto.stores import StoreRefusalReason
 from nokv.settings.values import flatten
 from tests.docs.pages import REFERENCE, read

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[2]
 HOT = """
 client/_async/request_sender client/batching/async_coalescer client/call_context client/connections/async_net
 mvcc/key_state mvcc/one_phase mvcc/reader mvcc/records/encoding mvcc/scan mvcc/validate
-proto/command proto/frame raft/core raft/log raft/node
+proto/replication/command proto/frame raft/core raft/log raft/node
 router/dispatch router/loop storage/lmdb_engine/engine storage/lmdb_engine/reads storage/wal/log workers/admission
 workers/loop workers/replica/proposals workers/replica/replica workers/replica/state_machine workers/replica_host
 """

@@ -4,7 +4,7 @@ import asyncio
 from itertools import count
 
 import nokv
-from nokv.client._async.value_leases import LEASE_MS
+from nokv.client._async.transactions.value_leases import LEASE_MS
 from nokv.proto.frame import Kind
 from nokv.proto.ids import ts_of
 from tests.client.fakes.fake_cluster import FakeCluster

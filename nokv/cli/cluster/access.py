@@ -27,7 +27,7 @@ from nokv.router.curve import read_key_file
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_USAGE
 
 if TYPE_CHECKING:
-    from nokv.client._sync.access import Access
+    from nokv.client._sync.admin.access import Access
 
 TIMEOUT_S = 10.0
 

@@ -15,7 +15,6 @@ from msgspec import Struct
 from nokv.cli.doctor.data_facts import open_log
 from nokv.manifest.catalog import CatalogEntry, read_offline
 from nokv.mvcc.records import decode_commit, decode_lock, decode_txn_record
-from nokv.proto.command import COMMANDS, COMPACT, EntryError, commands_of, compact_index_of, decode_origin
 from nokv.proto.frame import DECODE_ERRORS, Kind, trace_text
 from nokv.proto.ids import LogIndex, RegionId, Ts, WorkerId, physical_ms
 from nokv.proto.kv import (
@@ -32,6 +31,7 @@ from nokv.proto.kv import (
 )
 from nokv.proto.raft import Entry, EntryType
 from nokv.proto.region import Region, printable
+from nokv.proto.replication.command import COMMANDS, COMPACT, EntryError, commands_of, compact_index_of, decode_origin
 from nokv.proto.updates import decode_steps
 from nokv.storage import keys
 from nokv.storage.datadir import lock_directory, worker_directory

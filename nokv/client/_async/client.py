@@ -13,23 +13,23 @@ from random import Random
 from types import TracebackType
 from typing import Concatenate, Final, Literal, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
-from nokv.client._async.access import AsyncAccess
-from nokv.client._async.attempts import AsyncAttempts, OnRetry
-from nokv.client._async.cluster import AsyncCluster
-from nokv.client._async.commits import Commits
+from nokv.client._async.admin.access import AsyncAccess
+from nokv.client._async.admin.cluster import AsyncCluster
 from nokv.client._async.enclosing import late_start, start_enclosing
 from nokv.client._async.loader import AsyncLoader, LoaderParts
-from nokv.client._async.locks import AsyncLocks, LockResolver
 from nokv.client._async.lookups import Lookups
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
-from nokv.client._async.reservations import Reservations
 from nokv.client._async.scan import AsyncScan
 from nokv.client._async.snapshot import AsyncSnapshot
-from nokv.client._async.txn import AsyncTxn
-from nokv.client._async.txn_view import TxnParts
-from nokv.client._async.value_leases import ValueLeases
+from nokv.client._async.transactions.attempts import AsyncAttempts, OnRetry
+from nokv.client._async.transactions.commits import Commits
+from nokv.client._async.transactions.locks import AsyncLocks, LockResolver
+from nokv.client._async.transactions.reservations import Reservations
+from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client._async.transactions.txn_view import TxnParts
+from nokv.client._async.transactions.value_leases import ValueLeases
 from nokv.client._async.writes import PendingWrite, Writes, check_size
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext, TraceIds

@@ -14,10 +14,10 @@ rounds of ROUND_PAIRS. Each request of a round commits up to 1,024 keys of one r
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from nokv.client._async.cluster import AsyncCluster
-from nokv.client._async.locks import LockResolver
+from nokv.client._async.admin.cluster import AsyncCluster
 from nokv.client._async.request_sender import RequestSender
 from nokv.client._async.split_ahead import SplitAhead
+from nokv.client._async.transactions.locks import LockResolver
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import current_owner

@@ -10,7 +10,7 @@ import msgspec
 
 from nokv.client._async.reads import BATCH_KEYS, CALL_KEYS, Reads
 from nokv.client._async.request_sender import RequestSender
-from nokv.client._async.value_leases import ValueLeases
+from nokv.client._async.transactions.value_leases import ValueLeases
 from nokv.client.call_context import CallContext
 from nokv.client.lookup import Found, Query
 from nokv.client.older_nodes import UnsupportedError

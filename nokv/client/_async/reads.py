@@ -14,8 +14,8 @@ from typing import Final
 
 import msgspec
 
-from nokv.client._async.locks import LockResolver
 from nokv.client._async.request_sender import Locate, RequestSender
+from nokv.client._async.transactions.locks import LockResolver
 from nokv.client.batching.async_coalescer import AsyncCoalescer
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext

@@ -1,7 +1,7 @@
 """Sends requests to region leaders and retries them until they are answered or the deadline passes.
 
-The sender is the only way from the other parts of a client to the nodes, so routing and retries exist only here. It
-owns the connections and the routes, and knows none of the parts that use it.
+The sender owns the connections and the routes, and knows none of the parts that use it. `call` sends one request. A
+part that asks several regions at once, or that must not retry, takes the leaders from here and sends with `net`.
 
 - Each attempt carries the region epoch of the route that it was made for.
 - A retry repeats the first request, or a part of that request.

@@ -15,7 +15,7 @@ from functools import partial
 from nokv.client._async.enclosing import start_enclosing
 from nokv.client._async.protected_timestamps import Holds
 from nokv.client._async.reads import Reads
-from nokv.client._async.txn_view import TxnParts, TxnView
+from nokv.client._async.transactions.txn_view import TxnParts, TxnView
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import current_owner

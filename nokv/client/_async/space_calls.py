@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Generic, Literal, Protocol, Self, TypeVar, cast, overload
 
 from nokv.client._async.loader import AsyncLoader
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import CodecError, UsageError
 from nokv.client.limits import BytesLike, ReadModeName, as_bytes, checked_integer
 from nokv.client.results import KV, CasResult, Change, SpaceCas

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from nokv.client._async.cluster import AsyncCluster
+from nokv.client._async.admin.cluster import AsyncCluster
 from nokv.client.deadline import deadline
 from nokv.client.errors import NokvError
 from nokv.client.routing.retry import net_log

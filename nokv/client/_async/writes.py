@@ -23,11 +23,11 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from nokv.client._async.commits import Commits
-from nokv.client._async.locks import LockResolver
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.request_sender import RequestSender
-from nokv.client._async.reservations import Reservations
+from nokv.client._async.transactions.commits import Commits
+from nokv.client._async.transactions.locks import LockResolver
+from nokv.client._async.transactions.reservations import Reservations
 from nokv.client.batching.async_coalescer import AsyncCoalescer
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.batching.write_ids import is_stale

@@ -16,23 +16,23 @@ from random import Random
 from types import TracebackType
 from typing import Concatenate, Final, Literal, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
-from nokv.client._sync.access import Access
-from nokv.client._sync.attempts import Attempts, OnRetry
-from nokv.client._sync.cluster import Cluster
-from nokv.client._sync.commits import Commits
+from nokv.client._sync.admin.access import Access
+from nokv.client._sync.admin.cluster import Cluster
 from nokv.client._sync.enclosing import late_start, start_enclosing
 from nokv.client._sync.loader import Loader, LoaderParts
-from nokv.client._sync.locks import Locks, LockResolver
 from nokv.client._sync.lookups import Lookups
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.reads import Reads
 from nokv.client._sync.request_sender import RequestSender
-from nokv.client._sync.reservations import Reservations
 from nokv.client._sync.scan import Scan
 from nokv.client._sync.snapshot import Snapshot
-from nokv.client._sync.txn import Txn
-from nokv.client._sync.txn_view import TxnParts
-from nokv.client._sync.value_leases import ValueLeases
+from nokv.client._sync.transactions.attempts import Attempts, OnRetry
+from nokv.client._sync.transactions.commits import Commits
+from nokv.client._sync.transactions.locks import Locks, LockResolver
+from nokv.client._sync.transactions.reservations import Reservations
+from nokv.client._sync.transactions.txn import Txn
+from nokv.client._sync.transactions.txn_view import TxnParts
+from nokv.client._sync.transactions.value_leases import ValueLeases
 from nokv.client._sync.writes import PendingWrite, Writes, check_size
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext, TraceIds

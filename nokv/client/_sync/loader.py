@@ -17,10 +17,10 @@ rounds of ROUND_PAIRS. Each request of a round commits up to 1,024 keys of one r
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from nokv.client._sync.cluster import Cluster
-from nokv.client._sync.locks import LockResolver
+from nokv.client._sync.admin.cluster import Cluster
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.split_ahead import SplitAhead
+from nokv.client._sync.transactions.locks import LockResolver
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import current_owner

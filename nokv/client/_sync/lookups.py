@@ -13,7 +13,7 @@ import msgspec
 
 from nokv.client._sync.reads import BATCH_KEYS, CALL_KEYS, Reads
 from nokv.client._sync.request_sender import RequestSender
-from nokv.client._sync.value_leases import ValueLeases
+from nokv.client._sync.transactions.value_leases import ValueLeases
 from nokv.client.call_context import CallContext
 from nokv.client.lookup import Found, Query
 from nokv.client.older_nodes import UnsupportedError

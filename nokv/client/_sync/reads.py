@@ -17,8 +17,8 @@ from typing import Final
 
 import msgspec
 
-from nokv.client._sync.locks import LockResolver
 from nokv.client._sync.request_sender import Locate, RequestSender
+from nokv.client._sync.transactions.locks import LockResolver
 from nokv.client.batching.blocking_coalescer import BlockingCoalescer
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext

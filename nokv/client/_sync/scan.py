@@ -18,7 +18,7 @@ from functools import partial
 from nokv.client._sync.enclosing import start_enclosing
 from nokv.client._sync.protected_timestamps import Holds
 from nokv.client._sync.reads import Reads
-from nokv.client._sync.txn_view import TxnParts, TxnView
+from nokv.client._sync.transactions.txn_view import TxnParts, TxnView
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import current_owner

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Generic, Literal, Protocol, Self, TypeVar, cast, overload
 
 from nokv.client._sync.loader import Loader
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import CodecError, UsageError
 from nokv.client.limits import BytesLike, ReadModeName, as_bytes, checked_integer
 from nokv.client.results import KV, CasResult, Change, SpaceCas

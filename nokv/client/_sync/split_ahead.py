@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from nokv.client._sync.cluster import Cluster
+from nokv.client._sync.admin.cluster import Cluster
 from nokv.client.deadline import deadline
 from nokv.client.errors import NokvError
 from nokv.client.routing.retry import net_log

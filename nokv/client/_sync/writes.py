@@ -26,11 +26,11 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from nokv.client._sync.commits import Commits
-from nokv.client._sync.locks import LockResolver
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.request_sender import RequestSender
-from nokv.client._sync.reservations import Reservations
+from nokv.client._sync.transactions.commits import Commits
+from nokv.client._sync.transactions.locks import LockResolver
+from nokv.client._sync.transactions.reservations import Reservations
 from nokv.client.batching.blocking_coalescer import BlockingCoalescer
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.batching.write_ids import is_stale

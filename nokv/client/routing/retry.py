@@ -39,7 +39,7 @@ from nokv.proto.errors import (
 from nokv.proto.frame import Kind, trace_text
 from nokv.proto.ids import StoreId
 from nokv.proto.kv import READ_KINDS
-from nokv.proto.reservations import reserved_key
+from nokv.proto.waiting.reservations import reserved_key
 
 BUSY_ANSWERS_MAX: Final = 3
 """After this many busy answers, ask other stores who leads. A node also answers "busy" for a worker that is dead or

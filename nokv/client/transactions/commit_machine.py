@@ -1,7 +1,7 @@
 """The commit of one transaction as a state machine: which requests to send next, and what each answer means.
 
 It has no socket and no clock, so tests can try every lost message, refusal and region split at every step. The driver
-(`_async/commits.py`) sends `requests()`, reports each answer, and asks again.
+(`_async/transactions/commits.py`) sends `requests()`, reports each answer, and asks again.
 
 There are three ways to commit:
 
@@ -120,7 +120,7 @@ from nokv.proto.kv import (
     are_within,
 )
 from nokv.proto.region import Region, RegionEpoch
-from nokv.proto.reservations import reserved_key
+from nokv.proto.waiting.reservations import reserved_key
 
 LOCK_TTL_MS: Final = 3000
 """Lifetime of a lock after the last heartbeat. Readers may have to wait this long for a client that died."""

@@ -16,7 +16,7 @@ from nokv.client.routing.key_range import successor
 from nokv.client.transactions.read_set import range_with
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Span
-from nokv.proto.reservations import HOLD_MS_MAX, RESERVED_KEYS_MAX, RESERVED_RANGES_MAX, WAIT_MS_MAX
+from nokv.proto.waiting.reservations import HOLD_MS_MAX, RESERVED_KEYS_MAX, RESERVED_RANGES_MAX, WAIT_MS_MAX
 
 HOLD_MS_MIN: Final = 250
 """Shortest reservation. An attempt takes a few milliseconds, but a busy machine can delay its process."""

@@ -8,9 +8,9 @@ from datetime import datetime
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
-from nokv.client._async.locks import LockResolver
 from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
+from nokv.client._async.transactions.locks import LockResolver
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.deadline import block_deadline

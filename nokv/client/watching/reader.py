@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from nokv.client._async.locks import LockResolver
 from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
+from nokv.client._async.transactions.locks import LockResolver
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.connection import Endpoint
@@ -25,13 +25,13 @@ from nokv.client.routing.key_range import Cursor, KeyRange
 from nokv.client.routing.retry import learn
 from nokv.client.timestamps import check_position
 from nokv.client.watching.window import Window
-from nokv.proto.changes import AwaitChangeRequest, decode_await_reply
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import RegionId, StoreId, Ts
 from nokv.proto.kv import ChangesReply, ChangesRequest, ScanReply, ScanRequest
 from nokv.proto.region import Region, RegionEpoch
+from nokv.proto.waiting.changes import AwaitChangeRequest, decode_await_reply
 
 PAGE: Final = 4096
 """Changes in one reply."""
@@ -105,7 +105,7 @@ class RangeReader:
         self.has_new_leader = False
         """Whether a leader outside `_asked` has answered a read. It records changes only after `wait_for_change`."""
         self._recorders: dict[RegionId, int] = {}
-        """The id of each region leader's record of recent changes (proto.changes.AwaitChangeReply)."""
+        """The id of each region leader's record of recent changes (proto.waiting.changes.AwaitChangeReply)."""
         self._waits: dict[_WaitKey, asyncio.Task[bool]] = {}
         self._has_file = True
         """Whether a window can use a temporary file."""

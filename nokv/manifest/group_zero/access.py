@@ -36,8 +36,8 @@ from nokv.proto.access import (
 from nokv.proto.control import HoldSafePointRequest, RegionRoute, StatusReply
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import physical_ms
-from nokv.proto.link import CALLER_TAG_BYTES, CLIENT_PREFIX_BYTES, parse_caller_tag
 from nokv.proto.placement.scheduling import OperationsReply
+from nokv.proto.replication.link import CALLER_TAG_BYTES, CLIENT_PREFIX_BYTES, parse_caller_tag
 from nokv.proto.stores import StoresReply
 from nokv.workers.replica.replica import Replica
 

@@ -23,10 +23,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nokv.control.oracle_placement import OraclePlacement
-from nokv.proto import control, region_changes
+from nokv.proto import control
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId, StoreId, Term
-from nokv.proto.link import TO_OWN_STORE
+from nokv.proto.replication import region_changes
+from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.workers.effects import Effects
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import PendingRead

@@ -19,7 +19,7 @@ from nokv.control.tso import Oracle
 from nokv.proto import control, errors
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, StoreId, physical_ms
-from nokv.proto.link import TO_OWN_STORE, worker_address
+from nokv.proto.replication.link import TO_OWN_STORE, worker_address
 from nokv.proto.stats import GcStats
 from nokv.workers.effects import Effects
 

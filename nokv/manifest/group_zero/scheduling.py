@@ -36,7 +36,6 @@ from nokv.proto import errors
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId, Term
 from nokv.proto.labels import Labels
-from nokv.proto.link import TO_OWN_STORE
 from nokv.proto.placement.moves import MoveWorkerReply, MoveWorkerRequest
 from nokv.proto.placement.scheduling import (
     MissingReplicas,
@@ -54,7 +53,8 @@ from nokv.proto.placement.scheduling import (
     decode_step,
 )
 from nokv.proto.region import FIRST_EPOCH, PeerRole, Region, RegionEpoch
-from nokv.proto.region_changes import ChangeRefusalReason
+from nokv.proto.replication.link import TO_OWN_STORE
+from nokv.proto.replication.region_changes import ChangeRefusalReason
 from nokv.proto.stores import StoreInfo, StoreState
 from nokv.workers.effects import Effects
 from nokv.workers.region_changes.scheduler_steps import outcome_frame

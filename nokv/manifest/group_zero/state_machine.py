@@ -10,13 +10,13 @@ import msgspec
 
 from nokv.control.state import ControlReply, ControlState, Refusal, decode_command
 from nokv.control.tso import Oracle
-from nokv.proto.command import CONTROL, ORIGIN_BYTES, EntryError, Origin
 from nokv.proto.control import ExtendTsoWindow, TsoRequest
 from nokv.proto.errors import SnapshotTooOld, encode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Incarnation, RegionId
 from nokv.proto.region import Region
-from nokv.proto.region_changes import CommitMerge
+from nokv.proto.replication.command import CONTROL, ORIGIN_BYTES, EntryError, Origin
+from nokv.proto.replication.region_changes import CommitMerge
 from nokv.proto.stores import DecommissionReply, JoinReply, StoreInfo, StoreRecord
 from nokv.runtime.fault_sites import site
 from nokv.workers.replica.state_machine import Result

@@ -29,11 +29,11 @@ import msgspec
 from nokv.manifest.catalog import Catalog
 from nokv.manifest.identity import read_identity, write_workers
 from nokv.manifest.moves.placement import Progress, needs_rehoming, plan_moves
-from nokv.proto.command import ADMIN, ORIGIN_BYTES, EntryError, decode_origin
 from nokv.proto.ids import LogIndex, RegionId, StoreId, WorkerId
 from nokv.proto.raft import Entry, EntryType
 from nokv.proto.region import Region, RegionState
-from nokv.proto.region_changes import decode_split
+from nokv.proto.replication.command import ADMIN, ORIGIN_BYTES, EntryError, decode_origin
+from nokv.proto.replication.region_changes import decode_split
 from nokv.runtime.fault_sites import site
 from nokv.storage import keys
 from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError, Engine, Reader

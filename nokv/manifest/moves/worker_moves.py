@@ -25,7 +25,6 @@ from nokv.manifest.catalog import Catalog
 from nokv.proto import errors
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, RegionId, WorkerId
-from nokv.proto.link import worker_address
 from nokv.proto.placement.moves import (
     MoveDecision,
     MoveProgress,
@@ -34,6 +33,7 @@ from nokv.proto.placement.moves import (
     MoveWorkerRequest,
     StartMove,
 )
+from nokv.proto.replication.link import worker_address
 from nokv.runtime.fault_sites import site
 from nokv.workers.effects import Effects
 

@@ -17,10 +17,10 @@ import msgspec
 
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.state import ControlState
-from nokv.proto.cluster_records import RECORDS_FORMAT, ChangeRecords
 from nokv.proto.frame import encode_body
 from nokv.proto.ids import StoreId
 from nokv.proto.labels import NO_LABELS, Labels, label_doubts
+from nokv.proto.replication.cluster_records import RECORDS_FORMAT, ChangeRecords
 
 log = logging.getLogger("nokv.manifest")
 

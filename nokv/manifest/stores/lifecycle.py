@@ -29,7 +29,7 @@ from nokv.proto import errors
 from nokv.proto.control import ControlCommand, PutStore, StoreHeartbeat
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.region import PeerRole, Region
-from nokv.proto.region_changes import PeerChange
+from nokv.proto.replication.region_changes import PeerChange
 from nokv.proto.stats import RECOVER_REMEDY
 from nokv.proto.stores import (
     LOST_NONCE_PREFIX,

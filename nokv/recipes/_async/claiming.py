@@ -14,7 +14,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from msgspec.structs import astuple
 
 from nokv.client._async.client import AsyncClient
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.limits import checked_ttl
 from nokv.client.lookup import Query
 from nokv.client.results import Change

@@ -7,7 +7,7 @@ from types import TracebackType
 from typing import Final, Generic, Self, TypeVar
 
 from nokv.client._async.client import AsyncClient
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.writes import PendingWrite
 from nokv.client.errors import NokvError
 from nokv.client.spaces.codecs import Codec

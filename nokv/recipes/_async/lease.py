@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
 from nokv.client._async.client import AsyncClient
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.writes import PendingWrite
 from nokv.client.deadline import deadline
 from nokv.client.errors import (

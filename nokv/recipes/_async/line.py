@@ -18,7 +18,7 @@ from functools import cached_property, partial
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from nokv.client._async.client import AsyncClient
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.deadline import block_deadline, deadline
 from nokv.client.errors import NokvError, TimeoutError
 from nokv.client.results import Change

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, Self
 from weakref import WeakKeyDictionary, ref
 
 from nokv.client._async.client import AsyncClient
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.writes import PendingWrite
 from nokv.client.errors import ConflictError, NokvError, UsageError, WatchCompactedError
 from nokv.client.limits import BytesLike, checked_key, checked_ttl

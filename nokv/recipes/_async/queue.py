@@ -10,7 +10,7 @@ from itertools import count
 from typing import Final, Self, TypeVar
 
 from nokv.client._async.client import AsyncClient
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import CodecError, PermissionDeniedError, TimeoutError, UsageError
 from nokv.client.limits import VALUE_TTL_MS_MAX, BytesLike, as_bytes, checked_seconds
 from nokv.client.spaces.codecs import Codec

@@ -6,7 +6,7 @@ The last writer renews and removes the entry. The others only read it, and take 
 
 from typing import Final
 
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.proto.ids import Ts, physical_ms
 
 OVERDUE_PART: Final = 0.45

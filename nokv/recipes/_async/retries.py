@@ -8,7 +8,7 @@ from random import Random
 from typing import Concatenate, Final, ParamSpec, TypeVar
 
 from nokv.client._async.client import AsyncClient
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.call_context import CLOCK_S
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import (

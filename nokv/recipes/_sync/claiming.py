@@ -17,7 +17,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from msgspec.structs import astuple
 
 from nokv.client._sync.client import Client
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client.limits import checked_ttl
 from nokv.client.lookup import Query
 from nokv.client.results import Change

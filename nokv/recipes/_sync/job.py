@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Final, Generic, Self, TypeVar
 
 from nokv.client._sync.client import Client
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.writes import PendingWrite
 from nokv.client.errors import NokvError
 from nokv.client.spaces.codecs import Codec

@@ -21,7 +21,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
 from nokv.client._sync.client import Client
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.writes import PendingWrite
 from nokv.client.deadline import deadline
 from nokv.client.errors import (

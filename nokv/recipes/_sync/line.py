@@ -21,7 +21,7 @@ from functools import cached_property, partial
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from nokv.client._sync.client import Client
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client.deadline import block_deadline, deadline
 from nokv.client.errors import NokvError, TimeoutError
 from nokv.client.results import Change

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple, Self
 from weakref import WeakKeyDictionary, ref
 
 from nokv.client._sync.client import Client
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.writes import PendingWrite
 from nokv.client.errors import ConflictError, NokvError, UsageError, WatchCompactedError
 from nokv.client.limits import BytesLike, checked_key, checked_ttl

@@ -9,7 +9,7 @@ The last writer renews and removes the entry. The others only read it, and take 
 
 from typing import Final
 
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.proto.ids import Ts, physical_ms
 
 OVERDUE_PART: Final = 0.45

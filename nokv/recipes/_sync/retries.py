@@ -11,7 +11,7 @@ from random import Random
 from typing import Concatenate, Final, ParamSpec, TypeVar
 
 from nokv.client._sync.client import Client
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client.call_context import CLOCK_S
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import (

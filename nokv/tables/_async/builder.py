@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from nokv.client._async.client import AsyncClient
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.limits import Limits
 from nokv.client.results import KV
 from nokv.tables._async.writes import verified_indexers

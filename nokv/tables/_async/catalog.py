@@ -11,7 +11,7 @@ from msgspec import structs
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.space_calls import AsyncReadable
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.routing.key_range import prefix_end, successor
 from nokv.tables._async.builder import BATCH_TIMEOUT_S, build
 from nokv.tables.definition import TABLES, Definition, Layout, is_name

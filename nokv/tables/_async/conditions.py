@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from nokv.client._async.space_calls import AsyncReadable
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.results import KV
 from nokv.client.routing.key_range import prefix_end
 from nokv.proto.region import KEY_BYTES_MAX

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from nokv.client._async.space_calls import AsyncReadable
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.lookup import Found
 from nokv.client.routing.key_range import successor
 

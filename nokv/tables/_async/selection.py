@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, NoReturn, TypeVar, cast
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import UsageError
 from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.results import KV

@@ -11,7 +11,7 @@ from typing import Generic, Literal, Self, TypeVar, cast, overload
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable, AsyncSpaceCalls, AsyncView
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import UsageError
 from nokv.client.limits import checked_ttl
 from nokv.client.results import Change

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal, TypeVar
 
-from nokv.client._async.txn import AsyncTxn
+from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import CodecError
 from nokv.client.lookup import Query
 from nokv.tables._async.expiry import NEVER, Expiry, expiry_in, write_with

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from nokv.client._sync.client import Client
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client.limits import Limits
 from nokv.client.results import KV
 from nokv.tables._sync.writes import verified_indexers

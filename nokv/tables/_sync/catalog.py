@@ -14,7 +14,7 @@ from msgspec import structs
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.space_calls import Readable
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client.routing.key_range import prefix_end, successor
 from nokv.tables._sync.builder import BATCH_TIMEOUT_S, build
 from nokv.tables.definition import TABLES, Definition, Layout, is_name

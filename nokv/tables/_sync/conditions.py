@@ -11,7 +11,7 @@ from collections.abc import Iterator, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from nokv.client._sync.space_calls import Readable
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client.results import KV
 from nokv.client.routing.key_range import prefix_end
 from nokv.proto.region import KEY_BYTES_MAX

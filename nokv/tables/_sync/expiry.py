@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from nokv.client._sync.space_calls import Readable
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client.lookup import Found
 from nokv.client.routing.key_range import successor
 

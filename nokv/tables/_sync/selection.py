@@ -16,7 +16,7 @@ from typing import Any, Final, Generic, NoReturn, TypeVar, cast
 from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
 from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.results import KV

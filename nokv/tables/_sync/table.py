@@ -14,7 +14,7 @@ from typing import Generic, Literal, Self, TypeVar, cast, overload
 from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable, SpaceCalls, View
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
 from nokv.client.limits import checked_ttl
 from nokv.client.results import Change

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal, TypeVar
 
-from nokv.client._sync.txn import Txn
+from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import CodecError
 from nokv.client.lookup import Query
 from nokv.tables._sync.expiry import NEVER, Expiry, expiry_in, write_with

@@ -17,7 +17,6 @@ import msgspec
 from nokv.client.expiry_clock import ExpiryClock
 from nokv.control.tso import Oracle
 from nokv.proto import kv
-from nokv.proto.changes import AwaitChangeReply, decode_await
 from nokv.proto.control import (
     Hello,
     HelloReply,
@@ -43,6 +42,7 @@ from nokv.proto.frame import VERSION, Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import TS_STEP, ClusterId, PeerId, RegionId, StoreId, Ts, physical_ms, ts_of
 from nokv.proto.region import FIRST_EPOCH, Peer, Region, RegionEpoch
 from nokv.proto.stats import NodeStatus, OracleStats, RouterStats
+from nokv.proto.waiting.changes import AwaitChangeReply, decode_await
 from nokv.region.presplit import split_keys
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.testing.memory.leader import Leader

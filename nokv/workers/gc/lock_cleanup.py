@@ -24,8 +24,8 @@ from nokv.proto.control import PeerTxnStatusReply, PeerTxnStatusRequest
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, LogIndex, RegionId, StoreId, Ts, physical_ms
 from nokv.proto.kv import CheckTxnStatusReply, CheckTxnStatusRequest, ResolveLockRequest, WriteRequest
-from nokv.proto.link import TO_OWN_STORE
 from nokv.proto.region import Region, RegionEpoch
+from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.keys import decode_key, encode_bounds
 from nokv.workers.effects import Effects, ask_control_plane

@@ -53,10 +53,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from nokv.config import NodeConfig
-from nokv.proto.group_heartbeats import GroupHeartbeats, GroupMessage, GroupMessageKind
 from nokv.proto.ids import Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, WorkerId
 from nokv.proto.raft import NO_INDEX, Message, MessageType
 from nokv.proto.region import Peer, PeerRole, RegionState
+from nokv.proto.replication.group_heartbeats import GroupHeartbeats, GroupMessage, GroupMessageKind
 from nokv.workers.effects import Effects
 from nokv.workers.hibernation.store_heartbeats import RemoteWorker, StoreHeartbeats, message_of
 from nokv.workers.replica.replica import Replica

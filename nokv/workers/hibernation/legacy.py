@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from nokv.config import NodeConfig
-from nokv.proto.group_heartbeats import GroupMessage, GroupMessageKind
 from nokv.proto.ids import Incarnation, LogIndex, PeerId, RegionId, Term, WorkerId
 from nokv.proto.raft import Message
 from nokv.proto.region import Peer
+from nokv.proto.replication.group_heartbeats import GroupMessage, GroupMessageKind
 from nokv.workers.hibernation.hibernation import FollowedLeader, HibernatingFollower, Hibernation, LedGroup
 from nokv.workers.hibernation.store_heartbeats import RemoteWorker
 from nokv.workers.replica.replica import Replica

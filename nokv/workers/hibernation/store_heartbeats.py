@@ -22,7 +22,9 @@ from typing import Final
 
 from nokv.config import LEASE_MS_MAX, RaftSection
 from nokv.proto.frame import Kind, encode
-from nokv.proto.group_heartbeats import (
+from nokv.proto.ids import Incarnation, StoreId, WorkerId
+from nokv.proto.raft import Message, MessageType, encode_message
+from nokv.proto.replication.group_heartbeats import (
     EVERY_WORKER,
     GROUP_MESSAGES_MAX,
     GroupHeartbeats,
@@ -31,8 +33,6 @@ from nokv.proto.group_heartbeats import (
     HeartbeatEcho,
     encode_group_heartbeats,
 )
-from nokv.proto.ids import Incarnation, StoreId, WorkerId
-from nokv.proto.raft import Message, MessageType, encode_message
 from nokv.workers.effects import Effects
 from nokv.workers.transport.stalls import StallDetector
 

@@ -16,12 +16,12 @@ from collections.abc import Sequence
 
 import msgspec
 
-from nokv.proto.command import EntryError
 from nokv.proto.frame import encode_body
 from nokv.proto.ids import GROUP_ZERO, PeerId
 from nokv.proto.raft import ConfChangeV2, Entry, decode_conf_change
 from nokv.proto.region import Region, RegionState
-from nokv.proto.region_changes import PeerChange, PeerChangeContext, decode_changed
+from nokv.proto.replication.command import EntryError
+from nokv.proto.replication.region_changes import PeerChange, PeerChangeContext, decode_changed
 from nokv.raft import ConfChangeError, ProposalDropped, RawNode
 from nokv.region.membership import conf_state_of, raft_changes, with_changes, without_joint
 from nokv.runtime.fault_sites import site

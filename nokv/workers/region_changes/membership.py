@@ -31,7 +31,7 @@ from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, LogIndex, PeerId, RegionId, StoreId, Term
 from nokv.proto.raft import ConfChangeV2
 from nokv.proto.region import Region
-from nokv.proto.region_changes import (
+from nokv.proto.replication.region_changes import (
     ChangePeersReply,
     ChangePeersRequest,
     ChangeRefusalReason,

@@ -24,7 +24,7 @@ from nokv.proto.errors import InvalidArgument
 from nokv.proto.ids import RegionId
 from nokv.proto.raft import SnapshotHead
 from nokv.proto.region import Region
-from nokv.proto.region_changes import CommitMerge, PrepareMerge
+from nokv.proto.replication.region_changes import CommitMerge, PrepareMerge
 from nokv.region.merge import Merging, absorbed_with, frozen, merge_fault, merged, thawed, vanished
 from nokv.runtime.fault_sites import site
 from nokv.storage import keys

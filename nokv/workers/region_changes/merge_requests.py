@@ -19,7 +19,7 @@ from nokv.proto import errors
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import LogIndex, RegionId, StoreId, Term
 from nokv.proto.region import Region
-from nokv.proto.region_changes import (
+from nokv.proto.replication.region_changes import (
     MergeCheckReply,
     MergeCheckRequest,
     MergeReply,

@@ -43,11 +43,11 @@ from nokv.config import MIB, NodeConfig
 from nokv.proto import errors
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term, WorkerId
-from nokv.proto.link import TO_MANIFEST
 from nokv.proto.placement.moves import MoveWorkerRequest
 from nokv.proto.raft import Message, MessageType
 from nokv.proto.region import Region
-from nokv.proto.region_changes import CancelMerge, CommitMerge, RollbackMerge
+from nokv.proto.replication.link import TO_MANIFEST
+from nokv.proto.replication.region_changes import CancelMerge, CommitMerge, RollbackMerge
 from nokv.region.merge import Merging, may_commit, never_commits
 from nokv.runtime.fault_sites import site
 from nokv.storage.engine import Reader

@@ -28,7 +28,7 @@ from nokv.proto import errors
 from nokv.proto.frame import DECODE_ERRORS, Frame
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.region import Region, RegionState
-from nokv.proto.region_changes import PeerRemoved, decode_peer_removed
+from nokv.proto.replication.region_changes import PeerRemoved, decode_peer_removed
 from nokv.region.membership import tombstone_of, was_removed
 from nokv.runtime.fault_sites import site
 from nokv.storage import keys

@@ -9,8 +9,8 @@ from typing import Final
 
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, StoreId
-from nokv.proto.link import TO_OWN_STORE
 from nokv.proto.placement.scheduling import OperationOutcome, decode_step
+from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.workers.effects import Effects
 
 STEP_ADDRESS: Final = Layout(">cQQ")

@@ -19,7 +19,7 @@ from nokv.proto import errors
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId
 from nokv.proto.region import KEY_BYTES_MAX, Region
-from nokv.proto.region_changes import (
+from nokv.proto.replication.region_changes import (
     CancelMerge,
     PeerIdsGrant,
     PeerIdsRequest,

@@ -8,9 +8,9 @@ import msgspec
 
 from nokv.config import APPLY_ENTRY_BYTES_MIN
 from nokv.mvcc.limits import APPLY_LIMITS
-from nokv.proto.command import COMMANDS, EntryError, commands_of
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind
 from nokv.proto.kv import GcRequest
+from nokv.proto.replication.command import COMMANDS, EntryError, commands_of
 
 VISITED_KEY_BYTES: Final = 32
 """Cost of a key that garbage collection or a range delete visits. 2,048 of them fill a default turn."""

@@ -18,10 +18,10 @@ from typing import Final
 from nokv.mvcc.validate import bounds_fault
 from nokv.mvcc.watch.recent_changes import RecentChanges
 from nokv.proto import errors
-from nokv.proto.changes import AwaitChangeReply, AwaitChangeRequest, decode_await
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, RegionId, Term
 from nokv.proto.region import RegionEpoch
+from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest, decode_await
 from nokv.storage.engine import Engine
 from nokv.storage.keys import encode_bounds
 from nokv.workers.effects import Effects

@@ -27,9 +27,10 @@ from operator import attrgetter
 from typing import Final
 
 from nokv.config import NodeConfig
-from nokv.proto import command, errors
+from nokv.proto import errors
 from nokv.proto.ids import TS_STEP, Incarnation, LogIndex, RegionId, Ts
 from nokv.proto.region import RegionEpoch
+from nokv.proto.replication import command
 from nokv.raft import ProposalDropped, RawNode
 from nokv.workers.metrics.meter import Meter
 from nokv.workers.replica.waiters import PendingWrite as PendingWrite

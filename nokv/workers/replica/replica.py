@@ -19,13 +19,14 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from nokv.config import NodeConfig, lease_ms
-from nokv.proto import command, errors
+from nokv.proto import errors
 from nokv.proto.frame import Kind, encode
 from nokv.proto.ids import LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
 from nokv.proto.kv import UNISSUED_START_TS, LookupRequest, ReadMode
 from nokv.proto.raft import Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata
 from nokv.proto.region import PeerRole, Region, RegionState
-from nokv.proto.region_changes import CommitMerge
+from nokv.proto.replication import command
+from nokv.proto.replication.region_changes import CommitMerge
 from nokv.raft import (
     LOCAL_APPEND_THREAD,
     LOCAL_APPLY_THREAD,

@@ -20,7 +20,6 @@ from nokv.mvcc.lookup import newest_lookup
 from nokv.mvcc.scan_index.range_index import index_of
 from nokv.mvcc.sequence import free_names
 from nokv.mvcc.watch.recent_changes import RecentChanges
-from nokv.proto.command import ADMIN, COMMANDS, ORIGIN_BYTES, EntryError, Origin, commands_of, decode_origin
 from nokv.proto.errors import REMEDY, EpochNotMatch, InvalidArgument, MalformedFrame, StaleCommand, UnknownKind
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode_body
 from nokv.proto.ids import LATEST, RegionId, Ts
@@ -36,7 +35,8 @@ from nokv.proto.kv import (
     SequenceRequest,
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region, RegionState
-from nokv.proto.region_changes import (
+from nokv.proto.replication.command import ADMIN, COMMANDS, ORIGIN_BYTES, EntryError, Origin, commands_of, decode_origin
+from nokv.proto.replication.region_changes import (
     AdminCommand,
     CancelMerge,
     CommitMerge,

@@ -42,9 +42,9 @@ from nokv.proto.kv import (
     PrewriteRequest,
     ResolveLockRequest,
 )
-from nokv.proto.link import CALLER_TAG_BYTES, CLIENT_PREFIX_BYTES, parse_caller_tag
 from nokv.proto.region import RegionEpoch
-from nokv.proto.reservations import (
+from nokv.proto.replication.link import CALLER_TAG_BYTES, CLIENT_PREFIX_BYTES, parse_caller_tag
+from nokv.proto.waiting.reservations import (
     CONTENDED_KEYS_MAX,
     RESERVED,
     AwaitUnlockReply,

@@ -16,10 +16,10 @@ from operator import attrgetter
 from typing import Final
 
 from nokv.proto.frame import Kind, encode
-from nokv.proto.group_heartbeats import GroupMessage, GroupMessageKind
 from nokv.proto.ids import LogIndex, PeerId, StoreId, Term
 from nokv.proto.raft import Message, MessageType, encode_message
 from nokv.proto.region import PeerRole, Region
+from nokv.proto.replication.group_heartbeats import GroupMessage, GroupMessageKind
 from nokv.raft import RawNode
 from nokv.workers.effects import Effects
 from nokv.workers.transport.large_frame import LargeFrame

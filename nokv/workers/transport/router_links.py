@@ -1,6 +1,6 @@
 """The links of a worker or manifest to several routers, which the loop uses like a single link.
 
-- `nokv.proto.link.by_router` decides which router gets which part of a message.
+- `nokv.proto.replication.link.by_router` decides which router gets which part of a message.
 - A pass reads only the links that have data, and sends at most one message to each router.
 - Each link has its own queue, so a router that is down or does not read delays no message for another router.
 """
@@ -9,7 +9,7 @@ import select
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from nokv.proto.link import by_router
+from nokv.proto.replication.link import by_router
 from nokv.router.link import NEVER_MS, LinkEnd
 
 

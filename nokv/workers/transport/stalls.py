@@ -18,8 +18,8 @@ from collections import deque
 from collections.abc import Callable, Collection
 from typing import Final
 
-from nokv.proto.group_heartbeats import GroupHeartbeats
 from nokv.proto.ids import StoreId, WorkerId
+from nokv.proto.replication.group_heartbeats import GroupHeartbeats
 
 STALL_MS: Final = 400
 """Shortest delay that counts as a stall. The loss of a single packet causes less delay, and two losses cause more."""

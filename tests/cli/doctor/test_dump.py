@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from nokv.cli.doctor.dump import key_dump
-from nokv.proto.command import COMMANDS, Origin, encode_commands
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, RegionId, Ts, ts_of
 from nokv.proto.kv import (
@@ -18,6 +17,7 @@ from nokv.proto.kv import (
     OnePhaseRequest,
 )
 from nokv.proto.region import RegionEpoch
+from nokv.proto.replication.command import COMMANDS, Origin, encode_commands
 from nokv.storage.disk import RealDisk
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal

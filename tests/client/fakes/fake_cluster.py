@@ -19,7 +19,6 @@ from nokv.mvcc.evaluate import evaluate, evaluate_read, observed_ts
 from nokv.mvcc.sequence import free_names
 from nokv.mvcc.validate import is_within
 from nokv.proto import kv
-from nokv.proto.changes import AwaitChangeReply
 from nokv.proto.control import (
     Hello,
     HelloReply,
@@ -49,8 +48,9 @@ from nokv.proto.ids import LATEST, TS_STEP, ClusterId, PeerId, RegionId, StoreId
 from nokv.proto.labels import Labels
 from nokv.proto.placement.moves import MoveWorkerReply
 from nokv.proto.region import Peer, Region, RegionEpoch
-from nokv.proto.region_changes import SplitReply, SplitRequest
+from nokv.proto.replication.region_changes import SplitReply, SplitRequest
 from nokv.proto.stats import NodeStatus, RouterStats
+from nokv.proto.waiting.changes import AwaitChangeReply
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.memory_engine import MemoryEngine
 

@@ -4,7 +4,7 @@ from functools import partial, wraps
 
 from nokv.client.transactions.contention import MANY_KEYS, HotKeys, Reservation, identity_of
 from nokv.proto.ids import Ts
-from nokv.proto.reservations import RESERVED_KEYS_MAX
+from nokv.proto.waiting.reservations import RESERVED_KEYS_MAX
 
 
 def waited(*keys: bytes) -> Reservation:

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 import nokv
-from nokv.client._async import commits
+from nokv.client._async.transactions import background_commits
 from nokv.client.transactions import commit_machine
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, LOCK_TTL_MS
 from nokv.proto import kv
@@ -869,7 +869,7 @@ def test_close_waits_until_secondaries_are_committed() -> None:
 @pytest.mark.pure_python
 def test_a_full_cleanup_queue_makes_the_caller_clean_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the queue of the background cleanup is full, a commit returns only after its secondaries are committed."""
-    monkeypatch.setattr(commits, "QUEUE_MAX", 0)
+    monkeypatch.setattr(background_commits, "QUEUE_MAX", 0)
     sim = three_regions()
 
     async def scenario() -> None:

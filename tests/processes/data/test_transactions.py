@@ -140,7 +140,7 @@ async def test_a_counter_equals_the_increments_of_many_clients(cluster: LocalClu
 DIES = """
 import asyncio, os, signal, sys
 import nokv
-from nokv.client._async.commits import BackgroundCommits
+from nokv.client._async.transactions.background_commits import BackgroundCommits
 from nokv.client.transactions.commit_machine import CommitMachine
 from nokv.proto.frame import Kind
 

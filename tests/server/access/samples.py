@@ -6,14 +6,14 @@ from typing import Final
 from msgspec import Struct
 
 from nokv.proto import kv
-from nokv.proto.changes import AwaitChangeRequest
 from nokv.proto.control import TsoRequest
 from nokv.proto.formats import RaiseFormatRequest
 from nokv.proto.frame import Kind, Plane, encode_body, plane_allows
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.placement.scheduling import PrepareLoadRequest, SchedulersRequest
 from nokv.proto.region import RegionEpoch
-from nokv.proto.reservations import AwaitUnlockRequest, ReserveRequest
+from nokv.proto.waiting.changes import AwaitChangeRequest
+from nokv.proto.waiting.reservations import AwaitUnlockRequest, ReserveRequest
 
 CLIENT_KINDS: Final = [
     kind for kind in Kind if plane_allows(Plane.CLIENT, kind) and kind not in (Kind.HELLO, Kind.PING)

@@ -9,12 +9,12 @@ from nokv.access.policy import record_changes
 from nokv.control.safe_point import Holder, SafePoint
 from nokv.manifest.group_zero.access import BEHIND_MS, HOLD_AGE_MS_MAX, HOLDS_MAX, AccessDriver
 from nokv.proto.access import AccessChange, AddRole, AddUser, Freshness, Role, SwitchAccess, User
-from nokv.proto.cluster_records import ClusterRecords
 from nokv.proto.control import HoldSafePointRequest, StatusReply
 from nokv.proto.errors import InvalidArgument, LimitExceeded, NotLeader
 from nokv.proto.frame import Kind
 from nokv.proto.ids import GROUP_ZERO, StoreId, Ts, ts_of
-from nokv.proto.link import caller_tag, client_prefix
+from nokv.proto.replication.cluster_records import ClusterRecords
+from nokv.proto.replication.link import caller_tag, client_prefix
 from nokv.proto.stats import Problem
 from nokv.router.curve import new_pair
 from tests.server.status.node_maker import node_status

@@ -25,15 +25,15 @@ from nokv.proto.access import (
     User,
     is_denial,
 )
-from nokv.proto.cluster_records import ClusterRecords
 from nokv.proto.control import Routing, TsoRequest
 from nokv.proto.formats import NEWEST_FORMAT, RaiseFormatRequest
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import LATEST, ClusterId, Incarnation, RegionId, StoreId, Ts, WorkerId
-from nokv.proto.link import TO_ROUTER
 from nokv.proto.placement.scheduling import SchedulersRequest
 from nokv.proto.region import Region
-from nokv.proto.reservations import ReserveReply, ReserveRequest, decode_reserve, decode_reserve_reply
+from nokv.proto.replication.cluster_records import ClusterRecords
+from nokv.proto.replication.link import TO_ROUTER
+from nokv.proto.waiting.reservations import ReserveReply, ReserveRequest, decode_reserve, decode_reserve_reply
 from nokv.router.auth import Allowed, Gate
 from nokv.router.curve import new_pair
 from nokv.router.dispatch import Dispatcher

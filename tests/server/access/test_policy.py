@@ -18,7 +18,7 @@ from nokv.proto.access import (
     SwitchAccess,
     User,
 )
-from nokv.proto.cluster_records import ClusterRecords
+from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.router.curve import new_pair
 
 KEY, OTHER_KEY = (new_pair().public.decode() for _ in range(2))

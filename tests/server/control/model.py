@@ -22,7 +22,7 @@ from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.placement.moves import MoveWorkerRequest
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Peer, PeerRole, Region, RegionEpoch, RegionState
-from nokv.proto.region_changes import (
+from nokv.proto.replication.region_changes import (
     PeerChange,
     PeerChangeKind,
     decode_change_request,

@@ -16,7 +16,7 @@ from nokv.control.voters import (
 )
 from nokv.proto.ids import GROUP_ZERO, PeerId, StoreId
 from nokv.proto.region import FIRST_EPOCH, Peer, PeerRole, Region
-from nokv.proto.region_changes import PeerChange, PeerChangeKind
+from nokv.proto.replication.region_changes import PeerChange, PeerChangeKind
 from nokv.proto.stores import StoreState
 from nokv.region.membership import with_changes
 from tests.server.control.builders import labelled

@@ -25,9 +25,9 @@ from nokv.control.state import ControlState
 from nokv.proto.control import RegionRoute, StoreHeartbeat
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, Term, WorkerId
-from nokv.proto.link import FROM_STORE
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region
+from nokv.proto.replication.link import FROM_STORE
 from nokv.proto.stats import NodeStatus, WorkerStats, WorkerStatus
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.workers.hibernation.store_heartbeats import interval_ticks

@@ -9,13 +9,13 @@ from nokv.manifest.catalog import Catalog
 from nokv.manifest.identity import IDENTITY_FORMAT, StoreIdentity
 from nokv.manifest.processes import MERGED_AFTER_MS, Processes
 from nokv.manifest.status import NodeStatusBoard
-from nokv.proto.cluster_records import ClusterRecords
 from nokv.proto.control import Assign, RegionStatus, Register, RouterReport, Routing, WorkerHeartbeat
 from nokv.proto.frame import Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, LogIndex, RegionId, StoreId, Term, WorkerId
-from nokv.proto.link import TO_ROUTER, worker_address
 from nokv.proto.region import Region, RegionEpoch, RegionState
-from nokv.proto.region_changes import PeerRemoved, decode_peer_removed
+from nokv.proto.replication.cluster_records import ClusterRecords
+from nokv.proto.replication.link import TO_ROUTER, worker_address
+from nokv.proto.replication.region_changes import PeerRemoved, decode_peer_removed
 from nokv.proto.stats import RouterStats, WorkerStats
 from nokv.proto.stores import StoreStart
 from nokv.settings.cluster import effective

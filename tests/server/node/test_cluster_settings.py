@@ -4,7 +4,7 @@ import pytest
 
 from nokv.config import MIB, ConfigError, NodeConfig
 from nokv.node.settings import flag_layer, merge
-from nokv.proto.cluster_records import ClusterRecords
+from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.settings.cluster import Effective, effective, record_changes, settings_in
 from nokv.settings.values import with_overrides
 

@@ -10,7 +10,6 @@ from nokv.manifest.bootstrap import founding_group_zero
 from nokv.manifest.catalog import Catalog
 from nokv.manifest.identity import IDENTITY_FORMAT, StoreIdentity, read_identity, write_identity
 from nokv.mvcc.key_state import newest_commit, read_value
-from nokv.proto import command
 from nokv.proto.control import PutStore
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import (
@@ -30,6 +29,7 @@ from nokv.proto.ids import (
 from nokv.proto.kv import CommitRequest, Mutation, MutationOp, OnePhaseRequest, PrewriteRequest
 from nokv.proto.raft import NO_PEER, Entry, HardState
 from nokv.proto.region import FIRST_EPOCH, Peer, Region
+from nokv.proto.replication import command
 from nokv.proto.stores import StoreInfo, StoreStart
 from nokv.recovery.plan import Plan, make_plan
 from nokv.recovery.replay import StoppedStore

@@ -11,7 +11,7 @@ from nokv.control.state import ControlState
 from nokv.manifest.identity import UnfinishedRecoveryError, read_identity
 from nokv.proto.control import AllocIds, ExtendTsoWindow
 from nokv.proto.ids import LogIndex, Ts, physical_ms, ts_of
-from nokv.proto.region_changes import CommitMerge, PrepareMerge, Split
+from nokv.proto.replication.region_changes import CommitMerge, PrepareMerge, Split
 from nokv.proto.stores import StoreState
 from nokv.recovery import survey
 from nokv.recovery.plan import Loss, Plan, RecoveryRefusedError, make_plan

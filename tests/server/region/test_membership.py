@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from nokv.proto.ids import PeerId, RegionId, StoreId
 from nokv.proto.raft import ConfChangeV2
 from nokv.proto.region import Peer, PeerRole, Region, RegionEpoch, RegionState
-from nokv.proto.region_changes import ChangeRefusalReason, PeerChange, PeerChangeKind
+from nokv.proto.replication.region_changes import ChangeRefusalReason, PeerChange, PeerChangeKind
 from nokv.raft.peers.confchange import apply_change, is_possible, restore, same_conf_state
 from nokv.raft.peers.tracker import Tracker
 from nokv.region.membership import (

@@ -18,7 +18,7 @@ from nokv.proto.errors import (
 )
 from nokv.proto.frame import HEADER_BYTES, Kind, Plane, encode, encode_body, plane_allows, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId
-from nokv.proto.region_changes import NewRegions
+from nokv.proto.replication.region_changes import NewRegions
 from nokv.proto.stats import RouterStats
 from nokv.router.dispatch import IDENTITY_BYTES_MAX, UNROUTED_MS, Dispatcher
 from tests.server.router.wire import (

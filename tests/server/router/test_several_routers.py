@@ -12,7 +12,7 @@ import pytest
 from nokv.config import NodeConfig, NodeSection, RouterSection, io_thread_count, link_path, router_count
 from nokv.proto.frame import Kind, encode
 from nokv.proto.ids import Incarnation
-from nokv.proto.link import by_router, client_prefix, combiner_address
+from nokv.proto.replication.link import by_router, client_prefix, combiner_address
 from nokv.router.dispatch import Dispatcher
 from nokv.router.link import Links
 from nokv.router.queues import LinkQueue, SlowClients

@@ -8,7 +8,7 @@ from nokv.proto.control import TsoReply, TsoRequest
 from nokv.proto.errors import ErrorDetail, NotLeader, ServerIsBusy, decode_error, encode_error
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, Ts
-from nokv.proto.link import combiner_address
+from nokv.proto.replication.link import combiner_address
 from nokv.router.dispatch import Dispatcher
 from nokv.router.timestamps import LOST_MS, OBSERVE_MS, PATIENCE_MS
 from tests.server.router.wire import dispatcher, get, links, routing, routing_message

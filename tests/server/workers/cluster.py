@@ -13,12 +13,18 @@ import msgspec
 
 from nokv.config import NodeConfig, NodeSection, RaftSection, StorageSection
 from nokv.mvcc.limits import Limits
-from nokv.proto import control, errors, kv, region_changes
+from nokv.proto import control, errors, kv
 from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
-from nokv.proto.group_heartbeats import EVERY_WORKER, GroupHeartbeats, decode_group_heartbeats, encode_group_heartbeats
 from nokv.proto.ids import GROUP_ZERO, LATEST, ClusterId, Incarnation, PeerId, RegionId, StoreId, Ts, WorkerId, ts_of
 from nokv.proto.region import FIRST_EPOCH, Peer, Region, RegionEpoch
+from nokv.proto.replication import region_changes
+from nokv.proto.replication.group_heartbeats import (
+    EVERY_WORKER,
+    GroupHeartbeats,
+    decode_group_heartbeats,
+    encode_group_heartbeats,
+)
 from nokv.storage.engine import OutOfSpaceError
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.wal.log import Wal

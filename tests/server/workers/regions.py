@@ -10,7 +10,7 @@ from nokv.proto.control import AssignedRegion
 from nokv.proto.frame import Kind
 from nokv.proto.ids import LATEST, RegionId, StoreId
 from nokv.proto.region import FIRST_EPOCH, Region, RegionEpoch, RegionState
-from nokv.proto.region_changes import (
+from nokv.proto.replication.region_changes import (
     CancelMerge,
     CommitMerge,
     MergeReply,

@@ -3,10 +3,10 @@
 import pytest
 
 from nokv.config import APPLY_ENTRY_BYTES_MIN, LimitsSection
-from nokv.proto.command import COMMANDS, Origin, encode_commands
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.kv import GcRequest
 from nokv.proto.region import FIRST_EPOCH
+from nokv.proto.replication.command import COMMANDS, Origin, encode_commands
 from nokv.workers.replica.apply_cost import apply_cost_bytes
 
 TURN_BYTES = LimitsSection().apply_turn_bytes

@@ -4,11 +4,12 @@ import msgspec
 import pytest
 
 from nokv.config import LimitsSection, NodeConfig
-from nokv.proto import command, errors, kv
+from nokv.proto import errors, kv
 from nokv.proto.control import PeerTsoGrant, PeerTsoRequest
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, TS_STEP, RegionId, StoreId, Ts, ts_of
 from nokv.proto.region import FIRST_EPOCH
+from nokv.proto.replication import command
 from nokv.workers.write_timestamps import FORGET_MS, HOLD_MS, NO_TERM, REPEAT_MS, SILENCE_MS, SILENT
 from tests.server.workers.cluster import Cluster, Store, region
 

@@ -24,7 +24,7 @@ from nokv.manifest.moves.rehoming import Rehoming
 from nokv.node.supervision.restarts import GiveUp, RestartPolicy
 from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.ids import ClusterId, Incarnation, StoreId, WorkerId
-from nokv.proto.link import by_router
+from nokv.proto.replication.link import by_router
 from nokv.proto.stores import StoreStart
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_RETIRED, EXIT_UNEXPECTED
 from nokv.status.process_status import router_name

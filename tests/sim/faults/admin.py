@@ -7,7 +7,7 @@ from nokv.proto.control import TransferLeaderRequest
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, StoreId
 from nokv.proto.region import Region
-from nokv.proto.region_changes import SplitRequest
+from nokv.proto.replication.region_changes import SplitRequest
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily
 from tests.sim.faults.aim import cut_with_clients, leading

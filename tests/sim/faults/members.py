@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, StoreId
 from nokv.proto.region import PeerRole, Region
-from nokv.proto.region_changes import ChangePeersRequest, PeerChange, PeerChangeKind
+from nokv.proto.replication.region_changes import ChangePeersRequest, PeerChange, PeerChangeKind
 from nokv.workers.replica.replica import Replica
 from tests.sim.environment.network import FIRST_CLIENT
 from tests.sim.environment.process import LoopProcess

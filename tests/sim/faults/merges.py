@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO
-from nokv.proto.region_changes import MergeRequest
+from nokv.proto.replication.region_changes import MergeRequest
 from nokv.region.merge import touches
 from tests.sim.faults.aim import cut_with_clients, leading
 from tests.sim.faults.kinds import Undo, fault

@@ -3,7 +3,7 @@
 from typing import Any
 from unittest.mock import patch
 
-from nokv.proto.link import TO_MANIFEST
+from nokv.proto.replication.link import TO_MANIFEST
 from nokv.raft import replication
 from nokv.workers.region_changes.leader_eviction import LeaderEviction
 from nokv.workers.replica import timestamp_floor

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from msgspec import Struct
 
-from nokv.client._async.commits import Commits
+from nokv.client._async.transactions.commits import Commits
 from nokv.client.call_context import CallContext
 from nokv.client.older_nodes import OlderNodes
 from nokv.client.transactions.commit_machine import CommitMachine, Stamp

@@ -8,7 +8,7 @@ import msgspec
 
 from nokv.mvcc.gc import GcState, write_gc_state
 from nokv.proto.region import Region, RegionState
-from nokv.proto.region_changes import CommitMerge
+from nokv.proto.replication.region_changes import CommitMerge
 from nokv.region.merge import merged
 from nokv.storage.engine import Engine
 from nokv.workers import region_host

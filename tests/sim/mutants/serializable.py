@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from nokv.client._async.commits import Commits
-from nokv.client._async.txn_view import TxnView
+from nokv.client._async.transactions.commits import Commits
+from nokv.client._async.transactions.txn_view import TxnView
 from nokv.client.call_context import CallContext
 from nokv.client.lookup import Found, Query
 from nokv.client.routing.key_range import KeyRange, successor

@@ -6,9 +6,9 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from nokv.client._async.commits import Commits
-from nokv.client._async.locks import LockResolver
-from nokv.client._async.reservations import Reservations
+from nokv.client._async.transactions.commits import Commits
+from nokv.client._async.transactions.locks import LockResolver
+from nokv.client._async.transactions.reservations import Reservations
 from nokv.client.batching.write_ids import WriteIds
 from nokv.client.call_context import CallContext
 from nokv.client.transactions.commit_machine import CommitMachine, RegionRequest

@@ -18,7 +18,6 @@ from nokv.mvcc.limits import Limits
 from nokv.proto import errors
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import RegionId, WorkerId
-from nokv.proto.link import TO_MANIFEST, worker_address
 from nokv.proto.placement.moves import (
     CopyAck,
     CopyChunk,
@@ -30,6 +29,7 @@ from nokv.proto.placement.moves import (
     decode_message,
 )
 from nokv.proto.region import Region
+from nokv.proto.replication.link import TO_MANIFEST, worker_address
 from nokv.runtime.fault_sites import site
 from nokv.storage.engine import Engine
 from nokv.storage.wal.log import Wal

@@ -13,11 +13,11 @@ from contextlib import suppress
 from typing import Final
 
 from nokv.mvcc.limits import Limits
-from nokv.proto.command import COMPACT, EntryError, decode_origin
 from nokv.proto.ids import LogIndex, RegionId, Term
 from nokv.proto.placement.moves import CopyChunk, CopyHeader
 from nokv.proto.raft import Entry, EntryType
 from nokv.proto.region import Region
+from nokv.proto.replication.command import COMPACT, EntryError, decode_origin
 from nokv.runtime.fault_sites import site
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.snapshot import put_runs, runs_of

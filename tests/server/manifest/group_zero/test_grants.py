@@ -6,10 +6,10 @@ import pytest
 from nokv.config import RaftSection, lease_ms
 from nokv.control.oracle_placement import PERIOD_MS, REQUESTS_MIN
 from nokv.manifest.group_zero.grants import RELAYED, WAITING_MAX, Relays
-from nokv.proto import region_changes
 from nokv.proto.control import PeerTsoGrant, PeerTsoRequest, PeerTxnStatusReply, PeerTxnStatusRequest
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId, StoreId, Term, Ts
+from nokv.proto.replication import region_changes
 from nokv.workers.effects import Effects
 from nokv.workers.write_timestamps import NO_TERM
 from tests.server.manifest.cores import Cores

@@ -34,7 +34,7 @@ from nokv.proto.placement.scheduling import (
     decode_step,
 )
 from nokv.proto.region import PeerRole, Region
-from nokv.proto.region_changes import ChangeRefusalReason, PeerChangeKind, decode_change_request
+from nokv.proto.replication.region_changes import ChangeRefusalReason, PeerChangeKind, decode_change_request
 from nokv.proto.stats import NodeStatus, RouterStats
 from nokv.proto.stores import StoreRecord
 from nokv.region.membership import with_changes, without_joint

@@ -2,12 +2,12 @@
 
 import msgspec
 
-from nokv.proto.cluster_records import RECORDS_FORMAT
 from nokv.proto.control import Assign, Register, Routing
 from nokv.proto.errors import FormatTooLow, InvalidArgument, ServerIsBusy, decode_error
 from nokv.proto.frame import Kind, split
 from nokv.proto.ids import Incarnation, WorkerId
 from nokv.proto.placement.scheduling import SchedulersReply, SchedulersRequest
+from nokv.proto.replication.cluster_records import RECORDS_FORMAT
 from nokv.proto.settings import ChangeSettingsRequest, SettingsReply, SettingsRequest
 from nokv.workers.effects import Effects
 from tests.server.manifest.cores import Cores

@@ -14,7 +14,6 @@ from nokv.manifest.moves.placement import Progress, needs_rehoming
 from nokv.manifest.moves.rehoming import Rehoming, dependent_regions, orphan_logs, replica_records
 from nokv.manifest.moves.rehoming_main import remove_directories
 from nokv.manifest.reconciliation import missing_replicas, place_replicas
-from nokv.proto.command import ADMIN, ORIGIN
 from nokv.proto.frame import encode_body
 from nokv.proto.ids import ClusterId, LogIndex, PeerId, RegionId, StoreId, Term, Ts, WorkerId
 from nokv.proto.raft import (
@@ -29,7 +28,8 @@ from nokv.proto.raft import (
     encode_message,
 )
 from nokv.proto.region import Peer, Region, RegionEpoch, RegionState
-from nokv.proto.region_changes import Split
+from nokv.proto.replication.command import ADMIN, ORIGIN
+from nokv.proto.replication.region_changes import Split
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, CorruptionError
 from nokv.storage.memory_engine import MemoryEngine

@@ -14,7 +14,6 @@ from nokv.manifest.moves.worker_moves import (
 from nokv.proto import errors
 from nokv.proto.frame import Kind, split
 from nokv.proto.ids import Incarnation, PeerId, RegionId, StoreId, WorkerId
-from nokv.proto.link import worker_address
 from nokv.proto.placement.moves import (
     MoveDecision,
     MoveProgress,
@@ -25,6 +24,7 @@ from nokv.proto.placement.moves import (
     decode_message,
 )
 from nokv.proto.region import FIRST_EPOCH, Peer, Region, RegionEpoch
+from nokv.proto.replication.link import worker_address
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.workers.effects import Effects
 

@@ -13,7 +13,7 @@ from nokv.proto.control import PeerTxnStatusReply, PeerTxnStatusRequest
 from nokv.proto.frame import Kind, encode
 from nokv.proto.ids import LATEST, RegionId, StoreId, Ts, physical_ms, ts_of
 from nokv.proto.region import FIRST_EPOCH
-from nokv.proto.region_changes import SplitRequest
+from nokv.proto.replication.region_changes import SplitRequest
 from nokv.storage.engine import ColumnFamily
 from nokv.workers.gc import collector
 from nokv.workers.gc.lock_cleanup import EXPIRED_SCAN_MS, GRACE_MS

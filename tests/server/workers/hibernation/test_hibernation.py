@@ -10,7 +10,10 @@ from nokv.config import GcSection, NodeConfig, RaftSection
 from nokv.proto import errors, kv
 from nokv.proto.control import TransferLeaderRequest
 from nokv.proto.frame import Frame, Kind, encode
-from nokv.proto.group_heartbeats import (
+from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term, WorkerId, ts_of
+from nokv.proto.raft import Message, MessageType, decode_message, encode_message
+from nokv.proto.region import FIRST_EPOCH
+from nokv.proto.replication.group_heartbeats import (
     EVERY_WORKER,
     GroupHeartbeats,
     GroupMessage,
@@ -18,9 +21,6 @@ from nokv.proto.group_heartbeats import (
     decode_group_heartbeats,
     encode_group_heartbeats,
 )
-from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term, WorkerId, ts_of
-from nokv.proto.raft import Message, MessageType, decode_message, encode_message
-from nokv.proto.region import FIRST_EPOCH
 from nokv.storage.engine import ColumnFamily
 from nokv.workers.hibernation.store_heartbeats import interval_ticks
 from nokv.workers.replica.replica import Replica

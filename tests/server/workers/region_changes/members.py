@@ -8,7 +8,13 @@ from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, ClusterId, RegionId, StoreId
 from nokv.proto.raft import EntryType, MessageType, decode_message
 from nokv.proto.region import PeerRole, Region, RegionState
-from nokv.proto.region_changes import ChangePeersReply, ChangePeersRequest, PeerChange, PeerChangeKind, PeerRemoved
+from nokv.proto.replication.region_changes import (
+    ChangePeersReply,
+    ChangePeersRequest,
+    PeerChange,
+    PeerChangeKind,
+    PeerRemoved,
+)
 from nokv.region.membership import was_removed
 from nokv.workers.region_changes.moves.move_record import is_log_empty, read_move_records
 from nokv.workers.replica.replica import Replica

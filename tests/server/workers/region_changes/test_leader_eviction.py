@@ -6,7 +6,7 @@ from nokv.proto import errors
 from nokv.proto.control import Stores, TransferLeaderRequest
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId
-from nokv.proto.region_changes import PeerChangeKind
+from nokv.proto.replication.region_changes import PeerChangeKind
 from nokv.workers import replica_host
 from tests.server.workers.cluster import Cluster, Store, region
 from tests.server.workers.region_changes.members import MemberCluster

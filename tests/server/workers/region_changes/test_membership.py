@@ -8,7 +8,7 @@ from nokv.proto.frame import Frame, Kind
 from nokv.proto.ids import LATEST, PeerId, RegionId, StoreId
 from nokv.proto.raft import Message, MessageType, decode_message, encode_message
 from nokv.proto.region import Peer, PeerRole, RegionEpoch
-from nokv.proto.region_changes import ChangeRefusalReason
+from nokv.proto.replication.region_changes import ChangeRefusalReason
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily
 from nokv.workers.region_changes.moves import moves

@@ -13,7 +13,7 @@ from nokv.proto.ids import LATEST, ClusterId, RegionId, StoreId, Ts
 from nokv.proto.placement.moves import MoveWorkerRequest
 from nokv.proto.raft import decode_chunk
 from nokv.proto.region import Region, RegionEpoch, RegionState
-from nokv.proto.region_changes import (
+from nokv.proto.replication.region_changes import (
     MergeRequest,
     PeerChange,
     PeerChangeKind,

@@ -8,7 +8,7 @@ from nokv.proto.control import SafePoints, WorkerHeartbeat
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, RegionId, StoreId
 from nokv.proto.region import FIRST_EPOCH, PeerRole, Region, RegionEpoch, RegionState
-from nokv.proto.region_changes import MergeRequest
+from nokv.proto.replication.region_changes import MergeRequest
 from nokv.region.merge import frozen
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import region_records_bounds

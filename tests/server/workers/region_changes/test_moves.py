@@ -10,7 +10,6 @@ from nokv.proto import raft
 from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId, WorkerId
-from nokv.proto.link import worker_address
 from nokv.proto.placement.moves import (
     CopyAck,
     CopyChunk,
@@ -21,6 +20,7 @@ from nokv.proto.placement.moves import (
     StartMove,
     decode_message,
 )
+from nokv.proto.replication.link import worker_address
 from nokv.storage.engine import ColumnFamily, SnapshotExpiredError
 from nokv.storage.keys import encode_key
 from nokv.workers.region_changes.moves import source

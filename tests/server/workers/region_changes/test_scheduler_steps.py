@@ -4,10 +4,10 @@ from nokv.proto import errors, kv
 from nokv.proto.control import TransferLeaderRequest
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import LATEST, RegionId, StoreId
-from nokv.proto.link import TO_OWN_STORE
 from nokv.proto.placement.scheduling import OperationOutcome, OperationStep, decode_outcome
 from nokv.proto.region import FIRST_EPOCH
-from nokv.proto.region_changes import SplitRequest
+from nokv.proto.replication.link import TO_OWN_STORE
+from nokv.proto.replication.region_changes import SplitRequest
 from nokv.workers.effects import Effects
 from nokv.workers.region_changes.scheduler_steps import (
     ALLOWED_KINDS,

@@ -10,7 +10,7 @@ from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import LATEST, ClusterId, PeerId, RegionId, StoreId, Term
 from nokv.proto.raft import Message, MessageType, encode_message
 from nokv.proto.region import FIRST_EPOCH, RegionEpoch
-from nokv.proto.region_changes import PeerIdsGrant, PeerRemoved, SplitRequest
+from nokv.proto.replication.region_changes import PeerIdsGrant, PeerRemoved, SplitRequest
 from nokv.region.route_table import tiling_fault
 from nokv.region.split import ids_needed, split
 from nokv.workers.replica.states import State

@@ -5,10 +5,10 @@ from random import Random
 import pytest
 
 from nokv.proto import errors, kv
-from nokv.proto.changes import AwaitChangeReply, AwaitChangeRequest, decode_await_reply
 from nokv.proto.frame import Kind
 from nokv.proto.ids import RegionId, Ts
 from nokv.proto.region import FIRST_EPOCH, RegionEpoch
+from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest, decode_await_reply
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.waiting_ranges import Waiting, WaitingRanges
 from tests.server.workers.cluster import NEVER, Cluster

@@ -5,12 +5,13 @@ import msgspec
 import pytest
 
 from nokv.config import LimitsSection, NodeConfig
-from nokv.proto import command, control, errors, group_heartbeats, kv, raft, region_changes
+from nokv.proto import control, errors, kv, raft
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import LATEST, TS_STEP, Incarnation, PeerId, RegionId, StoreId, Term, Ts, WorkerId
 from nokv.proto.placement import scheduling
 from nokv.proto.raft import Message, MessageType, encode_message
 from nokv.proto.region import FIRST_EPOCH
+from nokv.proto.replication import command, group_heartbeats, region_changes
 from nokv.proto.updates import Add, encode_steps
 from nokv.storage.engine import CorruptionError
 from nokv.workers.replica.replica import Replica

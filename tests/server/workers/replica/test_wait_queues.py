@@ -7,9 +7,9 @@ from nokv.config import LimitsSection, NodeConfig, RaftSection
 from nokv.proto import errors, kv
 from nokv.proto.frame import HEADER, HEADER_BYTES, Kind
 from nokv.proto.ids import StoreId, Ts
-from nokv.proto.link import caller_tag, client_prefix
 from nokv.proto.region import FIRST_EPOCH, RegionEpoch
-from nokv.proto.reservations import (
+from nokv.proto.replication.link import caller_tag, client_prefix
+from nokv.proto.waiting.reservations import (
     RESERVED_KEYS_MAX,
     AwaitUnlockRequest,
     ReserveReply,

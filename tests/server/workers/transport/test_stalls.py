@@ -4,8 +4,8 @@ from collections.abc import Collection
 
 import pytest
 
-from nokv.proto.group_heartbeats import GroupHeartbeats, HeartbeatEcho
 from nokv.proto.ids import Incarnation, StoreId, WorkerId
+from nokv.proto.replication.group_heartbeats import GroupHeartbeats, HeartbeatEcho
 from nokv.workers.transport.stalls import LONG_STALL_MS, RECOVERED_MS, WINDOW_MS, StallDetector
 
 STEP_MS = 200

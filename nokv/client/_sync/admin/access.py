@@ -1,3 +1,6 @@
+# Generated from _async/admin/access.py by `python ops/unasync.py`. Do not edit.
+# fmt: off
+# ruff: noqa
 """`client.access`: the users and roles of the cluster.
 
 A change returns when all nodes that answer apply it, so a program can use a new key or right at once.
@@ -8,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from nokv.client._async.data_format import call_with_format
-from nokv.client._async.request_sender import RequestSender
+from nokv.client._sync.admin.data_format import call_with_format
+from nokv.client._sync.request_sender import RequestSender
 from nokv.client.call_context import CallContext
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.net import Request
@@ -32,10 +35,10 @@ from nokv.proto.access import (
     SwitchAccess,
     User,
 )
-from nokv.proto.cluster_records import RECORDS_FORMAT, RecordsChanged
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO
 from nokv.proto.public_keys import NOT_PUBLIC, is_secret_or_mistyped
+from nokv.proto.replication.cluster_records import RECORDS_FORMAT, RecordsChanged
 
 APPLIED_S: Final = 1.0
 """Longest wait until the other nodes apply a change. They need one round trip, unless they are down."""
@@ -45,7 +48,7 @@ _decode_access: Final = msgspec.msgpack.Decoder(AccessReply).decode
 _decode_changed: Final = msgspec.msgpack.Decoder(RecordsChanged).decode
 
 
-class AsyncAccess:
+class Access:
     """`client.access`.
 
     A refused change changes nothing. All changes raise these errors:
@@ -62,24 +65,24 @@ class AsyncAccess:
         self._net = sender.net
         self._sender = sender
 
-    async def policy(self) -> AccessPolicy:
+    def policy(self) -> AccessPolicy:
         """All users and roles, and whether they apply. A user who is no administrator sees only itself and its roles.
 
         Raises:
             NokvError: as for a write.
         """
-        return (await self.read()).policy
+        return (self.read()).policy
 
-    async def whoami(self) -> User | None:
+    def whoami(self) -> User | None:
         """The user who has the client's key, or None.
 
         Raises:
             NokvError: as for a write.
         """
-        reply = await self.read()
+        reply = self.read()
         return reply.policy.user(reply.user)
 
-    async def read(self) -> AccessReply:
+    def read(self) -> AccessReply:
         """The results of `policy` and the name of `whoami`, with one request.
 
         Raises:
@@ -87,26 +90,26 @@ class AsyncAccess:
         """
         with self._begin("access") as ctx:
             try:
-                return await self._sender.call_control(ctx, Kind.ACCESS, encode_body(AccessRequest()), _decode_access)
+                return self._sender.call_control(ctx, Kind.ACCESS, encode_body(AccessRequest()), _decode_access)
             except ProtocolError as error:
                 if error.code != "unknown_kind":
                     raise
                 return AccessReply(AccessPolicy())  # a cluster with an older node has no users
 
-    async def enable(self) -> None:
+    def enable(self) -> None:
         """Apply users and roles from now on. The client's key must belong to an administrator or to a node."""
-        await self._change("enable_access", SwitchAccess(True))
+        self._change("enable_access", SwitchAccess(True))
 
-    async def disable(self) -> None:
+    def disable(self) -> None:
         """Give all rights to the keys in `clients.allow` again, and none to other keys. Users and roles stay stored.
 
         The list must have the key of an administrator, unless the client's key is that of a node.
         """
-        await self._change("disable_access", SwitchAccess(False))
+        self._change("disable_access", SwitchAccess(False))
 
     # ---- roles ------------------------------------------------------------------------------------------------------
 
-    async def add_role(
+    def add_role(
         self,
         name: str,
         *,
@@ -125,9 +128,9 @@ class AsyncAccess:
             admin: the role may do everything.
             gateway: the role may read all users with the hashes of their passwords, as the Redis gateway does.
         """
-        await self._change("add_role", AddRole(_role(name, read, write, monitor=monitor, admin=admin, gateway=gateway)))
+        self._change("add_role", AddRole(_role(name, read, write, monitor=monitor, admin=admin, gateway=gateway)))
 
-    async def grant(
+    def grant(
         self,
         role: str,
         *,
@@ -138,11 +141,11 @@ class AsyncAccess:
         gateway: bool = False,
     ) -> None:
         """Add rights to a role. See `add_role`."""
-        await self._change(
+        self._change(
             "grant", GrantRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
         )
 
-    async def revoke(
+    def revoke(
         self,
         role: str,
         *,
@@ -153,22 +156,22 @@ class AsyncAccess:
         gateway: bool = False,
     ) -> None:
         """Take rights from a role. Prefixes must be given exactly as they were granted."""
-        await self._change(
+        self._change(
             "revoke", RevokeRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
         )
 
-    async def remove_role(self, name: str) -> None:
+    def remove_role(self, name: str) -> None:
         """Delete a role that no user has."""
-        await self._change("remove_role", RemoveRole(_text("name", name)))
+        self._change("remove_role", RemoveRole(_text("name", name)))
 
     # ---- users ------------------------------------------------------------------------------------------------------
 
-    async def add_user(self, name: str, *, keys: Iterable[str] = (), roles: Iterable[str] = ()) -> None:
+    def add_user(self, name: str, *, keys: Iterable[str] = (), roles: Iterable[str] = ()) -> None:
         """Create a user with public CURVE keys and existing roles. It is no error if the same user exists."""
         user = User(_text("name", name), _public_keys("keys", keys), _texts("roles", roles))
-        await self._change("add_user", AddUser(user))
+        self._change("add_user", AddUser(user))
 
-    async def change_user(
+    def change_user(
         self,
         name: str,
         *,
@@ -180,28 +183,28 @@ class AsyncAccess:
         """Change the keys and roles of a user in one step."""
         keys = _public_keys("add_keys", add_keys), _texts("remove_keys", remove_keys)
         roles = _texts("add_roles", add_roles), _texts("remove_roles", remove_roles)
-        await self._change("change_user", ChangeUser(_text("name", name), *keys, *roles))
+        self._change("change_user", ChangeUser(_text("name", name), *keys, *roles))
 
-    async def set_password_hash(self, name: str, password_hash: str) -> None:
+    def set_password_hash(self, name: str, password_hash: str) -> None:
         """Set a user's password for the Redis gateway to the result of
         `nokv.gateway.security.passwords.hash_password`. "" removes the password."""
         change = ChangeUser(_text("name", name), password_hash=_text("password_hash", password_hash))
-        await self._change("set_password_hash", change)
+        self._change("set_password_hash", change)
 
-    async def remove_user(self, name: str) -> None:
+    def remove_user(self, name: str) -> None:
         """Delete a user. Its open connections lose their access."""
-        await self._change("remove_user", RemoveUser(_text("name", name)))
+        self._change("remove_user", RemoveUser(_text("name", name)))
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
-    async def _change(self, operation: str, change: AccessChange) -> None:
+    def _change(self, operation: str, change: AccessChange) -> None:
         body = encode_body(ChangeAccessRequest(change))
         with self._begin(operation) as ctx:
             kind = Kind.CHANGE_ACCESS
-            changed = await call_with_format(self._sender, ctx, RECORDS_FORMAT, kind, body, _decode_changed)
-            await self._wait_until_applied(ctx, changed.revision)
+            changed = call_with_format(self._sender, ctx, RECORDS_FORMAT, kind, body, _decode_changed)
+            self._wait_until_applied(ctx, changed.revision)
 
-    async def _wait_until_applied(self, ctx: CallContext, revision: int) -> None:
+    def _wait_until_applied(self, ctx: CallContext, revision: int) -> None:
         """Wait for the nodes that answer with an older revision. The change is made, so this raises no timeout."""
         until = min(ctx.deadline, self._net.now() + APPLIED_S)
         body = encode_body(AccessRequest(any_store=True))
@@ -210,14 +213,14 @@ class AsyncAccess:
             for store in self._sender.cache.stores()
         ]
         while behind and self._net.now() < until:
-            answers = await self._net.request_many(behind)
+            answers = self._net.request_many(behind)
             behind = [
                 request
                 for request, (code, reply) in zip(behind, answers, strict=True)
                 if code == Kind.OK and ctx.decode(_decode_access, reply).policy.revision < revision
             ]
             if behind:
-                await self._net.sleep(POLL_S)
+                self._net.sleep(POLL_S)
 
 
 def _role(

@@ -1,9 +1,6 @@
-# Generated from _async/txn.py by `python ops/unasync.py`. Do not edit.
-# fmt: off
-# ruff: noqa
 """Transactions: reads from one snapshot, buffered writes, and a commit that applies all of them or none.
 
-`Txn` is one attempt. attempts.py repeats it after a conflict.
+`AsyncTxn` is one attempt. attempts.py repeats it after a conflict.
 
 - Every read sees the snapshot at start_ts and the transaction's own writes. Nothing is sent for a write before the
   commit.
@@ -19,12 +16,12 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from types import TracebackType
 from typing import Literal, TypeVar, overload
 
-from nokv.client._sync.enclosing import start_enclosing
-from nokv.client._sync.scan import TxnScan
-from nokv.client._sync.txn_view import TxnParts, TxnView
+from nokv.client._async.enclosing import start_enclosing
+from nokv.client._async.scan import AsyncTxnScan
+from nokv.client._async.transactions.txn_view import TxnParts, TxnView
 from nokv.client.batching.write_ids import is_stale
 from nokv.client.call_context import CallContext
-from nokv.client.connections.blocking_net import current_owner
+from nokv.client.connections.async_net import current_owner
 from nokv.client.errors import (
     ConflictError,
     LimitError,
@@ -65,7 +62,7 @@ D = TypeVar("D")
 TxnState = Literal["open", "committed", "rolled_back", "unknown"]
 
 
-class Txn:
+class AsyncTxn:
     """A transaction for a `with` block. It commits at the end of the block, and rolls back if the block raises.
 
     It belongs to the thread or task that enters the block. Some frameworks run the parts of one request in several
@@ -117,7 +114,7 @@ class Txn:
         """Key -> its last `put_until`, and the expiry time."""
         self._expiry_ts = Ts(0)
         """The timestamp from which the TTLs of these puts were computed."""
-        self._before_commit: list[Callable[[], None]] = []
+        self._before_commit: list[Callable[[], Awaitable[None]]] = []
 
     def __repr__(self) -> str:
         written = f", {len(self._buffer)} keys written" if len(self._buffer) else ""
@@ -172,30 +169,30 @@ class Txn:
 
     # ---- begin and end ----------------------------------------------------------------------------------------------
 
-    def __enter__(self) -> "Txn":
+    async def __aenter__(self) -> "AsyncTxn":
         if self._owner is not None:
             raise UsageError("the transaction was already entered: begin a new transaction")
         self._owner = current_owner()
-        start_enclosing()
-        self._begin()
+        await start_enclosing()
+        await self._begin()
         return self
 
-    def __exit__(
+    async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
         try:
             if self._outcome == "open":
                 if error is None:
-                    self._commit()
+                    await self._commit()
                 else:
                     self._outcome = "rolled_back"  # nothing was sent, so there is nothing to undo
                     if isinstance(error, LimitError):
-                        self._parts.sender.refresh_limits()  # the cluster's limit may be higher by now
+                        await self._parts.sender.refresh_limits()  # the cluster's limit may be higher by now
         finally:
             self._parts.protected.release(self._view)
         return None
 
-    def commit(self) -> None:
+    async def commit(self) -> None:
         """Commit before the end of the block. This ends the transaction.
 
         Raises:
@@ -210,9 +207,9 @@ class Txn:
         self._check_usable()
         if self._managed:
             raise UsageError("commit() was called in a managed transaction: return or leave the block to commit")
-        self._commit()
+        await self._commit()
 
-    def rollback(self) -> None:
+    async def rollback(self) -> None:
         """Discard the writes and end the transaction.
 
         Raises:
@@ -223,14 +220,14 @@ class Txn:
             raise UsageError("rollback() was called in a managed transaction: raise an exception to roll back")
         self._outcome = "rolled_back"
 
-    def start(self) -> None:
+    async def start(self) -> None:
         """Take the snapshot now. `run` otherwise takes it with the first read or write.
 
         Raises:
             NokvError: the oracle does not answer.
         """
         self._check_usable()
-        self._view.start()
+        await self._view.start()
 
     def make_serializable(self) -> None:
         """Raise the isolation level to "serializable", also for the reads so far.
@@ -244,14 +241,14 @@ class Txn:
     # ---- reads ------------------------------------------------------------------------------------------------------
 
     @overload
-    def get(
+    async def get(
         self, key: BytesLike, *, for_update: bool = False, isolation: Isolation | None = None
     ) -> bytes | None: ...
     @overload
-    def get(
+    async def get(
         self, key: BytesLike, default: D, *, for_update: bool = False, isolation: Isolation | None = None
     ) -> bytes | D: ...
-    def get(
+    async def get(
         self, key: BytesLike, default: D | None = None, *, for_update: bool = False, isolation: Isolation | None = None
     ) -> bytes | D | None:
         """The value of a key, or `default`.
@@ -269,33 +266,33 @@ class Txn:
         self._check_usable()
         key, reads = checked_key(key), self._read_set(isolation)
         if for_update:
-            self.lock(key)
+            await self.lock(key)
         own = self._buffer.written(key)
         if own is None:
-            value = (self._view.read("get", Query((key,)), reads)).values[key]
+            value = (await self._view.read("get", Query((key,)), reads)).values[key]
         else:
-            value = self._own_value(own, reads)
+            value = await self._own_value(own, reads)
         return default if value is None else value
 
-    def exists(self, key: BytesLike, *, isolation: Isolation | None = None) -> bool:
+    async def exists(self, key: BytesLike, *, isolation: Isolation | None = None) -> bool:
         """Whether a key has a value. `isolation`: as for `get`.
 
         Raises:
             NokvError: the request has failed.
         """
-        return self.get(key, isolation=isolation) is not None
+        return await self.get(key, isolation=isolation) is not None
 
-    def written_at(self, key: BytesLike) -> int | None:
+    async def written_at(self, key: BytesLike) -> int | None:
         """The commit timestamp of a key's value in the snapshot, or None. The transaction's own writes do not count.
 
         Raises:
             NokvError: the request has failed.
         """
         self._check_usable()
-        found = self._read_version(checked_key(key), self._reads)
+        found = await self._read_version(checked_key(key), self._reads)
         return None if found.value is None else found.commit_ts
 
-    def get_many(
+    async def get_many(
         self, keys: Iterable[BytesLike], *, for_update: bool = False, isolation: Isolation | None = None
     ) -> dict[bytes, bytes]:
         """Values by key, in the order of `keys`. Keys without a value are missing. The options are those of `get`.
@@ -306,10 +303,10 @@ class Txn:
         self._check_usable()
         distinct, reads = list(dict.fromkeys(map(checked_key, keys))), self._read_set(isolation)
         if for_update:
-            self.lock(*distinct)
-        return (self._lookup("get_many", Query(distinct), reads, None)).present(distinct)
+            await self.lock(*distinct)
+        return (await self._lookup("get_many", Query(distinct), reads, None)).present(distinct)
 
-    def lookup(
+    async def lookup(
         self, query: Query, *, expected: Mapping[bytes, bytes | None] | None = None, isolation: Isolation | None = None
     ) -> Found:
         """The client's `lookup`, with the transaction's own writes.
@@ -326,14 +323,14 @@ class Txn:
         self._check_usable()
         reads, wanted = self._read_set(isolation), query.range
         if not query.limit or self._buffer.next_written(wanted, reverse=query.reverse) is None:
-            return self._lookup("lookup", query, reads, expected)
+            return await self._lookup("lookup", query, reads, expected)
         scan = self.scan(
             wanted.start, wanted.end or None, limit=query.limit, reverse=query.reverse, isolation=isolation
         )
-        pairs = [pair for pair in scan]
+        pairs = [pair async for pair in scan]
         named = () if query.follow is None else query.follow.keys_of(pairs)
         keys = Query(list(dict.fromkeys((*query.keys, *named))), stable=query.stable)
-        return (self._lookup("lookup", keys, reads, expected))._replace(pairs=pairs)
+        return (await self._lookup("lookup", keys, reads, expected))._replace(pairs=pairs)
 
     def scan(
         self,
@@ -347,7 +344,7 @@ class Txn:
         keys_only: bool = False,
         page: int = 1000,
         isolation: Isolation | None = None,
-    ) -> TxnScan:
+    ) -> AsyncTxnScan:
         """Pairs of `start <= key < end` with `prefix`, in key order, with the transaction's own writes.
 
         It also returns writes that are made during the iteration, if the scan has not passed their keys yet. See the
@@ -359,7 +356,7 @@ class Txn:
         """
         self._check_usable()
         reads = self._read_set(isolation)
-        return TxnScan(
+        return AsyncTxnScan(
             self._view,
             self._parts,
             self._buffer,
@@ -375,7 +372,7 @@ class Txn:
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
-    def put(self, key: BytesLike, value: BytesLike, *, ttl: float | None = None) -> None:
+    async def put(self, key: BytesLike, value: BytesLike, *, ttl: float | None = None) -> None:
         """Set a key when the transaction commits. The value expires `ttl` seconds after the commit.
 
         Raises:
@@ -385,10 +382,10 @@ class Txn:
         self._check_usable()
         limits = self._session.limits
         key, value = checked_key(key, limits.key_bytes_max), checked_value(value, limits)
-        self._prepare_writes((key,))
+        await self._prepare_writes((key,))
         self._buffer.write(Mutation(MutationOp.PUT, key, value, checked_ttl(ttl)), limits)
 
-    def put_until(self, key: BytesLike, value: BytesLike, expire_ms: int) -> None:
+    async def put_until(self, key: BytesLike, value: BytesLike, expire_ms: int) -> None:
         """Like `put`, but the value expires at a time, in milliseconds since 1970 by the oracle's clock.
 
         Stores count a TTL from the commit, so the time is converted when the commit begins. It is exact if the
@@ -399,13 +396,13 @@ class Txn:
             LimitError: as for `put`.
             UsageError: as for `put`.
         """
-        self.start()
-        self.put(key, value, ttl=max(1, expire_ms - physical_ms(self._view.ts)) / 1000)
+        await self.start()
+        await self.put(key, value, ttl=max(1, expire_ms - physical_ms(self._view.ts)) / 1000)
         mutation = self._buffer.written(checked_key(key))
         assert mutation is not None
         self._expiry_times[mutation.key] = mutation, expire_ms
 
-    def put_many(
+    async def put_many(
         self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: float | None = None
     ) -> None:
         """Set keys when the transaction commits.
@@ -415,9 +412,9 @@ class Txn:
             UsageError: as for `put`.
         """
         for key, value in list(pairs.items()) if isinstance(pairs, Mapping) else pairs:
-            self.put(key, value, ttl=ttl)
+            await self.put(key, value, ttl=ttl)
 
-    def delete(self, key: BytesLike) -> None:
+    async def delete(self, key: BytesLike) -> None:
         """Remove a key's value when the transaction commits.
 
         Raises:
@@ -426,10 +423,10 @@ class Txn:
         """
         self._check_usable()
         key = checked_key(key)
-        self._prepare_writes((key,))
+        await self._prepare_writes((key,))
         self._buffer.write(Mutation(MutationOp.DELETE, key), self._session.limits)
 
-    def delete_many(self, keys: Iterable[BytesLike]) -> None:
+    async def delete_many(self, keys: Iterable[BytesLike]) -> None:
         """Remove the values of keys when the transaction commits.
 
         Raises:
@@ -437,9 +434,9 @@ class Txn:
             UsageError: as for `put`.
         """
         for key in keys:
-            self.delete(key)
+            await self.delete(key)
 
-    def write_many(self, changes: Mapping[bytes, BytesLike | None], *, ttl: float | None = None) -> None:
+    async def write_many(self, changes: Mapping[bytes, BytesLike | None], *, ttl: float | None = None) -> None:
         """Set keys, and remove those whose value is None. If this raises an error, the transaction is unchanged.
 
         Raises:
@@ -454,10 +451,10 @@ class Txn:
             else Mutation(MutationOp.PUT, checked_key(key, limits.key_bytes_max), checked_value(value, limits), ttl_ms)
             for key, value in changes.items()
         ]
-        self._prepare_writes(mutation.key for mutation in mutations)
+        await self._prepare_writes(mutation.key for mutation in mutations)
         self._buffer.write_all(mutations, limits)
 
-    def lock(self, *keys: BytesLike) -> None:
+    async def lock(self, *keys: BytesLike) -> None:
         """Make the commit fail if another transaction commits one of the keys meanwhile. The keys do not change.
 
         Snapshot isolation allows write skew: each of two transactions reads what the other one writes. Locking the keys
@@ -472,14 +469,14 @@ class Txn:
         self._check_usable()
         limits = self._session.limits
         if keys:
-            self._prepare_writes(())
+            await self._prepare_writes(())
         for key in list(map(checked_key, keys)):
             self._buffer.write(Mutation(MutationOp.LOCK, key), limits)
             self._locked.add(key)
 
     # ---- atomic operations ------------------------------------------------------------------------------------------
 
-    def add(self, key: BytesLike, n: int = 1, *, min: int | None = None, max: int | None = None) -> None:
+    async def add(self, key: BytesLike, n: int = 1, *, min: int | None = None, max: int | None = None) -> None:
         """Add to a key that holds a decimal integer of 64 bits (no value counts as 0), when the transaction commits.
 
         `add`, `min`, `max` and `append` are evaluated on the newest value, so they do not conflict with other writes of
@@ -498,21 +495,21 @@ class Txn:
             raise UsageError(f"min is {low}, which is above max, {high}")
         self._update(key, Add(checked_integer(n), low, high))
 
-    def min(self, key: BytesLike, n: int) -> None:
+    async def min(self, key: BytesLike, n: int) -> None:
         """Set an integer key to `n` if `n` is lower than its value at the commit, or if it has none. See `add`."""
         self._update(key, Min(checked_integer(n)))
 
-    def max(self, key: BytesLike, n: int) -> None:
+    async def max(self, key: BytesLike, n: int) -> None:
         """Set an integer key to `n` if `n` is higher than its value at the commit, or if it has none. See `add`."""
         self._update(key, Max(checked_integer(n)))
 
-    def append(self, key: BytesLike, suffix: BytesLike) -> None:
+    async def append(self, key: BytesLike, suffix: BytesLike) -> None:
         """Append bytes to the value that a key has at the commit (no value counts as b""). See `add`."""
         self._update(key, Append(checked_value(suffix, self._session.limits)))
 
     # ---- the commit -------------------------------------------------------------------------------------------------
 
-    def before_commit(self, step: Callable[[], None]) -> None:
+    def before_commit(self, step: Callable[[], Awaitable[None]]) -> None:
         """Call `step` when the commit begins. It may still use the transaction. If it raises, nothing is written.
 
         Raises:
@@ -523,9 +520,9 @@ class Txn:
 
     # ---- internals --------------------------------------------------------------------------------------------------
 
-    def _begin(self) -> None:
+    async def _begin(self) -> None:
         """Take the snapshot."""
-        self._view.start()
+        await self._view.start()
 
     def _prepare_commit(self, ctx: CallContext) -> None:
         """Prepare the context of the commit."""
@@ -540,7 +537,7 @@ class Txn:
             return self._reads
         return self._serializable_reads if checked_isolation(isolation) == "serializable" else None
 
-    def _lookup(
+    async def _lookup(
         self, name: str, query: Query, reads: ReadSet | None, expected: Mapping[bytes, bytes | None] | None
     ) -> Found:
         """REQUIRES: the transaction has not written to the range."""
@@ -551,43 +548,43 @@ class Txn:
             query = query._replace(keys=[key for key in query.keys if written(key) is None], stable=stable)
         if expected is not None:
             query, guessed = self._view.guess(query, expected, reads)
-        found = self._view.read(name, query, reads)
+        found = await self._view.read(name, query, reads)
         for key in (*own, *found.values) if len(self._buffer) else ():
             if (mutation := written(key)) is not None:
-                found.values[key] = self._own_value(mutation, reads)
+                found.values[key] = await self._own_value(mutation, reads)
                 found.expiries.pop(key, None)
         found.values.update(guessed)
         return found
 
-    def _read_version(self, key: bytes, reads: ReadSet | None) -> GetReply:
-        self._view.start()
+    async def _read_version(self, key: bytes, reads: ReadSet | None) -> GetReply:
+        await self._view.start()
         with self._view.begin_call("get") as ctx:
-            found = self._parts.reads.get_version(ctx, key, self._view.ts)
+            found = await self._parts.reads.get_version(ctx, key, self._view.ts)
         if reads is not None:
             reads.add_key(key, found.expire_ms)
         return found
 
-    def _own_value(self, own: Mutation, reads: ReadSet | None) -> bytes | None:
+    async def _own_value(self, own: Mutation, reads: ReadSet | None) -> bytes | None:
         """The value of a key that the transaction has written. An update becomes a put unless `reads` is None."""
         if own.op is not MutationOp.UPDATE:
             return value_of(own)
-        found = self._read_version(own.key, reads)
+        found = await self._read_version(own.key, reads)
         value = updated(own.key, found.value, decode_steps(own.value))
         if reads is not None:
             self._buffer.write(Mutation(MutationOp.PUT, own.key, value), self._session.limits)
             if found.expire_ms:
-                self.put_until(own.key, value, found.expire_ms)
+                await self.put_until(own.key, value, found.expire_ms)
         return value
 
-    def _prepare_writes(self, keys: Iterable[bytes]) -> None:
+    async def _prepare_writes(self, keys: Iterable[bytes]) -> None:
         """Take the snapshot from which the writes conflict, unless the transaction depends only on guesses. Check the
         bounds of updates that the writes replace. These writes conflict if the value changes."""
         if not self._view.ts and not self._view.guesses:
-            self._view.start()
+            await self._view.start()
         for key in keys if self._has_updates else ():
             own = self._buffer.written(key)
             if own is not None and own.op is MutationOp.UPDATE and any(map(has_bounds, decode_steps(own.value))):
-                self._own_value(own, self._reads)
+                await self._own_value(own, self._reads)
 
     def _update(self, key: BytesLike, step: Step) -> None:
         self._check_usable()
@@ -600,13 +597,13 @@ class Txn:
         if until is not None and until[0] is old and new is not None:
             self._expiry_times[key] = new, until[1]
 
-    def _evaluate_read_updates(self) -> None:
+    async def _evaluate_read_updates(self) -> None:
         """Turn the updates of keys that were read or locked into puts."""
         updates = {update.key: update for update in self._buffer.updates()}
         read = {*self._reads.covered(updates), *self._serializable_reads.covered(updates), *self._locked}
         for key, update in updates.items():
             if key in read:
-                self._own_value(update, self._reads)
+                await self._own_value(update, self._reads)
 
     def _spans_to_refresh(self) -> ReadSpans | None:
         """The serializable reads. Raises LimitError."""
@@ -626,10 +623,10 @@ class Txn:
                 raise UsageError("the transaction is not open: enter its with block first")
             raise WrongThreadError("another task or thread entered this transaction: begin a separate transaction")
 
-    def _commit(self) -> None:
+    async def _commit(self) -> None:
         self._check_usable()
         try:
-            terms = self._complete()
+            terms = await self._complete()
         except BaseException:
             self._outcome = "rolled_back"
             raise
@@ -653,8 +650,8 @@ class Txn:
             with parts.begin("commit", self._deadline) as ctx:
                 self._check_age()
                 self._prepare_commit(ctx)
-                while not self._try_commit(ctx, machine):
-                    start_ts = parts.oracle.get_timestamp(ctx)
+                while not await self._try_commit(ctx, machine):
+                    start_ts = await parts.oracle.get_timestamp(ctx)
                     machine = CommitMachine(self._buffer.mutations(), start_ts, begun_s=self._net.now())
         except NokvError as error:
             if view.guesses and machine.may_have_failed_for_terms:
@@ -672,44 +669,44 @@ class Txn:
             for hook in parts.hooks:
                 hook.commit(view.ts, self._outcome, self._net.now() - view.begun_s)
 
-    def _complete(self) -> Terms:
+    async def _complete(self) -> Terms:
         """Do all that must precede the commit: the last writes, the check of the guesses, and the start timestamp."""
         view, buffer, terms = self._view, self._buffer, NO_TERMS
         while self._before_commit:
-            self._before_commit.pop(0)()
+            await self._before_commit.pop(0)()
         if self._has_updates:
-            self._evaluate_read_updates()
+            await self._evaluate_read_updates()
         reads = self._spans_to_refresh() if len(buffer) else None
         guessed = len(view.guesses)
         if guessed and len(buffer) and not self._expiry_times:
             fits_entry = fits_one_phase(len(buffer), buffer.size_bytes) and (reads is None or reads.fits_entry)
-            terms = view.terms(buffer.keys(), () if reads is None else reads.spans, fits_entry=fits_entry)
+            terms = await view.terms(buffer.keys(), () if reads is None else reads.spans, fits_entry=fits_entry)
         elif guessed:
-            view.check_guesses()
-        view.start(prefetched=terms.blind)
+            await view.check_guesses()
+        await view.start(prefetched=terms.blind)
         if self._expiry_times:
-            self._convert_expiry_times()
+            await self._convert_expiry_times()
         # Guesses that were checked have become reads.
         self._refreshed = self._spans_to_refresh() if len(view.guesses) < guessed and len(buffer) else reads
         return terms
 
-    def _try_commit(self, ctx: CallContext, machine: CommitMachine) -> bool:
+    async def _try_commit(self, ctx: CallContext, machine: CommitMachine) -> bool:
         """Commit, or return False if the commit must be repeated at a new start timestamp. Updates alone do not depend
         on the snapshot, so their only attempt does not fail because of other transactions."""
         try:
-            self._parts.commits.commit(ctx, machine)
+            await self._parts.commits.commit(ctx, machine)
         except (ConflictError, LockedError) as conflict:
             if machine.yields or not machine.has_only_updates:
                 raise
             delay_s = ctx.backoff()
             ctx.retrying(conflict, delay_s)
-            self._parts.sender.pause(ctx, delay_s)
+            await self._parts.sender.pause(ctx, delay_s)
         return machine.committed
 
-    def _convert_expiry_times(self) -> None:
+    async def _convert_expiry_times(self) -> None:
         """Give the values of `put_until` the TTL that is left at a new timestamp, which the commit then carries."""
         with self._view.begin_call("now") as ctx:
-            self._expiry_ts = self._parts.oracle.get_timestamp(ctx)
+            self._expiry_ts = await self._parts.oracle.get_timestamp(ctx)
         for key, (mutation, expire_ms) in self._expiry_times.items():
             if self._buffer.written(key) is mutation:  # otherwise a later write has replaced it
                 ttl_ms = max(1, expire_ms - physical_ms(self._expiry_ts))

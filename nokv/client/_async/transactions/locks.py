@@ -1,6 +1,3 @@
-# Generated from _async/locks.py by `python ops/unasync.py`. Do not edit.
-# fmt: off
-# ruff: noqa
 """Resolves locks that other transactions have left behind (Percolator, section 2.2), and is `client.locks`.
 
 A client that dies during a commit leaves locks. The client that meets such a lock asks the primary's region for the
@@ -19,8 +16,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from nokv.client._sync.request_sender import RequestSender
-from nokv.client.batching.blocking_oracle import BlockingOracle
+from nokv.client._async.request_sender import RequestSender
+from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.errors import LockedError, NokvError, PermissionDeniedError, TimeoutError, UnavailableError, error_of
 from nokv.client.limits import BytesLike, checked_key
@@ -39,7 +36,7 @@ from nokv.proto.kv import (
     TxnAction,
 )
 from nokv.proto.region import Region
-from nokv.proto.reservations import AwaitUnlockRequest, decode_await_unlock_reply
+from nokv.proto.waiting.reservations import AwaitUnlockRequest, decode_await_unlock_reply
 
 SMALL_TXN_KEYS: Final = 16
 """For a transaction up to this size, resolve only the locks that were met. For a larger one, resolve all its locks in
@@ -82,7 +79,7 @@ class _StatusWithheld(PermissionDeniedError):
 class LockResolver:
     """Resolves the locks that calls of one client meet."""
 
-    def __init__(self, sender: RequestSender, oracle: BlockingOracle) -> None:
+    def __init__(self, sender: RequestSender, oracle: AsyncOracle) -> None:
         self._net = sender.net
         self._sender = sender
         self._cache = sender.cache
@@ -91,7 +88,7 @@ class LockResolver:
         """Commit timestamps (0: rolled back) by start timestamp and primary. The start timestamp alone would let one
         user decide the transaction of another user, by reusing that timestamp."""
 
-    def resolve(self, ctx: CallContext, locks: Sequence[KeyIsLocked]) -> list[LiveLock]:
+    async def resolve(self, ctx: CallContext, locks: Sequence[KeyIsLocked]) -> list[LiveLock]:
         """Resolve locks whose transactions are over. Returns the locks of live transactions.
 
         A lock also counts as resolved if a reader has pushed its `min_commit_ts` above the read timestamp.
@@ -107,7 +104,7 @@ class LockResolver:
         for txn, met in by_txn.items():
             commit_ts = self._outcomes.get(txn)
             if commit_ts is None:
-                status = self._status_of(own, met[0], read_ts=ctx.read_ts)
+                status = await self._status_of(own, met[0], read_ts=ctx.read_ts)
                 if status.lock_ttl_ms:
                     pushed = status.action is TxnAction.MIN_COMMIT_TS_PUSHED
                     left_s = status.lock_ttl_ms / 1000
@@ -115,50 +112,50 @@ class LockResolver:
                     continue
                 commit_ts = status.commit_ts
                 self._remember(txn, commit_ts)
-            self._finish_met(own, met, commit_ts)
+            await self._finish_met(own, met, commit_ts)
         return live
 
-    def resolve_one(self, ctx: CallContext, lock: KeyIsLocked) -> float:
+    async def resolve_one(self, ctx: CallContext, lock: KeyIsLocked) -> float:
         """Resolve a lock that a read or write has met. Returns how long to wait before the next attempt (seconds).
 
         Raises:
             NokvError: as `resolve`.
         """
         try:
-            now_ts = ctx.read_ts or self._oracle.get_timestamp(ctx)
-            if self.wait_if_new(ctx, lock, now_ts):
+            now_ts = ctx.read_ts or await self._oracle.get_timestamp(ctx)
+            if await self.wait_if_new(ctx, lock, now_ts):
                 return 0.0
-            live = self.resolve(ctx, (lock,))
+            live = await self.resolve(ctx, (lock,))
         except (TimeoutError, UnavailableError):
             raise ctx.expired() from ctx.last  # the cause is the lock, not the last failure of the resolution
         if not live:
             return 0.0
         ctx.last = live[0].error()
-        return self.wait(ctx, lock, ctx.backoff(at_most_s=pause_for_lock(live[0].left_s)))
+        return await self.wait(ctx, lock, ctx.backoff(at_most_s=pause_for_lock(live[0].left_s)))
 
     def is_new(self, lock: KeyIsLocked, now_ts: Ts) -> bool:
         """Whether the owner of a lock began at about `now_ts`, and is not known to have ended."""
         apart_ms = abs(physical_ms(now_ts) - physical_ms(lock.start_ts))
         return apart_ms <= NEW_LOCK_MS and (lock.start_ts, lock.primary) not in self._outcomes
 
-    def wait_if_new(self, ctx: CallContext, lock: KeyIsLocked, now_ts: Ts) -> bool:
+    async def wait_if_new(self, ctx: CallContext, lock: KeyIsLocked, now_ts: Ts) -> bool:
         """Wait briefly for a lock that is new at `now_ts`. Returns whether the lock has ended.
 
         Raises:
             NokvError: the client was closed.
         """
-        return self.is_new(lock, now_ts) and self._await_unlock(ctx, lock, NEW_LOCK_WAIT_S) is True
+        return self.is_new(lock, now_ts) and await self._await_unlock(ctx, lock, NEW_LOCK_WAIT_S) is True
 
-    def wait(self, ctx: CallContext, lock: KeyIsLocked, delay_s: float) -> float:
+    async def wait(self, ctx: CallContext, lock: KeyIsLocked, delay_s: float) -> float:
         """Wait at the leader until a live lock ends, for about `delay_s` at most. Returns how long the caller must
         sleep instead: `delay_s` if the leader does not let it wait, else 0.
 
         Raises:
             NokvError: the client was closed.
         """
-        return delay_s if self._await_unlock(ctx, lock, delay_s) is None else 0.0
+        return delay_s if await self._await_unlock(ctx, lock, delay_s) is None else 0.0
 
-    def _await_unlock(self, ctx: CallContext, lock: KeyIsLocked, wait_s: float) -> bool | None:
+    async def _await_unlock(self, ctx: CallContext, lock: KeyIsLocked, wait_s: float) -> bool | None:
         """Whether the lock has ended within `wait_s`. None: the leader was not asked, or has refused."""
         now, route = self._net.now(), self._cache.lookup(lock.key)
         endpoint = None if route is None else self._cache.endpoint(route.leader_store)
@@ -168,10 +165,10 @@ class LockResolver:
         body = encode_body(AwaitUnlockRequest(route.region.epoch, lock.key, lock.start_ts, wait_ms))
         due = min(ctx.deadline, now + wait_ms / 1000 + ATTEMPT_S)
         request = (endpoint, Kind.KV_AWAIT_UNLOCK, route.region.id, body, due, ctx.trace)
-        ((code, reply),) = self._net.request_many((request,))
+        ((code, reply),) = await self._net.request_many((request,))
         return ctx.decode(decode_await_unlock_reply, reply).unlocked if code == Kind.OK else None
 
-    def ask(
+    async def ask(
         self, ctx: CallContext, *, primary: bytes, start_ts: Ts, read_ts: Ts, now_ts: Ts, rollback_if_missing: bool
     ) -> CheckTxnStatusReply | None:
         """The status of a transaction in the primary's region. None if the region has no record of it.
@@ -189,7 +186,7 @@ class LockResolver:
 
         lookup = self._cache.lookup
         try:
-            reply = self._sender.call(
+            reply = await self._sender.call(
                 ctx, Kind.KV_CHECK_TXN_STATUS, lookup, primary, build, _decode_status, _raise_if_not_found
             )
         except _TxnNotFound:
@@ -199,7 +196,7 @@ class LockResolver:
         left_ms = physical_ms(start_ts) + reply.lock_ttl_ms - physical_ms(now_ts)
         return msgspec.structs.replace(reply, lock_ttl_ms=max(1, left_ms))
 
-    def finish(self, ctx: CallContext, keys: Sequence[bytes], start_ts: Ts, commit_ts: Ts) -> int:
+    async def finish(self, ctx: CallContext, keys: Sequence[bytes], start_ts: Ts, commit_ts: Ts) -> int:
         """Commit (commit_ts > 0) or roll back the transaction's locks on keys of any regions. Returns their number.
 
         Raises:
@@ -215,16 +212,16 @@ class LockResolver:
             return sent
 
         while left:
-            count += self._finish_in_region(ctx, left[0], start_ts, commit_ts, keys_in)
+            count += await self._finish_in_region(ctx, left[0], start_ts, commit_ts, keys_in)
             done = frozenset(sent)
             left = [key for key in left if key not in done]
         return count
 
-    def _status_of(self, ctx: CallContext, lock: KeyIsLocked, *, read_ts: Ts) -> CheckTxnStatusReply:
-        now_ts = self._oracle.get_timestamp(ctx)
+    async def _status_of(self, ctx: CallContext, lock: KeyIsLocked, *, read_ts: Ts) -> CheckTxnStatusReply:
+        now_ts = await self._oracle.get_timestamp(ctx)
         left_ms = physical_ms(lock.start_ts) + lock.ttl_ms - physical_ms(now_ts)
         try:
-            status = self.ask(
+            status = await self.ask(
                 ctx,
                 primary=lock.primary,
                 start_ts=lock.start_ts,
@@ -237,17 +234,17 @@ class LockResolver:
         # If the region has no record of the transaction, the prewrite of the primary may still be on its way.
         return status if status is not None else CheckTxnStatusReply(TxnAction.NONE, Ts(0), max(1, left_ms))
 
-    def _finish_met(self, ctx: CallContext, met: Sequence[KeyIsLocked], commit_ts: Ts) -> None:
+    async def _finish_met(self, ctx: CallContext, met: Sequence[KeyIsLocked], commit_ts: Ts) -> None:
         """Resolve the given locks of one transaction. For a large transaction, resolve all its locks in these
         regions."""
         start_ts = met[0].start_ts
         if 0 < met[0].txn_size <= SMALL_TXN_KEYS:
-            self.finish(ctx, [lock.key for lock in met], start_ts, commit_ts)
+            await self.finish(ctx, [lock.key for lock in met], start_ts, commit_ts)
             return
-        for _, keys in self._sender.group_by_region(ctx, [lock.key for lock in met]):
-            self._finish_in_region(ctx, keys[0], start_ts, commit_ts, lambda _region: ())
+        for _, keys in await self._sender.group_by_region(ctx, [lock.key for lock in met]):
+            await self._finish_in_region(ctx, keys[0], start_ts, commit_ts, lambda _region: ())
 
-    def _finish_in_region(
+    async def _finish_in_region(
         self, ctx: CallContext, at: bytes, start_ts: Ts, commit_ts: Ts, keys_in: Callable[[Region], tuple[bytes, ...]]
     ) -> int:
         """Resolve the transaction's locks on `keys_in(region)` in the region of `at`. No keys means all its locks."""
@@ -260,7 +257,7 @@ class LockResolver:
 
         while more:
             lookup = self._cache.lookup
-            reply = self._sender.call(ctx, Kind.KV_RESOLVE_LOCK, lookup, at, build, _decode_resolved)
+            reply = await self._sender.call(ctx, Kind.KV_RESOLVE_LOCK, lookup, at, build, _decode_resolved)
             count += reply.resolved
             more, start = reply.more, reply.resume
         return count
@@ -279,14 +276,14 @@ def _raise_if_not_found(detail: ErrorDetail) -> None:
         raise _TxnNotFound("the transaction is not known")
 
 
-class Locks:
+class AsyncLocks:
     """The status of transactions, and their locks, for tools and for programs that got a CommitUnknownError."""
 
     def __init__(
         self,
         begin: Callable[[str, float | None], CallContext],
         sender: RequestSender,
-        oracle: BlockingOracle,
+        oracle: AsyncOracle,
         resolver: LockResolver,
     ) -> None:
         self._begin = begin
@@ -297,7 +294,7 @@ class Locks:
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self._sender.config.address}>"
 
-    def status(self, primary: BytesLike, start_ts: int) -> TxnStatus:
+    async def status(self, primary: BytesLike, start_ts: int) -> TxnStatus:
         """The status of a transaction in the primary's region. If the region has no record of the transaction, it rolls
         the transaction back.
 
@@ -307,9 +304,9 @@ class Locks:
         """
         key = checked_key(primary)
         with self._begin("txn_status", None) as ctx:
-            return self._status(ctx, key, checked_ts(start_ts))
+            return await self._status(ctx, key, checked_ts(start_ts))
 
-    def resolve(self, keys: Iterable[BytesLike], start_ts: int, commit_ts: int) -> int:
+    async def resolve(self, keys: Iterable[BytesLike], start_ts: int, commit_ts: int) -> int:
         """Commit (`commit_ts` > 0) or roll back (0) a transaction's locks on keys of any regions. Returns their number.
 
         Pass the decision that `status` returned.
@@ -322,9 +319,9 @@ class Locks:
         if commit_ts:
             checked_ts(commit_ts)
         with self._begin("resolve_locks", None) as ctx:
-            return self._resolver.finish(ctx, distinct, checked_ts(start_ts), Ts(commit_ts))
+            return await self._resolver.finish(ctx, distinct, checked_ts(start_ts), Ts(commit_ts))
 
-    def outcome(self, primary: BytesLike, start_ts: int, *, timeout: float | None = None) -> int | None:
+    async def outcome(self, primary: BytesLike, start_ts: int, *, timeout: float | None = None) -> int | None:
         """The commit timestamp of a transaction, or None if it is rolled back. Waits while the transaction is alive.
 
         Raises:
@@ -335,17 +332,17 @@ class Locks:
         ts = checked_ts(start_ts)
         with self._begin("txn_outcome", timeout) as ctx:
             while True:
-                status = self._status(ctx, key, ts)
+                status = await self._status(ctx, key, ts)
                 if status.state != "alive":
                     return status.commit_ts or None
                 delay_s = ctx.backoff(at_most_s=pause_for_lock(status.ttl_left or BACKOFF_S_MAX))
                 ctx.retrying(NokvError("the transaction is alive", code="alive"), delay_s)
-                self._sender.pause(ctx, delay_s)
+                await self._sender.pause(ctx, delay_s)
 
-    def _status(self, ctx: CallContext, primary: bytes, start_ts: Ts) -> TxnStatus:
-        now_ts = self._oracle.get_timestamp(ctx)
+    async def _status(self, ctx: CallContext, primary: bytes, start_ts: Ts) -> TxnStatus:
+        now_ts = await self._oracle.get_timestamp(ctx)
         refuse_unix_time(start_ts, origin=self._oracle.origin, now=now_ts)
-        reply = self._resolver.ask(
+        reply = await self._resolver.ask(
             ctx, primary=primary, start_ts=start_ts, read_ts=Ts(0), now_ts=now_ts, rollback_if_missing=True
         )
         if reply is None or reply.lock_ttl_ms:

@@ -1,4 +1,4 @@
-# Generated from _async/region_changes.py by `python ops/unasync.py`. Do not edit.
+# Generated from _async/admin/region_changes.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Administrative changes of regions: split, merge, replicas, leaders and workers. The API is `Cluster`.
@@ -35,7 +35,7 @@ from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId, WorkerId
 from nokv.proto.placement.moves import MoveWorkerReply, MoveWorkerRequest
 from nokv.proto.region import PeerRole, Region
-from nokv.proto.region_changes import (
+from nokv.proto.replication.region_changes import (
     ChangePeersReply,
     ChangePeersRequest,
     MergeReply,

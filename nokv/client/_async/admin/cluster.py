@@ -1,6 +1,3 @@
-# Generated from _async/cluster.py by `python ops/unasync.py`. Do not edit.
-# fmt: off
-# ruff: noqa
 """`client.cluster`: nodes, regions and health of the cluster, and administrative changes.
 
 Requests for the status go to the manifest processes, not to the workers, so even a busy node answers.
@@ -12,9 +9,9 @@ from typing import Any, Final
 
 import msgspec
 
-from nokv.client._sync.data_format import call_with_format, raise_format
-from nokv.client._sync.region_changes import RegionChanges, Tell
-from nokv.client._sync.request_sender import RequestSender
+from nokv.client._async.admin.data_format import call_with_format, raise_format
+from nokv.client._async.admin.region_changes import RegionChanges, Tell
+from nokv.client._async.request_sender import RequestSender
 from nokv.client.call_context import CallContext
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.net import Request
@@ -22,7 +19,6 @@ from nokv.client.errors import ProtocolError, TimeoutError, UsageError, error_of
 from nokv.client.limits import as_bytes
 from nokv.client.results import ClusterStatus, NodeView
 from nokv.proto.access import is_denial
-from nokv.proto.cluster_records import RECORDS_FORMAT, RecordsChanged
 from nokv.proto.control import RegionRoute, StatusReply, StatusRequest, StoreInfo, TsoReply, TsoRequest
 from nokv.proto.errors import FormatTooLow, decode_error
 from nokv.proto.formats import NEWEST_FORMAT
@@ -38,6 +34,7 @@ from nokv.proto.placement.scheduling import (
     SchedulerStatus,
 )
 from nokv.proto.region import Region
+from nokv.proto.replication.cluster_records import RECORDS_FORMAT, RecordsChanged
 from nokv.proto.settings import ChangeSettingsRequest, SettingsReply, SettingsRequest
 from nokv.proto.stats import has_control_leader
 from nokv.proto.stores import (
@@ -67,7 +64,7 @@ _decode_decommission: Final = msgspec.msgpack.Decoder(DecommissionReply).decode
 _decode_status: Final = msgspec.msgpack.Decoder(StatusReply).decode
 
 
-class Cluster:
+class AsyncCluster:
     """`client.cluster`."""
 
     def __init__(self, begin: Callable[[str], CallContext], sender: RequestSender) -> None:
@@ -81,25 +78,25 @@ class Cluster:
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
-    def id(self) -> int:
+    async def id(self) -> int:
         """The id of the cluster.
 
         Raises:
             ConnectError: no node answers.
         """
         with self._begin("cluster_id") as ctx:
-            return int((self._routes.load(ctx)).cluster_id)
+            return int((await self._routes.load(ctx)).cluster_id)
 
-    def nodes(self) -> tuple[StoreInfo, ...]:
+    async def nodes(self) -> tuple[StoreInfo, ...]:
         """All nodes by id.
 
         Raises:
             ConnectError: no node answers.
         """
         with self._begin("nodes") as ctx:
-            return tuple(sorted((self._routes.load(ctx)).stores, key=lambda store: store.id))
+            return tuple(sorted((await self._routes.load(ctx)).stores, key=lambda store: store.id))
 
-    def regions(self) -> tuple[RegionRoute, ...]:
+    async def regions(self) -> tuple[RegionRoute, ...]:
         """All regions in key order, with the leaders that the first answering node knows.
 
         `route.region.automatic_start` says whether the cluster may remove the border at which the region begins.
@@ -112,12 +109,12 @@ class Cluster:
             changed, self._changed = self._changed, ()
             until = min(ctx.started + LISTED_S, (ctx.started + ctx.deadline) / 2)
             while True:
-                routes = (self._routes.load(ctx)).regions
+                routes = (await self._routes.load(ctx)).regions
                 if all(_is_listed(region, routes) for region in changed) or self._net.now() >= until:
                     return routes
-                self._net.sleep(POLL_S)
+                await self._net.sleep(POLL_S)
 
-    def status(self) -> ClusterStatus:
+    async def status(self) -> ClusterStatus:
         """The status of every node. A node that does not answer is listed with the reason.
 
         Raises:
@@ -125,7 +122,7 @@ class Cluster:
             PermissionDeniedError: the client's user lacks the right to monitor.
         """
         with self._begin("status") as ctx:
-            routes = self._routes.load(ctx)
+            routes = await self._routes.load(ctx)
             stores = sorted(routes.stores, key=lambda store: store.id)
             due = min(ctx.deadline, self._net.now() + STATUS_S)
             body = encode_body(StatusRequest())
@@ -133,7 +130,7 @@ class Cluster:
                 (Endpoint(store.client_addr, store.server_key), Kind.STATUS, GROUP_ZERO, body, due, ctx.trace)
                 for store in stores
             ]
-            answers = self._net.request_many(requests)
+            answers = await self._net.request_many(requests)
         nodes = tuple(_node_view(store, code, reply) for store, (code, reply) in zip(stores, answers, strict=True))
         leaderless = sum(not route.leader_store for route in routes.regions)
         answering = sum(node.status is not None for node in nodes)
@@ -142,7 +139,7 @@ class Cluster:
         state = "healthy" if healthy else "degraded" if answering else "unavailable"
         return ClusterStatus(state, nodes, len(routes.regions), leaderless)
 
-    def advance_timestamps(self, above: int) -> int:
+    async def advance_timestamps(self, above: int) -> int:
         """Make all later timestamps of the cluster higher than `above`, and return the first of them.
 
         A restore uses this so that fencing tokens continue to rise. It cannot be undone: if `above` is in the future,
@@ -157,13 +154,13 @@ class Cluster:
             if not 0 <= above < 1 << 63:
                 raise ctx.failed(UsageError(f"timestamp {above!r} is out of range: pass 0 to 2**63 - 1"))
             body = encode_body(TsoRequest(1, Ts(above)))
-            first = (self._sender.call_control(ctx, Kind.TSO, body, _decode_timestamps)).first
+            first = (await self._sender.call_control(ctx, Kind.TSO, body, _decode_timestamps)).first
             if first <= above:
                 text = f"the control plane's leader is too old to advance timestamps to {above}: upgrade the node"
                 raise ctx.failed(UsageError(text))
             return first
 
-    def raise_data_format(self) -> int:
+    async def raise_data_format(self) -> int:
         """Let the cluster use the features of this client's version, and return its data format.
 
         The first call that needs such a feature does the same, unless a node has the setting `node.hold_data_format`.
@@ -174,14 +171,14 @@ class Cluster:
             NokvError: as for a write.
         """
         with self._begin("raise_data_format") as ctx:
-            outcome = raise_format(self._sender, ctx, NEWEST_FORMAT, by_operator=True)
+            outcome = await raise_format(self._sender, ctx, NEWEST_FORMAT, by_operator=True)
             if isinstance(outcome, FormatTooLow):
                 raise error_of(outcome)
             return outcome.data_format
 
     # ---- settings ---------------------------------------------------------------------------------------------------
 
-    def settings(self) -> dict[str, Any]:
+    async def settings(self) -> dict[str, Any]:
         """The settings that are stored in the control plane, by dotted path, as the node that answers knows them.
 
         Raises:
@@ -189,9 +186,9 @@ class Cluster:
         """
         with self._begin("settings") as ctx:
             body = encode_body(SettingsRequest())
-            return (self._sender.call_control(ctx, Kind.SETTINGS, body, _decode_settings)).cluster
+            return (await self._sender.call_control(ctx, Kind.SETTINGS, body, _decode_settings)).cluster
 
-    def change_settings(self, changes: Mapping[str, bool | int | float | str | None]) -> int:
+    async def change_settings(self, changes: Mapping[str, bool | int | float | str | None]) -> int:
         """Store settings of `gc.*`, `limits.*` and `schedule.*` for all nodes, all or none. Returns their revision.
 
         A value may be a text with a unit, such as "1h". None removes a setting, so that each node uses its own value.
@@ -209,12 +206,12 @@ class Cluster:
             except (msgspec.ValidationError, TypeError, ValueError, OverflowError) as error:
                 raise ctx.failed(UsageError(f"a setting needs a text, a number, a bool or None: {error}")) from None
             return (
-                call_with_format(self._sender, ctx, RECORDS_FORMAT, Kind.CHANGE_SETTINGS, body, _decode_changed)
+                await call_with_format(self._sender, ctx, RECORDS_FORMAT, Kind.CHANGE_SETTINGS, body, _decode_changed)
             ).revision
 
     # ---- stores -----------------------------------------------------------------------------------------------------
 
-    def stores(self, *, gone: bool = False) -> tuple[StoreView, ...]:
+    async def stores(self, *, gone: bool = False) -> tuple[StoreView, ...]:
         """All stores by id, as the leader of group 0 sees them: state, replicas, and what blocks a decommission.
 
         `gone` includes stores that have left the cluster.
@@ -224,9 +221,9 @@ class Cluster:
         """
         with self._begin("stores") as ctx:
             body = encode_body(StoresRequest(gone))
-            return (self._sender.call_control(ctx, Kind.STORE_LIST, body, _decode_stores)).stores
+            return (await self._sender.call_control(ctx, Kind.STORE_LIST, body, _decode_stores)).stores
 
-    def decommission(self, store_id: int, *, force: bool = False) -> StoreState:
+    async def decommission(self, store_id: int, *, force: bool = False) -> StoreState:
         """Move all replicas away from a store and remove it from the cluster. Returns its current state.
 
         This takes time; `stores` shows the progress. A repeated request is not an error. `force` decommissions the
@@ -239,9 +236,9 @@ class Cluster:
         """
         with self._begin("decommission") as ctx:
             body = encode_body(DecommissionRequest(StoreId(store_id), forced=force))
-            return (self._sender.call_control(ctx, Kind.DECOMMISSION, body, _decode_decommission)).state
+            return (await self._sender.call_control(ctx, Kind.DECOMMISSION, body, _decode_decommission)).state
 
-    def cancel_decommission(self, store_id: int) -> StoreState:
+    async def cancel_decommission(self, store_id: int) -> StoreState:
         """Keep a store that is being decommissioned. Returns its current state.
 
         Raises:
@@ -250,11 +247,11 @@ class Cluster:
         """
         with self._begin("cancel_decommission") as ctx:
             body = encode_body(DecommissionRequest(StoreId(store_id), cancel=True))
-            return (self._sender.call_control(ctx, Kind.DECOMMISSION, body, _decode_decommission)).state
+            return (await self._sender.call_control(ctx, Kind.DECOMMISSION, body, _decode_decommission)).state
 
     # ---- schedulers -------------------------------------------------------------------------------------------------
 
-    def operations(self, *, history: int = 32) -> OperationsReply:
+    async def operations(self, *, history: int = 32) -> OperationsReply:
         """The automatic region changes that group 0's leader is running, and the last `history` finished ones.
 
         Raises:
@@ -262,9 +259,9 @@ class Cluster:
         """
         with self._begin("operations") as ctx:
             body = encode_body(OperationsRequest(history))
-            return self._sender.call_control(ctx, Kind.OPERATIONS, body, _decode_operations)
+            return await self._sender.call_control(ctx, Kind.OPERATIONS, body, _decode_operations)
 
-    def schedulers(self) -> tuple[SchedulerStatus, ...]:
+    async def schedulers(self) -> tuple[SchedulerStatus, ...]:
         """The schedulers of group 0's leader by name, and whether they are on.
 
         Raises:
@@ -272,9 +269,9 @@ class Cluster:
         """
         with self._begin("schedulers") as ctx:
             body = encode_body(SchedulersRequest())
-            return (self._sender.call_control(ctx, Kind.SCHEDULERS, body, _decode_schedulers)).schedulers
+            return (await self._sender.call_control(ctx, Kind.SCHEDULERS, body, _decode_schedulers)).schedulers
 
-    def switch_scheduler(self, name: str, *, on: bool) -> tuple[SchedulerStatus, ...]:
+    async def switch_scheduler(self, name: str, *, on: bool) -> tuple[SchedulerStatus, ...]:
         """Switch a scheduler on or off. Returns all schedulers.
 
         The switch lasts until group 0 elects another leader, which starts with the configured schedulers.
@@ -286,9 +283,9 @@ class Cluster:
         """
         with self._begin("switch_scheduler") as ctx:
             body = encode_body(SchedulersRequest(name, on))
-            return (self._sender.call_control(ctx, Kind.SCHEDULERS, body, _decode_schedulers)).schedulers
+            return (await self._sender.call_control(ctx, Kind.SCHEDULERS, body, _decode_schedulers)).schedulers
 
-    def prepare_load(self, *starts: bytes, patience: float = 0.0) -> PrepareLoadReply:
+    async def prepare_load(self, *starts: bytes, patience: float = 0.0) -> PrepareLoadReply:
         """Announce that regions beginning at `starts` will soon be filled. Loaders, imports and restores do this.
 
         The schedulers create the regions with automatic borders, move them to the workers and nodes with the least data
@@ -304,19 +301,19 @@ class Cluster:
             NokvError: as for a write.
         """
         body = encode_body(PrepareLoadRequest(tuple(as_bytes("key", start) for start in starts)))
-        reply = self._request_preparation(body)
+        reply = await self._request_preparation(body)
         pending, progress_s = reply.pending, self._net.now()
         while reply.pending and self._net.now() - progress_s < patience:
-            self._net.sleep(POLL_S)
-            reply = self._request_preparation(body)
+            await self._net.sleep(POLL_S)
+            reply = await self._request_preparation(body)
             if reply.pending < pending:
                 pending, progress_s = reply.pending, self._net.now()
         return reply
 
-    def _request_preparation(self, body: bytes) -> PrepareLoadReply:
+    async def _request_preparation(self, body: bytes) -> PrepareLoadReply:
         with self._begin("prepare_load") as ctx:
             try:
-                return self._sender.call_control(ctx, Kind.PREPARE_LOAD, body, _decode_prepare)
+                return await self._sender.call_control(ctx, Kind.PREPARE_LOAD, body, _decode_prepare)
             except ProtocolError as error:
                 if error.code != "unknown_kind":
                     raise
@@ -324,7 +321,7 @@ class Cluster:
 
     # ---- regions ----------------------------------------------------------------------------------------------------
 
-    def split(self, *keys: bytes) -> tuple[Region, ...]:
+    async def split(self, *keys: bytes) -> tuple[Region, ...]:
         """Split regions so that one begins at each of `keys`. Returns the resulting regions in key order.
 
         The borders are fixed: they stay until `merge` removes them. If a region begins at a key already, it is returned
@@ -339,10 +336,10 @@ class Cluster:
         with self._begin("split") as ctx:
             if not keys:
                 raise ctx.failed(UsageError("split was given no key: pass at least one key"))
-            self._changed = self._changes.split(ctx, {as_bytes("key", key) for key in keys})
+            self._changed = await self._changes.split(ctx, {as_bytes("key", key) for key in keys})
             return self._changed
 
-    def merge(self, source: int, target: int) -> Region:
+    async def merge(self, source: int, target: int) -> Region:
         """Merge region `source` into its neighbour `target`. Returns the target, which then has the keys of both.
 
         Both regions need replicas on the same stores. If a store has the two replicas on different workers, the
@@ -355,14 +352,14 @@ class Cluster:
         """
         with self._begin("merge") as ctx:
             try:
-                merged = self._changes.merge(ctx, source, target)
+                merged = await self._changes.merge(ctx, source, target)
             except TimeoutError as error:
                 error.args = (f"{error}; a merge waits until all nodes with its replicas are up", *error.args[1:])
                 raise
             self._changed = (merged,)
             return merged
 
-    def transfer_leader(self, region: int, store: int) -> None:
+    async def transfer_leader(self, region: int, store: int) -> None:
         """Transfer the leadership of a region to the replica on `store`. Returns when that replica is the leader.
 
         Raises:
@@ -370,9 +367,9 @@ class Cluster:
             NokvError: as for a write.
         """
         with self._begin("transfer_leader") as ctx:
-            self._changes.transfer_leader(ctx, region, store)
+            await self._changes.transfer_leader(ctx, region, store)
 
-    def move_worker(self, region: int, store: int, worker: int) -> None:
+    async def move_worker(self, region: int, store: int, worker: int) -> None:
         """Move the replica of a region on `store` to another worker of that node. Returns when it is done.
 
         The replica is copied in the background. A leader remains the leader, and its region pauses for a few round
@@ -384,9 +381,9 @@ class Cluster:
             NokvError: as for a write.
         """
         with self._begin("move_worker") as ctx:
-            self._changes.move_worker(ctx, region, store, worker)
+            await self._changes.move_worker(ctx, region, store, worker)
 
-    def add_peer(
+    async def add_peer(
         self, region: int, store: int, *, learner: bool = False, tell: Tell = lambda _text: None
     ) -> Region:
         """Add a replica of a region on `store`. Returns the changed region.
@@ -401,11 +398,11 @@ class Cluster:
             UsageError: there is no such region or store.
             NokvError: as for a write. All steps together must end before the deadline.
         """
-        self._need_store(store)
+        await self._need_store(store)
         with self._begin("add_peer") as ctx:
-            return self._changes.add_peer(ctx, region, store, tell, learner=learner)
+            return await self._changes.add_peer(ctx, region, store, tell, learner=learner)
 
-    def remove_peer(self, region: int, store: int, *, tell: Tell = lambda _text: None) -> Region:
+    async def remove_peer(self, region: int, store: int, *, tell: Tell = lambda _text: None) -> Region:
         """Remove the replica of a region on `store`, which may be dead. See `add_peer`.
 
         If the region then has fewer replicas than the setting `schedule.replicas`, the scheduler adds another one after
@@ -415,9 +412,9 @@ class Cluster:
             NokvError: as for `add_peer`.
         """
         with self._begin("remove_peer") as ctx:
-            return self._changes.remove_peer(ctx, region, store, tell)
+            return await self._changes.remove_peer(ctx, region, store, tell)
 
-    def replace_peer(
+    async def replace_peer(
         self, region: int, from_store: int, to_store: int, *, tell: Tell = lambda _text: None
     ) -> Region:
         """Move a replica of a region from one store to another, in one step once the new replica has the data.
@@ -425,13 +422,13 @@ class Cluster:
         Raises:
             NokvError: as for `add_peer`.
         """
-        self._need_store(to_store)
+        await self._need_store(to_store)
         with self._begin("replace_peer") as ctx:
-            return self._changes.replace_peer(ctx, region, from_store, to_store, tell)
+            return await self._changes.replace_peer(ctx, region, from_store, to_store, tell)
 
-    def _need_store(self, store_id: int) -> None:
+    async def _need_store(self, store_id: int) -> None:
         """Refuse a store that does not exist. Otherwise the region would get a member that can never be created."""
-        if all(view.info.id != store_id for view in self.stores()):
+        if all(view.info.id != store_id for view in await self.stores()):
             raise UsageError(f"there is no store {store_id}")
 
 

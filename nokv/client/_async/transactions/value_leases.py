@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from nokv.client._async.locks import LockResolver
 from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
+from nokv.client._async.transactions.locks import LockResolver
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_background import AsyncBackgroundTask
 from nokv.client.connections.forks import Forkable, restart_after_fork

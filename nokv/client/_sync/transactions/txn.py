@@ -1,6 +1,9 @@
+# Generated from _async/transactions/txn.py by `python ops/unasync.py`. Do not edit.
+# fmt: off
+# ruff: noqa
 """Transactions: reads from one snapshot, buffered writes, and a commit that applies all of them or none.
 
-`AsyncTxn` is one attempt. attempts.py repeats it after a conflict.
+`Txn` is one attempt. attempts.py repeats it after a conflict.
 
 - Every read sees the snapshot at start_ts and the transaction's own writes. Nothing is sent for a write before the
   commit.
@@ -16,12 +19,12 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from types import TracebackType
 from typing import Literal, TypeVar, overload
 
-from nokv.client._async.enclosing import start_enclosing
-from nokv.client._async.scan import AsyncTxnScan
-from nokv.client._async.txn_view import TxnParts, TxnView
+from nokv.client._sync.enclosing import start_enclosing
+from nokv.client._sync.scan import TxnScan
+from nokv.client._sync.transactions.txn_view import TxnParts, TxnView
 from nokv.client.batching.write_ids import is_stale
 from nokv.client.call_context import CallContext
-from nokv.client.connections.async_net import current_owner
+from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import (
     ConflictError,
     LimitError,
@@ -62,7 +65,7 @@ D = TypeVar("D")
 TxnState = Literal["open", "committed", "rolled_back", "unknown"]
 
 
-class AsyncTxn:
+class Txn:
     """A transaction for a `with` block. It commits at the end of the block, and rolls back if the block raises.
 
     It belongs to the thread or task that enters the block. Some frameworks run the parts of one request in several
@@ -114,7 +117,7 @@ class AsyncTxn:
         """Key -> its last `put_until`, and the expiry time."""
         self._expiry_ts = Ts(0)
         """The timestamp from which the TTLs of these puts were computed."""
-        self._before_commit: list[Callable[[], Awaitable[None]]] = []
+        self._before_commit: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
         written = f", {len(self._buffer)} keys written" if len(self._buffer) else ""
@@ -169,30 +172,30 @@ class AsyncTxn:
 
     # ---- begin and end ----------------------------------------------------------------------------------------------
 
-    async def __aenter__(self) -> "AsyncTxn":
+    def __enter__(self) -> "Txn":
         if self._owner is not None:
             raise UsageError("the transaction was already entered: begin a new transaction")
         self._owner = current_owner()
-        await start_enclosing()
-        await self._begin()
+        start_enclosing()
+        self._begin()
         return self
 
-    async def __aexit__(
+    def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
         try:
             if self._outcome == "open":
                 if error is None:
-                    await self._commit()
+                    self._commit()
                 else:
                     self._outcome = "rolled_back"  # nothing was sent, so there is nothing to undo
                     if isinstance(error, LimitError):
-                        await self._parts.sender.refresh_limits()  # the cluster's limit may be higher by now
+                        self._parts.sender.refresh_limits()  # the cluster's limit may be higher by now
         finally:
             self._parts.protected.release(self._view)
         return None
 
-    async def commit(self) -> None:
+    def commit(self) -> None:
         """Commit before the end of the block. This ends the transaction.
 
         Raises:
@@ -207,9 +210,9 @@ class AsyncTxn:
         self._check_usable()
         if self._managed:
             raise UsageError("commit() was called in a managed transaction: return or leave the block to commit")
-        await self._commit()
+        self._commit()
 
-    async def rollback(self) -> None:
+    def rollback(self) -> None:
         """Discard the writes and end the transaction.
 
         Raises:
@@ -220,14 +223,14 @@ class AsyncTxn:
             raise UsageError("rollback() was called in a managed transaction: raise an exception to roll back")
         self._outcome = "rolled_back"
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Take the snapshot now. `run` otherwise takes it with the first read or write.
 
         Raises:
             NokvError: the oracle does not answer.
         """
         self._check_usable()
-        await self._view.start()
+        self._view.start()
 
     def make_serializable(self) -> None:
         """Raise the isolation level to "serializable", also for the reads so far.
@@ -241,14 +244,14 @@ class AsyncTxn:
     # ---- reads ------------------------------------------------------------------------------------------------------
 
     @overload
-    async def get(
+    def get(
         self, key: BytesLike, *, for_update: bool = False, isolation: Isolation | None = None
     ) -> bytes | None: ...
     @overload
-    async def get(
+    def get(
         self, key: BytesLike, default: D, *, for_update: bool = False, isolation: Isolation | None = None
     ) -> bytes | D: ...
-    async def get(
+    def get(
         self, key: BytesLike, default: D | None = None, *, for_update: bool = False, isolation: Isolation | None = None
     ) -> bytes | D | None:
         """The value of a key, or `default`.
@@ -266,33 +269,33 @@ class AsyncTxn:
         self._check_usable()
         key, reads = checked_key(key), self._read_set(isolation)
         if for_update:
-            await self.lock(key)
+            self.lock(key)
         own = self._buffer.written(key)
         if own is None:
-            value = (await self._view.read("get", Query((key,)), reads)).values[key]
+            value = (self._view.read("get", Query((key,)), reads)).values[key]
         else:
-            value = await self._own_value(own, reads)
+            value = self._own_value(own, reads)
         return default if value is None else value
 
-    async def exists(self, key: BytesLike, *, isolation: Isolation | None = None) -> bool:
+    def exists(self, key: BytesLike, *, isolation: Isolation | None = None) -> bool:
         """Whether a key has a value. `isolation`: as for `get`.
 
         Raises:
             NokvError: the request has failed.
         """
-        return await self.get(key, isolation=isolation) is not None
+        return self.get(key, isolation=isolation) is not None
 
-    async def written_at(self, key: BytesLike) -> int | None:
+    def written_at(self, key: BytesLike) -> int | None:
         """The commit timestamp of a key's value in the snapshot, or None. The transaction's own writes do not count.
 
         Raises:
             NokvError: the request has failed.
         """
         self._check_usable()
-        found = await self._read_version(checked_key(key), self._reads)
+        found = self._read_version(checked_key(key), self._reads)
         return None if found.value is None else found.commit_ts
 
-    async def get_many(
+    def get_many(
         self, keys: Iterable[BytesLike], *, for_update: bool = False, isolation: Isolation | None = None
     ) -> dict[bytes, bytes]:
         """Values by key, in the order of `keys`. Keys without a value are missing. The options are those of `get`.
@@ -303,10 +306,10 @@ class AsyncTxn:
         self._check_usable()
         distinct, reads = list(dict.fromkeys(map(checked_key, keys))), self._read_set(isolation)
         if for_update:
-            await self.lock(*distinct)
-        return (await self._lookup("get_many", Query(distinct), reads, None)).present(distinct)
+            self.lock(*distinct)
+        return (self._lookup("get_many", Query(distinct), reads, None)).present(distinct)
 
-    async def lookup(
+    def lookup(
         self, query: Query, *, expected: Mapping[bytes, bytes | None] | None = None, isolation: Isolation | None = None
     ) -> Found:
         """The client's `lookup`, with the transaction's own writes.
@@ -323,14 +326,14 @@ class AsyncTxn:
         self._check_usable()
         reads, wanted = self._read_set(isolation), query.range
         if not query.limit or self._buffer.next_written(wanted, reverse=query.reverse) is None:
-            return await self._lookup("lookup", query, reads, expected)
+            return self._lookup("lookup", query, reads, expected)
         scan = self.scan(
             wanted.start, wanted.end or None, limit=query.limit, reverse=query.reverse, isolation=isolation
         )
-        pairs = [pair async for pair in scan]
+        pairs = [pair for pair in scan]
         named = () if query.follow is None else query.follow.keys_of(pairs)
         keys = Query(list(dict.fromkeys((*query.keys, *named))), stable=query.stable)
-        return (await self._lookup("lookup", keys, reads, expected))._replace(pairs=pairs)
+        return (self._lookup("lookup", keys, reads, expected))._replace(pairs=pairs)
 
     def scan(
         self,
@@ -344,7 +347,7 @@ class AsyncTxn:
         keys_only: bool = False,
         page: int = 1000,
         isolation: Isolation | None = None,
-    ) -> AsyncTxnScan:
+    ) -> TxnScan:
         """Pairs of `start <= key < end` with `prefix`, in key order, with the transaction's own writes.
 
         It also returns writes that are made during the iteration, if the scan has not passed their keys yet. See the
@@ -356,7 +359,7 @@ class AsyncTxn:
         """
         self._check_usable()
         reads = self._read_set(isolation)
-        return AsyncTxnScan(
+        return TxnScan(
             self._view,
             self._parts,
             self._buffer,
@@ -372,7 +375,7 @@ class AsyncTxn:
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
-    async def put(self, key: BytesLike, value: BytesLike, *, ttl: float | None = None) -> None:
+    def put(self, key: BytesLike, value: BytesLike, *, ttl: float | None = None) -> None:
         """Set a key when the transaction commits. The value expires `ttl` seconds after the commit.
 
         Raises:
@@ -382,10 +385,10 @@ class AsyncTxn:
         self._check_usable()
         limits = self._session.limits
         key, value = checked_key(key, limits.key_bytes_max), checked_value(value, limits)
-        await self._prepare_writes((key,))
+        self._prepare_writes((key,))
         self._buffer.write(Mutation(MutationOp.PUT, key, value, checked_ttl(ttl)), limits)
 
-    async def put_until(self, key: BytesLike, value: BytesLike, expire_ms: int) -> None:
+    def put_until(self, key: BytesLike, value: BytesLike, expire_ms: int) -> None:
         """Like `put`, but the value expires at a time, in milliseconds since 1970 by the oracle's clock.
 
         Stores count a TTL from the commit, so the time is converted when the commit begins. It is exact if the
@@ -396,13 +399,13 @@ class AsyncTxn:
             LimitError: as for `put`.
             UsageError: as for `put`.
         """
-        await self.start()
-        await self.put(key, value, ttl=max(1, expire_ms - physical_ms(self._view.ts)) / 1000)
+        self.start()
+        self.put(key, value, ttl=max(1, expire_ms - physical_ms(self._view.ts)) / 1000)
         mutation = self._buffer.written(checked_key(key))
         assert mutation is not None
         self._expiry_times[mutation.key] = mutation, expire_ms
 
-    async def put_many(
+    def put_many(
         self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: float | None = None
     ) -> None:
         """Set keys when the transaction commits.
@@ -412,9 +415,9 @@ class AsyncTxn:
             UsageError: as for `put`.
         """
         for key, value in list(pairs.items()) if isinstance(pairs, Mapping) else pairs:
-            await self.put(key, value, ttl=ttl)
+            self.put(key, value, ttl=ttl)
 
-    async def delete(self, key: BytesLike) -> None:
+    def delete(self, key: BytesLike) -> None:
         """Remove a key's value when the transaction commits.
 
         Raises:
@@ -423,10 +426,10 @@ class AsyncTxn:
         """
         self._check_usable()
         key = checked_key(key)
-        await self._prepare_writes((key,))
+        self._prepare_writes((key,))
         self._buffer.write(Mutation(MutationOp.DELETE, key), self._session.limits)
 
-    async def delete_many(self, keys: Iterable[BytesLike]) -> None:
+    def delete_many(self, keys: Iterable[BytesLike]) -> None:
         """Remove the values of keys when the transaction commits.
 
         Raises:
@@ -434,9 +437,9 @@ class AsyncTxn:
             UsageError: as for `put`.
         """
         for key in keys:
-            await self.delete(key)
+            self.delete(key)
 
-    async def write_many(self, changes: Mapping[bytes, BytesLike | None], *, ttl: float | None = None) -> None:
+    def write_many(self, changes: Mapping[bytes, BytesLike | None], *, ttl: float | None = None) -> None:
         """Set keys, and remove those whose value is None. If this raises an error, the transaction is unchanged.
 
         Raises:
@@ -451,10 +454,10 @@ class AsyncTxn:
             else Mutation(MutationOp.PUT, checked_key(key, limits.key_bytes_max), checked_value(value, limits), ttl_ms)
             for key, value in changes.items()
         ]
-        await self._prepare_writes(mutation.key for mutation in mutations)
+        self._prepare_writes(mutation.key for mutation in mutations)
         self._buffer.write_all(mutations, limits)
 
-    async def lock(self, *keys: BytesLike) -> None:
+    def lock(self, *keys: BytesLike) -> None:
         """Make the commit fail if another transaction commits one of the keys meanwhile. The keys do not change.
 
         Snapshot isolation allows write skew: each of two transactions reads what the other one writes. Locking the keys
@@ -469,14 +472,14 @@ class AsyncTxn:
         self._check_usable()
         limits = self._session.limits
         if keys:
-            await self._prepare_writes(())
+            self._prepare_writes(())
         for key in list(map(checked_key, keys)):
             self._buffer.write(Mutation(MutationOp.LOCK, key), limits)
             self._locked.add(key)
 
     # ---- atomic operations ------------------------------------------------------------------------------------------
 
-    async def add(self, key: BytesLike, n: int = 1, *, min: int | None = None, max: int | None = None) -> None:
+    def add(self, key: BytesLike, n: int = 1, *, min: int | None = None, max: int | None = None) -> None:
         """Add to a key that holds a decimal integer of 64 bits (no value counts as 0), when the transaction commits.
 
         `add`, `min`, `max` and `append` are evaluated on the newest value, so they do not conflict with other writes of
@@ -495,21 +498,21 @@ class AsyncTxn:
             raise UsageError(f"min is {low}, which is above max, {high}")
         self._update(key, Add(checked_integer(n), low, high))
 
-    async def min(self, key: BytesLike, n: int) -> None:
+    def min(self, key: BytesLike, n: int) -> None:
         """Set an integer key to `n` if `n` is lower than its value at the commit, or if it has none. See `add`."""
         self._update(key, Min(checked_integer(n)))
 
-    async def max(self, key: BytesLike, n: int) -> None:
+    def max(self, key: BytesLike, n: int) -> None:
         """Set an integer key to `n` if `n` is higher than its value at the commit, or if it has none. See `add`."""
         self._update(key, Max(checked_integer(n)))
 
-    async def append(self, key: BytesLike, suffix: BytesLike) -> None:
+    def append(self, key: BytesLike, suffix: BytesLike) -> None:
         """Append bytes to the value that a key has at the commit (no value counts as b""). See `add`."""
         self._update(key, Append(checked_value(suffix, self._session.limits)))
 
     # ---- the commit -------------------------------------------------------------------------------------------------
 
-    def before_commit(self, step: Callable[[], Awaitable[None]]) -> None:
+    def before_commit(self, step: Callable[[], None]) -> None:
         """Call `step` when the commit begins. It may still use the transaction. If it raises, nothing is written.
 
         Raises:
@@ -520,9 +523,9 @@ class AsyncTxn:
 
     # ---- internals --------------------------------------------------------------------------------------------------
 
-    async def _begin(self) -> None:
+    def _begin(self) -> None:
         """Take the snapshot."""
-        await self._view.start()
+        self._view.start()
 
     def _prepare_commit(self, ctx: CallContext) -> None:
         """Prepare the context of the commit."""
@@ -537,7 +540,7 @@ class AsyncTxn:
             return self._reads
         return self._serializable_reads if checked_isolation(isolation) == "serializable" else None
 
-    async def _lookup(
+    def _lookup(
         self, name: str, query: Query, reads: ReadSet | None, expected: Mapping[bytes, bytes | None] | None
     ) -> Found:
         """REQUIRES: the transaction has not written to the range."""
@@ -548,43 +551,43 @@ class AsyncTxn:
             query = query._replace(keys=[key for key in query.keys if written(key) is None], stable=stable)
         if expected is not None:
             query, guessed = self._view.guess(query, expected, reads)
-        found = await self._view.read(name, query, reads)
+        found = self._view.read(name, query, reads)
         for key in (*own, *found.values) if len(self._buffer) else ():
             if (mutation := written(key)) is not None:
-                found.values[key] = await self._own_value(mutation, reads)
+                found.values[key] = self._own_value(mutation, reads)
                 found.expiries.pop(key, None)
         found.values.update(guessed)
         return found
 
-    async def _read_version(self, key: bytes, reads: ReadSet | None) -> GetReply:
-        await self._view.start()
+    def _read_version(self, key: bytes, reads: ReadSet | None) -> GetReply:
+        self._view.start()
         with self._view.begin_call("get") as ctx:
-            found = await self._parts.reads.get_version(ctx, key, self._view.ts)
+            found = self._parts.reads.get_version(ctx, key, self._view.ts)
         if reads is not None:
             reads.add_key(key, found.expire_ms)
         return found
 
-    async def _own_value(self, own: Mutation, reads: ReadSet | None) -> bytes | None:
+    def _own_value(self, own: Mutation, reads: ReadSet | None) -> bytes | None:
         """The value of a key that the transaction has written. An update becomes a put unless `reads` is None."""
         if own.op is not MutationOp.UPDATE:
             return value_of(own)
-        found = await self._read_version(own.key, reads)
+        found = self._read_version(own.key, reads)
         value = updated(own.key, found.value, decode_steps(own.value))
         if reads is not None:
             self._buffer.write(Mutation(MutationOp.PUT, own.key, value), self._session.limits)
             if found.expire_ms:
-                await self.put_until(own.key, value, found.expire_ms)
+                self.put_until(own.key, value, found.expire_ms)
         return value
 
-    async def _prepare_writes(self, keys: Iterable[bytes]) -> None:
+    def _prepare_writes(self, keys: Iterable[bytes]) -> None:
         """Take the snapshot from which the writes conflict, unless the transaction depends only on guesses. Check the
         bounds of updates that the writes replace. These writes conflict if the value changes."""
         if not self._view.ts and not self._view.guesses:
-            await self._view.start()
+            self._view.start()
         for key in keys if self._has_updates else ():
             own = self._buffer.written(key)
             if own is not None and own.op is MutationOp.UPDATE and any(map(has_bounds, decode_steps(own.value))):
-                await self._own_value(own, self._reads)
+                self._own_value(own, self._reads)
 
     def _update(self, key: BytesLike, step: Step) -> None:
         self._check_usable()
@@ -597,13 +600,13 @@ class AsyncTxn:
         if until is not None and until[0] is old and new is not None:
             self._expiry_times[key] = new, until[1]
 
-    async def _evaluate_read_updates(self) -> None:
+    def _evaluate_read_updates(self) -> None:
         """Turn the updates of keys that were read or locked into puts."""
         updates = {update.key: update for update in self._buffer.updates()}
         read = {*self._reads.covered(updates), *self._serializable_reads.covered(updates), *self._locked}
         for key, update in updates.items():
             if key in read:
-                await self._own_value(update, self._reads)
+                self._own_value(update, self._reads)
 
     def _spans_to_refresh(self) -> ReadSpans | None:
         """The serializable reads. Raises LimitError."""
@@ -623,10 +626,10 @@ class AsyncTxn:
                 raise UsageError("the transaction is not open: enter its with block first")
             raise WrongThreadError("another task or thread entered this transaction: begin a separate transaction")
 
-    async def _commit(self) -> None:
+    def _commit(self) -> None:
         self._check_usable()
         try:
-            terms = await self._complete()
+            terms = self._complete()
         except BaseException:
             self._outcome = "rolled_back"
             raise
@@ -650,8 +653,8 @@ class AsyncTxn:
             with parts.begin("commit", self._deadline) as ctx:
                 self._check_age()
                 self._prepare_commit(ctx)
-                while not await self._try_commit(ctx, machine):
-                    start_ts = await parts.oracle.get_timestamp(ctx)
+                while not self._try_commit(ctx, machine):
+                    start_ts = parts.oracle.get_timestamp(ctx)
                     machine = CommitMachine(self._buffer.mutations(), start_ts, begun_s=self._net.now())
         except NokvError as error:
             if view.guesses and machine.may_have_failed_for_terms:
@@ -669,44 +672,44 @@ class AsyncTxn:
             for hook in parts.hooks:
                 hook.commit(view.ts, self._outcome, self._net.now() - view.begun_s)
 
-    async def _complete(self) -> Terms:
+    def _complete(self) -> Terms:
         """Do all that must precede the commit: the last writes, the check of the guesses, and the start timestamp."""
         view, buffer, terms = self._view, self._buffer, NO_TERMS
         while self._before_commit:
-            await self._before_commit.pop(0)()
+            self._before_commit.pop(0)()
         if self._has_updates:
-            await self._evaluate_read_updates()
+            self._evaluate_read_updates()
         reads = self._spans_to_refresh() if len(buffer) else None
         guessed = len(view.guesses)
         if guessed and len(buffer) and not self._expiry_times:
             fits_entry = fits_one_phase(len(buffer), buffer.size_bytes) and (reads is None or reads.fits_entry)
-            terms = await view.terms(buffer.keys(), () if reads is None else reads.spans, fits_entry=fits_entry)
+            terms = view.terms(buffer.keys(), () if reads is None else reads.spans, fits_entry=fits_entry)
         elif guessed:
-            await view.check_guesses()
-        await view.start(prefetched=terms.blind)
+            view.check_guesses()
+        view.start(prefetched=terms.blind)
         if self._expiry_times:
-            await self._convert_expiry_times()
+            self._convert_expiry_times()
         # Guesses that were checked have become reads.
         self._refreshed = self._spans_to_refresh() if len(view.guesses) < guessed and len(buffer) else reads
         return terms
 
-    async def _try_commit(self, ctx: CallContext, machine: CommitMachine) -> bool:
+    def _try_commit(self, ctx: CallContext, machine: CommitMachine) -> bool:
         """Commit, or return False if the commit must be repeated at a new start timestamp. Updates alone do not depend
         on the snapshot, so their only attempt does not fail because of other transactions."""
         try:
-            await self._parts.commits.commit(ctx, machine)
+            self._parts.commits.commit(ctx, machine)
         except (ConflictError, LockedError) as conflict:
             if machine.yields or not machine.has_only_updates:
                 raise
             delay_s = ctx.backoff()
             ctx.retrying(conflict, delay_s)
-            await self._parts.sender.pause(ctx, delay_s)
+            self._parts.sender.pause(ctx, delay_s)
         return machine.committed
 
-    async def _convert_expiry_times(self) -> None:
+    def _convert_expiry_times(self) -> None:
         """Give the values of `put_until` the TTL that is left at a new timestamp, which the commit then carries."""
         with self._view.begin_call("now") as ctx:
-            self._expiry_ts = await self._parts.oracle.get_timestamp(ctx)
+            self._expiry_ts = self._parts.oracle.get_timestamp(ctx)
         for key, (mutation, expire_ms) in self._expiry_times.items():
             if self._buffer.written(key) is mutation:  # otherwise a later write has replaced it
                 ttl_ms = max(1, expire_ms - physical_ms(self._expiry_ts))

@@ -1,4 +1,4 @@
-# Generated from _async/data_format.py by `python ops/unasync.py`. Do not edit.
+# Generated from _async/admin/data_format.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Asks the cluster to raise its data format (nokv.proto.formats). A commit does this only after a node has refused one

@@ -1,6 +1,3 @@
-# Generated from _async/access.py by `python ops/unasync.py`. Do not edit.
-# fmt: off
-# ruff: noqa
 """`client.access`: the users and roles of the cluster.
 
 A change returns when all nodes that answer apply it, so a program can use a new key or right at once.
@@ -11,8 +8,8 @@ from typing import Final
 
 import msgspec
 
-from nokv.client._sync.data_format import call_with_format
-from nokv.client._sync.request_sender import RequestSender
+from nokv.client._async.admin.data_format import call_with_format
+from nokv.client._async.request_sender import RequestSender
 from nokv.client.call_context import CallContext
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.net import Request
@@ -35,10 +32,10 @@ from nokv.proto.access import (
     SwitchAccess,
     User,
 )
-from nokv.proto.cluster_records import RECORDS_FORMAT, RecordsChanged
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO
 from nokv.proto.public_keys import NOT_PUBLIC, is_secret_or_mistyped
+from nokv.proto.replication.cluster_records import RECORDS_FORMAT, RecordsChanged
 
 APPLIED_S: Final = 1.0
 """Longest wait until the other nodes apply a change. They need one round trip, unless they are down."""
@@ -48,7 +45,7 @@ _decode_access: Final = msgspec.msgpack.Decoder(AccessReply).decode
 _decode_changed: Final = msgspec.msgpack.Decoder(RecordsChanged).decode
 
 
-class Access:
+class AsyncAccess:
     """`client.access`.
 
     A refused change changes nothing. All changes raise these errors:
@@ -65,24 +62,24 @@ class Access:
         self._net = sender.net
         self._sender = sender
 
-    def policy(self) -> AccessPolicy:
+    async def policy(self) -> AccessPolicy:
         """All users and roles, and whether they apply. A user who is no administrator sees only itself and its roles.
 
         Raises:
             NokvError: as for a write.
         """
-        return (self.read()).policy
+        return (await self.read()).policy
 
-    def whoami(self) -> User | None:
+    async def whoami(self) -> User | None:
         """The user who has the client's key, or None.
 
         Raises:
             NokvError: as for a write.
         """
-        reply = self.read()
+        reply = await self.read()
         return reply.policy.user(reply.user)
 
-    def read(self) -> AccessReply:
+    async def read(self) -> AccessReply:
         """The results of `policy` and the name of `whoami`, with one request.
 
         Raises:
@@ -90,26 +87,26 @@ class Access:
         """
         with self._begin("access") as ctx:
             try:
-                return self._sender.call_control(ctx, Kind.ACCESS, encode_body(AccessRequest()), _decode_access)
+                return await self._sender.call_control(ctx, Kind.ACCESS, encode_body(AccessRequest()), _decode_access)
             except ProtocolError as error:
                 if error.code != "unknown_kind":
                     raise
                 return AccessReply(AccessPolicy())  # a cluster with an older node has no users
 
-    def enable(self) -> None:
+    async def enable(self) -> None:
         """Apply users and roles from now on. The client's key must belong to an administrator or to a node."""
-        self._change("enable_access", SwitchAccess(True))
+        await self._change("enable_access", SwitchAccess(True))
 
-    def disable(self) -> None:
+    async def disable(self) -> None:
         """Give all rights to the keys in `clients.allow` again, and none to other keys. Users and roles stay stored.
 
         The list must have the key of an administrator, unless the client's key is that of a node.
         """
-        self._change("disable_access", SwitchAccess(False))
+        await self._change("disable_access", SwitchAccess(False))
 
     # ---- roles ------------------------------------------------------------------------------------------------------
 
-    def add_role(
+    async def add_role(
         self,
         name: str,
         *,
@@ -128,9 +125,9 @@ class Access:
             admin: the role may do everything.
             gateway: the role may read all users with the hashes of their passwords, as the Redis gateway does.
         """
-        self._change("add_role", AddRole(_role(name, read, write, monitor=monitor, admin=admin, gateway=gateway)))
+        await self._change("add_role", AddRole(_role(name, read, write, monitor=monitor, admin=admin, gateway=gateway)))
 
-    def grant(
+    async def grant(
         self,
         role: str,
         *,
@@ -141,11 +138,11 @@ class Access:
         gateway: bool = False,
     ) -> None:
         """Add rights to a role. See `add_role`."""
-        self._change(
+        await self._change(
             "grant", GrantRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
         )
 
-    def revoke(
+    async def revoke(
         self,
         role: str,
         *,
@@ -156,22 +153,22 @@ class Access:
         gateway: bool = False,
     ) -> None:
         """Take rights from a role. Prefixes must be given exactly as they were granted."""
-        self._change(
+        await self._change(
             "revoke", RevokeRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
         )
 
-    def remove_role(self, name: str) -> None:
+    async def remove_role(self, name: str) -> None:
         """Delete a role that no user has."""
-        self._change("remove_role", RemoveRole(_text("name", name)))
+        await self._change("remove_role", RemoveRole(_text("name", name)))
 
     # ---- users ------------------------------------------------------------------------------------------------------
 
-    def add_user(self, name: str, *, keys: Iterable[str] = (), roles: Iterable[str] = ()) -> None:
+    async def add_user(self, name: str, *, keys: Iterable[str] = (), roles: Iterable[str] = ()) -> None:
         """Create a user with public CURVE keys and existing roles. It is no error if the same user exists."""
         user = User(_text("name", name), _public_keys("keys", keys), _texts("roles", roles))
-        self._change("add_user", AddUser(user))
+        await self._change("add_user", AddUser(user))
 
-    def change_user(
+    async def change_user(
         self,
         name: str,
         *,
@@ -183,28 +180,28 @@ class Access:
         """Change the keys and roles of a user in one step."""
         keys = _public_keys("add_keys", add_keys), _texts("remove_keys", remove_keys)
         roles = _texts("add_roles", add_roles), _texts("remove_roles", remove_roles)
-        self._change("change_user", ChangeUser(_text("name", name), *keys, *roles))
+        await self._change("change_user", ChangeUser(_text("name", name), *keys, *roles))
 
-    def set_password_hash(self, name: str, password_hash: str) -> None:
+    async def set_password_hash(self, name: str, password_hash: str) -> None:
         """Set a user's password for the Redis gateway to the result of
         `nokv.gateway.security.passwords.hash_password`. "" removes the password."""
         change = ChangeUser(_text("name", name), password_hash=_text("password_hash", password_hash))
-        self._change("set_password_hash", change)
+        await self._change("set_password_hash", change)
 
-    def remove_user(self, name: str) -> None:
+    async def remove_user(self, name: str) -> None:
         """Delete a user. Its open connections lose their access."""
-        self._change("remove_user", RemoveUser(_text("name", name)))
+        await self._change("remove_user", RemoveUser(_text("name", name)))
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
-    def _change(self, operation: str, change: AccessChange) -> None:
+    async def _change(self, operation: str, change: AccessChange) -> None:
         body = encode_body(ChangeAccessRequest(change))
         with self._begin(operation) as ctx:
             kind = Kind.CHANGE_ACCESS
-            changed = call_with_format(self._sender, ctx, RECORDS_FORMAT, kind, body, _decode_changed)
-            self._wait_until_applied(ctx, changed.revision)
+            changed = await call_with_format(self._sender, ctx, RECORDS_FORMAT, kind, body, _decode_changed)
+            await self._wait_until_applied(ctx, changed.revision)
 
-    def _wait_until_applied(self, ctx: CallContext, revision: int) -> None:
+    async def _wait_until_applied(self, ctx: CallContext, revision: int) -> None:
         """Wait for the nodes that answer with an older revision. The change is made, so this raises no timeout."""
         until = min(ctx.deadline, self._net.now() + APPLIED_S)
         body = encode_body(AccessRequest(any_store=True))
@@ -213,14 +210,14 @@ class Access:
             for store in self._sender.cache.stores()
         ]
         while behind and self._net.now() < until:
-            answers = self._net.request_many(behind)
+            answers = await self._net.request_many(behind)
             behind = [
                 request
                 for request, (code, reply) in zip(behind, answers, strict=True)
                 if code == Kind.OK and ctx.decode(_decode_access, reply).policy.revision < revision
             ]
             if behind:
-                self._net.sleep(POLL_S)
+                await self._net.sleep(POLL_S)
 
 
 def _role(

@@ -1,4 +1,4 @@
-# Generated from _async/value_leases.py by `python ops/unasync.py`. Do not edit.
+# Generated from _async/transactions/value_leases.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Leases on the values of keys that many calls depend on and that seldom change, such as the definition of a table.
@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from nokv.client._sync.locks import LockResolver
 from nokv.client._sync.reads import Reads
 from nokv.client._sync.request_sender import RequestSender
+from nokv.client._sync.transactions.locks import LockResolver
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.connections.forks import Forkable, restart_after_fork

@@ -32,7 +32,7 @@ from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId, WorkerId
 from nokv.proto.placement.moves import MoveWorkerReply, MoveWorkerRequest
 from nokv.proto.region import PeerRole, Region
-from nokv.proto.region_changes import (
+from nokv.proto.replication.region_changes import (
     ChangePeersReply,
     ChangePeersRequest,
     MergeReply,

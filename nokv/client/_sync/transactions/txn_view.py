@@ -1,4 +1,4 @@
-# Generated from _async/txn_view.py by `python ops/unasync.py`. Do not edit.
+# Generated from _async/transactions/txn_view.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """The stored data as one transaction sees it: its snapshot, the values that it has read, and those that it has guessed.
@@ -13,13 +13,13 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
-from nokv.client._sync.commits import Commits
 from nokv.client._sync.lookups import Lookups
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.reads import Reads
 from nokv.client._sync.request_sender import RequestSender
-from nokv.client._sync.reservations import Reservations
-from nokv.client._sync.value_leases import ValueLeases
+from nokv.client._sync.transactions.commits import Commits
+from nokv.client._sync.transactions.reservations import Reservations
+from nokv.client._sync.transactions.value_leases import ValueLeases
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
 from nokv.client.errors import ConflictError

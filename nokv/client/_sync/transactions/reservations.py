@@ -1,4 +1,4 @@
-# Generated from _async/reservations.py by `python ops/unasync.py`. Do not edit.
+# Generated from _async/transactions/reservations.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
 """Reserves contended keys at the leaders of their regions, so that the oldest call proceeds and the others wait without
@@ -17,8 +17,8 @@ from contextlib import suppress
 from enum import Enum
 from typing import Final
 
-from nokv.client._sync.locks import LockResolver
 from nokv.client._sync.request_sender import RequestSender
+from nokv.client._sync.transactions.locks import LockResolver
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
@@ -32,7 +32,7 @@ from nokv.proto.errors import REMEDY, KeyIsLocked, Remedy, decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import StoreId, Ts
 from nokv.proto.region import printable
-from nokv.proto.reservations import HOLD_MS_MAX, ReserveReply, ReserveRequest, decode_reserve_reply
+from nokv.proto.waiting.reservations import HOLD_MS_MAX, ReserveReply, ReserveRequest, decode_reserve_reply
 
 REDIRECTS_MAX: Final = 2
 """Rounds of one wait that may end with a redirect. After that the attempt itself finds the leaders."""

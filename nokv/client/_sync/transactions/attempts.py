@@ -1,4 +1,7 @@
-"""Repeats a transaction until it commits. `run`, `attempts` and the decorators all use `AsyncAttempts`.
+# Generated from _async/transactions/attempts.py by `python ops/unasync.py`. Do not edit.
+# fmt: off
+# ruff: noqa
+"""Repeats a transaction until it commits. `run`, `attempts` and the decorators all use `Attempts`.
 
 - An attempt is repeated only if it has written nothing (TransientError with the outcome "not_applied"), or if its
   block has exceeded a limit that the cluster has raised since.
@@ -9,7 +12,7 @@
 
 import warnings
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Iterable, Sequence
+from collections.abc import Iterator, Awaitable, Callable, Collection, Hashable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import Token
 from random import Random
@@ -17,11 +20,11 @@ from threading import get_ident
 from types import TracebackType
 from typing import Concatenate, ParamSpec, TypeVar
 
-from nokv.client._async.enclosing import late_start
-from nokv.client._async.txn import AsyncTxn
-from nokv.client._async.txn_view import TxnParts
+from nokv.client._sync.enclosing import late_start
+from nokv.client._sync.transactions.txn import Txn
+from nokv.client._sync.transactions.txn_view import TxnParts
 from nokv.client.call_context import CallContext
-from nokv.client.connections.async_net import AsyncNet
+from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
     ConflictError,
@@ -37,7 +40,7 @@ from nokv.client.routing.backoff import Backoff
 from nokv.client.routing.retry import txn_log
 from nokv.client.transactions.contention import LOOPS, Reservation, identity_of, is_nested
 from nokv.client.transactions.read_set import Isolation
-from nokv.client.transactions.txn_function import StartTsNeeded, check_async, needs_start_ts, note_start_ts, start_async
+from nokv.client.transactions.txn_function import StartTsNeeded, check_blocking, needs_start_ts, note_start_ts, start_blocking
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Span
 
@@ -48,7 +51,7 @@ OnRetry = Callable[[NokvError, int], None]
 """Called before a retry, with the error and the number of the attempt that failed."""
 
 
-class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
+class Attempts(Iterator["Attempt"]):
     """The result of `attempts`: an iterator that yields transactions until one has committed.
 
     Use each of them in a `with` block. The block suppresses an error that the next attempt may avoid, so the loop must
@@ -59,7 +62,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
     def __init__(
         self,
         parts: TxnParts,
-        net: AsyncNet,
+        net: BlockingNet,
         random: Random,
         *,
         deadline: float,
@@ -88,7 +91,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         self._is_conflict = False
         """Whether the last attempt has failed because of another transaction. A reservation replaces its delay."""
         self._continues = True
-        self._last: AsyncAttempt | None = None
+        self._last: Attempt | None = None
         self._suppressed = ""
         """The error of the last attempt, until the next attempt starts. Kept as text: an exception keeps frames
         alive."""
@@ -99,42 +102,42 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         if max_attempts is not None and max_attempts < 1:
             raise UsageError(f"max_attempts must be 1 or more, not {max_attempts}")
 
-    def __aiter__(self) -> "AsyncAttempts":
+    def __iter__(self) -> "Attempts":
         return self
 
-    async def __anext__(self) -> "AsyncAttempt":
+    def __next__(self) -> "Attempt":
         self._suppressed = ""
         if self._last is not None and not self._last.was_entered:
             raise UsageError("the previous attempt was not entered: use every attempt in a with block")
         if not self._continues:
-            raise StopAsyncIteration
+            raise StopIteration
         if self._last is None:
             self._reservation = self._parts.reservations.hot_keys.predict(self._function)
         elif self._delay_s and self._reservation is None:
-            await self._net.sleep(self._delay_s)
+            self._net.sleep(self._delay_s)
         self._count += 1
         self._continues, self._limits = False, self._parts.sender.session.limits
-        self._last = AsyncAttempt(
+        self._last = Attempt(
             self._parts, self, deadline=self._deadline, isolation=self._isolation, attempt=self._count
         )
         return self._last
 
-    async def run(
-        self, function: Callable[Concatenate[AsyncTxn, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
+    def run(
+        self, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
     ) -> R:
         """Call the function with a transaction until one has committed, and return its result.
 
         Raises:
             NokvError: the last attempt failed, or its outcome is unknown. Any error of the function.
         """
-        check_async(function)
+        check_blocking(function)
         self._function = identity_of(function)
         self.may_guess = self._max_attempts is None
         self.starts_late = self.may_guess and not needs_start_ts(function, self._function)
         try:
-            async for attempt in self:
-                async with attempt as tx:
-                    result = await function(tx, *args, **kwargs)
+            for attempt in self:
+                with attempt as tx:
+                    result = function(tx, *args, **kwargs)
                 if not self._continues:
                     return result
         finally:
@@ -151,7 +154,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         """Whether `max_attempts` allows no attempt after the current one."""
         return self._max_attempts is not None and self._count >= self._max_attempts
 
-    async def reserve(self, ctx: CallContext, reservation: Reservation) -> None:
+    def reserve(self, ctx: CallContext, reservation: Reservation) -> None:
         """Wait until the keys are reserved for the current attempt, or else for the delay after the previous attempt.
 
         Raises:
@@ -159,14 +162,14 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         """
         began_s = self._net.now()
         try:
-            if await self._parts.reservations.acquire(ctx, reservation) and self._is_conflict:
+            if self._parts.reservations.acquire(ctx, reservation) and self._is_conflict:
                 return
         except ConflictError as conflict:
             self._parts.reservations.hot_keys.record_timeout(self._function)
             conflict.gave_up(self._count, self._net.now() - self.begun_s)
             raise
         if (left_s := began_s + self._delay_s - self._net.now()) > 0:
-            await self._net.sleep(left_s)
+            self._net.sleep(left_s)
 
     def add_conflict(
         self, key: bytes, written: Iterable[bytes], reads: Sequence[Span], start_ts: Ts, attempt_s: float
@@ -239,11 +242,11 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
             warnings.warn(text, RuntimeWarning, stacklevel=2)
 
 
-class AsyncAttempt(AsyncTxn):
-    """A transaction of `AsyncAttempts`."""
+class Attempt(Txn):
+    """A transaction of `Attempts`."""
 
     def __init__(
-        self, parts: TxnParts, attempts: AsyncAttempts, *, deadline: float, isolation: Isolation, attempt: int
+        self, parts: TxnParts, attempts: Attempts, *, deadline: float, isolation: Isolation, attempt: int
     ) -> None:
         super().__init__(parts, deadline=deadline, isolation=isolation, attempt=attempt, managed=True)
         self._attempts = weakref.ref(attempts)  # this object must not keep a dropped iterator alive
@@ -252,7 +255,7 @@ class AsyncAttempt(AsyncTxn):
         self._first_begun_s = attempts.begun_s
         self._view.may_guess = attempts.may_guess
         self._starts_late = attempts.starts_late and self._reservation is None
-        self._late_start: Token[Callable[[], Awaitable[None]] | None] | None = None
+        self._late_start: Token[Callable[[], None] | None] | None = None
         self._thread = 0
         self._lacks_start_ts = False
 
@@ -261,17 +264,17 @@ class AsyncAttempt(AsyncTxn):
         """See the base class."""
         if not self._view.ts and self._late_start is not None:
             try:
-                start_async(self._view.start)
+                start_blocking(self._view.start)
             except StartTsNeeded:
                 self._lacks_start_ts = True
                 raise
         return super().start_ts
 
-    async def __aenter__(self) -> "AsyncTxn":
+    def __enter__(self) -> "Txn":
         if self._reservation is None:
-            return await super().__aenter__()
+            return super().__enter__()
         try:
-            await super().__aenter__()
+            super().__enter__()
         except BaseException:
             self._parts.reservations.release(self._reservation)
             raise
@@ -279,7 +282,7 @@ class AsyncAttempt(AsyncTxn):
             self._reservation.use()
         return self
 
-    async def __aexit__(
+    def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
         reservation, written = self._reservation, self._buffer.keys()
@@ -291,8 +294,8 @@ class AsyncAttempt(AsyncTxn):
                 error = StartTsNeeded()  # the function has caught it
             elif self._view.guesses and isinstance(error, Exception) and not isinstance(error, TransientError):
                 with suppress(NokvError):  # a wrong guess may have caused the error
-                    await self._view.check_guesses()
-            await super().__aexit__(kind, error, trace)
+                    self._view.check_guesses()
+            super().__exit__(kind, error, trace)
         except NokvError as failure:
             is_followed = self._is_followed(failure, at_commit=True)
             if not is_followed:
@@ -311,19 +314,19 @@ class AsyncAttempt(AsyncTxn):
                 self._parts.reservations.release(reservation, written if self._outcome == "committed" else ())
         return is_followed
 
-    async def _begin(self) -> None:
+    def _begin(self) -> None:
         if self._starts_late:
             self._thread, self._late_start = get_ident(), late_start.set(self._start_for_call)
             return
         with self._parts.begin("begin", self._deadline) as ctx:
             if self._reservation is not None and (attempts := self._attempts()) is not None:
-                await attempts.reserve(ctx, self._reservation)
-            self._view.adopt(await self._parts.oracle.get_timestamp(ctx))
+                attempts.reserve(ctx, self._reservation)
+            self._view.adopt(self._parts.oracle.get_timestamp(ctx))
 
-    async def _start_for_call(self) -> None:
+    def _start_for_call(self) -> None:
         """See enclosing.py. Other threads and later tasks may have a copy of the context."""
         if self._late_start is not None and not self._is_committing and self._thread == get_ident():
-            await self._view.start()
+            self._view.start()
 
     def _prepare_commit(self, ctx: CallContext) -> None:
         if self._reservation is not None:

@@ -10,13 +10,13 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
-from nokv.client._async.commits import Commits
 from nokv.client._async.lookups import Lookups
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
-from nokv.client._async.reservations import Reservations
-from nokv.client._async.value_leases import ValueLeases
+from nokv.client._async.transactions.commits import Commits
+from nokv.client._async.transactions.reservations import Reservations
+from nokv.client._async.transactions.value_leases import ValueLeases
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.errors import ConflictError

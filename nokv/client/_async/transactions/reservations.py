@@ -14,8 +14,8 @@ from contextlib import suppress
 from enum import Enum
 from typing import Final
 
-from nokv.client._async.locks import LockResolver
 from nokv.client._async.request_sender import RequestSender
+from nokv.client._async.transactions.locks import LockResolver
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.async_background import AsyncBackgroundTask
@@ -29,7 +29,7 @@ from nokv.proto.errors import REMEDY, KeyIsLocked, Remedy, decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import StoreId, Ts
 from nokv.proto.region import printable
-from nokv.proto.reservations import HOLD_MS_MAX, ReserveReply, ReserveRequest, decode_reserve_reply
+from nokv.proto.waiting.reservations import HOLD_MS_MAX, ReserveReply, ReserveRequest, decode_reserve_reply
 
 REDIRECTS_MAX: Final = 2
 """Rounds of one wait that may end with a redirect. After that the attempt itself finds the leaders."""

@@ -1,0 +1,1 @@
+"""Calls that manage the cluster: status, regions, rights and the data format."""

@@ -1,0 +1,1 @@
+"""Transactions: their attempts, snapshots and commits, and the locks, reservations and leases that they meet."""

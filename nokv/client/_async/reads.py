@@ -59,7 +59,7 @@ class Reads:
 
     def __init__(self, sender: RequestSender, oracle: AsyncOracle, resolver: LockResolver) -> None:
         self._net = sender.net
-        self._sender = sender
+        self.sender = sender
         self._cache = sender.cache
         self._session = sender.session
         self._oracle = oracle
@@ -120,7 +120,7 @@ class Reads:
             return encode_body(GetRequest(region.epoch, key, ctx.read_ts or LATEST, mode, staleness_ms))
 
         ctx.read_ts = _NO_TS if ts == LATEST else ts
-        return await self._sender.call(
+        return await self.sender.call(
             ctx,
             _GET,
             self._cache.lookup,
@@ -169,7 +169,7 @@ class Reads:
                     continue
                 missing += group
                 try:
-                    wait_s = await self._sender.handle_failure(
+                    wait_s = await self.sender.handle_failure(
                         ctx, Kind.KV_BATCH_GET, route, store_id, answer, self._resolver.resolve_one
                     )
                     delay_s = max(delay_s, wait_s)
@@ -178,7 +178,7 @@ class Reads:
                         raise
                     size = min(size, len(group) // 2)  # the values did not fit into one reply
             if missing and delay_s:
-                await self._sender.pause(ctx, delay_s)
+                await self.sender.pause(ctx, delay_s)
         if None in values.values():
             await self.check_history(ctx, ts)
 
@@ -198,7 +198,7 @@ class Reads:
             return encode_body(request)
 
         locate, at = self.next_region(cursor)
-        reply = await self._sender.call(
+        reply = await self.sender.call(
             ctx, Kind.KV_SCAN, locate, at, build, _decode_scan, resolve_lock=self._resolver.resolve_one
         )
         if not reply.pairs:
@@ -236,8 +236,8 @@ class Reads:
         """Request all keys once, at most `size` in each request. Returns the keys and the answer of each request."""
         groups: list[tuple[RegionRoute, StoreId, list[bytes]]] = []
         requests: list[Request] = []
-        for route, group in await self._sender.group_by_region(ctx, keys):
-            store_id, endpoint = await self._sender.leader_for(ctx, route)
+        for route, group in await self.sender.group_by_region(ctx, keys):
+            store_id, endpoint = await self.sender.leader_for(ctx, route)
             due = ctx.attempt_due(self._net.now())
             for chunk in _chunks(group, size):
                 ctx.attempts += 1
@@ -265,7 +265,7 @@ class Reads:
                 raise ManyRegionsError
             return encode_body(BatchGetRequest(region.epoch, keys, LATEST))
 
-        reply = await self._sender.call(
+        reply = await self.sender.call(
             ctx,
             Kind.KV_BATCH_GET,
             self._cache.lookup,
@@ -292,7 +292,7 @@ class Reads:
 
         own = ctx.child(ctx.name, self._net.now())
         with suppress(SnapshotTooOldError):  # a region begins no write below its safe point
-            await self._sender.call(own, Kind.KV_SCAN, self._cache.lookup, key, build, _decode_scan, _end_if_not_issued)
+            await self.sender.call(own, Kind.KV_SCAN, self._cache.lookup, key, build, _decode_scan, _end_if_not_issued)
         fenced.add((asked[-1].id, asked[-1].epoch))
 
 

@@ -163,7 +163,7 @@ class Client:
         self._writes = Writes(sender, oracle, resolver, reservations, commits, protected)
 
         leases = ValueLeases(sender, reads, resolver)
-        self._lookups = lookups = Lookups(sender, reads, leases)
+        self._lookups = lookups = Lookups(reads, leases)
 
         # These parts also begin calls.
         self._txn_parts = TxnParts(

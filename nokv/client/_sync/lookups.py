@@ -12,7 +12,6 @@ from typing import Final
 import msgspec
 
 from nokv.client._sync.reads import BATCH_KEYS, CALL_KEYS, Reads
-from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.transactions.value_leases import ValueLeases
 from nokv.client.call_context import CallContext
 from nokv.client.lookup import Found, Query
@@ -34,8 +33,8 @@ _decode: Final = msgspec.msgpack.Decoder(LookupReply).decode
 class Lookups:
     """Lookups of one client."""
 
-    def __init__(self, sender: RequestSender, reads: Reads, leases: ValueLeases) -> None:
-        self._sender = sender
+    def __init__(self, reads: Reads, leases: ValueLeases | None = None) -> None:
+        self._sender = sender = reads.sender
         self._cache = sender.cache
         self._reads = reads
         self._leases = leases
@@ -104,7 +103,7 @@ class Lookups:
             limit = min(left, self._sender.session.limits.scan_page_keys_max)
             pairs += pairs_of(self._reads.scan_page(ctx, cursor, limit=limit, ts=ts, keys_only=False))
             return True
-        if query.stable and query.stable not in values:
+        if query.stable and query.stable not in values and self._leases is not None:
             lease = self._leases.use(query.stable)
             if lease is not None and lease.since <= ts < lease.until:
                 values[query.stable] = lease.value

@@ -62,7 +62,7 @@ class Reads:
 
     def __init__(self, sender: RequestSender, oracle: BlockingOracle, resolver: LockResolver) -> None:
         self._net = sender.net
-        self._sender = sender
+        self.sender = sender
         self._cache = sender.cache
         self._session = sender.session
         self._oracle = oracle
@@ -123,7 +123,7 @@ class Reads:
             return encode_body(GetRequest(region.epoch, key, ctx.read_ts or LATEST, mode, staleness_ms))
 
         ctx.read_ts = _NO_TS if ts == LATEST else ts
-        return self._sender.call(
+        return self.sender.call(
             ctx,
             _GET,
             self._cache.lookup,
@@ -172,7 +172,7 @@ class Reads:
                     continue
                 missing += group
                 try:
-                    wait_s = self._sender.handle_failure(
+                    wait_s = self.sender.handle_failure(
                         ctx, Kind.KV_BATCH_GET, route, store_id, answer, self._resolver.resolve_one
                     )
                     delay_s = max(delay_s, wait_s)
@@ -181,7 +181,7 @@ class Reads:
                         raise
                     size = min(size, len(group) // 2)  # the values did not fit into one reply
             if missing and delay_s:
-                self._sender.pause(ctx, delay_s)
+                self.sender.pause(ctx, delay_s)
         if None in values.values():
             self.check_history(ctx, ts)
 
@@ -201,7 +201,7 @@ class Reads:
             return encode_body(request)
 
         locate, at = self.next_region(cursor)
-        reply = self._sender.call(
+        reply = self.sender.call(
             ctx, Kind.KV_SCAN, locate, at, build, _decode_scan, resolve_lock=self._resolver.resolve_one
         )
         if not reply.pairs:
@@ -239,8 +239,8 @@ class Reads:
         """Request all keys once, at most `size` in each request. Returns the keys and the answer of each request."""
         groups: list[tuple[RegionRoute, StoreId, list[bytes]]] = []
         requests: list[Request] = []
-        for route, group in self._sender.group_by_region(ctx, keys):
-            store_id, endpoint = self._sender.leader_for(ctx, route)
+        for route, group in self.sender.group_by_region(ctx, keys):
+            store_id, endpoint = self.sender.leader_for(ctx, route)
             due = ctx.attempt_due(self._net.now())
             for chunk in _chunks(group, size):
                 ctx.attempts += 1
@@ -268,7 +268,7 @@ class Reads:
                 raise ManyRegionsError
             return encode_body(BatchGetRequest(region.epoch, keys, LATEST))
 
-        reply = self._sender.call(
+        reply = self.sender.call(
             ctx,
             Kind.KV_BATCH_GET,
             self._cache.lookup,
@@ -295,7 +295,7 @@ class Reads:
 
         own = ctx.child(ctx.name, self._net.now())
         with suppress(SnapshotTooOldError):  # a region begins no write below its safe point
-            self._sender.call(own, Kind.KV_SCAN, self._cache.lookup, key, build, _decode_scan, _end_if_not_issued)
+            self.sender.call(own, Kind.KV_SCAN, self._cache.lookup, key, build, _decode_scan, _end_if_not_issued)
         fenced.add((asked[-1].id, asked[-1].epoch))
 
 

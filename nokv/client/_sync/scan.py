@@ -18,7 +18,7 @@ from functools import partial
 from nokv.client._sync.enclosing import start_enclosing
 from nokv.client._sync.protected_timestamps import Holds
 from nokv.client._sync.reads import Reads
-from nokv.client._sync.transactions.txn_view import TxnParts, TxnView
+from nokv.client._sync.transactions.txn_view import TxnView
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import current_owner
@@ -26,7 +26,7 @@ from nokv.client.errors import WrongThreadError
 from nokv.client.results import KV, pairs_of
 from nokv.client.routing.key_range import Cursor, KeyRange, successor
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
-from nokv.client.transactions.write_buffer import WriteBuffer
+from nokv.client.transactions.write_buffer import WriteBuffer, value_of
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation
 
@@ -107,6 +107,10 @@ class Scan(Iterator[KV]):
             self._protected.release(self)
 
 
+def _written_value(mutation: Mutation) -> bytes | None:
+    return value_of(mutation)
+
+
 class TxnScan(Iterator[KV]):
     """The result of a transaction's `scan`, for `for` in the thread of the transaction, while that is open.
 
@@ -115,21 +119,25 @@ class TxnScan(Iterator[KV]):
 
     def __init__(
         self,
-        view: TxnView,
-        parts: TxnParts,
+        begin: Callable[[str], CallContext],
+        reads: Reads,
+        oracle: BlockingOracle,
         buffer: WriteBuffer,
         use: Callable[[], None],
         wanted: KeyRange,
         *,
+        ts: Ts,
         limit: int | None,
         reverse: bool,
         keys_only: bool,
         page: int,
-        own_value: Callable[[Mutation], bytes | None],
+        own_value: Callable[[Mutation], bytes | None] = _written_value,
         reads_of_txn: ReadSet | None = None,
+        view: TxnView | None = None,
     ) -> None:
         """`use` raises an error if the transaction has ended or belongs to another task. `own_value` returns the value
-        after a write of the transaction. The scan adds what it has passed to `reads_of_txn`."""
+        after a write of the transaction. The scan adds what it has passed to `reads_of_txn`. If `ts` is 0, `view` takes
+        the snapshot."""
         # Constant
         self._buffer = buffer
         self._use = use
@@ -141,12 +149,13 @@ class TxnScan(Iterator[KV]):
         self._keys_only = keys_only
         # Each delete of the transaction may hide a stored pair, so request one extra pair per delete.
         page = page if limit is None else min(page, limit + buffer.deletes_in(wanted, reverse=reverse, limit=page))
+        self._ts = ts
         self._view = view
         self._scan_at = partial(
             Scan,
-            view.begin_call,
-            parts.reads,
-            parts.oracle,
+            begin,
+            reads,
+            oracle,
             wanted,
             limit=None,
             reverse=reverse,
@@ -183,8 +192,10 @@ class TxnScan(Iterator[KV]):
         """The next stored pair, or None after the last one."""
         if self._peeked is None and not self._exhausted:
             if self._stored is None:
-                self._view.start()
-                self._stored = self._scan_at(ts=self._view.ts)
+                if self._view is not None:
+                    self._view.start()
+                    self._ts = self._view.ts
+                self._stored = self._scan_at(ts=self._ts)
             try:
                 self._peeked = next(self._stored)
             except StopIteration:

@@ -42,12 +42,12 @@ class Snapshot:
         session: Session,
         holds: Holds,
         at: int | datetime | None,
-        address: str,
-        lookups: Lookups,
+        address: str = "",
+        lookups: Lookups | None = None,
     ) -> None:
         self._begin = begin
         self._reads = reads
-        self._lookups = lookups
+        self._lookups = lookups or Lookups(reads)
         self._oracle = oracle
         self._session = session
         self._protected = holds

@@ -38,7 +38,7 @@ def snapshot_without_locks() -> Patches:
     return [patch.object(sender, "read_chunk", patched)]
 
 
-@mutant(faults="split,transfer-leader,disk-stall,slow-link", workload="lists", seed=51, seconds=10)
+@mutant(faults="split,merge,slow-link", workload="order", seed=4, seconds=4)
 def epoch_not_checked_at_apply() -> Patches:
     """An entry that was proposed before a split or merge is applied although the region now has
     another range of keys."""

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from nokv.client._async.transactions.commits import Commits
 from nokv.client._async.transactions.locks import LockResolver
 from nokv.client._async.transactions.reservations import Reservations
+from nokv.client._async.transactions.txn_view import TxnView
 from nokv.client.batching.write_ids import WriteIds
 from nokv.client.call_context import CallContext
 from nokv.client.transactions.commit_machine import CommitMachine, RegionRequest
@@ -27,7 +28,7 @@ from nokv.workers.effects import Effects
 from nokv.workers.gc.lock_cleanup import LockCleanup
 from nokv.workers.replica.proposals import Proposals
 from nokv.workers.write_timestamps import WriteTimestamps
-from tests.sim.mutants.kinds import Patches, mutant, unstamped
+from tests.sim.mutants.kinds import Patches, mutant
 
 
 @mutant(faults="process,net", workload="bank", seed=0, seconds=8)
@@ -188,13 +189,26 @@ def commit_timestamp_before_the_prewrites() -> Patches:
 @mutant(faults="", workload="lists", seed=30, seconds=9)
 def decision_below_a_fence() -> Patches:
     """The last region chooses a commit timestamp below the timestamps of reads in the other regions."""
-    accepted = CommitMachine.accepted
+    accepted, decide, read = CommitMachine.accepted, Commits._decide, TxnView.read
 
     def patched(self: CommitMachine, order: RegionRequest, reply: object) -> None:
         locked = isinstance(reply, kv.PrewriteReply) and not reply.errors
         accepted(self, order, kv.PrewriteReply() if locked else reply)
 
-    return [patch.object(CommitMachine, "accepted", patched), *unstamped()]
+    async def slow(self: Commits, ctx: CallContext, machine: CommitMachine) -> None:
+        """A delay after the client's timestamp is no bug, but lets other reads come between."""
+        machine.set_timestamp(await self._oracle.get_timestamp(ctx), self._net.now())
+        await self._net.sleep(0.02)
+        await decide(self, ctx, machine)
+
+    async def slow_read(self: TxnView, *given: Any) -> Any:
+        """Nor is a pause between two reads, which lets a commit come between."""
+        found = await read(self, *given)
+        await self._net.sleep(0.03)
+        return found
+
+    delays = patch.object(Commits, "_decide", slow), patch.object(TxnView, "read", slow_read)
+    return [patch.object(CommitMachine, "accepted", patched), *delays]
 
 
 @mutant(faults="", workload="contention", seconds=3)

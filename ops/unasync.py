@@ -51,6 +51,7 @@ WORDS: Final = (
     (r"AsyncHelper", "BlockingHelper"),
     (r"AsyncIterator", "Iterator"),
     (r"AsyncJob", "Job"),
+    (r"AsyncJobs", "Jobs"),
     (r"AsyncKeyScan", "KeyScan"),
     (r"AsyncElection", "Election"),
     (r"AsyncLease", "Lease"),

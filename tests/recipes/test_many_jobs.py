@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 import nokv
-from nokv.recipes import Queue
+from nokv.recipes import LeaseLostError, Queue
 from nokv.testing import ManualClock, MemoryClient
 
 SPLITS = [(), (b"queue:i",), (b"queue:job:0",)]
@@ -61,6 +61,21 @@ def test_a_job_that_cannot_be_decoded_does_not_hide_the_others(queue: Queue) -> 
     queue.put(2)
     assert finish(queue.get_many(5)) == [1, 2]
     assert [dead.raw for dead in queue.dead()] == [b"not a number, and long"]
+
+
+@pytest.mark.parametrize("error", [None, OSError, KeyboardInterrupt])
+def test_the_end_of_the_block_frees_the_jobs_that_were_not_begun(queue: Queue, error) -> None:
+    queue.put_many(range(4))
+    with suppress(OSError, KeyboardInterrupt), queue.get_many(4) as jobs:
+        jobs[0].finish()
+        with jobs[1]:
+            pass
+        if error is not None:
+            raise error
+    with queue.get_many(4, timeout=5) as again:
+        assert [(job.value, job.attempt) for job in again] == [(2, 1), (3, 1)]
+    with pytest.raises(LeaseLostError):
+        jobs[2].finish()
 
 
 class QueueAsList(RuleBasedStateMachine):

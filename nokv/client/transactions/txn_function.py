@@ -7,6 +7,8 @@ without an error.
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Hashable
+from contextlib import suppress
+from itertools import islice
 from types import CodeType, FunctionType
 from typing import Final
 
@@ -14,6 +16,7 @@ from nokv.client.errors import UsageError
 from nokv.client.transactions.read_set import ISOLATIONS, Isolation, checked_isolation
 
 _GENERATORS: Final = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+ARGUMENTS_MAX: Final = 32
 FUNCTIONS_MAX: Final = 1024
 _users_of_start_ts: Final[set[Hashable]] = set()
 
@@ -37,6 +40,22 @@ def needs_start_ts(function: Callable[..., object], identity: Hashable) -> bool:
     """Whether the function names `start_ts`, or has raised StartTsNeeded."""
     code = _code(function)
     return identity in _users_of_start_ts or (code is not None and "start_ts" in code.co_names)
+
+
+def has_iterators(function: Callable[..., object], *arguments: object) -> bool:
+    """Whether a call gets an iterator as an argument or from its closure. A second call would find it used up."""
+    if isinstance(function, functools.partial):
+        return has_iterators(function.func, *arguments, *function.args, *function.keywords.values())
+    wrapped = getattr(function, "__wrapped__", None)
+    if wrapped is not None and has_iterators(wrapped):
+        return True
+    for cell in getattr(function, "__closure__", None) or ():
+        with suppress(ValueError):  # the variable has no value yet
+            held = cell.cell_contents
+            # A wrapper holds `*args` and `**kwargs`.
+            inner = held.values() if type(held) is dict else held if type(held) is tuple else (held,)
+            arguments += tuple(islice(inner, ARGUMENTS_MAX))
+    return any(hasattr(type(one), "__next__") or hasattr(type(one), "__anext__") for one in arguments)
 
 
 def note_start_ts(identity: Hashable) -> None:

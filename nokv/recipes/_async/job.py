@@ -194,6 +194,14 @@ class AsyncJob(Generic[V]):
                 raise self._lease.lost()
             log.warning("%s, so the job may be done twice", self._lease.lost())
 
+    def _abandon(self) -> bool:
+        """Stop the renewals of a job that the program has not begun. Returns whether it was such a job."""
+        if self._entered_pid or self._is_finished or self._lease.ends_with is not None:
+            return False
+        self._lease.stop()
+        self._is_given_back = True
+        return True
+
     async def _give_back(self, tx: AsyncTxn) -> None:
         await give_back_job(tx, self._keys, self._id, self._lease.terms, int(self._attempts))
 
@@ -255,3 +263,34 @@ class AsyncJob(Generic[V]):
             await remove_job(tx, keys, self._id)
             job_id = await add_job(tx, keys, self._id[TS_DIGITS:], value, self._policy.delay_s(attempts))
             await tx.put(keys.attempts(job_id), self._attempts)
+
+
+class AsyncJobs(list[AsyncJob[V]]):
+    """The jobs of `get_many`. The end of a `with` block frees those that the program has not begun, and their attempt
+    does not count."""
+
+    async def __aenter__(self) -> Self:
+        self._entered_pid = os.getpid()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        unused = [job for job in self if job._abandon()] if self._entered_pid == os.getpid() else []
+
+        async def give_back(tx: AsyncTxn) -> None:
+            await tx.get_many([key for job in unused for key in (job._key, job._claim_key)])
+            for job in unused:
+                await job._give_back(tx)
+
+        if not unused:
+            return
+        db, within_s = unused[0]._db, unused[0]._lease.terms.ttl
+        try:
+            if error is None:
+                await transact(db, give_back)
+                return
+        except BaseException as failure:
+            await clean_up(db, give_back, after=failure, within_s=within_s)
+            raise
+        await clean_up(db, give_back, after=error, within_s=within_s)

@@ -17,7 +17,7 @@ from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
 from nokv.recipes._async.claiming import NextJobs, Undecodable
-from nokv.recipes._async.job import AsyncJob, add_job, decode_job
+from nokv.recipes._async.job import AsyncJob, AsyncJobs, add_job, decode_job
 from nokv.recipes._async.lease import TTL_S, AsyncLease, checked_lease_ttl
 from nokv.recipes._async.line import Waiter
 from nokv.recipes._async.retries import Retries, log, transact
@@ -173,11 +173,11 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         """
         return (await self._get(1, timeout, raises_if_lost=True))[0]
 
-    async def get_many(self, limit: int, timeout: float | None = None) -> list[AsyncJob[V]]:
+    async def get_many(self, limit: int, timeout: float | None = None) -> AsyncJobs[V]:
         """Claim the next jobs that are free: at least one, and at most `limit` or 256. See `get`.
 
-        Use each of them in a `with` block. A job that cannot be decoded becomes a dead job and is logged. It raises
-        CodecError only if there is no other job.
+        Use the list and each job in `with` blocks. A job that cannot be decoded becomes a dead job and is logged. It
+        raises CodecError only if there is no other job.
 
         Raises:
             UsageError: `limit` is not an int above 0.
@@ -187,7 +187,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         limit = min(limit, CLAIMED_ITEMS_MAX, max(1, self._db.limits.txn_keys_max // KEYS_PER_JOB))
         return await self._get(limit, timeout, raises_if_lost=True)
 
-    async def _get(self, limit: int, timeout: float | None, *, raises_if_lost: bool) -> list[AsyncJob[V]]:
+    async def _get(self, limit: int, timeout: float | None, *, raises_if_lost: bool) -> AsyncJobs[V]:
         db, keys = self._db, self._keys
         retries = Retries(f"waiting for a job of {printable(self._prefix)}", timeout)
         wanted = NextJobs(db, keys, self._codec, self._ttl, self._policy, limit, seems_empty=self._seems_empty)
@@ -196,7 +196,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         if result is None:
             raise TimeoutError(NO_JOB)
         (_token, _receipt, taken), written = result
-        jobs = []
+        jobs = AsyncJobs[V]()
         for job in taken:
             key = keys.jobs + job.job_id
             if not isinstance(job, Undecodable):

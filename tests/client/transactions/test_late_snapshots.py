@@ -3,6 +3,7 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from functools import partial
 
 import pytest
 
@@ -159,3 +160,25 @@ def test_a_blind_commit_takes_effect_once(fault: Fault, splits: bool) -> None:
             return await db.get_many([b"a", b"z"])
 
     assert sim.run(scenario()) == {b"a": b"1", b"z": b"1"}
+
+
+@pytest.mark.parametrize("way", ["argument", "keyword", "closure", "partial", "decorator"])
+def test_a_function_with_an_iterator_is_not_repeated_for_a_duplicate(way: str) -> None:
+    def load(tx: nokv.Txn, records) -> None:
+        for record in records:
+            with suppress(nokv.UniqueError):
+                table.on(tx).insert(record)
+
+    with MemoryClient() as db:
+        table = nokv.Table(db, "t", nokv.Json(dict), key="id")
+        table.create()
+        table.insert({"id": 1})
+        given = ({"id": number} for number in range(3))
+        {
+            "argument": lambda: db.run(load, given),
+            "keyword": lambda: db.run(load, records=given),
+            "closure": lambda: db.run(lambda tx: load(tx, given)),
+            "partial": lambda: db.run(partial(load, records=given)),
+            "decorator": lambda: nokv.transactional(load)(db, given),
+        }[way]()
+        assert table.count() == 3

@@ -37,7 +37,14 @@ from nokv.client.routing.backoff import Backoff
 from nokv.client.routing.retry import txn_log
 from nokv.client.transactions.contention import LOOPS, Reservation, identity_of, is_nested
 from nokv.client.transactions.read_set import Isolation
-from nokv.client.transactions.txn_function import StartTsNeeded, check_async, needs_start_ts, note_start_ts, start_async
+from nokv.client.transactions.txn_function import (
+    StartTsNeeded,
+    check_async,
+    has_iterators,
+    needs_start_ts,
+    note_start_ts,
+    start_async,
+)
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Span
 
@@ -129,7 +136,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         """
         check_async(function)
         self._function = identity_of(function)
-        self.may_guess = self._max_attempts is None
+        self.may_guess = self._max_attempts is None and not has_iterators(function, *args, *kwargs.values())
         self.starts_late = self.may_guess and not needs_start_ts(function, self._function)
         try:
             async for attempt in self:

@@ -40,7 +40,14 @@ from nokv.client.routing.backoff import Backoff
 from nokv.client.routing.retry import txn_log
 from nokv.client.transactions.contention import LOOPS, Reservation, identity_of, is_nested
 from nokv.client.transactions.read_set import Isolation
-from nokv.client.transactions.txn_function import StartTsNeeded, check_blocking, needs_start_ts, note_start_ts, start_blocking
+from nokv.client.transactions.txn_function import (
+    StartTsNeeded,
+    check_blocking,
+    has_iterators,
+    needs_start_ts,
+    note_start_ts,
+    start_blocking,
+)
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Span
 
@@ -132,7 +139,7 @@ class Attempts(Iterator["Attempt"]):
         """
         check_blocking(function)
         self._function = identity_of(function)
-        self.may_guess = self._max_attempts is None
+        self.may_guess = self._max_attempts is None and not has_iterators(function, *args, *kwargs.values())
         self.starts_late = self.may_guess and not needs_start_ts(function, self._function)
         try:
             for attempt in self:

@@ -16,6 +16,7 @@ import asyncio
 import gc
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from msgspec import Struct, structs
@@ -218,7 +219,11 @@ class World:
         if lags:
             raise Broken(f"{EQUAL_WITHIN_US // US_PER_S} s after the last operation replicas lag: {'; '.join(lags)}")
         watch.compare_replicas()
-        watch.check_ranges()
+        while self.loop.now_us < until_us:  # no worker has the only replica of a region at one moment of its move
+            with suppress(Broken):
+                return watch.check_ranges()
+            self.loop.run_for(100_000)
+        return watch.check_ranges()
 
     # ---- judgement -------------------------------------------------------------------------------------------------
 

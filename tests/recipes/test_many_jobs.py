@@ -1,5 +1,6 @@
 """Several jobs in one call, and a queue compared with a list."""
 
+import asyncio
 from contextlib import suppress
 
 import pytest
@@ -8,8 +9,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 import nokv
-from nokv.recipes import LeaseLostError, Queue
+from nokv.recipes import AsyncQueue, LeaseLostError, Queue
 from nokv.testing import ManualClock, MemoryClient
+from tests.recipes.support import ClusterLikeClient, in_virtual_time, now
 
 SPLITS = [(), (b"queue:i",), (b"queue:job:0",)]
 
@@ -141,3 +143,23 @@ class QueueAsList(RuleBasedStateMachine):
 
 TestQueueAsList = QueueAsList.TestCase
 TestQueueAsList.settings = settings(max_examples=25, stateful_step_count=20)
+
+
+def test_the_claims_of_many_jobs_are_renewed_in_few_transactions() -> None:
+    class Commits(nokv.Hooks):
+        count = 0
+
+        def commit(self, start_ts: int, outcome: str, seconds: float) -> None:
+            self.count += 1
+
+    async def scenario() -> int:
+        async with ClusterLikeClient(clock=now, hooks=[commits := Commits()]) as db:
+            queue = AsyncQueue(db, b"queue:", nokv.Int(), ttl=1)
+            await queue.put_many(range(100))
+            for job in await queue.get_many(100):
+                async with job:
+                    await asyncio.sleep(0.03)
+            assert await queue.size() == 0
+            return commits.count
+
+    assert 100 < in_virtual_time(scenario()) < 100 + 9 * 4

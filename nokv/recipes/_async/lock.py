@@ -30,7 +30,16 @@ from nokv.client.routing.key_range import KeyRange, prefix_end
 from nokv.client.watching.async_watch import AsyncWatch
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import KEY_BYTES_MAX, printable
-from nokv.recipes._async.lease import TTL_S, AsyncLease, Predecessors, Terms, Written, checked_lease_ttl, new_token
+from nokv.recipes._async.lease import (
+    TTL_S,
+    AsyncLease,
+    Keeper,
+    Predecessors,
+    Terms,
+    Written,
+    checked_lease_ttl,
+    new_token,
+)
 from nokv.recipes._async.line import Blocked, Waiter
 from nokv.recipes._async.retries import Retries, clean_up
 from nokv.recipes.async_helper import AsyncHelper
@@ -186,7 +195,9 @@ class AsyncLock:
             self._leftover = pid, resource.tried
         if taken is None:
             return None
-        lease = AsyncLease(db, taken[0].terms, taken[1], auto_renew=self._auto_renew)
+        lease = AsyncLease(db, taken[0].terms, taken[1], keeper := Keeper())
+        if self._auto_renew:
+            keeper.start(db, lease.terms.ttl, taken[1])
         if not lease.is_held:  # the commit took most of the ttl
             try:
                 with suppress(NokvError):

@@ -18,7 +18,7 @@ from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
 from nokv.recipes._async.claiming import NextJobs, Undecodable
 from nokv.recipes._async.job import AsyncJob, AsyncJobs, add_job, decode_job
-from nokv.recipes._async.lease import TTL_S, AsyncLease, checked_lease_ttl
+from nokv.recipes._async.lease import TTL_S, AsyncLease, Keeper, checked_lease_ttl
 from nokv.recipes._async.line import Waiter
 from nokv.recipes._async.retries import Retries, log, transact
 from nokv.recipes.queue_layout import DeadJob, QueueKeys, RetryPolicy, job_id_at
@@ -196,11 +196,11 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         if result is None:
             raise TimeoutError(NO_JOB)
         (_token, _receipt, taken), written = result
-        jobs = AsyncJobs[V]()
+        jobs, keeper = AsyncJobs[V](), Keeper()
         for job in taken:
             key = keys.jobs + job.job_id
             if not isinstance(job, Undecodable):
-                lease = AsyncLease(db, job.claim, written)
+                lease = AsyncLease(db, job.claim, written, keeper)
                 jobs.append(
                     AsyncJob(
                         db,
@@ -218,6 +218,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             if not jobs and job is taken[-1]:
                 raise error from job.error
             log.warning("%s", error)
+        keeper.start(db, self._ttl, written)
         return jobs
 
     # ---- dead jobs --------------------------------------------------------------------------------------------------

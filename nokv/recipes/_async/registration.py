@@ -8,7 +8,7 @@ from typing import Generic, Self, TypeVar
 from nokv.client._async.client import AsyncClient
 from nokv.client.errors import NokvError, UnreachableError, UsageError
 from nokv.client.spaces.async_space import AsyncSpace
-from nokv.recipes._async.lease import TTL_S, AsyncLease, Terms, checked_lease_ttl, run_repeatable
+from nokv.recipes._async.lease import TTL_S, AsyncLease, Keeper, Terms, checked_lease_ttl, run_repeatable
 from nokv.recipes._async.retries import clean_up
 
 K = TypeVar("K")
@@ -66,7 +66,8 @@ class AsyncRegistration(Generic[K, V]):
         try:
             self._starting_pid = os.getpid()
             _, written = await run_repeatable(self._db, terms.write)
-            self._lease = AsyncLease(self._db, terms, written, restores=True)
+            self._lease = AsyncLease(self._db, terms, written, keeper := Keeper(), restores=True)
+            keeper.start(self._db, terms.ttl, written)
         except NokvError:
             raise  # a cleanup could remove the entry of the program's next attempt
         except BaseException as error:

@@ -9,6 +9,7 @@ the lease valid for SAFE_PART of the TTL, counted from the start of the last ren
 - After a crash of the control plane's leader, the oracle's clock may jump forward. The rest of a long TTL covers the
   jump. A short lease also has a *marker*: a second key that outlives the estimate even after a jump. An owner that ends
   its lease removes the marker. The next owner waits for markers (`Predecessors`), so two estimates never overlap.
+- Leases that were taken together are renewed together (`Keeper`).
 - Renewal stops when the program drops the lease object. The value then expires.
 - A lease is valid only in the process that took it.
 """
@@ -16,7 +17,7 @@ the lease valid for SAFE_PART of the TTL, counted from the start of the last ren
 import math
 import os
 import weakref
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
@@ -49,6 +50,8 @@ ROUNDING_S: Final = 0.002
 """The oracle rounds its clock and its windows to milliseconds."""
 RENEWALS: Final = 3
 """Renewals per TTL."""
+RENEWED_TOGETHER_MAX: Final = 32
+"""Leases in one transaction. It conflicts with the end of each of them, so a larger one would seldom commit."""
 COMMIT_POLL_S: Final = 0.002
 """How often a renewal checks whether the commits that lock its key have ended."""
 
@@ -157,12 +160,12 @@ class Lease:
     """A transaction whose commit makes the lease unnecessary."""
 
     def __init__(
-        self, db: Client, terms: Terms, written: Written, *, auto_renew: bool = True, restores: bool = False
+        self, db: Client, terms: Terms, written: Written, keeper: "Keeper", *, restores: bool = False
     ) -> None:
         """The lease was stored at `written`.
 
         Args:
-            auto_renew: renew it in the background.
+            keeper: renews it in the background once it is started.
             restores: write the value again if it has expired. Other owners may use the same value, see `renewer`.
         """
         # Constant
@@ -171,10 +174,11 @@ class Lease:
         self.taken_ts = written.ts
         self._renewer = Renewer(terms.key, written.ts) if restores else None
         self._now = db.expiry_clock().now
-        self._helper = helper = BlockingHelper("nokv-lease")
+        self._keeper = keeper
         self._pid = os.getpid()
 
         # Volatile
+        self._is_stopped = False
         self._since = written.since
         self._written_ts = written.ts
         """The timestamp of the last write of the key. Infinite while a write may be in flight."""
@@ -183,18 +187,16 @@ class Lease:
         self._denial = ""
         """Why renewals were refused for lack of rights since the last one that has succeeded."""
 
-        if auto_renew:
-            lease, pause_s = weakref.ref(self), written.since + terms.ttl / RENEWALS - self._now()
-            helper.start_later(pause_s, lambda: _keep(lease, terms, helper))
+        keeper.leases[terms.key] = weakref.ref(self)
 
     def __del__(self) -> None:
         if self._is_unnecessary():  # the renewal ends without a warning. A finalizer must not take the lock of `end`
-            self._helper.is_ending = True
+            self._keeper.leases.pop(self.terms.key, None)
 
     @property
     def is_held(self) -> bool:
         """Whether the lease is valid, as far as the owner knows."""
-        is_over = self._helper.is_ending or self.is_inherited or self._is_unnecessary()
+        is_over = self._is_stopped or self.is_inherited or self._is_unnecessary()
         return not is_over and self.is_recent
 
     @property
@@ -225,35 +227,43 @@ class Lease:
             NokvError: the request has failed.
         """
 
-        def write(tx: Txn) -> float | None:
-            """Returns the part of the TTL that has passed since the last write, or None if the lease is lost."""
-            found = tx.get(self.terms.key)
-            is_ours = found == self.terms.value or (found is None and self._renewer is not None)
-            if not is_ours or self._helper.is_ending:
-                return None
-            if self._renewer is not None and (age := self._renewer.foreign_age(tx)) is not None:
-                return age
-            self.terms.write(tx)
-            return 0.0
-
         self._check_process()
-        self._written_ts = math.inf  # from here on, `lock_in` adds no transaction to wait for
-        until = self._helper.now() + self.terms.ttl / RENEWALS / 2
-        while any(tx.outcome == "open" for tx in self._committing.copy()) and self._helper.now() < until:
-            if self._helper.wait_for(lambda: self._helper.is_ending, COMMIT_POLL_S):
-                break
-        age, written = run_repeatable(self._db, write)
-        if age is None:
-            raise self._give_up()
-        self._since, self._written_ts = written.since - age * self.terms.ttl, written.ts
-        self._denial = ""
+        if self._renew_all([self]):
+            raise self.lost()
 
-    def _give_up(self) -> LeaseLostError:
-        error = self.lost()
-        if not self._helper.is_ending:
-            log.warning("%s", error)
-        self.stop()
-        return error
+    @staticmethod
+    def _renew_all(leases: Sequence["Lease"]) -> int:
+        """Renew leases of one client in one transaction. Stops those that are lost, and returns their number."""
+
+        def write(tx: Txn) -> list[float | None]:
+            found = tx.get_many([lease.terms.key for lease in leases if not lease._is_stopped])
+            return [lease._write(tx, found.get(lease.terms.key)) for lease in leases]
+
+        helper = leases[0]._keeper.helper
+        until = helper.now() + leases[0].terms.ttl / RENEWALS / 2
+        for lease in leases:
+            lease._written_ts = math.inf  # from here on, `lock_in` adds no transaction to wait for
+        while any(tx.outcome == "open" for one in leases for tx in one._committing.copy()) and helper.now() < until:
+            if helper.wait_for(lambda: helper.is_ending, COMMIT_POLL_S):
+                break
+        ages, written = run_repeatable(leases[0]._db, write)
+        for lease, age in zip(leases, ages, strict=True):
+            if age is not None:
+                lease._since, lease._written_ts, lease._denial = written.since - age * lease.terms.ttl, written.ts, ""
+            elif not lease._is_stopped:
+                log.warning("%s", lease.lost())
+                lease.stop()
+        return ages.count(None)
+
+    def _write(self, tx: Txn, found: bytes | None) -> float | None:
+        """Returns the part of the TTL that has passed since the last write, or None if the lease is lost."""
+        is_ours = found == self.terms.value or (found is None and self._renewer is not None)
+        if not is_ours or self._is_stopped:
+            return None
+        if self._renewer is not None and (age := self._renewer.foreign_age(tx)) is not None:
+            return age
+        self.terms.write(tx)
+        return 0.0
 
     def lock_in(self, tx: Txn) -> bool:
         """Lock the key in a transaction that commits next, and delay renewals until it has ended.
@@ -273,8 +283,9 @@ class Lease:
     def stop(self) -> None:
         """Do not renew the lease any more, and consider it lost."""
         self._written_ts = math.inf
+        self._is_stopped = True
         if not self.is_inherited:  # the thread or task does not exist here
-            self._helper.end()
+            self._keeper.remove(self.terms.key)
 
     def end(self) -> bool:
         """Remove the value. Returns whether the lease was valid until now.
@@ -311,38 +322,67 @@ class Lease:
         if self.is_inherited:
             raise WrongThreadError(f"the lease of {printable(self.terms.key)} belongs to the process that took it")
 
-    def maintain(self) -> float:
-        """Renew or end the lease in the background. Returns the seconds until the next time."""
-        period_s = self.terms.ttl / RENEWALS
+    @staticmethod
+    def maintain(leases: Sequence["Lease"]) -> float:
+        """Renew or end leases with the same TTL in the background. Returns the seconds until the next time."""
+        period_s = leases[0].terms.ttl / RENEWALS
         try:
-            if self._is_unnecessary():
-                self.end()
-            else:
+            for lease in leases:
+                if lease._is_unnecessary():
+                    lease.end()
+            if needed := [lease for lease in leases if not lease._is_stopped]:
                 with deadline(period_s):
-                    self.renew()
-        except (ClientClosedError, LeaseLostError):
-            self.stop()
+                    Lease._renew_all(needed)
+        except ClientClosedError:
+            for lease in leases:
+                lease.stop()
         except ACCESS_ERRORS as error:
-            if not self._denial:
-                log.warning("the lease of %s cannot be renewed: %s", printable(self.terms.key), error)
-            self._denial = str(error)
-            return period_s / 10 if self.is_held else period_s
+            if not leases[0]._denial:
+                log.warning("the lease of %s cannot be renewed: %s", printable(leases[0].terms.key), error)
+            for lease in leases:
+                lease._denial = str(error)
+            return period_s / 10 if leases[0].is_held else period_s
         except NokvError as error:
-            log.info("the lease of %s was not renewed: %s", printable(self.terms.key), error)
+            log.info("the lease of %s was not renewed: %s", printable(leases[0].terms.key), error)
             return period_s / 10
         return period_s
 
 
-def _keep(reference: "weakref.ref[Lease]", terms: Terms, helper: BlockingHelper) -> None:
-    """Renew a lease as long as the program refers to it."""
-    pause_s = 0.0
-    while not helper.wait_for(lambda: helper.is_ending, pause_s):
-        lease = reference()
-        if lease is None:
-            log.warning("the lease of %s expires, because the program dropped the object", printable(terms.key))
-            return
-        pause_s = lease.maintain()
-        del lease
+class Keeper:
+    """Renews leases that were taken together with the same TTL, as long as the program refers to them."""
+
+    def __init__(self) -> None:
+        self.helper = BlockingHelper("nokv-lease")
+        self.leases: dict[bytes, weakref.ref[Lease]] = {}
+
+    def start(self, db: Client, ttl: float, written: Written) -> None:
+        """Begin the renewals. REQUIRES: all leases exist."""
+        self.helper.start_later(written.since + ttl / RENEWALS - db.expiry_clock().now(), self._run)
+
+    def remove(self, key: bytes) -> None:
+        """Do not renew the lease of a key any more."""
+        self.leases.pop(key, None)
+        if not self.leases:
+            self.helper.end()
+
+    def _run(self) -> None:
+        helper, due = self.helper, 0.0
+        while self.leases and not helper.wait_for(lambda: helper.is_ending, due - helper.now()):
+            keys, due = list(self.leases), math.inf
+            # From the last to the first: a program usually works on the first, and their ends cause conflicts.
+            for end in range(len(keys), 0, -RENEWED_TOGETHER_MAX):
+                pause_s = self._maintain(keys[max(0, end - RENEWED_TOGETHER_MAX) : end])
+                due = min(due, helper.now() + pause_s)
+
+    def _maintain(self, keys: Iterable[bytes]) -> float:
+        leases = []
+        for key in keys:
+            reference = self.leases.get(key)
+            if reference is not None and (lease := reference()) is not None:
+                leases.append(lease)
+            elif self.leases.pop(key, None) is not None:
+                log.warning("the lease of %s expires, because the program dropped the object", printable(key))
+        return Lease.maintain(leases) if leases else math.inf
 
 
 def new_token() -> int:

@@ -33,7 +33,16 @@ from nokv.client.routing.key_range import KeyRange, prefix_end
 from nokv.client.watching.blocking_watch import Watch
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import KEY_BYTES_MAX, printable
-from nokv.recipes._sync.lease import TTL_S, Lease, Predecessors, Terms, Written, checked_lease_ttl, new_token
+from nokv.recipes._sync.lease import (
+    TTL_S,
+    Lease,
+    Keeper,
+    Predecessors,
+    Terms,
+    Written,
+    checked_lease_ttl,
+    new_token,
+)
 from nokv.recipes._sync.line import Blocked, Waiter
 from nokv.recipes._sync.retries import Retries, clean_up
 from nokv.recipes.blocking_helper import BlockingHelper
@@ -189,7 +198,9 @@ class Lock:
             self._leftover = pid, resource.tried
         if taken is None:
             return None
-        lease = Lease(db, taken[0].terms, taken[1], auto_renew=self._auto_renew)
+        lease = Lease(db, taken[0].terms, taken[1], keeper := Keeper())
+        if self._auto_renew:
+            keeper.start(db, lease.terms.ttl, taken[1])
         if not lease.is_held:  # the commit took most of the ttl
             try:
                 with suppress(NokvError):

@@ -21,7 +21,7 @@ from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
 from nokv.recipes._sync.claiming import NextJobs, Undecodable
 from nokv.recipes._sync.job import Job, Jobs, add_job, decode_job
-from nokv.recipes._sync.lease import TTL_S, Lease, checked_lease_ttl
+from nokv.recipes._sync.lease import TTL_S, Lease, Keeper, checked_lease_ttl
 from nokv.recipes._sync.line import Waiter
 from nokv.recipes._sync.retries import Retries, log, transact
 from nokv.recipes.queue_layout import DeadJob, QueueKeys, RetryPolicy, job_id_at
@@ -199,11 +199,11 @@ class Queue(Iterator[Job[V]]):
         if result is None:
             raise TimeoutError(NO_JOB)
         (_token, _receipt, taken), written = result
-        jobs = Jobs[V]()
+        jobs, keeper = Jobs[V](), Keeper()
         for job in taken:
             key = keys.jobs + job.job_id
             if not isinstance(job, Undecodable):
-                lease = Lease(db, job.claim, written)
+                lease = Lease(db, job.claim, written, keeper)
                 jobs.append(
                     Job(
                         db,
@@ -221,6 +221,7 @@ class Queue(Iterator[Job[V]]):
             if not jobs and job is taken[-1]:
                 raise error from job.error
             log.warning("%s", error)
+        keeper.start(db, self._ttl, written)
         return jobs
 
     # ---- dead jobs --------------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from typing import Generic, Self, TypeVar
 from nokv.client._sync.client import Client
 from nokv.client.errors import NokvError, UnreachableError, UsageError
 from nokv.client.spaces.blocking_space import Space
-from nokv.recipes._sync.lease import TTL_S, Lease, Terms, checked_lease_ttl, run_repeatable
+from nokv.recipes._sync.lease import TTL_S, Lease, Keeper, Terms, checked_lease_ttl, run_repeatable
 from nokv.recipes._sync.retries import clean_up
 
 K = TypeVar("K")
@@ -69,7 +69,8 @@ class Registration(Generic[K, V]):
         try:
             self._starting_pid = os.getpid()
             _, written = run_repeatable(self._db, terms.write)
-            self._lease = Lease(self._db, terms, written, restores=True)
+            self._lease = Lease(self._db, terms, written, keeper := Keeper(), restores=True)
+            keeper.start(self._db, terms.ttl, written)
         except NokvError:
             raise  # a cleanup could remove the entry of the program's next attempt
         except BaseException as error:

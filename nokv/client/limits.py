@@ -126,7 +126,7 @@ def checked_seconds(name: str, seconds: object) -> float:
     if isinstance(seconds, timedelta):
         hint = ": pass .total_seconds()"
     elif isinstance(seconds, str):
-        hint = f": pass float({seconds!r})"
+        hint = f": pass a number without a unit instead of {seconds!r:.40}"
     raise TypeError(f"{name} must be a number of seconds, not {type(seconds).__name__}{hint}")
 
 

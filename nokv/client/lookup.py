@@ -1,6 +1,6 @@
 """The argument and the result of `lookup`, which reads keys, a page of a range, and the keys that the page names."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from nokv.client.results import KV
@@ -24,6 +24,11 @@ class Query(NamedTuple):
     """How the value of each pair names a key, which is read too."""
     stable: bytes = b""
     """One of `keys` that many calls read and that seldom changes. The client may hold a lease on its value."""
+
+    def without(self, keys: Container[bytes]) -> "Query":
+        """The same query, except for these keys."""
+        others = [key for key in self.keys if key not in keys]
+        return self._replace(keys=others, stable=b"" if self.stable in keys else self.stable)
 
 
 class Found(NamedTuple):

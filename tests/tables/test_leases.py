@@ -3,9 +3,13 @@
 import asyncio
 from itertools import count
 
+import pytest
+
 import nokv
 from nokv.client._async.transactions.value_leases import LEASE_MS
-from nokv.proto.frame import Kind
+from nokv.client.connections.link import Session
+from nokv.proto.control import HelloReply
+from nokv.proto.frame import VERSION, Kind
 from nokv.proto.ids import ts_of
 from tests.client.fakes.fake_cluster import FakeCluster
 from tests.client.fakes.simulation import Simulation
@@ -101,3 +105,36 @@ def test_a_commit_that_arrives_after_the_lease_is_repeated_with_the_new_definiti
             assert (await changed.check()).entries == {"a": 11, "b": 11}
 
     sim.run(scenario())
+
+
+@pytest.mark.parametrize("max_attempts", [None, 5], ids=["with guesses", "with reads"])
+def test_a_counter_beside_a_table_is_not_locked_between_two_leases(max_attempts: int | None) -> None:
+    sim, numbers = simulation(), count()
+
+    async def order(tx: nokv.AsyncTxn, table: nokv.AsyncTable, number: int) -> None:
+        await table.on(tx).insert({"id": number})
+        await tx.add(b"stock", 1)
+
+    async def order_for(db: nokv.AsyncClient, table: nokv.AsyncTable, calls: int) -> None:
+        for _ in range(calls):
+            await db.attempts(max_attempts=max_attempts).run(order, table, next(numbers))
+            await asyncio.sleep(0.01)
+
+    async def scenario() -> bytes | None:
+        async with sim.client() as db:
+            await (table := table_of(db)).create()
+            await order_for(db, table, 10)
+            sim.cluster.received.clear()
+            await order_for(db, table, 300)
+            return await db.get(b"stock")
+
+    assert sim.run(scenario()) == b"310"
+    assert sim.cluster.count(Kind.KV_PREWRITE_UPDATES) == 0
+
+
+def test_only_a_node_with_an_unknown_directory_ends_the_leases_of_a_client() -> None:
+    session, counts = Session(), []
+    for directory in (b"first", b"first", b"founded again", b"", b""):
+        session.accept(HelloReply(VERSION, 1, 1, "test", directory=directory))
+        counts.append(session.new_nodes)
+    assert counts == [1, 1, 2, 3, 4]

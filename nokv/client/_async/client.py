@@ -15,7 +15,7 @@ from typing import Concatenate, Final, Literal, NoReturn, ParamSpec, Self, TypeV
 
 from nokv.client._async.admin.access import AsyncAccess
 from nokv.client._async.admin.cluster import AsyncCluster
-from nokv.client._async.enclosing import late_start, start_enclosing
+from nokv.client._async.enclosing import start_enclosing
 from nokv.client._async.loader import AsyncLoader, LoaderParts
 from nokv.client._async.lookups import Lookups
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
@@ -836,8 +836,7 @@ class AsyncClient:
 
     async def _enter(self, name: str, timeout: float | None = None) -> CallContext:
         """Begin a call that reads or writes."""
-        if (start := late_start.get()) is not None:
-            await start()
+        await start_enclosing()
         return self._begin(name, timeout)
 
     def _begin(self, name: str, timeout: float | None = None, until: float | None = None) -> CallContext:

@@ -18,7 +18,7 @@ from typing import Concatenate, Final, Literal, NoReturn, ParamSpec, Self, TypeV
 
 from nokv.client._sync.admin.access import Access
 from nokv.client._sync.admin.cluster import Cluster
-from nokv.client._sync.enclosing import late_start, start_enclosing
+from nokv.client._sync.enclosing import start_enclosing
 from nokv.client._sync.loader import Loader, LoaderParts
 from nokv.client._sync.lookups import Lookups
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
@@ -839,8 +839,7 @@ class Client:
 
     def _enter(self, name: str, timeout: float | None = None) -> CallContext:
         """Begin a call that reads or writes."""
-        if (start := late_start.get()) is not None:
-            start()
+        start_enclosing()
         return self._begin(name, timeout)
 
     def _begin(self, name: str, timeout: float | None = None, until: float | None = None) -> CallContext:

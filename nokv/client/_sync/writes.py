@@ -254,7 +254,7 @@ class Writes:
         def request_for(epoch: RegionEpoch) -> ConditionalWriteRequest:
             return ConditionalWriteRequest(epoch, write.mutations, write.start_ts, True, conditions=conditions)
 
-        reply = self._at_once(ctx, _CONDITIONAL, write, spans, request_for, _decode_one_phase)
+        reply = self._stamped_only(ctx, _CONDITIONAL, write, spans, request_for, _decode_one_phase)
         return reply if isinstance(reply, int) else reply.commit_ts
 
     def sequence(self, ctx: CallContext, request: SequenceRequest) -> SequenceReply | None:
@@ -268,7 +268,7 @@ class Writes:
         def request_for(epoch: RegionEpoch) -> SequenceRequest:
             return replace(request, epoch=epoch, start_ts=write.start_ts)
 
-        reply = self._at_once(ctx, _SEQUENCE, write, request.spans, request_for, _decode_sequence)
+        reply = self._stamped_only(ctx, _SEQUENCE, write, request.spans, request_for, _decode_sequence)
         if isinstance(reply, int):
             return SequenceReply(reply, None) if reply else None
         return reply
@@ -348,7 +348,7 @@ class Writes:
                 return commit_ts
             raise
 
-    def _at_once(
+    def _stamped_only(
         self,
         ctx: CallContext,
         kind: int,

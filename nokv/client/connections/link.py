@@ -82,6 +82,9 @@ class Session:
         """The time from which the client may ask a node for the limits again."""
         self.handshakes = 0
         """Connections that nodes have accepted. Each new one may lead to a cluster that was founded again."""
+        self.new_nodes = 0
+        """The `handshakes` whose node had a data directory that the client did not know."""
+        self._directories: dict[int, bytes] = {}
         self._lost_nodes: dict[int, bytes] = {}
         """The stores that a recovery has given up, with the digests of their directories. If several of them run again,
         they may form the old cluster."""
@@ -106,6 +109,9 @@ class Session:
         self.limits = Limits.from_hello(reply.limits)
         self.knows_limits = True
         self.handshakes += 1
+        if not reply.directory or self._directories.get(reply.store_id) != reply.directory:
+            self._directories[reply.store_id] = reply.directory
+            self.new_nodes += 1
         return None
 
     def is_lost(self, store_id: int, directory: bytes) -> bool:

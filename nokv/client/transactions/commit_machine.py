@@ -198,7 +198,7 @@ class Stamp(Enum):
     TAKEN = "the client has taken it since the commit was called"
 
 
-class Terms(NamedTuple):
+class CommitTerms(NamedTuple):
     """What must hold at a commit, besides its reads. Otherwise the commit fails with ReadConflict."""
 
     conditions: tuple[Condition, ...] = ()
@@ -213,7 +213,7 @@ class Terms(NamedTuple):
         return self.blind or bool(self.conditions)
 
 
-NO_TERMS: Final = Terms()
+NO_TERMS: Final = CommitTerms()
 
 KeyGroup = tuple[RegionRoute, Sequence[bytes]]
 """Keys of one region."""
@@ -301,7 +301,7 @@ class CommitMachine:
         begun_s: float,
         yields: bool = False,
         reads: ReadSpans | None = None,
-        terms: Terms = NO_TERMS,
+        terms: CommitTerms = NO_TERMS,
         stamp: Stamp = Stamp.TAKEN,
     ) -> None:
         """Begin the commit of mutations of distinct keys. At least one of them must lock its key.

@@ -38,9 +38,9 @@ from nokv.client.routing.scan_range import scan_range
 from nokv.client.transactions.commit_machine import (
     NO_TERMS,
     CommitMachine,
+    CommitTerms,
     Phase,
     Stamp,
-    Terms,
     fits_one_phase,
     lock_ttl_ms,
 )
@@ -313,8 +313,7 @@ class AsyncTxn:
 
         Args:
             expected: the values that some of the keys probably have (None: no value). `run` then does not read
-                them. Its commit checks the guess, and if the guess was
-                wrong, the function runs again with real reads.
+                them. Its commit checks the guess, and after a wrong guess the function runs again with real reads.
             isolation: as for `get`.
 
         Raises:
@@ -545,10 +544,9 @@ class AsyncTxn:
     ) -> Found:
         """REQUIRES: the transaction has not written to the range."""
         written, guessed = self._buffer.written, dict[bytes, bytes | None]()
-        own = [key for key in query.keys if written(key) is not None] if len(self._buffer) else []
+        own = {key: None for key in query.keys if written(key) is not None} if len(self._buffer) else {}
         if own:
-            stable = query.stable if written(query.stable) is None else b""
-            query = query._replace(keys=[key for key in query.keys if written(key) is None], stable=stable)
+            query = query.without(own)
         if expected is not None:
             query, guessed = self._view.guess(query, expected, reads)
         found = await self._view.read(name, query, reads)
@@ -672,18 +670,20 @@ class AsyncTxn:
             for hook in parts.hooks:
                 hook.commit(view.ts, self._outcome, self._net.now() - view.begun_s)
 
-    async def _complete(self) -> Terms:
+    async def _complete(self) -> CommitTerms:
         """Do all that must precede the commit: the last writes, the check of the guesses, and the start timestamp."""
         view, buffer, terms = self._view, self._buffer, NO_TERMS
         while self._before_commit:
             await self._before_commit.pop(0)()
         if self._has_updates:
             await self._evaluate_read_updates()
+        view.add_stable_reads(as_guesses=self._has_updates and self._yields())
         reads = self._spans_to_refresh() if len(buffer) else None
         guessed = len(view.guesses)
         if guessed and len(buffer) and not self._expiry_times:
             fits_entry = fits_one_phase(len(buffer), buffer.size_bytes) and (reads is None or reads.fits_entry)
-            terms = await view.terms(buffer.keys(), () if reads is None else reads.spans, fits_entry=fits_entry)
+            spans = () if reads is None else reads.spans
+            terms = await view.terms(buffer.keys(), spans, fits_entry=fits_entry, has_updates=self._has_updates)
         elif guessed:
             await view.check_guesses()
         await view.start(prefetched=terms.blind)

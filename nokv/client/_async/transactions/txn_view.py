@@ -22,7 +22,7 @@ from nokv.client.call_context import CallContext
 from nokv.client.errors import ConflictError
 from nokv.client.hooks import Hooks
 from nokv.client.lookup import Found, Query
-from nokv.client.transactions.commit_machine import NO_TERMS, Terms
+from nokv.client.transactions.commit_machine import NO_TERMS, CommitTerms
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
@@ -70,6 +70,8 @@ class TxnView:
         """When `ts` was issued."""
         self.may_guess = False
         self.guesses: dict[bytes, _Guess] = {}
+        self._stable_reads: dict[bytes, _Guess] = {}
+        """Stable keys that were read, until `add_stable_reads` decides how the commit checks them."""
         self.wrong_guess: ConflictError | None = None
         """Why the attempt must be repeated without guesses."""
         self._known: dict[bytes, tuple[bytes | None, int | None]] = {}
@@ -108,11 +110,10 @@ class TxnView:
             NokvError: a request has failed.
         """
         known = {key: self._known[key] for key in query.keys if key in self._known}
-        found = Found(self.ts, [], {}, {})
+        found, stable = Found(self.ts, [], {}, {}), query.stable
         if query.limit or len(known) < len(query.keys):
             if known:
-                unknown = [key for key in query.keys if key not in known]
-                query = query._replace(keys=unknown, stable=b"" if query.stable in known else query.stable)
+                query = query.without(known)
             begin = partial(self.begin_call, name)
             found = await self._parts.lookups.read(begin, query, self.ts)
             self.adopt(found.ts)
@@ -124,13 +125,25 @@ class TxnView:
             if expire_ms != 0:
                 found.expiries[key] = expire_ms
         if reads is not None:
-            for key in found.values:
-                reads.add_key(key, found.expiries.get(key, 0))
+            for key, value in found.values.items():
+                if key == stable and key not in found.expiries:
+                    self._stable_reads[key] = _Guess(Condition(key, value), reads, True)
+                else:
+                    reads.add_key(key, found.expiries.get(key, 0))
             if query.limit:
                 reads.add_scan(scanned := ScannedRange(query.range, reverse=query.reverse))
                 scanned.pairs = len(found.pairs)
                 scanned.reached = found.pairs[-1].key if scanned.pairs == query.limit else None
         return found
+
+    def add_stable_reads(self, *, as_guesses: bool) -> None:
+        """Let the commit check the stable keys that were read: like other reads, or like guesses, for which a lease is
+        enough. The end of a lease can make the commit fail, so the caller must be able to repeat the transaction."""
+        for key, guess in self._stable_reads.items():
+            if as_guesses:
+                self.guesses.setdefault(key, guess)
+            elif guess.reads is not None:
+                guess.reads.add_key(key, 0)
 
     def _remember(self, found: Found) -> None:
         size_bytes = sum([100 + len(key) + len(value or b"") for key, value in found.values.items()])
@@ -156,11 +169,15 @@ class TxnView:
             if key in expected and key not in self._known and (fits or key == query.stable):
                 guess = guesses.setdefault(key, _Guess(Condition(key, expected[key]), reads, key == query.stable))
                 values[key] = guess.condition.value
-        keys = [key for key in query.keys if key not in values]
-        return query._replace(keys=keys, stable=b"" if query.stable in values else query.stable), values
+        return query.without(values), values
 
-    async def terms(self, written: Collection[bytes], spans: Iterable[Span], *, fits_entry: bool) -> Terms:
+    async def terms(
+        self, written: Collection[bytes], spans: Iterable[Span], *, fits_entry: bool, has_updates: bool
+    ) -> CommitTerms:
         """The terms on which the guesses hold for a commit. Guesses that no term can cover are checked now.
+
+        A commit with updates waits between two leases. Without a lease it would lock the keys of its updates, and
+        all other commits of these keys would queue behind it.
 
         Raises:
             ConflictError: a guess is wrong.
@@ -178,6 +195,8 @@ class TxnView:
         for key, (condition, _reads, is_stable) in guesses.items():
             if is_stable and not (is_local and route.region.covers(key)):
                 lease = self._parts.leases.use(key)
+                if lease is None and has_updates:
+                    lease = await self._parts.leases.wait_for(key, self._deadline)
                 if lease is not None and lease.value == condition.value:
                     leased[key] = lease.until
                 else:
@@ -186,7 +205,7 @@ class TxnView:
         if not is_local:
             await self.check_guesses(others)
         conditions = tuple([guesses[key].condition for key in others]) if is_local else ()
-        return Terms(conditions, min(leased.values(), default=Ts(0)), blind=is_local and not self.ts)
+        return CommitTerms(conditions, min(leased.values(), default=Ts(0)), blind=is_local and not self.ts)
 
     async def check_guesses(self, keys: Iterable[bytes] | None = None) -> None:
         """Read what was guessed, by default all of it.

@@ -4,7 +4,7 @@ While a client has the lease, its calls in other regions neither read the key no
 - A lease is a lock on the key that changes nothing and is never committed, extended or rolled back before it expires.
   So writers of all versions wait for its end, and readers ignore it. All clients share the one lock.
 - The end of a lease is a timestamp. A read that relies on the lease has a lower timestamp, and so has a commit
-  (`Terms.commit_before`). The client's clock only decides whether that is worth a try.
+  (`CommitTerms.commit_before`). The client's clock only decides whether that is worth a try.
 - A client takes a lease in the background, and only for a key that its calls need several times in a second.
 """
 
@@ -30,6 +30,8 @@ LEASE_MS: Final = 1000
 """The lifetime of a lease, for which a writer of the key may wait. It also marks the lock as a lease."""
 MARGIN_S: Final = 0.05
 """A call does not use a lease that ends sooner, because its commit would probably come too late."""
+POLL_S: Final = 0.005
+"""How often a call that waits for the next lease looks for it."""
 USES_MIN: Final = 4
 """Calls during the lifetime of one lease that make the next lease worth its requests."""
 
@@ -44,19 +46,20 @@ class ValueLease(NamedTuple):
     since: Ts
     until: Ts
     ends_s: float
-    handshakes: int
-    """A later connection may lead to a cluster that was founded again."""
+    new_nodes: int
+    """A node that the client meets later may belong to a cluster that was founded again."""
 
 
 class _Demand:
     """The calls that have needed a key in the period that ends at `ends_s`, and the lease for that period."""
 
-    __slots__ = ("ends_s", "lease", "may_ask", "own_ts", "uses")
+    __slots__ = ("ends_s", "is_asking", "lease", "may_ask", "own_ts", "uses")
 
     def __init__(self, ends_s: float, *, may_ask: bool) -> None:
         self.ends_s = ends_s
         self.may_ask = may_ask
         """Whether the client may ask for a lease before the period ends."""
+        self.is_asking = not may_ask
         self.uses = 0
         self.lease: ValueLease | None = None
         self.own_ts = Ts(0)
@@ -88,10 +91,23 @@ class ValueLeases(Forkable):
         demand.uses += 1
         if demand.may_ask and demand.uses == USES_MIN and self.is_enabled:
             self._task.wake()
-        lease = demand.lease
-        if lease is None or now >= lease.ends_s - MARGIN_S or lease.handshakes != self._sender.session.handshakes:
-            return None
-        return lease
+        return self._usable(demand.lease)
+
+    async def wait_for(self, key: bytes, deadline: float) -> ValueLease | None:
+        """Return the next lease after `use` has returned none, if it is about to come."""
+        until_s = self._net.now() + min(_LEASE_S, deadline - self._net.now()) / 2
+        while (demand := self._demands.get(key)) is not None and self.is_enabled and self._net.now() < until_s:
+            if (lease := self._usable(demand.lease)) is not None:
+                return lease
+            is_next = demand.may_ask or (demand.lease is not None and demand.lease.ends_s - MARGIN_S < until_s)
+            if not (demand.is_asking or (is_next and demand.uses >= USES_MIN)):
+                break
+            await self._net.sleep(POLL_S)
+        return None
+
+    def _usable(self, lease: ValueLease | None) -> ValueLease | None:
+        is_recent = lease is not None and self._net.now() < lease.ends_s - MARGIN_S
+        return lease if lease and is_recent and lease.new_nodes == self._sender.session.new_nodes else None
 
     async def _run(self) -> None:
         while True:
@@ -109,17 +125,19 @@ class ValueLeases(Forkable):
     async def _renew(self, key: bytes) -> None:
         """Begin the next period, with a lease if that is possible."""
         demand = self._demands[key] = _Demand(self._net.now() + _LEASE_S, may_ask=False)
-        if not self._sender.older_nodes.allows(Kind.KV_CONDITIONAL_WRITE):
-            return
-        ctx = self._context()
-        with suppress(NokvError):
-            handshakes, lock_ts = self._sender.session.handshakes, await self._lock(ctx, key, demand)
-            asked_s, since = self._net.now(), await self._reads.new_timestamp(ctx)
-            until_ms = physical_ms(lock_ts) + LEASE_MS
-            if lock_ts and not (found := await self._reads.get_version(ctx, key, since)).expire_ms:
-                left_s = (until_ms - physical_ms(since)) / 1000
-                demand.lease = ValueLease(found.value, since, ts_of(until_ms), asked_s + left_s, handshakes)
-                demand.ends_s = self._net.now() + max(0.0, left_s) + 0.002  # the lock has expired by then
+        if self._sender.older_nodes.allows(Kind.KV_CONDITIONAL_WRITE):
+            with suppress(NokvError):
+                await self._take(self._context(), key, demand)
+        demand.is_asking = False
+
+    async def _take(self, ctx: CallContext, key: bytes, demand: _Demand) -> None:
+        new_nodes, lock_ts = self._sender.session.new_nodes, await self._lock(ctx, key, demand)
+        asked_s, since = self._net.now(), await self._reads.new_timestamp(ctx)
+        until_ms = physical_ms(lock_ts) + LEASE_MS
+        if lock_ts and not (found := await self._reads.get_version(ctx, key, since)).expire_ms:
+            left_s = (until_ms - physical_ms(since)) / 1000
+            demand.lease = ValueLease(found.value, since, ts_of(until_ms), asked_s + left_s, new_nodes)
+            demand.ends_s = self._net.now() + max(0.0, left_s) + 0.002  # the lock has expired by then
 
     async def _lock(self, ctx: CallContext, key: bytes, demand: _Demand) -> Ts:
         """Write the lock of a lease, or find that of another client. Returns its start_ts. 0: a writer has the key."""

@@ -9,8 +9,10 @@ import nokv
 from nokv.client._async.transactions.value_leases import LEASE_MS
 from nokv.client.connections.link import Session
 from nokv.proto.control import HelloReply
+from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import VERSION, Kind
 from nokv.proto.ids import ts_of
+from nokv.proto.waiting.reservations import RESERVED
 from tests.client.fakes.fake_cluster import FakeCluster
 from tests.client.fakes.simulation import Simulation
 
@@ -138,3 +140,18 @@ def test_only_a_node_with_an_unknown_directory_ends_the_leases_of_a_client() -> 
         session.accept(HelloReply(VERSION, 1, 1, "test", directory=directory))
         counts.append(session.new_nodes)
     assert counts == [1, 1, 2, 3, 4]
+
+
+def test_no_lease_begins_while_a_writer_waits_for_the_definition() -> None:
+    sim = simulation()
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            await (table := table_of(db, "a")).create()
+            sim.cluster.fail_next(Kind.KV_PREWRITE, ServerIsBusy(RESERVED, key=DEFINITION))
+            for _ in range(30):
+                assert await table.find("a", 1).first() is None
+                await asyncio.sleep(0.02)
+            assert (sim.cluster.count(Kind.KV_PREWRITE), sim.cluster.locks()) == (1, 0)
+
+    sim.run(scenario())

@@ -2,6 +2,7 @@
 
 - Each batch is a transaction that also stores the position. So any program can continue after a crash, and of two
   builders only one commits a batch.
+- A change of the definition may wait for a lease. So only a batch without other writes makes the index ready.
 - A batch writes only the entries that are missing. The package documentation explains why it needs no locks.
 - A transaction cannot give a new key exactly the expiry of an existing key. So a record that expires is written again
   with all its entries, which delays its expiry by at most the duration of the commit.
@@ -43,13 +44,14 @@ async def build(
         total, records = position.records, schema.layout.records
         async for _ in db.scan(prefix=records, after=records + position.last, keys_only=True, page=10_000):
             total += 1
-    done, is_ready = 0, False
+    done, is_ready, reported = 0, False, None
     while not is_ready:
         attempts = db.attempts(timeout=BATCH_TIMEOUT_S, isolation="snapshot")
         reached, is_ready = await attempts.run(_build_batch, schema, name, db.limits)
         done = max(done, total) if reached is None else reached
-        if on_progress is not None:
-            on_progress(BuildProgress(name, done, done if is_ready else max(done, total)))
+        progress = BuildProgress(name, done, done if is_ready else max(done, total))
+        if on_progress is not None and progress != reported:
+            on_progress(reported := progress)
 
 
 async def _build_batch(tx: AsyncTxn, schema: Schema[Any, R], name: str, limits: Limits) -> tuple[int | None, bool]:
@@ -74,12 +76,13 @@ async def _build_batch(tx: AsyncTxn, schema: Schema[Any, R], name: str, limits: 
             break
     await _add_entries(tx, schema, schema.indexer(definition, name), indexers, batch)
     records = position.records + len(batch)
-    if is_last:
+    is_ready = is_last and not tx.size_bytes
+    if is_ready:
         ready = definition.with_index(name, index.in_state("ready"))
         await tx.write_many({layout.definition: ready.encode(), position_key: None})
     else:
         await tx.put(position_key, BuildPosition(next(reversed(batch)), records).encode())
-    return records, is_last
+    return records, is_ready
 
 
 async def _add_entries(

@@ -5,6 +5,7 @@ While a client has the lease, its calls in other regions neither read the key no
   So writers of all versions wait for its end, and readers ignore it. All clients share the one lock.
 - The end of a lease is a timestamp. A read that relies on the lease has a lower timestamp, and so has a commit
   (`CommitTerms.commit_before`). The client's clock only decides whether that is worth a try.
+- No new lease begins while a writer has reserved the key, so a writer waits for at most one lease.
 - A client takes a lease in the background, and only for a key that its calls need several times in a second.
 """
 
@@ -19,12 +20,13 @@ from nokv.client._async.transactions.locks import LockResolver
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_background import AsyncBackgroundTask
 from nokv.client.connections.forks import Forkable, restart_after_fork
-from nokv.client.errors import NokvError
-from nokv.proto.errors import KeyIsLocked
+from nokv.client.errors import ConflictError, NokvError
+from nokv.proto.errors import ErrorDetail, KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.proto.kv import Mutation, MutationOp, PrewriteReply, PrewriteRequest
 from nokv.proto.region import Region
+from nokv.proto.waiting.reservations import reserved_key
 
 LEASE_MS: Final = 1000
 """The lifetime of a lease, for which a writer of the key may wait. It also marks the lock as a lease."""
@@ -64,6 +66,12 @@ class _Demand:
         self.lease: ValueLease | None = None
         self.own_ts = Ts(0)
         """The start_ts of the lock, if this client has written it."""
+
+
+def _yield_to_writer(detail: ErrorDetail) -> None:
+    """A repeated request would be admitted in spite of the reservation."""
+    if key := reserved_key(detail):
+        raise ConflictError("a writer waits for the key", key=key)
 
 
 class ValueLeases(Forkable):
@@ -147,7 +155,8 @@ class ValueLeases(Forkable):
 
         while True:
             ts = await self._reads.new_timestamp(ctx)
-            reply = await self._sender.call(ctx, Kind.KV_PREWRITE, self._sender.cache.lookup, key, build, _decode)
+            locate = self._sender.cache.lookup
+            reply = await self._sender.call(ctx, Kind.KV_PREWRITE, locate, key, build, _decode, _yield_to_writer)
             if not reply.errors:
                 demand.own_ts = ts
                 return ts

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from itertools import takewhile
 
 import pytest
 from hypothesis import settings
@@ -45,6 +46,8 @@ def test_no_job_is_added_if_one_is_invalid(queue: Queue) -> None:
         queue.put_many([1, "two"])
     with pytest.raises(nokv.LimitError, match="txn_keys_max"):
         queue.put_many(range(10_001))
+    with pytest.raises(nokv.LimitError, match="18000"):
+        queue.put_many(range(9000), delay=1)
     with pytest.raises(TypeError, match="list of jobs"):
         queue.put_many("12")
     assert queue.size() == 0
@@ -80,6 +83,21 @@ def test_the_end_of_the_block_frees_the_jobs_that_were_not_begun(queue: Queue, e
         jobs[2].finish()
 
 
+@pytest.mark.parametrize("splits", SPLITS)
+def test_a_job_that_kills_its_worker_does_not_kill_its_batch(splits: tuple[bytes, ...]) -> None:
+    clock, done = ManualClock(), []
+    with MemoryClient(splits=splits, clock=clock) as db:
+        queue = Queue(db, b"queue:", nokv.Int(), ttl=60, max_attempts=2)
+        queue.put_many(range(5))
+        with suppress(nokv.TimeoutError):
+            while jobs := queue.get_many(10, timeout=0):
+                if jobs[0].value == 0:
+                    clock.advance(61)
+                else:
+                    done += finish(jobs)
+        assert (done, [dead.value for dead in queue.dead()]) == ([1, 2, 3, 4], [0])
+
+
 class QueueAsList(RuleBasedStateMachine):
     """The model has the free jobs in their order, as pairs of the value and the attempts so far."""
 
@@ -104,6 +122,7 @@ class QueueAsList(RuleBasedStateMachine):
     @rule(limit=st.integers(1, 3))
     def get(self, limit: int) -> None:
         free = [job for job in self.jobs if job[0] not in self.held][:limit]
+        free = list(takewhile(lambda job: not job[1], free)) or free[:1]
         try:
             taken = self.queue.get_many(limit, timeout=0)
         except nokv.TimeoutError:

@@ -15,6 +15,7 @@ from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
 from nokv.recipes._async.lease import TTL_S, AsyncLease, Terms
 from nokv.recipes._async.retries import Retries, clean_up, log, transact
+from nokv.recipes.arguments import checked_kind
 from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at
 
 ERROR_CHARACTERS_MAX: Final = 1000
@@ -146,7 +147,7 @@ class AsyncJob(Generic[V]):
             if not (await self._remove_at_once() or await transact(self._db, self._remove, needs_claim=True)):
                 raise self._lease.lost()
             self._is_finished = True
-        elif await self._is_ours(tx, needs_claim=True):
+        elif await self._is_ours(checked_kind("tx", tx, AsyncTxn), needs_claim=True):
             # Renewals write the claim, so it is removed later. A worker that takes the job conflicts on the count.
             await tx.delete_many((self._key, self._keys.attempts(self._id)))
             self._lease.ends_with = tx

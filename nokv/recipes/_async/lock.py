@@ -42,6 +42,7 @@ from nokv.recipes._async.lease import (
 )
 from nokv.recipes._async.line import Blocked, Waiter
 from nokv.recipes._async.retries import Retries, clean_up
+from nokv.recipes.arguments import checked_kind
 from nokv.recipes.async_helper import AsyncHelper
 from nokv.recipes.local_line import LocalLine, Place
 
@@ -113,7 +114,7 @@ class AsyncLock:
             UsageError: an argument is invalid.
         """
         # Constant
-        self._db = db
+        self._db = checked_kind("db", db, AsyncClient)
         self._keys = _Keys(checked_key(key))
         self._ttl = checked_lease_ttl(ttl)
         self._owner = owner
@@ -276,6 +277,7 @@ class AsyncLock:
             UsageError: this object does not have the lock.
             NokvError: the cluster does not answer.
         """
+        checked_kind("tx", tx, AsyncTxn)
         lease, keys = self._taken().lease, self._keys
         # Renewals change the key, so a serializable read would conflict with them. `check` protects the read instead.
         if await tx.get(keys.lock, isolation="snapshot") != lease.terms.value:

@@ -11,7 +11,7 @@ from typing import Final, Self, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.errors import CodecError, PermissionDeniedError, TimeoutError, UsageError
+from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, TimeoutError, UsageError
 from nokv.client.limits import VALUE_TTL_MS_MAX, BytesLike, as_bytes, checked_seconds
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
@@ -21,6 +21,7 @@ from nokv.recipes._async.job import AsyncJob, AsyncJobs, add_job, decode_job
 from nokv.recipes._async.lease import TTL_S, AsyncLease, Keeper, checked_lease_ttl
 from nokv.recipes._async.line import Waiter
 from nokv.recipes._async.retries import Retries, log, transact
+from nokv.recipes.arguments import checked_kind
 from nokv.recipes.queue_layout import DeadJob, QueueKeys, RetryPolicy, job_id_at
 
 KEYS_PER_JOB: Final = 8
@@ -72,7 +73,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             UsageError: an argument is invalid.
         """
         # Constant
-        self._db = db
+        self._db = checked_kind("db", db, AsyncClient)
         self._prefix = as_bytes("prefix", prefix)
         if not self._prefix:
             raise UsageError("the prefix of the queue is empty: give at least one byte")
@@ -88,7 +89,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         # Volatile
         self._numbers = count()
         self._may_enqueue = True
-        self._seems_empty = False
+        self._reads_first = False
 
     async def put(self, value: V, *, tx: AsyncTxn | None = None, delay: float = 0.0) -> None:
         """Add a job at the end. With `tx` it is added when that transaction commits.
@@ -119,7 +120,9 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
                 await add_job(tx, keys, suffix, encoded, delay_s)
 
         if tx is not None:
-            await add(tx)
+            await add(checked_kind("tx", tx, AsyncTxn))
+        elif (written := len(jobs) * (2 if delay_s else 1)) > db.limits.txn_keys_max:
+            raise LimitError("txn_keys_max", db.limits.txn_keys_max, written)
         elif jobs and (delay_s or not await self._enqueue(jobs)):
             if len(jobs) == 1 and not delay_s:
                 await db.put(keys.jobs + job_id_at(await db.now(), jobs[0][0]), jobs[0][1])
@@ -176,7 +179,8 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
     async def get_many(self, limit: int, timeout: float | None = None) -> AsyncJobs[V]:
         """Claim the next jobs that are free: at least one, and at most `limit` or 256. See `get`.
 
-        Use the list and each job in `with` blocks. A job that cannot be decoded becomes a dead job and is logged. It
+        Use the list and each job in `with` blocks. A job that is tried again comes alone, so a job that kills its
+        worker costs the others at most one attempt. A job that cannot be decoded becomes a dead job and is logged. It
         raises CodecError only if there is no other job.
 
         Raises:
@@ -190,9 +194,9 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
     async def _get(self, limit: int, timeout: float | None, *, raises_if_lost: bool) -> AsyncJobs[V]:
         db, keys = self._db, self._keys
         retries = Retries(f"waiting for a job of {printable(self._prefix)}", timeout)
-        wanted = NextJobs(db, keys, self._codec, self._ttl, self._policy, limit, seems_empty=self._seems_empty)
+        wanted = NextJobs(db, keys, self._codec, self._ttl, self._policy, limit, reads_first=self._reads_first)
         result = await Waiter(db, keys.tickets, wanted, retries).take()
-        self._seems_empty = wanted.was_empty
+        self._reads_first = wanted.was_empty or wanted.met_repeated
         if result is None:
             raise TimeoutError(NO_JOB)
         (_token, _receipt, taken), written = result

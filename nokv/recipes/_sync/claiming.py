@@ -10,7 +10,9 @@ jobs. So the time to take a job does not grow with the number of jobs.
 """
 
 import math
+from contextlib import suppress
 from functools import partial
+from itertools import takewhile
 from random import SystemRandom
 from typing import Final, Generic, NamedTuple, TypeVar
 
@@ -99,7 +101,7 @@ class NextJobs(Generic[V]):
         policy: RetryPolicy,
         limit: int,
         *,
-        seems_empty: bool,
+        reads_first: bool,
     ) -> None:
         self._db = db
         self._keys = keys
@@ -108,9 +110,11 @@ class NextJobs(Generic[V]):
         self._policy = policy
         self._limit = limit
         self._predecessors = Predecessors(db)
-        self._skips_leader = seems_empty
+        self._skips_leader = reads_first
         self.was_empty = False
         """Whether the call has found no free job at some time."""
+        self.met_repeated = False
+        """Whether a batch has ended at a job that is tried again. The leader would claim too many of the next jobs."""
         self.tried: Taken[V] | None = None
 
     def take_at_once(self) -> tuple[Taken[V], Written] | None:
@@ -125,18 +129,19 @@ class NextJobs(Generic[V]):
         if reply is None or not reply.claimed:
             self.tried, self._skips_leader = None, True
             return None
-        to_move = []
-        for job_id, raw, (attempt,) in map(astuple, reply.claimed):
-            try:
-                if attempt == b"1":
-                    taken.jobs.append(Claimed(job_id, decode_job(self._codec, raw), 1, self._terms(taken, job_id)))
+        jobs = [_Free(job_id, raw, int(attempt) - 1) for job_id, raw, (attempt,) in map(astuple, reply.claimed)]
+        batch, to_move = self._batch_of(jobs), []
+        for job in batch:
+            with suppress(ValueError):
+                if not job.attempts:
+                    value = decode_job(self._codec, job.raw)
+                    taken.jobs.append(Claimed(job.job_id, value, 1, self._terms(taken, job.job_id)))
                     continue
-            except ValueError:
-                pass
-            to_move.append(_Free(job_id, raw, int(attempt) - 1))
+            to_move.append(job)
         written = Written(since, reply.commit_ts)
-        if to_move:
-            moved, _ = run_timed(self._db, partial(self._move, taken=taken, jobs=to_move))
+        if to_move or len(batch) < len(jobs):
+            move = partial(self._move, taken=taken, jobs=to_move, surplus=jobs[len(batch) :])
+            moved, _ = run_timed(self._db, move)
             taken.jobs.extend(moved)
             written = Written(since, math.inf)
         return (taken, written) if taken.jobs else None
@@ -148,7 +153,7 @@ class NextJobs(Generic[V]):
             self.was_empty = True
             return blocked
         taken = self._new_try()
-        for job in sorted(SystemRandom().sample(free, min(len(free), self._limit))):
+        for job in self._batch_of(sorted(SystemRandom().sample(free, min(len(free), self._limit)))):
             taken.jobs.extend(self._claim(tx, taken, job))
         tx.lock(taken.receipt)
         return taken if taken.jobs else Blocked(tx.start_ts, retry_s=0.0)
@@ -162,6 +167,13 @@ class NextJobs(Generic[V]):
         for job_id in (pair.key.removeprefix(keys.claims) for pair in pairs):
             attempt = int(tx.get(keys.attempts(job_id), b"1"))
             give_back_job(tx, keys, job_id, self._terms(tried, job_id), attempt)
+
+    def _batch_of(self, jobs: list[_Free]) -> list[_Free]:
+        """The first of the jobs that a worker gets together. A job that is tried again may have killed its last worker,
+        so it comes alone."""
+        batch = list(takewhile(lambda job: not job.attempts, jobs)) or jobs[:1]
+        self.met_repeated = self._limit > 1 and any(job.attempts for job in jobs)
+        return batch
 
     def _new_try(self) -> Taken[V]:
         return Taken(b"%d" % new_token(), self._keys.new_receipt(), [])
@@ -182,10 +194,15 @@ class NextJobs(Generic[V]):
             marks.append(Mark(MutationOp.PUT, keys.markers, suffix, terms.marker_value, checked_ttl(terms.marker_ttl)))
         return Claim(self._limit, tuple(marks), (keys.claims,), (keys.markers,))
 
-    def _move(self, tx: Txn, taken: Taken[V], jobs: list[_Free]) -> list[Claimed[V] | Undecodable]:
-        """Claim jobs again that the leader has claimed, but that must first move to the end or to the dead jobs."""
-        moved: list[Claimed[V] | Undecodable] = []
-        tx.get_many([self._keys.claims + job.job_id for job in jobs])
+    def _move(
+        self, tx: Txn, taken: Taken[V], jobs: list[_Free], surplus: list[_Free]
+    ) -> list[Claimed[V] | Undecodable]:
+        """Correct the claims of the leader: `jobs` must first move to the end or to the dead jobs, and the `surplus`
+        does not belong to the batch."""
+        keys, moved = self._keys, list[Claimed[V] | Undecodable]()
+        tx.get_many([prefix + job.job_id for job in (*jobs, *surplus) for prefix in (keys.claims, keys.jobs)])
+        for job_id, _raw, attempts in surplus:
+            give_back_job(tx, keys, job_id, self._terms(taken, job_id), attempts + 1)
         for job in jobs:
             if self._terms(taken, job.job_id).remove(tx):
                 moved += self._claim(tx, taken, job)

@@ -18,6 +18,7 @@ from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
 from nokv.recipes._sync.lease import TTL_S, Lease, Terms
 from nokv.recipes._sync.retries import Retries, clean_up, log, transact
+from nokv.recipes.arguments import checked_kind
 from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at
 
 ERROR_CHARACTERS_MAX: Final = 1000
@@ -149,7 +150,7 @@ class Job(Generic[V]):
             if not (self._remove_at_once() or transact(self._db, self._remove, needs_claim=True)):
                 raise self._lease.lost()
             self._is_finished = True
-        elif self._is_ours(tx, needs_claim=True):
+        elif self._is_ours(checked_kind("tx", tx, Txn), needs_claim=True):
             # Renewals write the claim, so it is removed later. A worker that takes the job conflicts on the count.
             tx.delete_many((self._key, self._keys.attempts(self._id)))
             self._lease.ends_with = tx

@@ -45,6 +45,7 @@ from nokv.recipes._sync.lease import (
 )
 from nokv.recipes._sync.line import Blocked, Waiter
 from nokv.recipes._sync.retries import Retries, clean_up
+from nokv.recipes.arguments import checked_kind
 from nokv.recipes.blocking_helper import BlockingHelper
 from nokv.recipes.local_line import LocalLine, Place
 
@@ -116,7 +117,7 @@ class Lock:
             UsageError: an argument is invalid.
         """
         # Constant
-        self._db = db
+        self._db = checked_kind("db", db, Client)
         self._keys = _Keys(checked_key(key))
         self._ttl = checked_lease_ttl(ttl)
         self._owner = owner
@@ -279,6 +280,7 @@ class Lock:
             UsageError: this object does not have the lock.
             NokvError: the cluster does not answer.
         """
+        checked_kind("tx", tx, Txn)
         lease, keys = self._taken().lease, self._keys
         # Renewals change the key, so a serializable read would conflict with them. `check` protects the read instead.
         if tx.get(keys.lock, isolation="snapshot") != lease.terms.value:

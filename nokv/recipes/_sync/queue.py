@@ -14,7 +14,7 @@ from typing import Final, Self, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.errors import CodecError, PermissionDeniedError, TimeoutError, UsageError
+from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, TimeoutError, UsageError
 from nokv.client.limits import VALUE_TTL_MS_MAX, BytesLike, as_bytes, checked_seconds
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
@@ -24,6 +24,7 @@ from nokv.recipes._sync.job import Job, Jobs, add_job, decode_job
 from nokv.recipes._sync.lease import TTL_S, Lease, Keeper, checked_lease_ttl
 from nokv.recipes._sync.line import Waiter
 from nokv.recipes._sync.retries import Retries, log, transact
+from nokv.recipes.arguments import checked_kind
 from nokv.recipes.queue_layout import DeadJob, QueueKeys, RetryPolicy, job_id_at
 
 KEYS_PER_JOB: Final = 8
@@ -75,7 +76,7 @@ class Queue(Iterator[Job[V]]):
             UsageError: an argument is invalid.
         """
         # Constant
-        self._db = db
+        self._db = checked_kind("db", db, Client)
         self._prefix = as_bytes("prefix", prefix)
         if not self._prefix:
             raise UsageError("the prefix of the queue is empty: give at least one byte")
@@ -91,7 +92,7 @@ class Queue(Iterator[Job[V]]):
         # Volatile
         self._numbers = count()
         self._may_enqueue = True
-        self._seems_empty = False
+        self._reads_first = False
 
     def put(self, value: V, *, tx: Txn | None = None, delay: float = 0.0) -> None:
         """Add a job at the end. With `tx` it is added when that transaction commits.
@@ -122,7 +123,9 @@ class Queue(Iterator[Job[V]]):
                 add_job(tx, keys, suffix, encoded, delay_s)
 
         if tx is not None:
-            add(tx)
+            add(checked_kind("tx", tx, Txn))
+        elif (written := len(jobs) * (2 if delay_s else 1)) > db.limits.txn_keys_max:
+            raise LimitError("txn_keys_max", db.limits.txn_keys_max, written)
         elif jobs and (delay_s or not self._enqueue(jobs)):
             if len(jobs) == 1 and not delay_s:
                 db.put(keys.jobs + job_id_at(db.now(), jobs[0][0]), jobs[0][1])
@@ -179,7 +182,8 @@ class Queue(Iterator[Job[V]]):
     def get_many(self, limit: int, timeout: float | None = None) -> Jobs[V]:
         """Claim the next jobs that are free: at least one, and at most `limit` or 256. See `get`.
 
-        Use the list and each job in `with` blocks. A job that cannot be decoded becomes a dead job and is logged. It
+        Use the list and each job in `with` blocks. A job that is tried again comes alone, so a job that kills its
+        worker costs the others at most one attempt. A job that cannot be decoded becomes a dead job and is logged. It
         raises CodecError only if there is no other job.
 
         Raises:
@@ -193,9 +197,9 @@ class Queue(Iterator[Job[V]]):
     def _get(self, limit: int, timeout: float | None, *, raises_if_lost: bool) -> Jobs[V]:
         db, keys = self._db, self._keys
         retries = Retries(f"waiting for a job of {printable(self._prefix)}", timeout)
-        wanted = NextJobs(db, keys, self._codec, self._ttl, self._policy, limit, seems_empty=self._seems_empty)
+        wanted = NextJobs(db, keys, self._codec, self._ttl, self._policy, limit, reads_first=self._reads_first)
         result = Waiter(db, keys.tickets, wanted, retries).take()
-        self._seems_empty = wanted.was_empty
+        self._reads_first = wanted.was_empty or wanted.met_repeated
         if result is None:
             raise TimeoutError(NO_JOB)
         (_token, _receipt, taken), written = result

@@ -11,6 +11,10 @@ def test_the_pages_show_the_recorded_run() -> None:
         assert text == rendered(text, run), "run: python -m ops.bench.published.render"
 
 
+def test_the_recorded_run_follows_the_rules_for_published_results() -> None:
+    assert load(RESULTS).faults() == [], "run: ./run bench --publish --new"
+
+
 def test_each_block_appears_once() -> None:
     names = [name for page in PAGES for name in MARKED.findall(page.read_text(encoding="utf-8"))]
     assert sorted(names) == sorted(BLOCKS)

@@ -1,59 +1,214 @@
 """How the published results are measured, stored and rendered."""
 
+import os
+import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 
-from ops.bench.published.markdown import number
+from ops.bench.comparison.cpu_time import cpu_seconds
+from ops.bench.nokv_peer import parse_version
+from ops.bench.published import conditions, measure, render
+from ops.bench.published.markdown import number, of_part
 from ops.bench.published.measure import PartError, main, measure_part, measure_parts
+from ops.bench.published.parts import PARTS
 from ops.bench.published.render import rendered
-from ops.bench.published.run import Machine, Measurement, Run, load, save
+from ops.bench.published.run import ROOT, Machine, Measurement, Report, Run, load, save
 
 MACHINE = Machine("cpu", 2, 8, "ext4", "6.1", "3.11.2")
-EARLIER = Measurement("python -m earlier", "0123abcd", "2030-01-02", 0.0, 1.0, {})
+COMMIT = "0123abcd"
+EARLIER = Measurement("python -m earlier", COMMIT, "2030-01-02", 0.0, 1.0, [{"rounds": 3}])
 
 
 def run_with(**parts: Measurement) -> Run:
     return Run(MACHINE, parts)
 
 
-def test_a_measured_part_replaces_its_result_and_all_other_results_stay(tmp_path: Path) -> None:
-    report, results = tmp_path / "report.json", tmp_path / "results.json"
-    report.write_text('{"per_s": 5}')
-    parts = {"failing": f"json.tool {tmp_path / 'missing.json'}", "again": f"json.tool --compact {report}"}
+def measured(*reports: Report) -> Measurement:
+    return structs.replace(EARLIER, reports=list(reports))
 
-    missing = measure_parts(run_with(other=EARLIER, failing=EARLIER, again=EARLIER), parts, results, limit_s=60.0)
+
+def printing(report: str, folder: Path) -> str:
+    """The arguments of a part that prints this report."""
+    (path := folder / "report.json").write_text(report)
+    return f"json.tool --compact {path}"
+
+
+@pytest.fixture
+def good_conditions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """MACHINE has no other work, and a clean checkout of COMMIT."""
+    monkeypatch.setattr(conditions, "this_machine", lambda: MACHINE)
+    monkeypatch.setattr(conditions, "present_commit", lambda: COMMIT)
+    monkeypatch.setattr(conditions, "changed_files", list)
+    monkeypatch.setattr(conditions, "busy_cores", lambda: 0.0)
+    monkeypatch.setattr(conditions.OtherWork, "cores", lambda _self: 0.0)
+
+
+@pytest.mark.usefixtures("good_conditions")
+def test_a_measured_part_replaces_its_result_and_all_other_results_stay(tmp_path: Path) -> None:
+    results = tmp_path / "results.json"
+    parts = {"failing": f"json.tool {tmp_path / 'missing.json'}", "again": printing('{"per_s": 5}', tmp_path)}
+
+    missing = measure_parts(run_with(other=EARLIER, failing=EARLIER, again=EARLIER), parts, COMMIT, results, 60.0)
 
     assert missing == ["failing"]
-    reports = {name: part.report for name, part in load(results).parts.items()}
-    assert reports == {"other": {}, "failing": {}, "again": {"per_s": 5}}
+    reports = {name: part.reports for name, part in load(results).parts.items()}
+    assert reports == {"other": EARLIER.reports, "failing": EARLIER.reports, "again": [{"per_s": 5}] * 3}
 
 
-def test_results_of_two_machines_are_not_mixed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    save(run_with(raft=EARLIER), results := tmp_path / "results.json")
+@pytest.mark.usefixtures("good_conditions")
+@pytest.mark.parametrize(
+    ("rounds", "cores_before", "cores_during", "commit_after", "message"),
+    [
+        (2, 0.0, 0.0, COMMIT, "it has 2 rounds instead of at least 3"),
+        (3, 0.9, 0.0, COMMIT, "the machine has other work: 0.90 cores are in use"),
+        (3, 0.0, 0.5, COMMIT, "other processes used 0.5 cores"),
+        (3, 0.0, 0.0, "4567cdef", "the code has changed from commit 0123abcd to 4567cdef"),
+    ],
+)
+def test_a_part_that_breaks_a_rule_is_not_saved(
+    rounds: int,
+    cores_before: float,
+    cores_during: float,
+    commit_after: str,
+    message: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setattr(conditions, "busy_cores", lambda: cores_before)
+    monkeypatch.setattr(conditions.OtherWork, "cores", lambda _self: cores_during)
+    monkeypatch.setattr(conditions, "present_commit", iter([COMMIT, commit_after]).__next__)
+    parts, results = {"part": printing(f'{{"rounds": {rounds}}}', tmp_path)}, tmp_path / "results.json"
+
+    assert measure_parts(run_with(), parts, COMMIT, results, 60.0) == ["part"]
+    assert message in capsys.readouterr().err
+    assert not results.exists()
+
+
+@pytest.mark.usefixtures("good_conditions")
+@pytest.mark.parametrize(
+    ("condition", "value", "message"),
+    [
+        ("this_machine", structs.replace(MACHINE, cores=4), "drop them with --new"),
+        ("present_commit", "4567cdef", "has results of commit 0123abcd, but this is 4567cdef"),
+        ("changed_files", ["nokv/config.py"], "uncommitted changes: nokv/config.py"),
+    ],
+)
+def test_results_of_other_machines_or_other_code_are_not_added(
+    condition: str,
+    value: object,
+    message: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    save(run_with(idle=EARLIER), results := tmp_path / "results.json")
+    monkeypatch.setattr(conditions, condition, lambda: value)
     with pytest.raises(SystemExit):
-        main(["--output", str(results), "--parts", "raft"])
-    assert "drop them with --new" in capsys.readouterr().err
+        main(["--output", str(results), "--parts", "data", "--resume"])
+    assert message in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("good_conditions")
+@pytest.mark.parametrize(("earlier", "exit_code", "renderings"), [(PARTS, 0, 1), (["idle"], 3, 0)])
+def test_the_pages_are_written_when_all_parts_are_measured_and_missed_limits_are_printed(
+    earlier: list[str],
+    exit_code: int,
+    renderings: int,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    save(run_with(**dict.fromkeys(earlier, EARLIER)), results := tmp_path / "results.json")
+    calls: list[object] = []
+    monkeypatch.setattr(measure, "RESULTS", results)
+    monkeypatch.setattr(render, "main", calls.append)
+    monkeypatch.setattr(signal, "signal", lambda _number, _handler: None)
+    monkeypatch.setitem(PARTS, "data", printing('{"rounds": 3, "passed": false, "missed": ["too slow"]}', tmp_path))
+
+    assert main(["--parts", "data"]) == exit_code
+    assert len(calls) == renderings
+    assert "missed limit in data: too slow" in capsys.readouterr().err
+
+
+def test_a_process_that_is_not_a_descendant_counts_as_other_work() -> None:
+    program = (
+        "from ops.bench.published.conditions import OtherWork\n"
+        "import time\n"
+        "began, others = time.monotonic(), OtherWork()\n"
+        "input('.')\n"
+        "print(others.cores() * (time.monotonic() - began))"
+    )
+    with subprocess.Popen(
+        [sys.executable, "-c", program], cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as observer:
+        assert observer.stdout is not None
+        observer.stdout.read(1)
+        enough_s = cpu_seconds(os.getpid()) + 0.1
+        while cpu_seconds(os.getpid()) < enough_s:
+            pass
+        output, _ = observer.communicate(b"\n")
+    assert float(output) >= 0.08
+
+
+def test_an_installation_with_other_sources_is_recognised(tmp_path: Path) -> None:
+    (tmp_path / "nokv").mkdir()
+    (tmp_path / "nokv" / "__init__.py").touch()
+    assert "__init__.py" in conditions.other_sources(parse_version(str(tmp_path)))
+    assert conditions.other_sources(parse_version(str(ROOT))) == []
+
+
+def test_repeated_reports_give_medians_and_the_highest_counts() -> None:
+    part = measured(*({"rows": [{"per_s": per_s, "errors": n}]} for per_s, n in ((9.0, 0), (1.0, 4), (2.0, 0))))
+    assert (part.rounds, part.report) == (3, {"rows": [{"per_s": 2.0, "errors": 4}]})
+
+
+def test_a_limit_that_is_missed_in_any_round_appears_below_the_table_and_at_the_top() -> None:
+    run = run_with(part=measured({"passed": True}, {"passed": False, "missed": ["too slow"]}, {"passed": False}))
+
+    text = " ".join(of_part("part", lambda _report: "table")(run).split())
+
+    assert "table Rounds: 3. **Missed limits: too slow; at least one of those that `--help`" in text
+    assert "**Missed limits: 2.**" in rendered("<!-- results: conditions -->\n<!-- end -->", run)
+
+
+@pytest.mark.parametrize(
+    ("part", "message"),
+    [
+        (structs.replace(EARLIER, commit="4567cdef"), "different commits: 0123abcd, 4567cdef"),
+        (structs.replace(EARLIER, other_cores=8.0), "data: other processes used 8 cores"),
+        (measured({"rounds": 1}), "data: it has 1 rounds"),
+        (EARLIER, "these parts are missing: application-1, application-3, etcd-1"),
+        (EARLIER, "this branch does not contain the commit 0123abcd"),
+    ],
+)
+def test_results_that_break_a_rule_are_not_rendered(
+    part: Measurement, message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    save(run_with(idle=EARLIER, data=part), results := tmp_path / "results.json")
+    with pytest.raises(SystemExit):
+        render.main(["--input", str(results)])
+    assert message in capsys.readouterr().err
 
 
 def test_the_time_limit_ends_a_part() -> None:
     with pytest.raises(PartError, match="time limit"):
-        measure_part("timeit 'while True: pass'", timeout_s=0.2)
+        measure_part("timeit 'while True: pass'", COMMIT, timeout_s=0.2)
 
 
 def test_rendering_replaces_only_the_text_between_markers() -> None:
     page = "before\n<!-- results: conditions -->\nstale\n<!-- end -->\nafter\n"
 
-    text = rendered(page, run_with(raft=EARLIER))
+    text = rendered(page, run_with(idle=EARLIER))
 
     assert text.startswith("before\n<!-- results: conditions -->\n")
     assert text.endswith("<!-- end -->\nafter\n")
     assert "0123abcd" in text
     assert "stale" not in text
-
-
-def test_a_block_says_that_its_part_is_missing() -> None:
-    assert "do not include the part `idle`" in rendered("<!-- results: idle -->\n<!-- end -->", run_with())
 
 
 @pytest.mark.parametrize(("value", "text"), [(12_345.6, "12,300"), (99.96, "100"), (6.1234, "6.12"), (0.0, "0")])

@@ -1,3 +1,4 @@
-"""The published results: `measure` writes them to docs/performance.json, and `render` writes the tables of the
-manual from that file. `run` describes the file, `tables` shows the results, and `sizing` calculates with them.
+"""The published results: `measure` runs the `parts` and writes docs/performance.json, and `render` writes the tables of
+the manual from that file. `run` describes the file and its rules, and `conditions` observes code and machine.
+`application` and `tables` show the results, and `sizing` calculates with them.
 """

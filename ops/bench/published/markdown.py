@@ -29,23 +29,31 @@ def paragraph(text: str) -> str:
     return textwrap.fill(text, WIDTH, break_long_words=False, break_on_hyphens=False)
 
 
+def rate(report: Report, case: str, system: str) -> str:
+    """The calls per second in a comparison, and for NoKV the ratio to the other system if there is one."""
+    per_s = number(report["medians"][case][system]["per_s"])
+    ratios = report["ratios"][case].get(system) if system in ("nokv", "compiled") else None
+    return f"{per_s} ({ratios['rate']:.2f})" if ratios else per_s
+
+
+def failures(report: Report) -> str:
+    """The other system of a comparison, and the number of failed calls."""
+    errors = sum(median["errors"] for of_case in report["medians"].values() for median in of_case.values())
+    return paragraph(f"Compared with {report['about']}. Failed calls and wrong answers in all cases: {errors:,}.")
+
+
 def of_parts(names: Sequence[str], show: Callable[..., str]) -> Block:
     """The block that `show` makes of the reports of some parts."""
-
-    def block(run: Run) -> str:
-        if missing := [name for name in names if name not in run.parts]:
-            return f"The results do not include the part `{missing[0]}`."
-        return show(*(run.parts[name].report for name in names))
-
-    return block
+    return lambda run: show(*(run.parts[name].report for name in names))
 
 
 def of_part(name: str, show: Callable[[Report], str]) -> Block:
-    """The block that shows the report of one part, below the command of the part."""
+    """The block that shows the report of one part, between its command and its rounds and missed limits."""
 
     def block(run: Run) -> str:
-        text = of_parts([name], show)(run)
-        return f"{_shell(run.parts[name].command)}\n\n{text}" if name in run.parts else text
+        part = run.parts[name]
+        missed = f"**Missed limits: {'; '.join(part.missed)}.**" if part.missed else "Missed limits: none."
+        return "\n\n".join([_shell(part.command), show(part.report), paragraph(f"Rounds: {part.rounds}. {missed}")])
 
     return block
 

@@ -1,16 +1,21 @@
 """`python -m ops.bench.published.render`: writes the results in docs/performance.json into the manual.
 
-The program replaces the text between `<!-- results: NAME -->` and `<!-- end -->` with the block of that name.
+The program replaces the text between `<!-- results: NAME -->` and `<!-- end -->` with the block of that name. It
+refuses results that are incomplete, of different commits, of a commit that the branch does not contain, of a loaded
+machine, or have fewer than three rounds.
 """
 
 import argparse
 import re
+from collections.abc import Sequence
+from pathlib import Path
 from typing import Final
 
-from ops.bench.published import operation, sizing, tables
+from ops.bench.published import application, sizing, tables
+from ops.bench.published.conditions import is_in_history
 from ops.bench.published.run import RESULTS, ROOT, Run, load
 
-BLOCKS: Final = tables.BLOCKS | operation.BLOCKS | sizing.BLOCKS
+BLOCKS: Final = application.BLOCKS | tables.BLOCKS | sizing.BLOCKS
 PAGES: Final = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "operate" / "sizing.md")
 MARKED: Final = re.compile(r"^<!-- results: (\S+) -->\n.*?^<!-- end -->$", re.DOTALL | re.MULTILINE)
 
@@ -20,12 +25,17 @@ def rendered(page: str, run: Run) -> str:
     return MARKED.sub(lambda found: f"<!-- results: {found[1]} -->\n\n{BLOCKS[found[1]](run)}\n\n<!-- end -->", page)
 
 
-def main() -> None:
+def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command."""
-    argparse.ArgumentParser(description=__doc__).parse_args()
-    run = load(RESULTS)
-    for page in PAGES:
-        page.write_text(rendered(page.read_text(encoding="utf-8"), run), encoding="utf-8")
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--input", type=Path, default=RESULTS, help="default: docs/performance.json")
+    run = load(parser.parse_args(arguments).input)
+    lost = [f"this branch does not contain the commit {one}" for one in run.commits if not is_in_history(one)]
+    if faults := run.faults() + lost:
+        parser.error(f"the results must be measured again: {'; '.join(faults)}")
+    texts = {page: rendered(page.read_text(encoding="utf-8"), run) for page in PAGES}
+    for page, text in texts.items():
+        page.write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

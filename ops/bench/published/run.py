@@ -1,13 +1,24 @@
-"""The file with the published results: the machine, and the report of each program that has run on it."""
+"""The file with the published results: the machine, and the reports of each program that has run on it.
 
+Results can only be published if all parts are of one commit, each has ROUNDS_MIN rounds, and the machine had no other
+work.
+"""
+
+import statistics
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
+from ops.bench.published.parts import PARTS
+
 ROOT: Final = Path(__file__).resolve().parents[3]
 RESULTS: Final = ROOT / "docs" / "performance.json"
+ROUNDS_MIN: Final = 3
+OTHER_CORES_MAX: Final = 0.2
+"""The cores that other processes may use during a measurement. An idle machine with its services needs less."""
 
 Report = dict[str, Any]
 """The JSON object that a program prints."""
@@ -25,16 +36,55 @@ class Machine(Struct, frozen=True):
 
 
 class Measurement(Struct, frozen=True):
-    """One execution of a program. `command` contains its parameters."""
+    """The results of one program. `command` contains its parameters."""
 
     command: str
     commit: str
-    """Ends with "-dirty" if the checkout had uncommitted changes."""
     date: str
-    load_average: float
-    """Of the minute before the program: shows whether the machine had other work."""
+    other_cores: float
+    """The mean number of cores that other processes have used meanwhile."""
     took_s: float
-    report: Report
+    reports: list[Report]
+    """A single report if the program has rounds of its own, and else one report for each execution."""
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds in all reports."""
+        return sum(report.get("rounds", 1) for report in self.reports)
+
+    @property
+    def report(self) -> Report:
+        """The reports as one: medians of the measured values, and the highest of the counts, such as failed calls."""
+        verdicts = ("missed", "passed")
+        merged: Report = _merge([{key: one[key] for key in one if key not in verdicts} for one in self.reports])
+        return merged
+
+    @property
+    def missed(self) -> list[str]:
+        """The limits that were missed in any of the reports."""
+        unnamed = ["at least one of those that `--help` of the command describes"]
+        failed = [report for report in self.reports if not report.get("passed", True)]
+        return list(dict.fromkeys(line for report in failed for line in report.get("missed") or unnamed))
+
+    def faults(self) -> list[str]:
+        """The reasons why this measurement cannot be published."""
+        found = []
+        if self.rounds < ROUNDS_MIN:
+            found.append(f"it has {self.rounds} rounds instead of at least {ROUNDS_MIN}")
+        if self.other_cores > OTHER_CORES_MAX:
+            found.append(f"other processes used {self.other_cores:g} cores instead of at most {OTHER_CORES_MAX:g}")
+        return found
+
+
+def _merge(values: Sequence[Any]) -> Any:
+    first = values[0]
+    if isinstance(first, dict):
+        return {key: _merge([value[key] for value in values]) for key in first}
+    if isinstance(first, list):
+        return [_merge(column) for column in zip(*values, strict=True)]
+    if isinstance(first, float):
+        return statistics.median(values)
+    return max(values) if isinstance(first, int) else first
 
 
 class Run(Struct, frozen=True):
@@ -42,6 +92,20 @@ class Run(Struct, frozen=True):
 
     machine: Machine
     parts: dict[str, Measurement] = {}
+
+    @property
+    def commits(self) -> list[str]:
+        """The commits of all parts."""
+        return sorted({part.commit for part in self.parts.values()})
+
+    def faults(self) -> list[str]:
+        """The reasons why these results cannot be published."""
+        found = [f"{name}: {fault}" for name, part in self.parts.items() for fault in part.faults()]
+        if len(self.commits) > 1:
+            found.append(f"the results are of different commits: {', '.join(self.commits)}")
+        if missing := [name for name in PARTS if name not in self.parts]:
+            found.append(f"these parts are missing: {', '.join(missing)}")
+        return found
 
 
 def load(path: Path) -> Run:

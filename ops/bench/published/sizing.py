@@ -55,7 +55,7 @@ def ceilings(comparison: Report) -> str:
     def rate(case: str, threads: tuple[str, ...]) -> str:
         if threads == ("manifest",) and case.startswith("get"):
             return "no limit"
-        times = comparison["medians"][case]["pure"]["thread_us"]
+        times = comparison["medians"][case]["nokv"]["thread_us"]
         return about(1e6 / max(times.get(thread, 0.0) for thread in threads))
 
     return table(
@@ -64,9 +64,9 @@ def ceilings(comparison: Report) -> str:
     )
 
 
-def example(calls: Report, data: Report, idle: Report, control: Report) -> str:
+def example(comparison: Report, data: Report, idle: Report, control: Report) -> str:
     """The needs of one node of a cluster, step by step."""
-    get, put = (calls["medians"][f"{operation}-16b-8r"]["pure"]["cpu_us"] for operation in ("get", "put"))
+    get, put = (comparison["medians"][f"{operation}-16b-8r"]["nokv"]["cpu_us"] for operation in ("get", "put"))
     left = NODES - 1
     cores = {kind: (GETS_PER_S * get[kind] + PUTS_PER_S * put[kind]) / 1e6 for kind in ("worker", "router")}
     workers, routers = (ceil(used / left / CPU_SHARE) for used in cores.values())
@@ -145,8 +145,8 @@ def large_network(control: Report, data: Report) -> str:
 
 
 BLOCKS: Final[dict[str, Block]] = {
-    "sizing-ceilings": of_parts(["comparison"], ceilings),
-    "sizing-example": of_parts(["calls", "data", "idle", "control-plane"], example),
+    "sizing-ceilings": of_parts(["etcd-1"], ceilings),
+    "sizing-example": of_parts(["etcd-8", "data", "idle", "control-plane"], example),
     "sizing-regions": of_parts(["control-plane", "data", "idle"], large_cluster),
     "sizing-nodes": of_parts(["control-plane", "data"], large_network),
 }

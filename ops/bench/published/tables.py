@@ -1,119 +1,120 @@
-"""The blocks of docs/performance.md and of the README, which show the measured results."""
+"""The blocks of docs/performance.md and of the README about keys, data, regions and failures."""
 
 import statistics
 from typing import Final
 
-from ops.bench.published.markdown import Block, number, of_part, of_parts, paragraph, table
+from ops.bench.published import application
+from ops.bench.published.markdown import Block, failures, number, of_part, of_parts, rate, table
 from ops.bench.published.run import Report, Run
 
 ETCD: Final = "etcd-python"
 SYSTEMS: Final = {
-    "pure": "NoKV",
+    "nokv": "NoKV",
     "compiled": "NoKV, compiled",
     ETCD: "etcd",
     "etcd-generator": "etcd, own generator",
 }
 """The titles of the systems that a comparison can have."""
-CLIENTS: Final = {"1b-1r": "1 blocking process", "16b-1r": "16 blocking processes", "8c-1r": "8 processes x 8 tasks"}
-COMPARED: Final = {
-    f"{operation}-{suffix}": f"{operation}, {clients}"
+CLIENTS: Final = {"1b": "1 blocking process", "16b": "16 blocking processes", "8c": "8 processes x 8 tasks"}
+SINGLE_KEYS: Final = {
+    f"{operation}-{clients}-{regions}r": f"{operation}, {title}"
+    for regions in (1, 8)
     for operation in ("put", "get")
-    for suffix, clients in CLIENTS.items()
+    for clients, title in CLIENTS.items()
 }
-CALLS: Final = {
-    "put-16b-8r": "put, 16 blocking processes",
-    "get-16b-8r": "get, 16 blocking processes",
+MANY_KEYS: Final = {
     "get-many": "`get_many`, keys",
     "scan": "`scan`, keys",
     "put-many": "`put_many`, keys",
     "txn-1c-8r": "transactions of two keys in two regions",
 }
-"""COMPARED and CALLS are the titles of the cases of two parts."""
+"""SINGLE_KEYS and MANY_KEYS are the titles of the cases."""
 PROCESSES: Final = {"client": "clients", "router": "routers", "worker": "workers", "manifest": "manifests"}
 
 
 def conditions(run: Run) -> str:
-    """Commits, dates and machine."""
+    """Commit, dates and machine, and the parts that have missed limits."""
     machine = run.machine
-    return table(
-        ("commits", "date", "CPU", "memory", "file system", "Linux", "Python"),
-        [
-            (
-                ", ".join(sorted({part.commit for part in run.parts.values()})),
-                ", ".join(sorted({part.date for part in run.parts.values()})),
-                f"{machine.cores} cores, {machine.cpu}",
-                f"{machine.memory_gib} GiB",
-                machine.file_system,
-                machine.kernel,
-                machine.python,
-            )
-        ],
-    )
+    row = {
+        "commit": ", ".join(run.commits),
+        "date": ", ".join(sorted({part.date for part in run.parts.values()})),
+        "CPU": f"{machine.cores} cores, {machine.cpu}",
+        "memory": f"{machine.memory_gib} GiB",
+        "file system": machine.file_system,
+        "Linux": machine.kernel,
+        "Python": machine.python,
+        "other work, at most": f"{max(part.other_cores for part in run.parts.values()):.2f} cores",
+    }
+    missed = sum(len(part.missed) for part in run.parts.values())
+    verdict = f"**Missed limits: {missed}.** Each is named below its table." if missed else "Missed limits: none."
+    return f"{table(list(row), [list(row.values())])}\n\n{verdict}"
 
 
-# ---- the comparisons ------------------------------------------------------------------------------------------------
+# ---- the comparison with etcd ---------------------------------------------------------------------------------------
 
 
-def _systems(report: Report) -> list[str]:
-    return [system for system in SYSTEMS if all(system in of_case for of_case in report["medians"].values())]
+def _measured(report: Report, titles: dict[str, str]) -> tuple[dict[str, str], list[str]]:
+    """The cases of `titles` that a report has, and the systems that have all of them."""
+    cases = {case: title for case, title in titles.items() if case in report["medians"]}
+    return cases, [system for system in SYSTEMS if all(system in report["medians"][case] for case in cases)]
 
 
-def _rate(report: Report, case: str, system: str) -> str:
-    """Requests per second, and for NoKV the ratio to etcd if there is one."""
-    rate = number(report["medians"][case][system]["per_s"])
-    if report["base"] != ETCD or system.startswith("etcd"):
-        return rate
-    return f"{rate} ({report['ratios'][case][system]['rate']:.2f})"
+def _rates(report: Report, titles: dict[str, str]) -> str:
+    cases, systems = _measured(report, titles)
+    rows = [(title, *(rate(report, case, system) for system in systems)) for case, title in cases.items()]
+    return table(("per second", *(SYSTEMS[system] for system in systems)), rows)
 
 
-def _latency(report: Report, operation: str, system: str, percentile: str) -> str:
-    return f"{number(report['medians'][f'{operation}-1b-1r'][system][f'{percentile}_ms'])} ms"
-
-
-def _rates(report: Report, cases: dict[str, str]) -> str:
-    systems = _systems(report)
-    rows = [(title, *(_rate(report, case, system) for system in systems)) for case, title in cases.items()]
-    errors = sum(median["errors"] for of_case in report["medians"].values() for median in of_case.values())
-    about = f"Compared with {report['about']}. " if "about" in report else ""
-    note = paragraph(f"{about}Failed requests and wrong answers in all cases: {errors:,}.")
-    return f"{table(('per second', *(SYSTEMS[system] for system in systems)), rows)}\n\n{note}"
-
-
-def _cpu_times(report: Report, cases: dict[str, str]) -> str:
-    others = [system for system in _systems(report) if system in ("compiled", ETCD)]
+def _cpu_times(report: Report, titles: dict[str, str]) -> str:
+    cases, systems = _measured(report, titles)
+    summed = [system for system in systems if system != "etcd-generator"]
     rows = []
     for case, title in cases.items():
         medians = report["medians"][case]
-        thread, thread_us = max(medians["pure"]["thread_us"].items(), key=lambda thread: thread[1])
-        kinds = (number(medians["pure"]["cpu_us"][kind]) for kind in PROCESSES)
-        sums = (number(sum(medians[system]["cpu_us"].values())) for system in ("pure", *others))
+        thread, thread_us = max(medians["nokv"]["thread_us"].items(), key=lambda thread: thread[1])
+        kinds = (number(medians["nokv"]["cpu_us"][kind]) for kind in PROCESSES)
+        sums = (number(sum(medians[system]["cpu_us"].values())) for system in summed)
         rows.append((title, *kinds, f"{number(thread_us)} ({thread})", *sums))
-    sum_titles = (f"sum: {SYSTEMS[system]}" for system in ("pure", *others))
-    return table(("CPU µs", *PROCESSES.values(), "busiest thread", *sum_titles), rows)
+    return table(("CPU µs", *PROCESSES.values(), "busiest thread", *(f"sum: {SYSTEMS[one]}" for one in summed)), rows)
+
+
+def single_keys(report: Report) -> str:
+    """Rates and CPU time of puts and gets."""
+    return "\n\n".join([_rates(report, SINGLE_KEYS), _cpu_times(report, SINGLE_KEYS), failures(report)])
+
+
+def many_keys(report: Report) -> str:
+    """Rates and CPU time of the calls that only NoKV has run."""
+    return f"{_rates(report, MANY_KEYS)}\n\n{_cpu_times(report, MANY_KEYS)}"
 
 
 def latency(report: Report) -> str:
     """The time of one request at a time."""
+    _cases, systems = _measured(report, SINGLE_KEYS)
     rows = [
-        (f"{operation}, {percentile}", *(_latency(report, operation, one, percentile) for one in _systems(report)))
+        (
+            f"{operation}, {percentile}",
+            *(f"{number(report['medians'][f'{operation}-1b-1r'][one][f'{percentile}_ms'])} ms" for one in systems),
+        )
         for operation in ("put", "get")
         for percentile in ("p50", "p99")
     ]
-    return table(("latency", *(SYSTEMS[system] for system in _systems(report))), rows)
+    return table(("latency", *(SYSTEMS[system] for system in systems)), rows)
 
 
-def summary(report: Report) -> str:
-    """The main results, for the README."""
-    columns = [(operation, system) for operation in ("put", "get") for system in ("pure", ETCD)]
+def summary(one_node: Report, three_nodes: Report, one: Report, eight: Report) -> str:
+    """For the README: the rates of the application calls, and of puts and gets with one region and with eight."""
+
+    def cell(report: Report, case: str) -> str:
+        return rate(report, case, "nokv") if case in report["medians"] else ""
+
+    columns = [(report, call, regions) for call in ("put", "get") for report, regions in ((one, 1), (eight, 8))]
     rows = [
-        (
-            f"per second: {clients}",
-            *(number(report["medians"][f"{operation}-{suffix}"][system]["per_s"]) for operation, system in columns),
-        )
-        for suffix, clients in CLIENTS.items()
+        (f"three nodes, {title}", *(cell(report, f"{call}-{clients}-{regions}r") for report, call, regions in columns))
+        for clients, title in CLIENTS.items()
     ]
-    rows.append(("median latency, 1 blocking process", *(_latency(report, *column, "p50") for column in columns)))
-    return table(("", *(f"{operation}: {SYSTEMS[system]}" for operation, system in columns)), rows)
+    header = ("compared with etcd", "put, 1 region", "put, 8 regions", "get, 1 region", "get, 8 regions")
+    return f"{application.summary(one_node, three_nodes)}\n\n{table(header, rows)}"
 
 
 # ---- the other parts ------------------------------------------------------------------------------------------------
@@ -137,17 +138,6 @@ def contention(report: Report) -> str:
                 f"{number(row['slowest_s'])} s",
                 row["failures"],
             )
-            for row in report["results"]
-        ],
-    )
-
-
-def transactions(report: Report) -> str:
-    """Serializable transactions and atomic operations, each against the variant without their cost."""
-    return table(
-        ("variant", "transactions per second", "compared with", "ratio", "failed calls"),
-        [
-            (row["name"], number(row["per_s"]), number(row["base_per_s"]), f"{row['ratio']:.2f}", row["failures"])
             for row in report["results"]
         ],
     )
@@ -190,10 +180,6 @@ def watches(report: Report) -> str:
         ),
         "puts per second with one watch, as a ratio to no watch": f"{results['rate_ratio']:.2f}",
         "CPU time of the nodes for a put with one watch, as a ratio to no watch": f"{results['nodes_time_ratio']:.2f}",
-        "a change reaches 1,000 watches of one key in one client": f"{number(results['fan_out_one_client_ms'])} ms",
-        "the same in 1,000 clients": f"{number(results['fan_out_many_clients_ms'])} ms",
-        "p50 of the delay beside 100 watches that are not read, as a ratio": f"{results['stalled_delay_ratio']:.2f}",
-        "memory that the client keeps for those 100 watches": f"{number(results['kept_mib'])} MiB",
     }
     return table(("what", "result"), rows.items())
 
@@ -204,6 +190,16 @@ def crashes(report: Report) -> str:
     return table(
         ("acknowledged writes", "lost writes", "stale reads", "all regions accept writes after: median", "at most"),
         [(f"{report['acknowledged']:,}", report["lost"], report["stale"], *served)],
+    )
+
+
+def zone_loss(report: Report) -> str:
+    """Zones that fail under load."""
+    times = [loss["served_s"] for loss in report["losses"]]
+    served = f"{number(min(times), 2)} to {number(max(times), 2)} s"
+    return table(
+        ("acknowledged writes", "lost writes", "stale reads", "all regions accept writes after"),
+        [(f"{report['acknowledged']:,}", report["lost"], report["stale"], served)],
     )
 
 
@@ -218,30 +214,6 @@ def data(report: Report) -> str:
         sizes = f"{number(empty_mib)} MiB, {number(report['loaded_mib'][kind])} MiB"
         rows[f"memory of the {kind} process before and after the load"] = sizes
     return table(("what", "result"), rows.items())
-
-
-def growth(report: Report) -> str:
-    """Nodes that join a loaded cluster."""
-    rows = [
-        (
-            phase["name"],
-            f"{number(phase['seconds'])} s",
-            *(f"{number(phase[kind][name])} ms" for kind in ("gets", "puts") for name in ("p99_ms", "max_ms")),
-            f"{number(speed)} MB/s" if (speed := report["copy_mb_per_s"].get(phase["name"])) else "",
-        )
-        for phase in report["phases"]
-    ]
-    last = report["phases"][-1]["distribution"]
-    end = (
-        f"At the end, {report['megabytes']:,} MB are in {last['regions']} regions of at most "
-        f"{number(last['largest_region_mb'])} MB, and each node has {number(min(last['nodes_mb']))} to "
-        f"{number(max(last['nodes_mb']))} MB. The cluster was watched for {number(report['watched_s'])} s after the "
-        f"last join, and the last operation of the schedulers ended after {number(report['last_operation_s'])} s. "
-        f"Failed calls: {report['failed_calls']}. Lost writes: {report['lost_writes']}. "
-        f"Missed limits: {'; '.join(report['faults']) or 'none'}."
-    )
-    header = ("phase", "duration", "gets: p99", "maximum", "puts: p99", "maximum", "new nodes receive")
-    return f"{table(header, rows)}\n\n{paragraph(end)}"
 
 
 def control_plane(report: Report) -> str:
@@ -260,43 +232,21 @@ def control_plane(report: Report) -> str:
     return table(("nodes", "regions", *units), rows)
 
 
-def worker_counts(report: Report) -> str:
-    """Starts with another number of workers."""
-    return table(
-        ("workers after the restart", "ready after", "lost or wrong keys"),
-        [(start["workers"], f"{number(start['ready_s'])} s", start["wrong_keys"]) for start in report["starts"]],
-    )
-
-
-def raft(report: Report) -> str:
-    """The Raft core alone."""
-    steps = {
-        "one proposal, until three members have applied it": "proposal_us",
-        f"a batch of {report['batch']} proposals": "batch_us",
-        "one tick of an idle member": "tick_us",
-        "one heartbeat of the group, with its responses": "heartbeat_us",
-    }
-    return table(("step", "CPU time"), [(step, f"{number(report[name])} µs") for step, name in steps.items()])
-
-
 BLOCKS: Final[dict[str, Block]] = {
     "conditions": conditions,
-    "summary": of_parts(["comparison"], summary),
-    "throughput": of_part("comparison", lambda report: _rates(report, COMPARED)),
-    "latency": of_parts(["comparison"], latency),
-    "cpu-time": of_parts(["comparison"], lambda report: _cpu_times(report, COMPARED)),
-    "calls": of_part("calls", lambda report: f"{_rates(report, CALLS)}\n\n{_cpu_times(report, CALLS)}"),
+    "summary": of_parts(["application-1", "application-3", "etcd-1", "etcd-8"], summary),
+    "etcd-1": of_part("etcd-1", single_keys),
+    "latency": of_parts(["etcd-1"], latency),
+    "etcd-8": of_part("etcd-8", single_keys),
+    "many-keys": of_parts(["etcd-8"], many_keys),
     "data": of_part("data", data),
-    "growth": of_part("growth", growth),
     "control-plane": of_part("control-plane", control_plane),
     "contention": of_part("contention", contention),
-    "transactions": of_part("transactions", transactions),
     "many-regions": of_part("many-regions", many_regions),
     "idle": of_part("idle", idle),
     "watches": of_part("watches", watches),
     "crash-all": of_part("crash-all", crashes),
     "crash-one": of_part("crash-one", crashes),
-    "worker-counts": of_part("worker-counts", worker_counts),
-    "raft": of_part("raft", raft),
+    "zone-loss": of_part("zone-loss", zone_loss),
 }
 """The blocks by the names in their markers."""

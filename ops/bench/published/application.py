@@ -1,0 +1,55 @@
+"""The blocks about the calls of an application, which are compared with PostgreSQL."""
+
+from typing import Final
+
+from ops.bench.comparison.cases import APPLICATION_CALLS
+from ops.bench.published.markdown import Block, failures, number, of_part, rate, table
+from ops.bench.published.run import Report
+
+POSTGRES: Final = "postgres"
+SYSTEMS: Final = {"nokv": "NoKV", POSTGRES: "PostgreSQL"}
+CLIENTS: Final = {"8b": "blocking", "8c": "asyncio"}
+
+
+def calls(report: Report) -> str:
+    """The rates and the CPU time of all calls with one number of nodes."""
+    columns = [(f"{clients}-{_nodes(report)}n", system) for clients in CLIENTS for system in SYSTEMS]
+    titles = [f"{clients}: {system}" for clients in CLIENTS.values() for system in SYSTEMS.values()]
+    rates, times = (
+        [
+            (call, *(cell(report, f"{call}-{suffix}", system) for suffix, system in columns))
+            for call in APPLICATION_CALLS
+        ]
+        for cell in (rate, _cpu_time)
+    )
+    tables = table(("per second", *titles), rates), table(("CPU µs, clients + nodes", *titles), times)
+    return "\n\n".join([*tables, failures(report)])
+
+
+def summary(*reports: Report) -> str:
+    """The rates of NoKV with each number of nodes, for the README."""
+    rows = [
+        (
+            f"{'one node' if _nodes(report) == 1 else 'three nodes'}, {title}",
+            *(rate(report, f"{call}-{clients}-{_nodes(report)}n", "nokv") for call in APPLICATION_CALLS),
+        )
+        for report in reports
+        for clients, title in {"8b": "8 blocking processes", "8c": "8 processes x 8 tasks"}.items()
+    ]
+    return table(("compared with PostgreSQL", *APPLICATION_CALLS), rows)
+
+
+def _nodes(report: Report) -> int:
+    return int(report["cases"][0]["layout"]["nodes"])
+
+
+def _cpu_time(report: Report, case: str, system: str) -> str:
+    cpu_us = report["medians"][case][system]["cpu_us"]
+    return f"{number(cpu_us['client'])} + {number(sum(cpu_us.values()) - cpu_us['client'])}"
+
+
+BLOCKS: Final[dict[str, Block]] = {
+    "application-1": of_part("application-1", calls),
+    "application-3": of_part("application-3", calls),
+}
+"""The blocks by the names in their markers."""

@@ -1,0 +1,32 @@
+"""The parts of the published results, and the program that measures each.
+
+The parameters are chosen so that all parts together take less than 20 minutes on two slow cores.
+"""
+
+from pathlib import Path
+from typing import Final
+
+DATA: Final = Path("/tmp")
+"""`LocalCluster` keeps its data below this directory, so the comparisons do too."""
+COMPARISON: Final = f"--json --dir {DATA} --rounds 3 --seconds 1 --warmup 0.3"
+PARTS: Final = {
+    "application-1": f"ops.bench.compare_postgres --cases '*-1n' {COMPARISON}",
+    "application-3": f"ops.bench.compare_postgres --cases '*-3n' {COMPARISON}",
+    "etcd-1": f"ops.bench.compare_etcd --cases '*b-1r,put-8c-1r,get-8c-1r' {COMPARISON}",
+    # With one size of values, the cases with many keys need no clusters of their own.
+    "etcd-8": "ops.bench.compare_etcd --cases '*-16b-8r,put-8c-8r,get-8c-8r,txn-1c-8r,scan,*-many' --value 128 "
+    f"--etcd-load python {COMPARISON}",
+    "data": "ops.bench.data_costs --megabytes 100",
+    "control-plane": "tests.server.manifest.bench --json 100x2000 100x20000",
+    "idle": "ops.cluster_tests idle-cost --settle 10 --rounds 3 --seconds 2",
+    "contention": "ops.bench.contention --json --processes 16 --rounds 3 --seconds 2",
+    "many-regions": "ops.bench.many_regions --regions 8 1000 --keys 20000 --rounds 3 --seconds 1 --warmup 0.5",
+    "crash-all": "ops.cluster_tests crashes --kill all --rounds 3",
+    "crash-one": "ops.cluster_tests crashes --kill child --rounds 3",
+    "zone-loss": "ops.cluster_tests zone-loss --losses 4 --seconds 1",
+    "watches": "ops.cluster_tests watch-cost --parts puts --rounds 3 --seconds 1",
+}
+"""The arguments of `python -m` for each part, in the order of the run."""
+WITH_POSTGRES: Final = {"application-1", "application-3"}
+WITH_ETCD: Final = {"etcd-1", "etcd-8"}
+"""The parts that need these systems. Those with etcd can also measure compiled modules."""

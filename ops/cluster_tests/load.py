@@ -119,5 +119,5 @@ class CheckedLoad:
 def unequal_regions(cluster: LocalCluster, *, settle_s: float = SETTLE_S) -> list[str]:
     """Describe the regions whose replicas still differ after `settle_s` seconds."""
     addresses = {StoreId(node.store_id): node.address for node in cluster.nodes}
-    views = compare_replicas(cluster.admin, addresses, cluster.routes(), settle_s=settle_s)
+    views = compare_replicas(cluster.admin, addresses, cluster.routes(), settle_s=settle_s, reload=cluster.routes)
     return [view.describe() for view in views if not view.equal]

@@ -32,3 +32,13 @@ def test_a_replica_that_lags_is_read_again_however_long_the_first_look_takes(mon
 
 def test_a_replica_that_stays_behind_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not compare(monkeypatch, [4])
+
+
+def test_a_region_that_was_removed_meanwhile_is_not_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    def look(_admin: object, _addresses: object, route: RegionRoute) -> audit.RegionView:
+        return audit.RegionView(route.region.id, (audit.ReplicaView(StoreId(1), error="gone" * (route is removed)),))
+
+    kept, removed = RegionRoute(region(1)), RegionRoute(region(2))
+    monkeypatch.setattr(audit, "look_at_region", look)
+    views = audit.compare_replicas(None, {}, [kept, removed], reload=lambda: [kept])
+    assert [(view.region_id, view.equal) for view in views] == [(1, True)]

@@ -315,15 +315,9 @@ class Run:
         self._conclude(findings, await asyncio.to_thread(self._compare_replicas))
 
     def _compare_replicas(self) -> list[RegionView]:
-        """Compare the replicas of all regions, and again if a scheduler has changed the regions meanwhile."""
-        cluster, deadline = self._cluster, time.monotonic() + RECOVER_S
+        cluster = self._cluster
         addresses = {StoreId(node.store_id): node.address for node in cluster.nodes}
-        while True:
-            routes = cluster.routes()
-            views = compare_replicas(cluster.admin, addresses, routes)
-            unchanged = [one.region for one in routes] == [one.region for one in cluster.routes()]
-            if unchanged or time.monotonic() >= deadline:
-                return views
+        return compare_replicas(cluster.admin, addresses, cluster.routes(), settle_s=RECOVER_S, reload=cluster.routes)
 
     def _conclude(self, findings: list[Finding], views: list[RegionView]) -> None:
         report = self._report

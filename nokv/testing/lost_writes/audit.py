@@ -5,7 +5,7 @@ will answer the same.
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 
@@ -69,20 +69,25 @@ async def read_back(db: "nokv.AsyncClient", ledger: Ledger) -> list[Finding]:
 
 
 def compare_replicas(
-    admin: AdminClient, addresses: dict[StoreId, Address], routes: Sequence[RegionRoute], *, settle_s: float = SETTLE_S
+    admin: AdminClient,
+    addresses: dict[StoreId, Address],
+    routes: Sequence[RegionRoute],
+    *,
+    settle_s: float = SETTLE_S,
+    reload: Callable[[], Sequence[RegionRoute]] | None = None,
 ) -> list[RegionView]:
     """The replicas of every region. Regions whose replicas differ are read again until they are equal.
 
     The `settle_s` seconds for that begin after all regions were read once, which takes long if there are many.
+    `reload` returns the current routes, for a cluster whose schedulers may remove a replica meanwhile.
     """
     views = [look_at_region(admin, addresses, route) for route in routes]
     deadline = time.monotonic() + settle_s
     while not all(view.equal for view in views) and time.monotonic() < deadline:
         time.sleep(POLL_S)
-        views = [
-            view if view.equal else look_at_region(admin, addresses, route)
-            for view, route in zip(views, routes, strict=True)
-        ]
+        equal = {view.region_id: view for view in views if view.equal}
+        routes = routes if reload is None else reload()
+        views = [equal.get(route.region.id) or look_at_region(admin, addresses, route) for route in routes]
     return views
 
 

@@ -93,6 +93,13 @@ def test_a_transaction_from_before_the_index_runs_again(old: Users, db: MemoryCl
     assert_correct(old)
 
 
+def test_a_lookup_after_a_write_keeps_the_dependency_on_the_definition(old: Users, db: MemoryClient) -> None:
+    with pytest.raises(nokv.ConflictError), db.begin() as tx:
+        old.on(tx).insert(User(20, "late"))
+        old.on(tx).scan(end=5).first()
+        users_with(db, email=EMAIL).create()
+
+
 def test_a_program_without_the_function_or_field_can_read_but_not_write(old: Users, db: MemoryClient) -> None:
     class Older(Struct):
         id: int

@@ -606,13 +606,13 @@ class AsyncTxn:
             if key in read:
                 await self._own_value(update, self._reads)
 
+    def _refreshed_sets(self) -> tuple[ReadSet, ...]:
+        is_serializable = self._isolation == "serializable"
+        return (self._reads, self._serializable_reads) if is_serializable else (self._serializable_reads,)
+
     def _spans_to_refresh(self) -> ReadSpans | None:
         """The serializable reads. Raises LimitError."""
-        sets = (
-            (self._reads, self._serializable_reads)
-            if self._isolation == "serializable"
-            else (self._serializable_reads,)
-        )
+        sets = self._refreshed_sets()
         return read_spans(sets, self._buffer.keys()) if any(map(len, sets)) else None
 
     def _check_usable(self) -> None:
@@ -677,7 +677,8 @@ class AsyncTxn:
             await self._before_commit.pop(0)()
         if self._has_updates:
             await self._evaluate_read_updates()
-        view.add_stable_reads(as_guesses=self._has_updates and self._yields())
+        may_lease = view.may_guess or (self._has_updates and self._yields())
+        view.add_stable_reads(self._refreshed_sets() if may_lease else ())
         reads = self._spans_to_refresh() if len(buffer) else None
         guessed = len(view.guesses)
         if guessed and len(buffer) and not self._expiry_times:

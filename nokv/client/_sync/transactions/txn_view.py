@@ -9,7 +9,7 @@
   checks the guess: as a condition of its only request, by a lease, or else by reading the key after all.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -73,7 +73,7 @@ class TxnView:
         """When `ts` was issued."""
         self.may_guess = False
         self.guesses: dict[bytes, _Guess] = {}
-        self._stable_reads: dict[bytes, _Guess] = {}
+        self._stable_reads: dict[tuple[bytes, ReadSet], bytes | None] = {}
         """Stable keys that were read, until `add_stable_reads` decides how the commit checks them."""
         self.wrong_guess: ConflictError | None = None
         """Why the attempt must be repeated without guesses."""
@@ -130,7 +130,7 @@ class TxnView:
         if reads is not None:
             for key, value in found.values.items():
                 if key == stable and key not in found.expiries:
-                    self._stable_reads[key] = _Guess(Condition(key, value), reads, True)
+                    self._stable_reads[key, reads] = value
                 else:
                     reads.add_key(key, found.expiries.get(key, 0))
             if query.limit:
@@ -139,14 +139,14 @@ class TxnView:
                 scanned.reached = found.pairs[-1].key if scanned.pairs == query.limit else None
         return found
 
-    def add_stable_reads(self, *, as_guesses: bool) -> None:
-        """Let the commit check the stable keys that were read: like other reads, or like guesses, for which a lease is
-        enough. The end of a lease can make the commit fail, so the caller must be able to repeat the transaction."""
-        for key, guess in self._stable_reads.items():
-            if as_guesses:
-                self.guesses.setdefault(key, guess)
-            elif guess.reads is not None:
-                guess.reads.add_key(key, 0)
+    def add_stable_reads(self, guessed: Container[ReadSet]) -> None:
+        """Add the stable keys that were read to their sets. For the sets in `guessed`, they become guesses instead, for
+        which a lease is enough. The end of a lease can make the commit fail, so the transaction must be repeatable."""
+        for (key, reads), value in self._stable_reads.items():
+            if reads not in guessed:
+                reads.add_key(key, 0)
+            elif self.guesses.setdefault(key, _Guess(Condition(key, value), reads, True)).condition.value != value:
+                raise self.refute(key)
 
     def _remember(self, found: Found) -> None:
         size_bytes = sum([100 + len(key) + len(value or b"") for key, value in found.values.items()])

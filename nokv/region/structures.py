@@ -45,6 +45,12 @@ def structure_cut_by(key: bytes) -> Structure | None:
     return found if found is not None and found.start < key else None
 
 
+def defines_table(key: bytes) -> bool:
+    """Whether a key is the definition or the annex of a table."""
+    found = _TABLE.match(key)
+    return found is not None and key[found.end() :] in (b"", b"a")
+
+
 def most_even(shares: Mapping[bytes, float], share_min: float) -> bytes:
     """The key that divides a region most evenly, or b"" if each key leaves one part less than `share_min`.
 

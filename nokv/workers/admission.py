@@ -61,6 +61,7 @@ from nokv.proto.kv import (
     TxnHeartbeatRequest,
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region
+from nokv.region.structures import defines_table
 from nokv.workers.effects import Effects
 from nokv.workers.metrics.meter import Meter
 from nokv.workers.metrics.watchers import Watchers
@@ -474,12 +475,19 @@ def work_bytes_of(request: KvRequest) -> int:
     return keys * KEY_WORK_BYTES if keys > 1 else 0
 
 
+DEFINITION_BYTES_MAX: Final = 64 << 10
+"""The largest definition of a table that a full disk accepts. An index takes about 100 bytes."""
+
+
 def frees_space(request: KvRequest) -> bool:
     """Whether a write deletes data or ends a transaction. Such writes are accepted even when the disk is nearly
-    full."""
+    full. The drop of a table or an index begins with a change of its definition, so that counts too."""
     match request:
         case OnePhaseRequest() | PrewriteRequest():
-            return all(mutation.op == MutationOp.DELETE for mutation in request.mutations)
+            return all(
+                one.op == MutationOp.DELETE or (len(one.value) <= DEFINITION_BYTES_MAX and defines_table(one.key))
+                for one in request.mutations
+            )
         case CommitRequest() | BatchRollbackRequest() | ResolveLockRequest() | DeleteRangeRequest() | GcRequest():
             return True
         case CheckTxnStatusRequest() | TxnHeartbeatRequest():

@@ -70,6 +70,14 @@ def test_a_full_disk_accepts_deletes_that_span_regions() -> None:
     assert cluster.value(cluster.answer(cluster.get(leader, b"k"))) is None
 
 
+def test_a_full_disk_accepts_the_definition_of_a_table_but_not_its_other_keys() -> None:
+    cluster = Cluster()
+    leader = cluster.leader()
+    cluster.core(leader).set_disk(free_bytes=1, full=True)
+    keys = (b"_table/t/", b"_table/t/a", b"_table/t/m", b"_table/t/r/1")
+    assert [cluster.answer(cluster.put(leader, key, b"{}")).refused for key in keys] == [False, False, True, True]
+
+
 def test_a_store_that_cannot_write_its_log_transfers_its_leaderships() -> None:
     """A store without space for its log could not apply committed entries, so it could not even answer reads. The
     leaderships of idle regions are transferred too."""

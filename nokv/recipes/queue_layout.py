@@ -9,7 +9,8 @@
     idle-worker:...      the line of workers that wait
     intake:...           never has a value. It is the receipt of one request that adds or claims jobs
 
-A job that is tried again gets a new ID, which moves it to the end of the queue.
+A job that is tried again gets a new ID, which moves it to the end of the queue. The part after the timestamp stays,
+and programs know it as the `id` of the job.
 """
 
 import math
@@ -84,3 +85,8 @@ class DeadJob(NamedTuple, Generic[V]):
     """The stored bytes of the value."""
     attempts: int
     error: str
+
+    @property
+    def job_id(self) -> str:
+        """What `put` has returned."""
+        return self.id[TS_DIGITS:]

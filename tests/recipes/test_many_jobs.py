@@ -182,3 +182,16 @@ def test_the_claims_of_many_jobs_are_renewed_in_few_transactions() -> None:
             return commits.count
 
     assert 100 < in_virtual_time(scenario()) < 100 + 9 * 4
+
+
+def test_a_job_has_the_id_that_put_has_returned_in_all_attempts() -> None:
+    with MemoryClient() as db:
+        queue = Queue(db, b"queue:", nokv.Int(), backoff=0, max_attempts=2)
+        ids, seen = [queue.put(0), *queue.put_many([1]), db.run(lambda tx: queue.put(2, tx=tx))], []
+        for _ in range(6):
+            with suppress(OSError), queue.get(timeout=5) as job:
+                seen.append(job.id)
+                raise OSError
+        assert len(set(ids)) == 3 and seen == ids * 2 and [dead.job_id for dead in queue.dead()] == ids
+        queue.requeue(queue.dead()[0])
+        assert finish(jobs := queue.get_many(1)) == [0] and jobs[0].id == ids[0]

@@ -22,7 +22,7 @@ from nokv.recipes._async.lease import TTL_S, AsyncLease, Keeper, checked_lease_t
 from nokv.recipes._async.line import Waiter
 from nokv.recipes._async.retries import Retries, log, transact
 from nokv.recipes.arguments import checked_kind
-from nokv.recipes.queue_layout import DeadJob, QueueKeys, RetryPolicy, job_id_at
+from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, job_id_at
 
 KEYS_PER_JOB: Final = 8
 """The most keys that the claim of a job writes."""
@@ -91,8 +91,9 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         self._may_enqueue = True
         self._reads_first = False
 
-    async def put(self, value: V, *, tx: AsyncTxn | None = None, delay: float = 0.0) -> None:
-        """Add a job at the end. With `tx` it is added when that transaction commits.
+    async def put(self, value: V, *, tx: AsyncTxn | None = None, delay: float = 0.0) -> str:
+        """Add a job at the end, and return the `id` that it has in all attempts. With `tx` it is added when that
+        transaction commits.
 
         Args:
             delay: seconds after the commit before a worker can take the job.
@@ -102,10 +103,10 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             UsageError: the delay is invalid.
             NokvError: the request has failed.
         """
-        await self.put_many((value,), tx=tx, delay=delay)
+        return (await self.put_many((value,), tx=tx, delay=delay))[0]
 
-    async def put_many(self, values: Iterable[V], *, tx: AsyncTxn | None = None, delay: float = 0.0) -> None:
-        """Add all these jobs or none, in their order. See `put`.
+    async def put_many(self, values: Iterable[V], *, tx: AsyncTxn | None = None, delay: float = 0.0) -> list[str]:
+        """Add all these jobs or none, in their order, and return their ids. See `put`.
 
         Raises:
             LimitError: the jobs exceed the limits of a transaction (10,000 keys; a delayed job has two).
@@ -128,6 +129,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
                 await db.put(keys.jobs + job_id_at(await db.now(), jobs[0][0]), jobs[0][1])
             else:
                 await transact(db, add)
+        return [suffix.decode() for suffix, _encoded in jobs]
 
     async def _enqueue(self, jobs: list[tuple[bytes, bytes]]) -> bool:
         """Let the leader choose the IDs, if that is possible."""
@@ -141,7 +143,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
 
     def _new_suffix(self) -> bytes:
         # The number keeps the order within a transaction, and random bytes tell apart the jobs of several objects.
-        return b"%08x%s" % (next(self._numbers) & 0xFFFFFFFF, os.urandom(4).hex().encode())
+        return b"%08x%s" % (next(self._numbers) & 0xFFFFFFFF, os.urandom(8).hex().encode())
 
     async def size(self) -> int:
         """The number of jobs that are neither finished nor dead, including delayed ones. This reads all their keys.
@@ -261,7 +263,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         async def move(tx: AsyncTxn) -> bool:
             raw = await self._remove_dead(tx, job)
             if raw is not None:
-                await add_job(tx, self._keys, self._new_suffix(), raw)
+                await add_job(tx, self._keys, (job if isinstance(job, str) else job.id)[TS_DIGITS:].encode(), raw)
             return raw is not None
 
         return await transact(self._db, move)

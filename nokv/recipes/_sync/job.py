@@ -121,6 +121,8 @@ class Job(Generic[V]):
         self._policy = policy
         self._raises_if_lost = raises_if_lost
         self._attempts = b"%d" % attempt
+        self.id = self._id[TS_DIGITS:].decode("latin-1")
+        """What `put` has returned."""
         self.value = value
         """What was put into the queue."""
         self.attempt = attempt

@@ -25,7 +25,7 @@ from nokv.recipes._sync.lease import TTL_S, Lease, Keeper, checked_lease_ttl
 from nokv.recipes._sync.line import Waiter
 from nokv.recipes._sync.retries import Retries, log, transact
 from nokv.recipes.arguments import checked_kind
-from nokv.recipes.queue_layout import DeadJob, QueueKeys, RetryPolicy, job_id_at
+from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, job_id_at
 
 KEYS_PER_JOB: Final = 8
 """The most keys that the claim of a job writes."""
@@ -94,8 +94,9 @@ class Queue(Iterator[Job[V]]):
         self._may_enqueue = True
         self._reads_first = False
 
-    def put(self, value: V, *, tx: Txn | None = None, delay: float = 0.0) -> None:
-        """Add a job at the end. With `tx` it is added when that transaction commits.
+    def put(self, value: V, *, tx: Txn | None = None, delay: float = 0.0) -> str:
+        """Add a job at the end, and return the `id` that it has in all attempts. With `tx` it is added when that
+        transaction commits.
 
         Args:
             delay: seconds after the commit before a worker can take the job.
@@ -105,10 +106,10 @@ class Queue(Iterator[Job[V]]):
             UsageError: the delay is invalid.
             NokvError: the request has failed.
         """
-        self.put_many((value,), tx=tx, delay=delay)
+        return (self.put_many((value,), tx=tx, delay=delay))[0]
 
-    def put_many(self, values: Iterable[V], *, tx: Txn | None = None, delay: float = 0.0) -> None:
-        """Add all these jobs or none, in their order. See `put`.
+    def put_many(self, values: Iterable[V], *, tx: Txn | None = None, delay: float = 0.0) -> list[str]:
+        """Add all these jobs or none, in their order, and return their ids. See `put`.
 
         Raises:
             LimitError: the jobs exceed the limits of a transaction (10,000 keys; a delayed job has two).
@@ -131,6 +132,7 @@ class Queue(Iterator[Job[V]]):
                 db.put(keys.jobs + job_id_at(db.now(), jobs[0][0]), jobs[0][1])
             else:
                 transact(db, add)
+        return [suffix.decode() for suffix, _encoded in jobs]
 
     def _enqueue(self, jobs: list[tuple[bytes, bytes]]) -> bool:
         """Let the leader choose the IDs, if that is possible."""
@@ -144,7 +146,7 @@ class Queue(Iterator[Job[V]]):
 
     def _new_suffix(self) -> bytes:
         # The number keeps the order within a transaction, and random bytes tell apart the jobs of several objects.
-        return b"%08x%s" % (next(self._numbers) & 0xFFFFFFFF, os.urandom(4).hex().encode())
+        return b"%08x%s" % (next(self._numbers) & 0xFFFFFFFF, os.urandom(8).hex().encode())
 
     def size(self) -> int:
         """The number of jobs that are neither finished nor dead, including delayed ones. This reads all their keys.
@@ -264,7 +266,7 @@ class Queue(Iterator[Job[V]]):
         def move(tx: Txn) -> bool:
             raw = self._remove_dead(tx, job)
             if raw is not None:
-                add_job(tx, self._keys, self._new_suffix(), raw)
+                add_job(tx, self._keys, (job if isinstance(job, str) else job.id)[TS_DIGITS:].encode(), raw)
             return raw is not None
 
         return transact(self._db, move)

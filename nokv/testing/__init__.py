@@ -23,10 +23,20 @@ if TYPE_CHECKING:
     from nokv.testing.local_node import LocalNode as LocalNode
     from nokv.testing.memory.clients import AsyncMemoryClient as AsyncMemoryClient
     from nokv.testing.memory.clients import MemoryClient as MemoryClient
+    from nokv.testing.memory.clients import redirected as redirected
     from nokv.testing.memory.clock import ManualClock as ManualClock
     from nokv.testing.memory.store import MemoryStore as MemoryStore
 
-__all__ = ["AsyncMemoryClient", "Harness", "LocalCluster", "LocalNode", "ManualClock", "MemoryClient", "MemoryStore"]
+__all__ = [
+    "AsyncMemoryClient",
+    "Harness",
+    "LocalCluster",
+    "LocalNode",
+    "ManualClock",
+    "MemoryClient",
+    "MemoryStore",
+    "redirected",
+]
 
 _HOME_OF: Final = {
     "AsyncMemoryClient": "nokv.testing.memory.clients",
@@ -36,6 +46,7 @@ _HOME_OF: Final = {
     "ManualClock": "nokv.testing.memory.clock",
     "MemoryClient": "nokv.testing.memory.clients",
     "MemoryStore": "nokv.testing.memory.store",
+    "redirected": "nokv.testing.memory.clients",
 }
 
 

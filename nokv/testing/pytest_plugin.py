@@ -41,12 +41,14 @@ test uses one of the fixtures, so other tests start as fast as before. The class
 faults, for example a killed node.
 """
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
 if TYPE_CHECKING:
+    from nokv import AsyncClient, Client
     from nokv.testing.harness import Harness
     from nokv.testing.memory.clients import MemoryClient
     from nokv.testing.memory.clock import ManualClock
@@ -102,6 +104,15 @@ def nokv_memory(nokv_store: "MemoryStore") -> "Iterator[MemoryClient]":
 
     with MemoryClient(nokv_store) as client:
         yield client
+
+
+@pytest.fixture
+def nokv_redirect(nokv_store: "MemoryStore") -> "Iterator[Callable[[Client | AsyncClient], None]]":
+    """A function that lets a client of the program use `nokv_store` until the end of the test."""
+    from nokv.testing.memory.clients import redirected
+
+    with ExitStack() as stack:
+        yield lambda db: stack.enter_context(redirected(db, nokv_store))
 
 
 @pytest.fixture(scope="session")

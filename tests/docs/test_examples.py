@@ -71,7 +71,7 @@ def test_examples_of_tests_pass(node: LocalCluster, pytester: pytest.Pytester) -
     pytester.makeconftest(SHARED)
     pytester.makepyfile("\n".join(block.text for block in blocks(RUN_BY_PYTEST, "python")))
     result = pytester.runpytest_inprocess(*PLUGIN, "-p", "no:cacheprovider")
-    result.assert_outcomes(passed=6)
+    result.assert_outcomes(passed=7)
 
 
 @pytest.mark.parametrize("name", [name for name in PLAIN if any(blocks(name, "console"))])

@@ -6,7 +6,8 @@ A test with `MemoryClient` is valid for `nokv.Client`, because it is one. No soc
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from random import Random
 
 from nokv.client._async.client import AsyncClient
@@ -84,6 +85,29 @@ class AsyncMemoryClient(AsyncClient):
     def expiry_clock(self) -> ExpiryClock:
         """The clock of the store."""
         return self.store.expiry_clock
+
+
+@contextmanager
+def redirected(db: Client | AsyncClient, store: MemoryStore) -> Iterator[None]:
+    """Let a client of the program use a store in memory during the block.
+
+    The object stays the same, so this also holds for its tables, spaces and recipes, and in all modules that import it.
+
+    Raises:
+        TypeError: `db` is not a client.
+    """
+    if not isinstance(db, Client | AsyncClient):
+        raise TypeError(f"pass the program's nokv.Client or nokv.AsyncClient, not {type(db).__name__}")
+    kind = MemoryClient if isinstance(db, Client) else AsyncMemoryClient
+    twin = kind(store, timeout=db.config.timeout, hooks=db._hooks, isolation=db.config.isolation)
+    own = db.__dict__
+    twin.__dict__ = db.__dict__ = own | twin.__dict__ | {"expiry_clock": twin.expiry_clock}
+    try:
+        yield
+    finally:
+        db.__dict__ = own
+        if isinstance(twin, Client):
+            twin.close()
 
 
 def _store(store: MemoryStore | None, regions: int, splits: Sequence[bytes], clock: Callable[[], float]) -> MemoryStore:

@@ -1,0 +1,34 @@
+"""A client of a program uses a store in memory for a while, with everything that was made from it."""
+
+import pytest
+
+import nokv
+from nokv.recipes import Queue
+from nokv.testing import MemoryClient, MemoryStore, redirected
+
+URL = "nokv://127.0.0.1:1"
+
+
+def test_spaces_and_queues_follow_their_client_to_each_store() -> None:
+    with nokv.Client(URL, isolation="serializable") as db:
+        space, queue = db.space(b"n:", key=nokv.Utf8(), value=nokv.Int()), Queue(db, b"queue:", nokv.Int())
+        for store in (MemoryStore(), MemoryStore()):
+            with redirected(db, store), MemoryClient(store) as other:
+                assert (len(space), queue.size(), db.run(lambda tx: tx.isolation)) == (0, 0, "serializable")
+                space["a"] = 1
+                queue.put(2)
+                assert len(list(other.scan())) == 2
+        assert repr(db) == f"<Client {URL} not connected>"
+
+
+async def test_an_async_client_can_be_closed_while_it_is_redirected() -> None:
+    db = nokv.AsyncClient(URL)
+    for _ in range(2):
+        with redirected(db, MemoryStore()):
+            async with db:
+                assert await db.add(b"n") == 1
+
+
+def test_only_a_client_can_be_redirected() -> None:
+    with pytest.raises(TypeError, match="not str"), redirected(URL, MemoryStore()):
+        pass

@@ -87,13 +87,17 @@ if TYPE_CHECKING:
     from nokv.tables._sync.selection import Selection as Selection
     from nokv.tables._sync.table import Table as Table
     from nokv.tables.errors import IndexNotReadyError as IndexNotReadyError
+    from nokv.tables.errors import PageTokenError as PageTokenError
+    from nokv.tables.errors import RecordError as RecordError
     from nokv.tables.errors import TableError as TableError
     from nokv.tables.errors import UniqueError as UniqueError
+    from nokv.tables.indexes import Index as Index
+    from nokv.tables.records.versions import Migration as Migration
+    from nokv.tables.records.versions import Rename as Rename
     from nokv.tables.results import BuildProgress as BuildProgress
     from nokv.tables.results import CheckReport as CheckReport
     from nokv.tables.results import Difference as Difference
     from nokv.tables.results import Page as Page
-    from nokv.tables.schema import Index as Index
 
 __version__ = "0.4.0.dev0"
 
@@ -186,9 +190,10 @@ _HOMES: Final = {
     "nokv.tables._async.table": ("AsyncTable",),
     "nokv.tables._sync.selection": ("Selection",),
     "nokv.tables._sync.table": ("Table",),
-    "nokv.tables.errors": ("IndexNotReadyError", "TableError", "UniqueError"),
+    "nokv.tables.errors": ("IndexNotReadyError", "PageTokenError", "RecordError", "TableError", "UniqueError"),
     "nokv.tables.results": ("BuildProgress", "CheckReport", "Difference", "Page"),
-    "nokv.tables.schema": ("Index",),
+    "nokv.tables.indexes": ("Index",),
+    "nokv.tables.records.versions": ("Migration", "Rename"),
 }
 _HOME_OF: Final = {name: home for home, names in _HOMES.items() for name in names}
 

@@ -32,6 +32,8 @@ WORDS: Final = (
     (r"await ", ""),
     (r"`async for`", "`for`"),
     (r"Awaitable[R]", "R"),
+    (r"Awaitable[T]", "T"),
+    (r"Awaitable[Reached]", "Reached"),
     (r"Awaitable[bytes | None]", "bytes | None"),
     (r"Awaitable[float]", "float"),
     (r"Awaitable[None]", "None"),

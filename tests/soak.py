@@ -154,6 +154,7 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("cached-space", "--seconds", "15", "--keys", "2000", *seed),
             ("point-in-time", "--moments", "6", "--seconds", "12", "--kills", "1", "--keys", "2000", *seed),
             ("orders", "--seconds", "20", *seed),
+            ("orders", "--rollout", *seed),
             ("index-build", "--records", "50000", "--lookup-ratio", "0", *seed),
             ("recovery-paths",),
             ("access", "--seconds", "12"),

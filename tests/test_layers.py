@@ -299,6 +299,7 @@ PURE = [
     "tables.changes",
     "tables.comparison",
     "tables.definition",
+    "tables.indexes",
     "tables.schema",
     "tables.values",
     "node.supervision.log_relay",

@@ -24,7 +24,7 @@ from nokv.cli.common.options import NODES, prefix_option, table_option
 from nokv.cli.common.output import from_argument, in_json, key_from_argument, write_line, write_value
 from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.quantities import Duration, timeout_type
-from nokv.cli.common.questions import warn
+from nokv.cli.common.questions import warn, yes_option
 from nokv.proto.key_text import B64, HEX
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 
@@ -330,7 +330,7 @@ def _told(schema: str, count: int, file: Path | None, *, as_json: bool) -> int:
 
 @data.group()
 def table() -> None:
-    """List, show and check the tables that programs have created."""
+    """List, show, check and drop the tables that programs have created."""
 
 
 @table.command("list")
@@ -369,6 +369,23 @@ def check_tables(names: tuple[str, ...], url: str | None, timeout: float | None,
 
     with _client(url, timeout) as db, db.snapshot() as snapshot:
         return EXIT_FINE if table_reports.print_checks(db, snapshot, names, as_json=as_json) else EXIT_DEGRADED
+
+
+@table.command("drop")
+@click.argument("name")
+@click.option("--index", metavar="INDEX", help="Drop only this index.")
+@yes_option
+@_reaching
+def drop_table(name: str, index: str | None, yes: bool, url: str | None, timeout: float | None, as_json: bool) -> int:
+    """Remove the table NAME with all its records, or one of its indexes. This also works on a full disk.
+
+    After an interruption, run the command again. Exit code 3 if the table or index does not exist.
+    """
+    from nokv.cli import table_reports
+
+    with _client(url, timeout) as db:
+        table_reports.print_drop(db, name, index, yes=yes, as_json=as_json)
+    return EXIT_FINE
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""The output of `nokv table`: the tables of a snapshot, their definitions, and the results of their checks."""
+"""The output of `nokv table`: the tables of a snapshot, their definitions, and the results of checks and drops."""
 
 from collections.abc import Sequence
 
@@ -9,11 +9,14 @@ import nokv
 from nokv.access.rights import rights_of
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import emit_json, escaped, table
+from nokv.cli.common.questions import ask_to_continue
+from nokv.client._sync.space_calls import Readable
 from nokv.runtime.exit_codes import EXIT_DEGRADED
-from nokv.tables._sync.catalog import TABLES_END, definitions
+from nokv.tables._sync.catalog import TABLES_END, definitions, drop
 from nokv.tables._sync.check import check
 from nokv.tables.comparison import DIFFERENCES_MAX
-from nokv.tables.definition import TABLES, BuildPosition, Definition, Layout
+from nokv.tables.definition import TABLES, BuildPosition, Definition, Layout, checked_name
+from nokv.tables.errors import subject
 
 
 def _readable_tables(db: nokv.Client, snapshot: nokv.Snapshot) -> dict[str, Definition]:
@@ -60,6 +63,9 @@ def print_table(snapshot: nokv.Snapshot, name: str, *, as_json: bool) -> None:
     click.echo(f"table    {_with_state(name, definition.state)}")
     click.echo(f"key      {_harmless(', '.join(definition.key))}")
     click.echo(f"codec    {definition.codec}")
+    if definition.version > 1:
+        older = f", with records from version {definition.oldest} until migrate() has completed"
+        click.echo(f"version  {definition.version}{older if definition.oldest < definition.version else ''}")
     click.echo(f"records  {records:,}")
     rows = []
     for index, stored in definition.indexes.items():
@@ -86,6 +92,23 @@ def print_checks(db: nokv.Client, snapshot: nokv.Snapshot, names: Sequence[str],
     return is_fine
 
 
+def print_drop(db: nokv.Client, name: str, index: str | None, *, yes: bool, as_json: bool) -> None:
+    """Drop a table or one of its indexes after a question, and print the result."""
+    layout = Layout(name)
+    definition, dropped = (
+        _definition(db, layout),
+        subject(name, index if index is None else checked_name("an index", index)),
+    )
+    if index is not None and index not in definition.indexes:
+        raise CommandError(f"{dropped} does not exist: nokv table show {name} shows the indexes", EXIT_DEGRADED)
+    ask_to_continue(f"Drop the {dropped}{' with all its records' if index is None else ''}?", yes=yes)
+    drop(db, layout, index)
+    if as_json:
+        emit_json("nokv.table.drop.v1", {"table": name, "index": index})
+    else:
+        click.echo(f"dropped the {dropped}")
+
+
 def _print_json(report: nokv.CheckReport) -> None:
     differences = [{**structs.asdict(one), "key": repr(one.key)} for one in report.differences]
     fields = {"table": report.table, "ok": report.ok, "snapshot_ts": report.ts, "records": report.records}
@@ -101,11 +124,11 @@ def _print_text(report: nokv.CheckReport) -> None:
     for difference in report.differences:
         click.echo(_harmless(f"  {difference}"))
     for index, what in report.unchecked.items():
-        click.echo(_harmless(f'  index "{index}": not checked: {what}'))
+        click.echo(_harmless(f'  index "{index}": not checked: {what}' if index else f"  not checked: {what}"))
 
 
-def _definition(snapshot: nokv.Snapshot, layout: Layout) -> Definition:
-    raw = snapshot.get(layout.definition)
+def _definition(view: Readable, layout: Layout) -> Definition:
+    raw = view.get(layout.definition)
     if raw is None:
         raise CommandError(f'table "{layout.name}" does not exist: nokv table list shows the tables', EXIT_DEGRADED)
     return layout.decoded(raw)

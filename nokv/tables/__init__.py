@@ -7,26 +7,28 @@ Invariants
 1. A record and its index entries are written in one transaction with one ttl, so they change and expire together.
 2. Every commit of a writer depends on the stored definition: through a condition, a lease or a serializable read. So
    it maintains the indexes that the table has at its commit, or it fails. This causes no conflicts between writers.
-3. A ready index has exactly one entry for each record. An index that is being built has no entry without a record, and
+3. A ready index has exactly the entries of each record. An index that is being built has no entry without a record, and
    has the entries of all records up to the position of the build.
 4. If the old version of a record has no entry yet, its writer also writes or locks the key of that entry. So a builder
    that has read the old version conflicts with the writer. The builder skips records that have their entries, so
    a record that changes all the time makes it conflict at most once. A writer that cannot decode the old version
    locks the position of the build instead.
 5. An entry of a unique index has no primary key in its key. So two transactions that take the same value conflict.
+6. No record is written in a version below that of the table. All versions of a record have the same entries.
 
 Modules
 -------
 values       the encoding of primary keys and index values, which keeps their order
 definition   the keys of a table, and the definition that is stored in the cluster
-schema       what a program declares, and how it computes entries for a stored definition
-field_types  the types that a record type allows for a field
+schema       what a program declares, and how it reads and writes records under the stored definition
+indexes      a declared index, and the entries of a record
+records/     the stored form of records: types of fields, versions, and fields that a program does not know
 bounds       the ranges of keys that a lookup selects
 changes      the entries that a write adds and removes
 comparison   the comparison of indexes with records
 results      pages, progress and reports
 errors       the exceptions
 _async/      the calls: `table`, lookups in `selection` and `conditions`, `writes` and `expiry`, `catalog` (create,
-             drop), `builder` and `check`
+             drop), `batches` for `builder` and `migration`, and `check`
 _sync/       the same for threads, generated from _async by `ops/unasync.py`
 """

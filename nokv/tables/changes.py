@@ -6,18 +6,19 @@ Old entries are released before new entries are taken, so the records of one wri
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from nokv.client.errors import CodecError, LimitError
 from nokv.tables.definition import EXPIRING, PERMANENT
-from nokv.tables.schema import Indexer, NewRecord, Schema
+from nokv.tables.errors import ProgramError, RecordError
+from nokv.tables.indexes import BAD_RECORD, Indexer
+from nokv.tables.schema import NewRecord, Schema
 
 R = TypeVar("R")
 
-Entries = dict[str, dict[bytes, bytes]]
-"""Name of an index -> encoded primary key -> the key of the record's entry."""
+Entries = dict[str, dict[bytes, Sequence[bytes]]]
+"""Name of an index -> encoded primary key -> the keys of the record's entries."""
 
 
 class _Move(NamedTuple, Generic[R]):
-    """The keys of the entry of one record in one index, before and after the write. None: there is no entry."""
+    """The key of one entry of a record, before and after the write. None: the entry does not exist then."""
 
     indexer: Indexer[R]
     primary: bytes
@@ -37,17 +38,21 @@ class EntryPlan(Generic[R]):
     """The entries of records before and after a write."""
 
     def __init__(self, indexers: Sequence[Indexer[R]], old: Entries, new: Entries) -> None:
-        self._moves: Final = [
-            _Move(indexer, primary, old[indexer.name].get(primary), new[indexer.name].get(primary))
-            for indexer in indexers
-            for primary in {**old[indexer.name], **new[indexer.name]}
-        ]
+        self._moves: Final[list[_Move[R]]] = []
+        for indexer in indexers:
+            before, after = old[indexer.name], new[indexer.name]
+            for primary in {**before, **after}:
+                left, right = dict.fromkeys(before.get(primary, ())), dict.fromkeys(after.get(primary, ()))
+                self._moves.extend(
+                    _Move(indexer, primary, key if key in left else None, key if key in right else None)
+                    for key in left | right
+                )
 
     def keys(self) -> list[bytes]:
         """The entries whose stored values `changes` needs."""
         old = [move.old for move in self._moves if move.old is not None]
         # An entry whose key contains the primary key cannot belong to another record.
-        new = [move.new for move in self._moves if move.new is not None and move.indexer.is_unique]
+        new = [move.new for move in self._moves if move.new is not None and move.indexer.index.unique]
         return list(dict.fromkeys(old + new))
 
     def expected(self, expiring: Container[bytes]) -> dict[bytes, bytes | None]:
@@ -60,12 +65,20 @@ class EntryPlan(Generic[R]):
                 values[old] = (EXPIRING if primary in expiring else PERMANENT) + primary
         return values
 
+    def missing(self, stored: Mapping[bytes, bytes]) -> list[tuple[Indexer[R], bytes, bytes]]:
+        """The entries that old records lack in ready indexes, each after its indexer and before the primary key."""
+        return [
+            (indexer, old, primary)
+            for indexer, primary, old, _new in self._moves
+            if old is not None and not indexer.is_building and stored.get(old, b"")[1:] != primary
+        ]
+
     def changes(self, stored: Mapping[bytes, bytes], *, expires: bool) -> EntryChanges:
-        """The changes for new records that expire or do not expire.
+        """The changes for new records that expire or do not expire. REQUIRES: no entry is `missing`.
+
 
         Raises:
             UniqueError: another record has the value of a new record.
-            TableError: an old record does not have the entry that this program computes, so its entry would stay.
         """
         writes: dict[bytes, bytes | None] = {}
         locks = []
@@ -76,8 +89,6 @@ class EntryPlan(Generic[R]):
             if old is not None:
                 held = stored.get(old)
                 is_own = held is not None and held[1:] == primary
-                if not is_own and not indexer.is_building:
-                    raise indexer.mismatch(old, primary)
                 if is_own and new == old:
                     if expires or held != PERMANENT + primary:
                         writes[old] = mark + primary
@@ -99,33 +110,36 @@ class EntryPlan(Generic[R]):
 
 
 def new_entries(schema: Schema[Any, R], indexers: Sequence[Indexer[R]], records: Iterable[NewRecord[R]]) -> Entries:
-    """The entries of records to write. Raises as `Indexer.stable_entry` and `Indexer.check_kept` do."""
+    """The entries of records to write. Raises BAD_RECORD, or the error of a function of the program."""
     entries: Entries = {indexer.name: {} for indexer in indexers}
-    for primary, raw, given, stored in records:
-        again = schema.decoded(primary, raw)
+    for given, stored in records:
+        again = schema.decoded(stored.primary, stored.raw)
         for indexer in indexers:
-            entries[indexer.name][primary] = indexer.stable_entry(stored, again, primary)
-            indexer.check_kept(given, stored, primary)
+            try:
+                entries[indexer.name][stored.primary] = indexer.stable_entries(stored, again)
+            except RecordError as error:
+                if not isinstance(error.__cause__, ProgramError) or (cause := error.__cause__.__cause__) is None:
+                    raise
+                cause.add_note(str(error))  # a program may refuse records with errors of its own
+                raise cause from cause.__cause__
+            indexer.check_kept(given, stored)
+            if indexer.index.is_flat:
+                schema.check_distinct(indexer, stored)
     return entries
 
 
 def old_entries(
     schema: Schema[Any, R], indexers: Sequence[Indexer[R]], records: Mapping[bytes, bytes]
-) -> tuple[Entries, list[bytes]]:
-    """The entries of stored records, and the primary keys of the records that this program cannot decode."""
+) -> tuple[Entries, dict[str, list[bytes]]]:
+    """The entries of stored records. For each index, also the primary keys whose entries cannot be computed."""
     entries: Entries = {indexer.name: {} for indexer in indexers}
-    unreadable = []
+    unknown: dict[str, list[bytes]] = {}
     for primary, raw in records.items():
-        try:
-            record = schema.decoded(primary, raw)
-        except CodecError:
-            unreadable.append(primary)
-            continue
+        record = None
         for indexer in indexers:
             try:
-                entries[indexer.name][primary] = indexer.entry(record, primary)
-            except (CodecError, LimitError):
-                # A record that stops a build has no entry, and a write must be able to correct it.
-                if not indexer.is_building:
-                    raise
-    return entries, unreadable
+                record = record or schema.decoded(primary, raw)
+                entries[indexer.name][primary] = indexer.entries(record)
+            except BAD_RECORD:
+                unknown.setdefault(indexer.name, []).append(primary)
+    return entries, unknown

@@ -10,10 +10,9 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-from nokv.client.errors import CodecError
 from nokv.tables import values
 from nokv.tables.results import Difference, DifferenceKind
-from nokv.tables.schema import shown
+from nokv.tables.values import shown
 
 BUCKETS: Final = 1 << 16
 """Sums for each index, which take up to 7 MB."""
@@ -77,23 +76,16 @@ class Details:
         """The differences of the index whose entries have this prefix."""
         missing: list[tuple[Fact, DifferenceKind]] = [(Fact(*keys, 0), "missing") for keys in self._expected]
         for (primary, entry, _), kind in (*missing, *self._faults):
-            yield Difference(index, readable(primary), kind, repr(readable(entry[len(prefix) :])) if entry else "")
-
-
-def readable(encoded: bytes) -> object:
-    """A primary key or an index value, or its bytes if they are damaged."""
-    try:
-        return shown(encoded)
-    except CodecError:
-        return encoded
+            yield Difference(index, shown(primary), kind, repr(shown(entry[len(prefix) :])) if entry else "")
 
 
 def agrees(value: bytes, fields: Sequence[str], document: object) -> bool | None:
-    """Whether an encoded index value is that of a record that was decoded without its type.
+    """Whether an encoded index value is that of a record that was decoded without its type, in an index of 0.3, whose
+    fields the annex does not describe.
 
     None: only the type can tell, e.g. because a field has a default, or a datetime is stored as text.
     """
-    columns = values.columns_of(readable(value))
+    columns = values.columns_of(shown(value))
     if len(columns) != len(fields):
         return None
     outcome: bool | None = True

@@ -1,18 +1,20 @@
-"""What a table stores besides its records: the layout of its keys, its definition, and the positions of builds.
+"""What a table stores besides its records: the layout of its keys, its definition and annex, and positions of builds.
 
 This is a stored format, which docs/tables.md describes. A version that does not know a field or a state of a definition
-refuses the table, because it could not maintain the indexes.
+refuses the table, because it could not maintain the indexes. So a definition leaves out the fields that have their
+defaults, and whatever a client may ignore is in the annex.
 """
 
 import re
 from collections.abc import Callable, Mapping
-from typing import Final, Literal, Self
+from typing import Any, Final, Literal, NamedTuple, Self
 
 import msgspec
 from msgspec import Struct, structs
 
 from nokv.client.errors import CodecError, UsageError
-from nokv.tables.errors import TableError
+from nokv.tables.errors import RecordError, TableError
+from nokv.tables.values import shown
 
 TABLES: Final = b"_table/"
 """The prefix of all keys of all tables."""
@@ -21,26 +23,76 @@ EXPIRING: Final = b"\x01"
 """The first byte of the value of an index entry. The primary key follows. With this byte, a writer knows whether it has
 to write an entry again although the record keeps its index value."""
 
-DECODERS: Final[Mapping[str, Callable[[bytes], object]]] = {
-    "json": msgspec.json.decode,
-    "msgpack": msgspec.msgpack.decode,
+DROPPED_MAX: Final = 16
+"""Dropped indexes of one name that a table remembers."""
+DECODE_ERRORS: Final = (ValueError, RecursionError, msgspec.DecodeError)
+
+
+class Format(NamedTuple):
+    """Converts between bytes and a record without its type. `decode` raises DECODE_ERRORS."""
+
+    encode: Callable[[Any], bytes]
+    decode: Callable[[bytes], Any]
+
+
+FORMATS: Final[Mapping[str, Format]] = {
+    "json": Format(msgspec.json.encode, msgspec.json.decode),
+    "msgpack": Format(msgspec.msgpack.encode, msgspec.msgpack.decode),
 }
-"""Decode a record without its type, by the codec of the definition."""
+"""By the codec of the definition."""
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 IndexState = Literal["building", "ready", "dropping"]
 """Writers maintain an index that is building or ready. Lookups need an index that is ready."""
 CodecName = Literal["json", "msgpack", "other"]
+Constant = str | int | float | bool | None
 
 
-class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True):
+class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A stored index. Without `fields`, a function computes its values."""
 
     fields: tuple[str, ...]
     unique: bool
     version: int
     state: IndexState
+    descending: tuple[int, ...] = ()
+    """Positions of columns."""
+    each: str | bool = False
+    """The list field whose elements have entries. True: the function returns a list."""
+    where: dict[str, Constant] | bool = False
+    """The values of the records that have entries. True: a function decides."""
+
+    @property
+    def needs_function(self) -> bool:
+        """Whether only a program that declares the index can compute its entries."""
+        return not self.fields or self.where is True
+
+    @property
+    def has_one_entry(self) -> bool:
+        """Whether each record has exactly one entry."""
+        return not self.each and not self.where
+
+    @property
+    def is_flat(self) -> bool:
+        """Whether a tuple in the only field is stored as several columns, as clients of 0.3 do it."""
+        return len(self.fields) == 1 and self.has_one_entry and not self.descending
+
+    @property
+    def constants(self) -> Mapping[str, Constant]:
+        """The fields and values of `where`."""
+        return self.where if isinstance(self.where, dict) else {}
+
+    @property
+    def used_fields(self) -> dict[str, str | bool]:
+        """The fields that the index reads, each with the `each` that applies to it."""
+        return dict.fromkeys(self.constants, False) | dict.fromkeys(self.fields, self.each)
+
+    def renamed(self, name_of: Callable[[str], str]) -> Self:
+        """The same index with other names of its fields."""
+        each = name_of(self.each) if isinstance(self.each, str) else self.each
+        where = {name_of(field): value for field, value in self.constants.items()} or self.where
+        return structs.replace(self, fields=tuple(map(name_of, self.fields)), each=each, where=where)
 
     def in_state(self, state: IndexState) -> Self:
         """The same index in another state."""
@@ -48,12 +100,20 @@ class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True):
 
     def describe(self) -> str:
         """Everything but the state, for people."""
-        source = ", ".join(self.fields) or "a function"
-        return f"{'unique ' if self.unique else ''}on {source}{f', version {self.version}' if self.version else ''}"
+        fields = [f"{field} descending" if at in self.descending else field for at, field in enumerate(self.fields)]
+        where = " and ".join(f"{field} = {value!r}" for field, value in self.constants.items())
+        parts = {
+            f"{'unique ' if self.unique else ''}on {', '.join(fields) or 'a function'}": True,
+            f"descending at {list(self.descending)}": self.descending and not fields,
+            f"for each element{f' of {self.each}' if fields else ''}": self.each,
+            f"where {where or 'a function is true'}": self.where,
+            f"version {self.version}": self.version,
+        }
+        return ", ".join(text for text, applies in parts.items() if applies)
 
 
-class Definition(Struct, frozen=True, forbid_unknown_fields=True):
-    """A stored table. `key`: the fields of the primary key."""
+class Definition(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A stored table. `key`: the fields of the primary key. All fields have the names of the table's `version`."""
 
     key: tuple[str, ...]
     codec: CodecName
@@ -61,6 +121,10 @@ class Definition(Struct, frozen=True, forbid_unknown_fields=True):
     state: Literal["ready", "dropping"]
     created_ts: int
     """When the table or its newest index was created. It shows writers that an index was dropped and created again."""
+    version: int = 1
+    """No program writes a record of an older version."""
+    oldest: int = 1
+    """No record has an older version."""
 
     def with_index(self, name: str, index: IndexDefinition | None) -> Self:
         """The definition with this index, or without an index of this name."""
@@ -72,8 +136,42 @@ class Definition(Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.json.encode(self)
 
 
+class StoredField(Struct, frozen=True, omit_defaults=True):
+    """A field of the primary key or of an index, in the record type of the program that has added it."""
+
+    types: tuple[str, ...] = ()
+    """The declared types, by the names of `values.type_name`."""
+    read_as: str = ""
+    """The class to convert the stored value to, or "stored". Empty: only the record type can read the field."""
+    defaults: dict[int, Any] = {}
+    """The value of a missing step of the field's path, by its position."""
+
+
+class Annex(Struct, frozen=True, omit_defaults=True):
+    """What a table knows beyond its definition. It changes only together with the definition."""
+
+    fields: dict[str, StoredField] = {}
+    dropped: dict[str, list[IndexDefinition]] = {}
+    """The indexes that `create` does not add again, by their names."""
+
+    def after_drop(self, name: str, index: IndexDefinition) -> Self:
+        """The annex that remembers the drop of an index."""
+        others = [other for other in self.dropped.get(name, ()) if other != index]
+        return structs.replace(self, dropped=self.dropped | {name: [*others, index][-DROPPED_MAX:]})
+
+    def for_fields_of(self, definition: Definition) -> Self:
+        """The annex without the fields that the definition does not use."""
+        indexes = [index for index in definition.indexes.values() if index.state != "dropping"]
+        used = {*definition.key, *(field for index in indexes for field in index.used_fields)}
+        return structs.replace(self, fields={name: field for name, field in self.fields.items() if name in used})
+
+    def encode(self) -> bytes:
+        """The stored bytes."""
+        return msgspec.json.encode(self)
+
+
 class BuildPosition(Struct, frozen=True):
-    """How far an index is built: up to the encoded primary key `last`, which is the record number `records`."""
+    """How far a build or migration is: up to the encoded primary key `last`, which is the record number `records`."""
 
     last: bytes = b""
     records: int = 0
@@ -84,7 +182,7 @@ class BuildPosition(Struct, frozen=True):
         try:
             return cls() if raw is None else msgspec.json.decode(raw, type=cls)
         except msgspec.DecodeError as error:
-            raise CodecError(f"the position of the build of an index cannot be read: {error}") from error
+            raise CodecError(f"the position of a build or migration cannot be read: {error}") from error
 
     def encode(self) -> bytes:
         """The stored bytes."""
@@ -100,6 +198,9 @@ class Layout:
         """The key of the definition, and the prefix of all other keys."""
         self.records: Final = self.definition + b"r/"
         """The prefix of the records."""
+        self.annex: Final = self.definition + b"a"
+        self.migration: Final = self.definition + b"m"
+        """The key of the BuildPosition of `migrate`."""
 
     def entries(self, index: str) -> bytes:
         """The prefix of the entries of an index."""
@@ -116,6 +217,17 @@ class Layout:
         except msgspec.DecodeError as error:
             text = f"has a definition that this version of NoKV cannot read ({error}): upgrade the client"
             raise TableError(text, table=self.name) from error
+
+    def decoded_annex(self, raw: bytes | None) -> Annex:
+        """The annex in stored bytes. Tables of 0.3 have none. Raises TableError."""
+        try:
+            return Annex() if raw is None else msgspec.json.decode(raw, type=Annex)
+        except msgspec.DecodeError as error:
+            raise TableError(f"has a damaged annex ({error})", table=self.name) from error
+
+    def record_error(self, primary: bytes, text: str, index: str | None = None) -> RecordError:
+        """The error for the record with this encoded primary key."""
+        return RecordError(text, table=self.name, index=index, primary_key=shown(primary), key=self.records + primary)
 
     def usable(self, raw: bytes | None) -> Definition:
         """The definition in stored bytes. Raises TableError unless the table exists."""

@@ -1,11 +1,18 @@
 """The errors of tables. A call that raises one of them has not changed any record."""
 
-from nokv.client.errors import AlreadyExistsError, NokvError
+from collections.abc import Callable
+from typing import TypeVar
+
+from nokv.client.errors import AlreadyExistsError, CodecError, NokvError, UsageError
+
+A = TypeVar("A")
+R = TypeVar("R")
 
 
 class TableError(NokvError):
-    """The table or index does not exist (`code` is "no_table" or "no_index"), or the program does not agree with the
-    stored definition ("definition"). `index` is None if the error concerns the whole table."""
+    """The table or index does not exist (`code` is "no_table" or "no_index"), the program does not agree with the
+    stored definition ("definition"), or its version does not fit the table or record ("version"). `index` is None if
+    the error concerns the whole table."""
 
     default_code = "definition"
 
@@ -22,10 +29,42 @@ class IndexNotReadyError(TableError):
     default_retryable = True
 
 
+class RecordError(CodecError):
+    """The record with this `primary_key` cannot be decoded or converted, or cannot have an entry in `index`."""
+
+    def __init__(
+        self, message: str, *, table: str = "", index: str | None = None, primary_key: object = None, key: bytes = b""
+    ) -> None:
+        super().__init__(f"{subject(table, index)}, record {primary_key!r}: {message}" if table else message)
+        self.table = table
+        self.index = index
+        self.primary_key = primary_key
+        self.key = key
+
+
+class ProgramError(CodecError):
+    """A function of the program has raised the error in `__cause__`."""
+
+
+def call_program(function: Callable[[A], R], argument: A) -> R:
+    """Call a codec, migration or index function. Raises CodecError, so that the caller can name the record."""
+    try:
+        return function(argument)
+    except Exception as error:
+        if isinstance(error, CodecError):
+            raise
+        raise ProgramError(f"{type(error).__name__}: {error}") from error
+
+
+class PageTokenError(UsageError):
+    """The token of a page is damaged, or belongs to another lookup."""
+
+
 class UniqueError(AlreadyExistsError):
     """Two records would have the same `value` in the unique `index`, or the same primary key (`index` is None).
 
-    `keys` are the primary keys of the record that has the value, and of the record that was refused.
+    `keys` are the primary keys of the record that has the value, and of the record that was refused. After the
+    build of an index, `duplicates` has up to 100 values that occur several times, each with the keys of its records.
     """
 
     default_code = "unique"
@@ -48,6 +87,7 @@ class UniqueError(AlreadyExistsError):
         self.index = index
         self.value = value
         self.keys = keys
+        self.duplicates: dict[object, list[object]] = {}
 
 
 def subject(table: str, index: str | None = None) -> str:

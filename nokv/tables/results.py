@@ -15,25 +15,28 @@ class Page(NamedTuple, Generic[R]):
 
 
 class BuildProgress(Struct, frozen=True):
-    """`done` records have their entries in `index`. `total` is an estimate, because records come and go."""
+    """`done` records have their entries in `index`, or are migrated if `index` is "". `total` is an estimate, because
+    records come and go."""
 
     index: str
     done: int
     total: int
 
 
-DifferenceKind = Literal["missing", "stale", "expiry", "unreadable"]
+DifferenceKind = Literal["missing", "stale", "expiry", "unreadable", "key"]
 
 _TEXTS: dict[DifferenceKind, str] = {
     "missing": "the record has no entry for its value",
     "stale": "an entry has no record with its value",
     "expiry": "record and entry do not expire at the same time",
-    "unreadable": "the value of the record cannot be computed",
+    "unreadable": "the record cannot be read",
+    "key": "the record is stored under another primary key than it has",
 }
 
 
 class Difference(Struct, frozen=True):
-    """A record that an index does not have correctly. `key` is its primary key. `detail` is the value or an error."""
+    """A record that an index does not have correctly, or that is itself damaged if `index` is "". `key` is its primary
+    key. `detail` is the value or an error."""
 
     index: str
     key: object
@@ -42,7 +45,8 @@ class Difference(Struct, frozen=True):
 
     def __str__(self) -> str:
         detail = f": {self.detail}" if self.detail else ""
-        return f'index "{self.index}", record {self.key!r}: {_TEXTS[self.kind]}{detail}'
+        index = f'index "{self.index}", ' if self.index else ""
+        return f"{index}record {self.key!r}: {_TEXTS[self.kind]}{detail}"
 
 
 class CheckReport(Struct, frozen=True):
@@ -56,7 +60,7 @@ class CheckReport(Struct, frozen=True):
     differences: tuple[Difference, ...]
     """At most 100."""
     unchecked: dict[str, str]
-    """Index -> what was not checked, and why."""
+    """Index ("": the records) -> what was not checked, and why."""
 
     @property
     def ok(self) -> bool:

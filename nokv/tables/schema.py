@@ -1,72 +1,43 @@
-"""What a program declares about a table, and how it computes the entries of the indexes that the cluster has stored.
+"""What a program declares about a table, and how it reads and writes records under the stored definition.
 
-The stored definition decides which indexes exist. A program maintains an index on fields without declaring it. It
-cannot write if it lacks the function or a field of a stored index, or if it declares the index differently.
+The stored definition decides which indexes exist. A program maintains an index on fields without declaring it, even if
+its record type lacks a field that the annex describes. It cannot write if it lacks the function of a stored index.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, Generic, NamedTuple, TypeVar, cast, overload
+from functools import partial
+from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
-from msgspec import UNSET, DecodeError
+from msgspec import structs
 
-from nokv.client.errors import KEY_DESCRIPTIONS, CodecError, LimitError, UsageError
+from nokv.client.errors import KEY_DESCRIPTIONS, CodecError, UsageError
 from nokv.client.spaces.codecs import Codec, Json, Msgpack
 from nokv.client.spaces.round_trip import difference
-from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
 from nokv.tables.definition import (
-    DECODERS,
+    DECODE_ERRORS,
+    FORMATS,
     TABLES,
+    Annex,
     CodecName,
     Definition,
     IndexDefinition,
     Layout,
+    StoredField,
     checked_name,
     is_name,
 )
-from nokv.tables.errors import IndexNotReadyError, TableError, UniqueError, subject
-from nokv.tables.field_types import UNKNOWN, FieldTypes, field_types
+from nokv.tables.errors import IndexNotReadyError, TableError, call_program, subject
+from nokv.tables.indexes import Index, Indexer, Record, checked_fields, not_kept
+from nokv.tables.records.field_types import AS_STORED, UNKNOWN, FieldTypes, field_types, lacks, stored_field
+from nokv.tables.records.fields import Field, MissingFieldError, Rows, rows_reader, where_reader
+from nokv.tables.records.unknown_fields import may_lose_fields, unknown_paths, with_unknown_fields
+from nokv.tables.records.versions import Migrations, Versions
+from nokv.tables.values import shown
 
 K = TypeVar("K")
 R = TypeVar("R")
-R_contra = TypeVar("R_contra", contravariant=True)
-
-
-class Index(Generic[R_contra]):
-    """An index on fields, or on the result of a function of the record.
-
-        Index("email", unique=True)
-        Index("address.city", "age")
-        Index(lambda user: user.email.lower(), unique=True)
-
-    A function must return the same result for the same record in all programs. A tuple counts as several fields.
-
-    Args:
-        unique: no two records may have the same value, unless the value is or contains None.
-        version: raise it whenever the function changes, so that programs with the old function cannot write.
-
-    Raises:
-        TypeError: the arguments are neither names of fields nor one function.
-    """
-
-    @overload
-    def __init__(self: "Index[object]", field: str, /, *fields: str, unique: bool = False) -> None: ...
-    @overload
-    def __init__(
-        self, function: Callable[[R_contra], object], /, *, unique: bool = False, version: int = 0
-    ) -> None: ...
-    def __init__(self, *sources: str | Callable[[Any], object], unique: bool = False, version: int = 0) -> None:
-        self.function: Final[Callable[[R_contra], object] | None] = (
-            sources[0] if len(sources) == 1 and callable(sources[0]) else None
-        )
-        fields = _checked_fields("an index", sources) if self.function is None else ()
-        if type(version) is not int:
-            raise TypeError(f"the version of an index must be an int, not {type(version).__name__}")
-        self.definition: Final = IndexDefinition(fields, bool(unique), version, "ready")
-
-    def __repr__(self) -> str:
-        return f"<Index {self.definition.describe()}>"
 
 
 class PrimaryKey(Generic[K]):
@@ -74,6 +45,8 @@ class PrimaryKey(Generic[K]):
 
     def __init__(self, fields: tuple[str, ...]) -> None:
         self.fields: Final = fields
+        self.index: Final = IndexDefinition(fields, True, 0, "ready")
+        """The order of the records, as if it were an index."""
 
     def encode(self, key: K) -> bytes:
         """The bytes of a key. A key that would be decoded to another value is refused."""
@@ -85,103 +58,47 @@ class PrimaryKey(Generic[K]):
         encoded = values.encode(columns)
         if not columns or None in columns or difference(key, self.decode(encoded)) is not None:
             raise CodecError(
-                f"{key!r:.80} cannot be a primary key: use str, bytes, int, UUID, date, datetime, StrEnum, IntEnum, "
-                "or several of these"
+                f"{key!r:.80} cannot be a primary key: use str, bytes, int, UUID, date, time, datetime, StrEnum, "
+                "IntEnum, or several of these"
             )
         return encoded
 
     def decode(self, data: bytes) -> K:
         """The key."""
-        return cast("K", shown(data))
+        return cast("K", values.value_of(values.decode(data)))
 
 
 class NewRecord(NamedTuple, Generic[R]):
-    """A record to write. `stored` is decoded from `raw`, because later writers compute its entries in this way."""
+    """A record to write. `stored` is decoded from its bytes, because later writers compute its entries in this way."""
 
-    primary: bytes
-    raw: bytes
     given: R
-    stored: R
+    stored: Record[R]
 
 
-class Indexer(Generic[R]):
-    """Computes the entries of one stored index."""
+class Prepared(NamedTuple, Generic[R]):
+    """What a writer has derived from one definition."""
 
-    def __init__(self, layout: Layout, name: str, index: IndexDefinition, source: Callable[[R], object]) -> None:
-        self.name: Final = name
-        self.prefix: Final = layout.entries(name)
-        self.is_building: Final = index.state == "building"
-        self._layout = layout
-        self.is_unique: Final = index.unique
-        self._source = source
-        self._fields = index.fields
-
-    def entry(self, record: R, primary: bytes) -> bytes:
-        """The key of the entry of a record with this encoded primary key.
-
-        Raises:
-            CodecError: the index does not support the value.
-            LimitError: the key would be too long.
-            TableError: the record lacks a field.
-        """
-        columns = values.columns_of(self._source(record))
-        try:
-            key = self.prefix + values.encode(columns) + values.END
-        except (TypeError, CodecError) as error:
-            raise CodecError(f"{self._subject(primary)}: {error}") from error
-        if not self.is_unique or None in columns:
-            key += primary
-        if len(key) > KEY_BYTES_MAX:
-            limit = LimitError("key_bytes_max", KEY_BYTES_MAX, len(key))
-            limit.args = (f"{self._subject(primary)}: the value is too long ({limit}): index a prefix or a hash",)
-            raise limit
-        return key
-
-    def stable_entry(self, record: R, again: R, primary: bytes) -> bytes:
-        """Like `entry`, but raises CodecError unless the same bytes, decoded `again`, have the same entry."""
-        if (entry := self.entry(record, primary)) != self.entry(again, primary):
-            raise CodecError(
-                f"{self._subject(primary)}: the value is different each time that the record is read: if a "
-                "default_factory fills a field, store the field by writing the record again, and do not exclude it "
-                "from the codec; a function must depend only on the record"
-            )
-        return entry
-
-    def check_kept(self, given: R, stored: R, primary: bytes) -> None:
-        """Raises CodecError if the codec changes the indexed fields, because a lookup would not find the record."""
-        if self._fields and not _is_kept(before := self._source(given), after := self._source(stored)):
-            raise _not_kept(self._subject(primary), before, after)
-
-    def guess(self, document: object, primary: bytes) -> bytes | None:
-        """The probable entry of a record that was decoded without its type."""
-        if self._fields and isinstance(document, dict):
-            with suppress(CodecError, LimitError, TableError):
-                return self.entry(cast("R", document), primary)
-        return None
-
-    def duplicate(self, entry: bytes, holder: bytes, primary: bytes) -> UniqueError:
-        """The error for a record whose entry belongs to the record `holder`."""
-        value, keys = shown(entry[len(self.prefix) :]), (shown(holder), shown(primary))
-        return UniqueError(table=self._layout.name, index=self.name, value=value, keys=keys, key=entry)
-
-    def mismatch(self, entry: bytes, primary: bytes) -> TableError:
-        """The error for a stored record whose entry is not the one that this program computes."""
-        text = (
-            f"does not have the record {shown(primary)!r} under the value {shown(entry[len(self.prefix) :])!r} that "
-            "this program computes: the function, or the type or default of a field has changed, or the index is "
-            "damaged, which check() shows; drop the index and create it again"
-        )
-        return TableError(text, table=self._layout.name, index=self.name)
-
-    def _subject(self, primary: bytes) -> str:
-        return f"{subject(self._layout.name, self.name)}, record {shown(primary)!r}"
+    definition: Definition
+    indexers: list[Indexer[R]]
+    is_verified: bool
+    """Whether the program has compared its entries with stored ones."""
 
 
 class Schema(Generic[K, R]):
-    """A table as one program declares it. All views of the table share this object, in any thread."""
+    """A table as one program declares it. All views of the table share this object, in any thread. It is also the codec
+    of the stored bytes of the records."""
 
-    def __init__(self, name: str, codec: Codec[R], key: str | Sequence[str], indexes: Mapping[str, Index[R]]) -> None:
-        """Raises UsageError or TypeError if the declaration is invalid."""
+    def __init__(
+        self,
+        name: str,
+        codec: Codec[R],
+        key: str | Sequence[str],
+        indexes: Mapping[str, Index[R]],
+        migrations: Migrations,
+        *,
+        version: int | None = None,
+    ) -> None:
+        """`version`: see Versions. Raises UsageError or TypeError if the declaration is invalid."""
         if not hasattr(codec, "encode") or isinstance(codec, type):
             raise TypeError(f"the records need a codec such as nokv.Json(...), not {codec!r:.80}")
         if not isinstance(indexes, Mapping) or not all(isinstance(index, Index) for index in indexes.values()):
@@ -190,192 +107,327 @@ class Schema(Generic[K, R]):
         # Constant
         self.layout: Final = Layout(name)
         self.codec: Final = codec
-        self.key: Final = PrimaryKey[K](_checked_fields("the key", key if isinstance(key, list | tuple) else (key,)))
+        self.codec_name: Final[CodecName] = (
+            "json" if isinstance(codec, Json) else "msgpack" if isinstance(codec, Msgpack) else "other"
+        )
+        self.record_type: Final = getattr(codec, "kind", Any)
+        self.key: Final = PrimaryKey[K](checked_fields("the key", key if isinstance(key, list | tuple) else (key,)))
         self.indexes: Final = {checked_name("an index", one): index for one, index in indexes.items()}
-        self._key_of = self._reader(self.key.fields, None)
+        self.versions: Final = Versions(migrations, self.codec_name, version=version)
+        self._key_fields = [Field(field) for field in self.key.fields]
 
         # Volatile
         self._last: tuple[bytes, Definition] | None = None
-        self._last_indexers: tuple[Definition, list[Indexer[R]]] | None = None
         """The last definition that was read, so that it is not decoded for every call."""
-        self.verified: Definition | None = None
-        """The last definition for which a writer has compared its entries with stored ones."""
+        self.prepared: Prepared[R] | None = None
         self.types_found: Final[set[tuple[str | None, int, str]]] = set()
         """The index (None: the primary key), position and name of each type that a lookup has found in stored keys."""
-        self._field_types: dict[str, FieldTypes] = {}
+        self.types_compared: Final[set[str | None]] = set()
+        """The indexes whose stored keys were compared with the declared types."""
+        self.dropped_here: Final[set[str]] = set()
+        """The indexes that this object has dropped, so that its `create` may add them again."""
+        self.hits = 0
+        """Reads by primary key that have found their records, since the last one that has not."""
+        self._field_types: dict[tuple[str, str | bool], FieldTypes] = {}
 
-        for fields in (self.key.fields, *(index.definition.fields for index in indexes.values())):
-            if (field := self._lacking(fields)) is not None:
-                raise UsageError(f"the record type of {subject(name)} has no field {field!r}")
+        for fields in (self.key.fields, *(index.definition.used_fields for index in indexes.values())):
+            for field in fields:
+                if ".__" in f".{field}" or lacks(self.record_type, field.partition(".")[0]):
+                    raise UsageError(f"the record type of {subject(name)} has no field {field!r}")
+
+    # ---- the stored definition --------------------------------------------------------------------------------------
 
     @property
     def last_stored(self) -> bytes | None:
         """The stored definition that this object has last accepted."""
         return None if self._last is None else self._last[0]
 
-    @property
-    def was_compared(self) -> bool:
-        """Whether a stored definition was found to agree with the declaration."""
-        return self._last is not None
-
-    def new_definition(self, ts: int) -> Definition:
-        """The definition of a new table."""
-        indexes = {name: index.definition for name, index in self.indexes.items()}
-        return Definition(self.key.fields, self._codec_name(), indexes, "ready", ts)
-
     def definition(self, raw: bytes | None) -> Definition:
         """The definition in stored bytes.
 
         Raises:
-            TableError: the table does not exist, or it has another primary key or codec.
+            TableError: the table does not exist, or it has another primary key, codec or version.
         """
-        last = self._last
+        last, versions, name = self._last, self.versions, self.layout.name
         if last is not None and last[0] == raw:
             return last[1]
         stored = self.layout.usable(raw)
-        if (stored.key, stored.codec) != (self.key.fields, self._codec_name()):
+        if stored.version > versions.newest:
+            text = f"has version {stored.version}, but this program has {versions.newest}: update the program"
+            raise TableError(text, table=name, code="version")
+        if stored.oldest < versions.oldest:
+            text = f"may have records of version {stored.oldest}: keep its migration until migrate() has completed"
+            raise TableError(text, table=name, code="version")
+        key = structs.replace(self.key.index, fields=stored.key)
+        if stored.codec != self.codec_name or not self.is_same(self.key.index, key, stored):
             text = (
                 f"has the key ({', '.join(stored.key)}) and the codec {stored.codec}, but this program declares "
-                f"the key ({', '.join(self.key.fields)}) and the codec {self._codec_name()}"
+                f"the key ({', '.join(self.key.fields)}) and the codec {self.codec_name}"
             )
-            raise TableError(text, table=self.layout.name)
+            raise TableError(text, table=name)
         assert raw is not None
         self._last = raw, stored
         return stored
 
-    def index(self, definition: Definition, name: str) -> IndexDefinition:
-        """An index that is building or ready.
+    def is_same(self, declared: IndexDefinition, stored: IndexDefinition, definition: Definition) -> bool:
+        """Whether a declared index is the stored one. A migration may have renamed a field without saying so, if it has
+        a function or the field has an alias."""
+        now = self.in_own_names(stored.in_state("ready"), definition)
+        if declared == now or definition.version == self.versions.newest or self._is_plain(declared, definition):
+            return declared == now
+        names = dict(zip((*now.used_fields, now.each), (*declared.used_fields, declared.each), strict=False))
+        return declared == now.renamed(lambda field: str(names.get(field)))
+
+    def in_own_names(self, stored: IndexDefinition, definition: Definition) -> IndexDefinition:
+        """A stored index after the renames of the migrations."""
+        is_current = definition.version == self.versions.newest
+        return stored if is_current else stored.renamed(partial(self.versions.name_now, definition.version))
+
+    def index(self, definition: Definition, name: str, *, may_differ: bool = False) -> IndexDefinition:
+        """An index that is building or ready, with the names of the fields in this program.
 
         Raises:
-            TableError: there is no such index, or this program declares it differently.
+            TableError: there is no such index, or this program declares it differently and `may_differ` is false.
         """
-        stored, declared = definition.indexes.get(name), self.indexes.get(name)
+        stored, declared, table = definition.indexes.get(name), self.indexes.get(name), self.layout.name
         if stored is None or stored.state == "dropping":
             others = ", ".join(other for other, index in definition.indexes.items() if index.state != "dropping")
-            remedy = f"the table has {others or 'no index'}" if declared is None else "call create() to build it"
-            raise TableError(f"does not exist: {remedy}", table=self.layout.name, index=name, code="no_index")
-        if declared is not None and declared.definition != stored.in_state("ready"):
-            text = (
-                f"is {stored.describe()}, but this program declares it {declared.definition.describe()}: "
-                "give the new index another name, or drop the old index"
-            )
-            raise TableError(text, table=self.layout.name, index=name)
-        return stored
+            if declared is not None and self.waits_for_migration(declared.definition, definition):
+                text = f"needs version {self.versions.newest} in all writers: call migrate() after the rollout"
+                raise IndexNotReadyError(text, table=table, index=name)
+            remedy = "call create() to build it, with restore_dropped=True if it was dropped"
+            remedy = f"the table has {others or 'no index'}" if declared is None else remedy
+            raise TableError(f"does not exist: {remedy}", table=table, index=name, code="no_index")
+        if declared is not None and self.is_same(declared.definition, stored, definition):
+            return declared.definition if stored.state == "ready" else declared.definition.in_state(stored.state)
+        if declared is None or may_differ:
+            return self.in_own_names(stored, definition)
+        text = (
+            f"is {stored.describe()}, but this program declares it {declared.definition.describe()}: "
+            "give the new index another name, or drop the old index"
+        )
+        raise TableError(text, table=table, index=name)
 
-    def ready_index(self, definition: Definition, name: str) -> IndexDefinition:
-        """An index for a lookup. Raises IndexNotReadyError, or TableError as `index` does."""
-        stored = self.index(definition, name)
-        if stored.state == "building":
+    def ready_index(self, definition: Definition, name: str | None) -> IndexDefinition:
+        """An index for a lookup, or with None the primary key. Raises IndexNotReadyError, or as `index` does."""
+        index = self.key.index if name is None else self.index(definition, name)
+        if index.state == "building":
             text = "is not complete: wait for its build, or continue the build with create()"
             raise IndexNotReadyError(text, table=self.layout.name, index=name)
-        return stored
+        return index
 
-    def indexer(self, definition: Definition, name: str) -> Indexer[R]:
-        """Raises TableError as `index` does, or if this program cannot compute the values."""
-        stored, declared = self.index(definition, name), self.indexes.get(name)
-        if stored.fields:
-            if (field := self._lacking(stored.fields)) is not None:
-                raise self._no_field(field, name)
-            return Indexer(self.layout, name, stored, self._reader(stored.fields, name))
-        if declared is None or declared.function is None:
-            text = "is on a function that this program does not declare: add the index to the program, or drop it"
-            raise TableError(text, table=self.layout.name, index=name)
-        return Indexer(self.layout, name, stored, declared.function)
+    def probable_index(self, name: str | None) -> IndexDefinition | None:
+        """What `ready_index` will probably return. None: this program neither declares the index nor has seen it."""
+        if name is None or name in self.indexes:
+            return self.key.index if name is None else self.indexes[name].definition
+        last = self._last
+        stored = None if last is None else last[1].indexes.get(name)
+        return None if last is None or stored is None else self.in_own_names(stored.in_state("ready"), last[1])
 
-    def indexers(self, definition: Definition) -> list[Indexer[R]]:
-        """The indexers of all indexes that a writer must maintain. Raises TableError."""
-        last = self._last_indexers
-        if last is None or last[0] is not definition:
-            names = (name for name, index in definition.indexes.items() if index.state != "dropping")
-            last = self._last_indexers = definition, [self.indexer(definition, name) for name in names]
-        return last[1]
+    def waits_for_migration(self, index: IndexDefinition, definition: Definition) -> bool:
+        """Whether programs of the table's version might be unable to maintain a new index."""
+        is_older = definition.version < self.versions.newest
+        return is_older and (index.needs_function or not self._is_plain(index, definition))
 
-    def encoded(self, record: R) -> NewRecord[R]:
-        """A record for a write. Raises TypeError, or CodecError if the codec does not keep its primary key."""
-        raw = self.codec.encode(record)
-        stored = self.codec.decode(raw)
-        # A codec may accept another type, such as a dict for a Struct, whose fields cannot be compared.
-        given = record if isinstance(record, type(stored)) else stored
-        if not _is_kept(before := self._key_of(given), key := self._key_of(stored)):
-            raise _not_kept(f"{subject(self.layout.name)}, primary key", before, key)
-        return NewRecord(self.key.encode(cast("K", key)), raw, given, stored)
+    def _is_plain(self, index: IndexDefinition, definition: Definition) -> bool:
+        """Whether the names and values of the fields in the table's version are known."""
+        is_described = all(self.stored_field(field, each).read_as for field, each in index.used_fields.items())
+        return is_described and self.versions.only_rename(definition.version)
 
-    def untyped(self, raw: bytes) -> object:
-        """A record without its type, or None if it cannot be decoded in this way."""
-        with suppress(KeyError, ValueError, DecodeError, RecursionError):
-            return DECODERS[self._codec_name()](raw)
-        return None
+    # ---- types ------------------------------------------------------------------------------------------------------
 
-    def checked_types(self, index: str | None, fields: Sequence[str], position: int, column: object) -> FieldTypes:
-        """The types of a field of an index or the primary key. Raises TypeError if `column` has another type."""
-        if position >= len(fields):
+    def types_of(self, index: IndexDefinition, position: int) -> FieldTypes:
+        """The types of a column."""
+        if position >= len(index.fields):
             return UNKNOWN
-        field = fields[position]
+        field = index.fields[position], index.each
         if field not in self._field_types:
-            self._field_types[field] = field_types(getattr(self.codec, "kind", Any), self._codec_name(), field)
-        types, name = self._field_types[field], values.type_name(column)
-        if name is not None and name not in types.names:
-            raise self.wrong_type(index, fields, position, column, types.names)
+            self._field_types[field] = field_types(self.record_type, self.codec_name, *field)
+        return self._field_types[field]
+
+    def stored_field(self, field: str, each: str | bool = False) -> StoredField:
+        """A field of the record type, for the annex."""
+        return stored_field(self.record_type, self.codec_name, field, each)
+
+    def checked_types(self, name: str | None, index: IndexDefinition, position: int, column: object) -> FieldTypes:
+        """The types of a column of a lookup. Raises TypeError if `column` has another type."""
+        types, given = self.types_of(index, position), values.type_name(column)
+        if given is not None and given not in types.names:
+            raise self.wrong_type(name, index, position, column, types.names)
         return types
 
     def wrong_type(
-        self, index: str | None, fields: Sequence[str], position: int, column: object, expected: Iterable[str]
+        self, name: str | None, index: IndexDefinition, position: int, column: object, expected: Iterable[str]
     ) -> TypeError:
         """The error for a lookup whose `column` has none of the `expected` types."""
-        field = f"the field {fields[position]!r}" if position < len(fields) else "the value"
+        field = f"the field {index.fields[position]!r}" if position < len(index.fields) else "the value"
         return TypeError(
-            f"{subject(self.layout.name, index)}: {field} has the type {' or '.join(sorted(expected))}, "
+            f"{subject(self.layout.name, name)}: {field} has the type {' or '.join(sorted(expected))}, "
             f"but {column!r:.80} has the type {values.type_name(column)}"
         )
 
-    def decoded(self, primary: bytes, raw: bytes) -> R:
-        """The record in stored bytes. Raises CodecError."""
+    def compare_types(self, name: str | None, index: IndexDefinition, position: int, stored: Iterable[str]) -> None:
+        """Raises TableError if the record type excludes all `stored` types of a column. Keys would not be found."""
+        types, stored = self.types_of(index, position), sorted(stored)
+        if types.is_declared and types.names and stored and types.names.isdisjoint(stored):
+            remedy = "copy the records to a new table" if name is None else "replace the index"
+            text = (
+                f"has the field {index.fields[position]!r} as {' or '.join(stored)}, but the record type of this "
+                f"program declares {' or '.join(sorted(types.names))}: keep the type, or {remedy}"
+            )
+            raise TableError(text, table=self.layout.name, index=name)
+
+    def compare_annex(self, definition: Definition, annex: Annex) -> None:
+        """Raises TableError if the primary key or an index was created for other types."""
+        names = [name for name, index in definition.indexes.items() if index.state != "dropping"]
+        for name, fields in ((None, definition.key), *((name, definition.indexes[name].fields) for name in names)):
+            index = self.key.index if name is None else self.index(definition, name, may_differ=True)
+            for position, field in enumerate(fields):
+                self.compare_types(name, index, position, annex.fields.get(field, StoredField()).types)
+
+    # ---- entries ----------------------------------------------------------------------------------------------------
+
+    def indexers(self, definition: Definition, annex: Annex) -> list[Indexer[R]]:
+        """The indexers of all indexes that a writer must maintain. Raises TableError."""
+        self.compare_annex(definition, annex)
+        names = (name for name, index in definition.indexes.items() if index.state != "dropping")
+        return [self.indexer(definition, annex, name) for name in names]
+
+    def indexer(self, definition: Definition, annex: Annex, name: str) -> Indexer[R]:
+        """Raises TableError as `index` does, or if this program cannot compute the values."""
+        stored, declared = definition.indexes.get(name), self.indexes.get(name)
+        index = self.index(definition, name, may_differ=stored is not None and not stored.needs_function)
+        if index.needs_function and declared is None:
+            text = "is on a function that this program does not declare: add the index to the program, or drop it"
+            raise TableError(text, table=self.layout.name, index=name)
+        described = self._read_from_documents(index, map(annex.fields.get, definition.indexes[name].used_fields), name)
+        read: Callable[[Any], Rows] = rows_reader(index, described) if index.fields else cast("Index[R]", declared).rows
+        matches = where_reader(index.constants, described) if index.constants else None
+        if declared is not None and index.where is True:
+            matches = declared.matches
+
+        def rows(record: Record[R]) -> Rows:
+            source = self.document(record.raw) if described else record.typed
+            return read(source) if matches is None or matches(source) else []
+
+        return Indexer(self.layout, name, index, rows)
+
+    def check_distinct(self, indexer: Indexer[R], record: Record[R]) -> None:
+        """Raises RecordError for a tuple of one element whose entry in a flat index is that of another value."""
+        types = self.types_of(indexer.index, 0)
+        if types.tuple_depth:
+            value = Field(indexer.index.fields[0]).read(record.typed)
+            if isinstance(value, tuple) and len(value) == 1 and (value[0] is None or not types.is_always_tuple):
+                text = f"{value!r:.80} would have the entry of {value[0]!r:.80}: add a second field to the index"
+                raise self.layout.record_error(record.primary, text, indexer.name)
+
+    def _read_from_documents(
+        self, index: IndexDefinition, described: Iterable[StoredField | None], name: str
+    ) -> dict[str, StoredField]:
+        """The fields of an index if the record type cannot give their values, and otherwise none."""
+        fields = {field: one for field, one in zip(index.used_fields, described, strict=True) if one and one.read_as}
+        can_read = len(fields) == len(index.used_fields) and not index.needs_function
+        for field, each in index.used_fields.items():
+            if lacks(self.record_type, field, each):
+                if can_read and ".__" not in f".{field}":
+                    return fields
+                text = f"needs the field {field!r}, which the record type of this program does not have"
+                raise TableError(text, table=self.layout.name, index=name)
+        is_converted = (
+            (one.read_as != AS_STORED or any(default is not None for default in one.defaults.values()))
+            and not field_types(self.record_type, self.codec_name, field, index.used_fields[field]).is_declared
+            for field, one in fields.items()
+        )
+        return fields if can_read and any(is_converted) else {}
+
+    # ---- records ----------------------------------------------------------------------------------------------------
+
+    def encode(self, record: R) -> bytes:
+        """See Codec. The bytes have the program's own version."""
+        return self.versions.stored(self.codec.encode(record), self.versions.newest)
+
+    def decode(self, raw: bytes) -> R:
+        """See Codec."""
+        return call_program(self.codec.decode, self.versions.upgraded(raw))
+
+    def decoded(self, primary: bytes, raw: bytes) -> Record[R]:
+        """The record in stored bytes. Raises RecordError."""
         try:
-            return self.codec.decode(raw)
-        except ValueError as error:  # includes errors of custom codecs
-            raise CodecError(f"{subject(self.layout.name)}, record {shown(primary)!r}: {error}") from error
+            return Record(primary, raw, self.decode(raw))
+        except CodecError as error:
+            raise self.layout.record_error(primary, str(error)) from error
 
-    def _codec_name(self) -> CodecName:
-        return "json" if isinstance(self.codec, Json) else "msgpack" if isinstance(self.codec, Msgpack) else "other"
+    def document(self, raw: bytes) -> Any:
+        """A stored record in the program's version, without its type. Raises DECODE_ERRORS or KeyError."""
+        return FORMATS[self.codec_name].decode(self.versions.upgraded(raw))
 
-    def _lacking(self, fields: Sequence[str]) -> str | None:
-        """The first field that the record type is known to lack. A stored definition must not make a program read
-        the internals of its objects, so no type has a field that begins with two underscores."""
-        kind = getattr(self.codec, "kind", None)
-        known = {name for base in getattr(kind, "__mro__", ()) for name in getattr(base, "__annotations__", ())}
-        for field in fields:
-            name = field.partition(".")[0]
-            if ".__" in f".{field}" or (known and name not in known and not hasattr(kind, name)):
-                return field
-        return None
+    def key_of(self, record: R) -> object:
+        """The primary key in the fields of a record. Raises TableError."""
+        try:
+            return values.value_of(tuple([field.read(record) for field in self._key_fields]))
+        except MissingFieldError as error:
+            text = f"needs the field {error.args[0]!r}, which the record type of this program does not have"
+            raise TableError(text, table=self.layout.name) from error
 
-    def _no_field(self, field: str, index: str | None) -> TableError:
-        text = f"needs the field {field!r}, which the record type of this program does not have"
-        return TableError(text, table=self.layout.name, index=index)
+    def encoded(self, record: R) -> NewRecord[R]:
+        """A record for `to_store`. Raises TypeError, or CodecError if the codec does not keep its primary key."""
+        body = self.codec.encode(record)
+        stored = self.codec.decode(body)
+        # A codec may accept another type, such as a dict for a Struct, whose fields cannot be compared.
+        given = record if isinstance(record, type(stored)) else stored
+        if not values.are_same([(before := self.key_of(given),)], [(key := self.key_of(stored),)]):
+            raise CodecError(f"{subject(self.layout.name)}, primary key: {not_kept(before, key)}")
+        return NewRecord(given, Record(self.key.encode(cast("K", key)), body, stored))
 
-    def _reader(self, fields: Sequence[str], index: str | None) -> Callable[[R], object]:
-        """A function that returns the values of fields. A missing key of a dict, and a field of None, are None."""
+    def to_store(self, new: NewRecord[R], old: bytes | None, definition: Definition) -> NewRecord[R]:
+        """The record with the bytes that replace the stored bytes `old`.
 
-        def read(found: object, path: list[str]) -> object:
-            for name in path:
-                if isinstance(found, dict):
-                    found = found.get(name)
-                elif found is not None and found is not UNSET:
-                    try:
-                        found = getattr(found, name)
-                    except AttributeError as error:
-                        raise self._no_field(".".join(path), index) from error
-            return None if found is UNSET else found
+        Raises:
+            RecordError, TableError: the write would lose data.
+        """
+        primary, body, _typed = new.stored
+        if old is not None and (version := self.versions.of(old)[0]) > self.versions.newest:
+            text = f"has the record {shown(primary)!r} in version {version}, but this program has"
+            raise TableError(f"{text} {self.versions.newest}: update it", table=self.layout.name, code="version")
+        try:
+            raw = self.versions.stored(body if old is None else self._merged(body, old), definition.version)
+        except CodecError as error:
+            raise self.layout.record_error(primary, str(error)) from error
+        return new if raw is body else new._replace(stored=new.stored._replace(raw=raw))
 
-        paths = [field.split(".") for field in fields]
-        if len(paths) == 1:
-            return lambda record: read(record, paths[0])
-        return lambda record: tuple([read(record, path) for path in paths])
+    def unknown_fields(self, raw: bytes) -> set[str]:
+        """The paths of the stored fields of a record that the record type lacks. Empty for an unreadable record."""
+        with suppress(*DECODE_ERRORS, TypeError):
+            return set(unknown_paths(self.document(raw), self._known(raw)))
+        return set()
 
+    def _known(self, raw: bytes) -> Any:
+        return FORMATS[self.codec_name].decode(self.codec.encode(self.decode(raw)))
 
-def shown(encoded: bytes) -> object:
-    """An encoded primary key or index value, as programs and people see it."""
-    return values.value_of(values.decode(encoded))
+    def _merged(self, body: bytes, old: bytes) -> bytes:
+        """The bytes of a new record with the unknown fields of the old one. Raises CodecError."""
+        if (form := FORMATS.get(self.codec_name)) is None:
+            return body
+        try:
+            stored, new = self.document(old), form.decode(body)
+        except DECODE_ERRORS:
+            return body
+        if not may_lose_fields(stored, new):
+            return body
+        try:
+            known, typed = self._known(old), self.decode(old)
+        except (CodecError, TypeError):  # a newer program may have written a value that this type does not have
+            fields, typed = stored.items() if isinstance(stored, dict) else (), None
+            known = {name: one for name, one in fields if name in new or not lacks(self.record_type, str(name))}
+        if (document := with_unknown_fields(stored, known, new, (typed, plain := self.codec.decode(body)))) == new:
+            return body
+        try:
+            record = self.codec.decode(merged := form.encode(document))
+        except CodecError as error:
+            text = f"the write would erase fields that the record type refuses ({error})"
+            raise CodecError(f"{text}: update the program, or delete the record first") from error
+        # A field that the type reads under another name is not unknown.
+        return merged if difference(plain, record) is None else body
 
 
 def described(key: bytes) -> str | None:
@@ -383,35 +435,14 @@ def described(key: bytes) -> str | None:
     table, _, rest = key[len(TABLES) :].decode("latin-1").partition("/")
     if not is_name(table):
         return None
-    with suppress(CodecError):
-        if key == Layout(table).definition:
-            return f"the definition of {subject(table)}"
-        if rest.startswith("r/"):
-            return f"the record {shown(rest[2:].encode('latin-1'))!r} of {subject(table)}"
-        index, _, value = rest[2:].partition("/")
-        if rest.startswith("i/") and is_name(index):
-            return f"the value {shown(value.encode('latin-1'))!r} in {subject(table, index)}"
+    if key == Layout(table).definition:
+        return f"the definition of {subject(table)}"
+    if rest.startswith("r/"):
+        return f"the record {shown(rest[2:].encode('latin-1'))!r} of {subject(table)}"
+    index, _, value = rest[2:].partition("/")
+    if rest.startswith("i/") and is_name(index):
+        return f"the value {shown(value.encode('latin-1'))!r} in {subject(table, index)}"
     return None
 
 
 KEY_DESCRIPTIONS[TABLES] = described
-
-
-def _is_kept(before: object, after: object) -> bool:
-    """Whether a value is the same key after the codec. An unsupported value is left to the error of its encoding."""
-    with suppress(TypeError, CodecError):
-        return before == after or values.encode([before]) == values.encode([after])
-    return True
-
-
-def _not_kept(owner: str, before: object, after: object) -> CodecError:
-    return CodecError(
-        f"{owner}: {before!r:.80} would be read back as {after!r:.80}, so a lookup would not find it: use a record "
-        "type that declares and stores the field, or convert the value first"
-    )
-
-
-def _checked_fields(owner: str, fields: Sequence[object]) -> tuple[str, ...]:
-    if not fields or not all(isinstance(field, str) and all(field.split(".")) for field in fields):
-        raise TypeError(f"{owner} takes the names of fields, not {fields!r:.80}")
-    return cast("tuple[str, ...]", tuple(fields))

@@ -5,11 +5,13 @@ A key or an index value is a row of *columns*: the elements of a tuple, or one o
 - Each column begins with the tag of its type, so that decoding and comparing need no record type.
 - No encoded column is a prefix of another one. So the rows that begin with given columns form a range of keys.
 - Numbers of all types share one encoding, because `1 == 1.0 == True`. An Enum is encoded as its value.
+- A descending column has all its bits inverted. No tag has the highest bit, so decoding recognises such a column.
 """
 
 import math
-from collections.abc import Iterable, Iterator
-from datetime import UTC, date, datetime, timedelta
+from collections.abc import Container, Iterable, Iterator, Sequence
+from contextlib import suppress
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from typing import Final
@@ -22,6 +24,8 @@ END: Final = b"\x00"
 """Ends a row or a nested tuple. It is below all tags, so a shorter row comes first."""
 ABOVE_NONE: Final = b"\x02"
 """Above None, and below all other values."""
+ABOVE_ALL: Final = b"\x80"
+"""Above all ascending columns, and below all descending ones."""
 
 _NONE: Final = b"\x01"
 _MINUS_INFINITY: Final = b"\x10"
@@ -35,6 +39,7 @@ _DATE: Final = b"\x30"
 _NAIVE_TIME: Final = b"\x31"
 _TIME: Final = b"\x32"
 _DURATION: Final = b"\x33"
+_TIME_OF_DAY: Final = b"\x34"
 _UUID: Final = b"\x40"
 _TUPLE: Final = b"\x50"
 
@@ -46,6 +51,7 @@ TYPE_NAMES: Final = {
     _NAIVE_TIME[0]: "naive datetime",
     _TIME[0]: "aware datetime",
     _DURATION[0]: "timedelta",
+    _TIME_OF_DAY[0]: "time",
     _UUID[0]: "UUID",
     _TUPLE[0]: "tuple",
 }
@@ -73,14 +79,36 @@ def value_of(columns: tuple[object, ...]) -> object:
     return columns[0] if len(columns) == 1 else columns
 
 
-def encode(columns: Iterable[object]) -> bytes:
-    """The bytes of a row.
+def encode(columns: Iterable[object], descending: Container[int] = ()) -> bytes:
+    """The bytes of a row. `descending`: the positions of such columns.
 
     Raises:
         TypeError: a column has a type without an order, or a type that is not supported.
         CodecError: a column is NaN, or out of range.
     """
-    return b"".join(map(_column, columns))
+    if not descending:
+        return b"".join(map(_column, columns))
+    return b"".join([inverted(one) if at in descending else one for at, one in enumerate(map(_column, columns))])
+
+
+def inverted(column: bytes) -> bytes:
+    """The bytes of a descending column, or of its beginning."""
+    return column.translate(_INVERTED)
+
+
+def are_same(rows: Sequence[Iterable[object]], others: Sequence[Iterable[object]]) -> bool:
+    """Whether two lists have the same rows. An unsupported value is left to the error of its encoding."""
+    with suppress(TypeError, CodecError):
+        return rows == others or set(map(encode, rows)) == set(map(encode, others))
+    return True
+
+
+def shown(encoded: bytes) -> object:
+    """An encoded primary key or index value, as programs and people see it. Damaged bytes stay as they are."""
+    try:
+        return value_of(decode(encoded))
+    except CodecError:
+        return encoded
 
 
 def encode_prefix(prefix: str | bytes) -> bytes:
@@ -148,6 +176,10 @@ def _column(value: object) -> bytes:
             return _TIME + _INT.encode((value - _EPOCH) // _MICROSECOND)
         case date():
             return _DATE + _INT.encode(value.toordinal())
+        case time() if value.utcoffset() is None:
+            return _TIME_OF_DAY + _INT.encode((datetime.combine(_EPOCH, value, UTC) - _EPOCH) // _MICROSECOND)
+        case time():
+            raise CodecError("a time with an offset has no order within a day: use a naive time or a datetime")
         case timedelta():
             return _DURATION + _INT.encode(value // _MICROSECOND)
         case UUID():
@@ -156,7 +188,7 @@ def _column(value: object) -> bytes:
             return _TUPLE + encode(value) + END
     raise TypeError(
         f"{type(value).__name__} is not supported in keys and indexes: use str, bytes, a number, None, "
-        "datetime, date, timedelta, UUID, Enum, or a tuple of these"
+        "datetime, date, time, timedelta, UUID, Enum, or a tuple of these"
     )
 
 
@@ -183,7 +215,8 @@ def _row(data: bytes, at: int) -> tuple[tuple[object, ...], int]:
     """The columns that begin at `at`, and the position after their END."""
     columns = []
     while (tag := data[at : at + 1]) not in (b"", END):
-        value, at = _decoded(tag, data, at + 1)
+        source = inverted(data) if tag >= ABOVE_ALL else data
+        value, at = _decoded(source[at : at + 1], source, at + 1)
         columns.append(value)
     return tuple(columns), at + 1
 
@@ -201,12 +234,14 @@ def _decoded(tag: bytes, data: bytes, at: int) -> tuple[object, int]:
         return _row(data, at)
     if tag == _UUID:
         return UUID(bytes=data[at : at + 16]), at + 16
-    if tag not in (_DATE, _NAIVE_TIME, _TIME, _DURATION):
+    if tag not in (_DATE, _NAIVE_TIME, _TIME, _DURATION, _TIME_OF_DAY):
         raise CodecError(f"the tag 0x{tag.hex()} is not known")
     count, at = _INT.decode(data[at : at + 8]), at + 8
     if tag == _DATE:
         return date.fromordinal(count), at
     duration = count * _MICROSECOND
+    if tag == _TIME_OF_DAY:
+        return (_EPOCH + duration).time(), at
     return duration if tag == _DURATION else (_EPOCH if tag == _TIME else _NAIVE_EPOCH) + duration, at
 
 

@@ -75,9 +75,10 @@ def parse(name: str, program: Program, arguments: Sequence[str]) -> Any:
     )
     for field, default in structs.asdict(program.options()).items():
         kind = type(default) if isinstance(default, int | float) else str
-        further = {"type": kind, "help": "", **program.arguments.get(field, {})}
+        parsing = {"action": "store_true"} if default is False else {"type": kind}
+        further = {**parsing, "help": "", **program.arguments.get(field, {})}
         flags = further.pop("flags", (f"--{field.replace('_', '-')}",))
-        if default not in ("", ()):
+        if default not in ("", ()) and default is not False:
             further["help"] = f"{further['help']} [default: {default}]".strip()
         parser.add_argument(*flags, dest=field, **further)
     try:

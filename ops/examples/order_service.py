@@ -85,12 +85,16 @@ class Shop:
         """Take products from the stock, and record the order."""
         if count < 1:
             raise Refused(f"{count} is not a number of products")
-        order = Order(uuid4(), customer, product, count, datetime.now(UTC))
+        order = self.new_order(customer, product, count)
         try:
             self._place(self.db, order)
         except nokv.BoundsError as error:
             raise Refused(f"only {error.value} of {product} are left") from None
         return order
+
+    def new_order(self, customer: UUID, product: str, count: int) -> Order:
+        """An order that is not stored yet."""
+        return Order(uuid4(), customer, product, count, placed=datetime.now(UTC))
 
     def orders_of(self, customer: UUID, size: int = 20, after: str | None = None) -> nokv.Page[Order]:
         """A page of a customer's orders, the newest first."""

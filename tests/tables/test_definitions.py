@@ -9,7 +9,7 @@ import pytest
 from msgspec import Struct, field
 
 import nokv
-from nokv.tables._sync import builder, catalog
+from nokv.tables._sync import batches, catalog
 from nokv.testing import ManualClock, MemoryClient
 from tests.tables.support import EMAIL, PLACE, User, Users, assert_correct, expiries, ids, users_with
 
@@ -41,7 +41,7 @@ class BeforeCommits(nokv.Hooks):
 
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(builder, "BATCH_RECORDS", 4)
+    monkeypatch.setattr(batches, "BATCH_RECORDS", 4)
     monkeypatch.setattr(catalog, "DROP_KEYS", 4)
 
 
@@ -100,12 +100,15 @@ def test_a_lookup_after_a_write_keeps_the_dependency_on_the_definition(old: User
         users_with(db, email=EMAIL).create()
 
 
-def test_a_program_without_the_function_or_field_can_read_but_not_write(old: Users, db: MemoryClient) -> None:
+def test_a_program_without_the_function_or_an_undescribed_field_can_read_but_not_write(
+    old: Users, db: MemoryClient
+) -> None:
     class Older(Struct):
         id: int
 
     older = nokv.Table[int, Older](db, "users", nokv.Json(Older), key="id")
     users_with(db, email=EMAIL).create()
+    db.delete(b"_table/users/a")  # as in a table of 0.3
     with pytest.raises(nokv.TableError, match="needs the field 'email'"):
         older.delete(1)
     users_with(db, lower=LOWER).create()
@@ -138,7 +141,8 @@ def test_a_changed_function_is_found_by_its_results(old: Users, db: MemoryClient
     almost.put(User(20))
     right.put(User(21, city="Gießen"))
     with pytest.raises(nokv.TableError, match="record 21 under the value 'giessen'"):
-        almost.delete(21)
+        almost.put(User(21, city="Gießen"))
+    assert almost.delete(21)
     assert_correct(right)
 
 
@@ -149,7 +153,7 @@ def test_a_running_program_notices_that_its_index_was_created_again_with_another
     running.create()
     running.insert(User(20))
     old.drop_index("lower")
-    users_with(db, lower=nokv.Index(lambda user: user.city.upper())).create()
+    users_with(db, lower=nokv.Index(lambda user: user.city.upper())).create(restore_dropped=True)
     with pytest.raises(nokv.TableError, match="under the value 'oslo'"):
         running.insert(User(21))
 
@@ -294,10 +298,10 @@ def test_a_build_does_not_restore_a_record_that_expires_meanwhile(
 
 
 def test_a_dropped_index_leaves_nothing_and_can_be_defined_anew(old: Users, db: MemoryClient) -> None:
-    before = dict(db.scan(after=b"_table/users/"))
+    before = dict(db.scan(after=b"_table/users/a"))
     new = begin_build(users_with(db, lower=LOWER))
     assert (old.drop_index("lower"), old.drop_index("lower")) == (True, False)
-    assert (dict(db.scan(after=b"_table/users/")), old.index_states()) == (before, {})
+    assert (dict(db.scan(after=b"_table/users/a")), old.index_states()) == (before, {})
     new.put(User(1))
     with pytest.raises(nokv.TableError, match=r"call create\(\)"):
         new.find("lower").first()
@@ -308,9 +312,9 @@ def test_a_dropped_index_leaves_nothing_and_can_be_defined_anew(old: Users, db: 
 def test_a_drop_ends_a_builder(old: Users, db: MemoryClient) -> None:
     new = begin_build(users_with(db, email=EMAIL))
     other = MemoryClient(db.store, hooks=[BeforeCommits(lambda: old.drop_index("email"))])
-    with other, pytest.raises(nokv.TableError, match="does not exist"):
+    with other:
         new.on(other).create()
-    assert len(expiries(db)) == 10
+    assert len(expiries(db)) == 10 and old.index_states() == {}
 
 
 def test_a_dropped_table_leaves_nothing_even_of_an_open_transaction(old: Users, db: MemoryClient) -> None:

@@ -148,6 +148,7 @@ def test_no_lease_begins_while_a_writer_waits_for_the_definition() -> None:
     async def scenario() -> None:
         async with sim.client() as db:
             await (table := table_of(db, "a")).create()
+            sim.cluster.received.clear()
             sim.cluster.fail_next(Kind.KV_PREWRITE, ServerIsBusy(RESERVED, key=DEFINITION))
             for _ in range(30):
                 assert await table.find("a", 1).first() is None

@@ -12,7 +12,7 @@ import pytest
 from msgspec import Struct, defstruct
 
 import nokv
-from nokv.tables.field_types import UNKNOWN, field_types
+from nokv.tables.records.field_types import UNKNOWN, field_types
 from nokv.testing import MemoryClient
 from tests.tables.support import User, Users, ids, users_with
 
@@ -195,3 +195,30 @@ def test_mistakes_in_a_lookup_are_explained(users: Users) -> None:
         users.scan().page(0)
     with pytest.raises(TypeError, match="use first"):
         bool(users.find("email", "a"))
+
+
+def test_a_tuple_in_a_field_is_found_only_by_an_equal_tuple(db: MemoryClient) -> None:
+    class Page(Struct):
+        id: int
+        path: tuple[int | None, ...] | None
+
+    indexes = {"one": nokv.Index("path"), "two": nokv.Index("path", "id"), "down": nokv.Index("path", descending=True)}
+    pages, paths = nokv.Table(db, "p", nokv.Json(Page), key="id", indexes=indexes), [None, (), (1,), (1, 2), (1, 2, 3)]
+    pages.create()
+    pages.put_many(Page(*pair) for pair in enumerate(paths))
+    for name in indexes:
+        assert [ids(pages.find(name, path)) for path in paths] == [[0], [1], [2], [3], [4]]
+        assert sorted(ids(pages.find(name, start=(1, 2)))) == [3, 4]
+    with pytest.raises(TypeError, match="has the type tuple"):
+        pages.find("one", 1).all()
+    with pytest.raises(nokv.RecordError, match="would have the entry of None"):
+        pages.put(Page(9, (None,)))
+
+
+def test_a_program_pages_through_a_descending_index_that_it_does_not_declare(users: Users, db: MemoryClient) -> None:
+    (declaring := users_with(db, down=nokv.Index("city", "age", descending=True))).create()
+    first = users_with(db).find("down", "Oslo").page(2)
+    rest = users_with(db).find("down", "Oslo").page(9, after=first.next_token)
+    assert ids(first.records + rest.records) == [5, 3, 4, 2, 1]
+    with pytest.raises(nokv.UsageError, match="a bound for one field"):
+        declaring.find("down", start=("Oslo", 9))

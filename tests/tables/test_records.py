@@ -34,6 +34,10 @@ def test_the_stored_format_is_the_documented_one(users: Users, db: MemoryClient)
         b'"email":{"fields":["email"],"unique":true,"version":0,"state":"ready"},'
         b'"place":{"fields":["city","age"],"unique":false,"version":0,"state":"ready"}},'
         b'"state":"ready","created_ts":1}',
+        b"_table/users/a": b'{"fields":{"city":{"types":["str"],"read_as":"stored","defaults":{"0":"Oslo"}},'
+        b'"age":{"types":["number"],"read_as":"stored","defaults":{"0":30}},'
+        b'"email":{"types":["str"],"read_as":"stored","defaults":{"0":null}},'
+        b'"id":{"types":["number"],"read_as":"stored"}}}',
         b"_table/users/i/email/\x21a\x00\x01\x00": b"\x00" + one,
         b"_table/users/i/place/\x21Oslo\x00\x01\x01\x00" + one: b"\x00" + one,
         b"_table/users/r/" + one: b'{"id":1,"email":"a","city":"Oslo","age":null}',
@@ -356,3 +360,18 @@ async def test_a_table_works_with_asyncio() -> None:
             assert (await anext(changes)).value == User(2, "a")
         assert [user.id async for user in users.find("email")] == [2, 1]
         assert (await users.check()).ok and await users.drop()
+
+
+def test_update_changes_a_record_and_runs_again_after_a_conflict(users: Users, clock: ManualClock) -> None:
+    users.put(User(1, "a"), ttl=10)
+    clock.advance(4)
+
+    def older(user: User) -> User:
+        if user.email == "a":
+            users.put(User(1, "b"), keep_ttl=True)
+        return User(1, user.email, age=user.age + 1)
+
+    assert users.update(1, older) == users.get(1) == User(1, "b", age=31)
+    assert users.update(2, older) is None and users.ttl(1) == pytest.approx(6, abs=0.1)
+    with pytest.raises(nokv.UsageError, match="changed the primary key"):
+        users.update(1, lambda _user: User(2))

@@ -23,6 +23,7 @@ KINDS = [
     st.datetimes(),
     st.datetimes(timezones=st.just(UTC)),
     st.timedeltas(timedelta(days=-9999), timedelta(days=9999)),
+    st.times(),
     st.uuids(),
     st.lists(NUMBERS, max_size=3).map(tuple),
 ]

@@ -34,7 +34,7 @@ def db(clock: ManualClock) -> Iterator[MemoryClient]:
 
 
 def test_every_example_is_tested() -> None:
-    tested = "bank counter import_csv leader_lock leader_mover order_service quickstart work_queue"
+    tested = "bank counter import_csv leader_lock leader_mover order_service order_service_v2 quickstart work_queue"
     assert " ".join(NAMES) == tested
 
 
@@ -47,6 +47,13 @@ def test_the_order_service_refuses_what_breaks_a_rule(db: MemoryClient, capsys: 
         "page: 1 pen",
         "refused: studio is booked from 09:00 to 11:00",
     ]
+
+
+def test_both_releases_of_the_order_service_see_all_orders(
+    db: MemoryClient, capsys: pytest.CaptureFixture[str]
+) -> None:
+    example("order_service_v2").run(db)
+    assert [line.partition(": ")[2] for line in capsys.readouterr().out.splitlines()[-2:]] == ["[2, 4, 3, 1]"] * 2
 
 
 def test_quickstart_prints_its_results(db: MemoryClient, capsys: pytest.CaptureFixture[str]) -> None:

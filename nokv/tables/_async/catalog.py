@@ -1,10 +1,16 @@
 """Creates, lists and drops tables and indexes. Every step is a transaction, so any program can continue after a crash.
 
-A drop first sets the state "dropping", which stops all writers. Each later step confirms this state. Otherwise a slow
-program could delete the keys of a new table or index with the same name.
+- A new index is first tried on the record type and on some records, because all writers must maintain it. If its build
+  fails all the same, the indexes of that call are removed again.
+- The annex remembers dropped indexes, so that the start of an older program does not add them again.
+- A drop first sets the state "dropping", which stops all writers. Each later step confirms this state. Otherwise a
+  slow program could delete the keys of a new table or index with the same name.
 """
 
-from collections.abc import Callable
+import logging
+from collections.abc import Container
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from msgspec import structs
@@ -12,17 +18,25 @@ from msgspec import structs
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.errors import NokvError, UsageError
 from nokv.client.routing.key_range import prefix_end, successor
-from nokv.tables._async.builder import BATCH_TIMEOUT_S, build
-from nokv.tables.definition import TABLES, Definition, Layout, is_name
-from nokv.tables.results import BuildProgress
+from nokv.tables import values
+from nokv.tables._async.batches import BATCH_RECORDS, OnProgress, next_batch, run_step
+from nokv.tables._async.builder import build, entries_of, find_duplicates
+from nokv.tables._async.writes import check_key_types, indexers_of
+from nokv.tables.definition import TABLES, Annex, BuildPosition, Definition, IndexDefinition, Layout, is_name
+from nokv.tables.errors import TableError, UniqueError, subject
+from nokv.tables.indexes import BAD_RECORD
+from nokv.tables.records.field_types import field_types, lacks, unsupported_type
 from nokv.tables.schema import Schema
 
 R = TypeVar("R")
 
 TABLES_END: Final = prefix_end(TABLES)
-DROP_KEYS: Final = 2000
+DROP_KEYS: Final = 500
 """Keys that one step of a drop deletes."""
+
+log: Final = logging.getLogger("nokv.tables")
 
 
 async def definitions(view: AsyncReadable, start: bytes = TABLES, end: bytes = TABLES_END) -> dict[str, Definition]:
@@ -37,47 +51,156 @@ async def definitions(view: AsyncReadable, start: bytes = TABLES, end: bytes = T
 
 
 async def create(
-    db: AsyncClient, schema: Schema[Any, R], on_progress: Callable[[BuildProgress], object] | None
+    db: AsyncClient, schema: Schema[Any, R], on_progress: OnProgress, restored: Container[str] = ()
 ) -> None:
-    """Store the table and the declared indexes that it lacks, and build these indexes."""
+    """Store the table and the declared indexes that it lacks, and build these indexes. Of the dropped indexes, only
+    those in `restored` are added."""
     while True:
-        definition = await db.attempts(timeout=BATCH_TIMEOUT_S, isolation="snapshot").run(_define, schema)
-        if not (drops := _unfinished_drops(schema, definition)):
-            break
-        for index in drops:
-            await _finish_drop(db, schema.layout, index)
-    for name in schema.indexes:
-        if definition.indexes[name].state == "building":
-            await build(db, schema, name, on_progress)
+        definition, annex = await run_step(db, _define, schema, restored)
+        if drops := _unfinished_drops(schema, definition):
+            for index in drops:
+                await _finish_drop(db, schema.layout, index)
+            continue
+        try:
+            await _build_all(db, schema, definition, annex, on_progress)
+        except TableError as error:
+            if error.code != "no_index":
+                raise
+            restored = ()  # another program has dropped the index, or has rolled its build back
+        else:
+            return
 
 
 async def drop(db: AsyncClient, layout: Layout, index: str | None) -> bool:
     """Remove an index, or with None the table. Returns whether it existed."""
-    existed = await db.attempts(timeout=BATCH_TIMEOUT_S, isolation="snapshot").run(_begin_drop, layout, index)
+    existed = await run_step(db, _begin_drop, layout, index)
     await _finish_drop(db, layout, index)
     return existed
 
 
-async def _define(tx: AsyncTxn, schema: Schema[Any, R]) -> Definition:
+async def _define(tx: AsyncTxn, schema: Schema[Any, R], restored: Container[str]) -> tuple[Definition, Annex]:
     """Add what the stored definition lacks, unless a drop has to be finished first."""
-    layout = schema.layout
-    raw = await tx.get(layout.definition)
-    if raw is None:
-        definition = schema.new_definition(tx.start_ts)
-        await tx.put(layout.definition, definition.encode())
-        return definition
-    if _unfinished_drops(schema, stored := layout.decoded(raw)):
-        return stored
-    definition = schema.definition(raw)
+    layout, newest = schema.layout, schema.versions.newest
+    found = await tx.get_many([layout.definition, layout.annex])
+    if (raw := found.get(layout.definition)) is None:
+        _check_declaration(schema, None, schema.key.index)
+        before = Definition(schema.key.fields, schema.codec_name, {}, "ready", 0, newest, newest)
+        annex = Annex({field: schema.stored_field(field) for field in schema.key.fields})
+    elif _unfinished_drops(schema, stored := layout.decoded(raw)):
+        return stored, Annex()
+    else:
+        before = schema.definition(raw)
+        annex = layout.decoded_annex(found.get(layout.annex)).for_fields_of(before)
+        schema.compare_annex(before, annex)
+        await check_key_types(tx, schema)
+        if before.version < newest:
+            await try_migrations(tx, schema, before)
+    definition, added = before, missing_indexes(schema, before, annex, restored)
+    for name, index in added.items():
+        definition = definition.with_index(name, index.in_state("ready" if raw is None else "building"))
+        own = schema.indexes[name].definition.used_fields.items()
+        fields = {field: schema.stored_field(*one) for field, one in zip(index.used_fields, own, strict=True)}
+        dropped = [other for other in annex.dropped.get(name, ()) if other != index]
+        annex = Annex(
+            fields | annex.fields, {key: one for key, one in (annex.dropped | {name: dropped}).items() if one}
+        )
+    if raw is not None and added:
+        await indexers_of(tx, schema, before)  # a program that could not build an index must not add it
+        first = await next_batch(tx, layout, None, BATCH_RECORDS)
+        for indexer in schema.indexers(definition, annex):
+            if indexer.name in added:
+                entries_of(schema, indexer, first.records)
+    if raw is None or added:
+        definition = structs.replace(definition, created_ts=tx.start_ts)
+        # A full disk accepts a definition, but no position. So no build begins that could not continue.
+        positions = {layout.build_position(name): BuildPosition().encode() for name in added if raw is not None}
+        await tx.write_many({layout.definition: definition.encode(), layout.annex: annex.encode(), **positions})
+    return definition, annex
+
+
+async def try_migrations(tx: AsyncTxn, schema: Schema[Any, R], definition: Definition) -> None:
+    """Raises an error if the first records show that a migration changes entries or has a wrong name of a field."""
+    await indexers_of(tx, schema, definition)
+    first = (await next_batch(tx, schema.layout, None, BATCH_RECORDS)).records.values()
+    unknown = [schema.unknown_fields(raw) for _key, raw in first if schema.versions.of(raw)[0] < schema.versions.newest]
+    if unknown and (left := set.intersection(*unknown)):
+        text = (
+            f"has stored fields that the record type lacks after the migrations ({', '.join(sorted(left))}): rename or "
+            "remove them in a migration, by their stored names"
+        )
+        raise TableError(text, table=schema.layout.name)
+
+
+def missing_indexes(
+    schema: Schema[Any, R], definition: Definition, annex: Annex, restored: Container[str]
+) -> dict[str, IndexDefinition]:
+    """The declared indexes to add now, with the names that their fields have in the version of the table."""
+    missing = {}
     for name, index in schema.indexes.items():
-        if name in stored.indexes:
-            schema.index(stored, name)
+        declared = index.definition
+        was_dropped = any(schema.is_same(declared, other, definition) for other in annex.dropped.get(name, ()))
+        if name in definition.indexes:
+            schema.index(definition, name, may_differ=was_dropped)
+        elif was_dropped and name not in restored:
+            text = "%s was dropped, so it is not created: remove it from the program, or pass restore_dropped=True"
+            log.warning(text, subject(schema.layout.name, name))
         else:
-            definition = definition.with_index(name, index.definition.in_state("building"))
-    if definition != stored:
-        schema.indexers(definition)  # a program that could not build an index must not add it
-        await tx.put(layout.definition, structs.replace(definition, created_ts=tx.start_ts).encode())
-    return definition
+            _check_declaration(schema, name, declared)
+            if not schema.waits_for_migration(declared, definition):
+                missing[name] = declared.renamed(partial(schema.versions.name_in, definition.version))
+    return missing
+
+
+def _check_declaration(schema: Schema[Any, R], name: str | None, index: IndexDefinition) -> None:
+    """Raises UsageError if the record type shows that no record can have an entry."""
+    owner, record_type = subject(schema.layout.name, name), schema.record_type
+    for field, each in index.used_fields.items():
+        if lacks(record_type, field, each):
+            hint = f", or {each!r} is not a list" if isinstance(each, str) else ""
+            raise UsageError(f"{owner}: the record type has no field {field!r}{hint}")
+        if (kind := unsupported_type(record_type, field, each)) is not None:
+            hint = f"pass each={field!r} for its elements" if kind in ("list", "set") else "name one of its fields"
+            raise UsageError(f"{owner}: the field {field!r} is a {kind}, which has no order: {hint}")
+    for field, value in index.constants.items():
+        names = field_types(record_type, schema.codec_name, field).names
+        if value is not None and values.type_name(value) not in names:
+            raise UsageError(f"{owner}: where has {value!r} for {field!r}, whose type is {' or '.join(sorted(names))}")
+
+
+async def _build_all(
+    db: AsyncClient, schema: Schema[Any, R], definition: Definition, annex: Annex, on_progress: OnProgress
+) -> None:
+    """Build the declared indexes that are not ready: all of them or none."""
+    building = {name: one for name, one in definition.indexes.items() if one.state == "building"}
+    declared = {name: index.definition for name, index in schema.indexes.items() if name in building}
+    names = [name for name, index in declared.items() if schema.is_same(index, building[name], definition)]
+    try:
+        for name in names:
+            await build(db, schema, name, on_progress)
+    except (UniqueError, *BAD_RECORD) as error:
+        if isinstance(error, TableError) and error.code != "definition":
+            raise
+        for name in await run_step(db, _begin_rollback, schema.layout, names, definition.created_ts):
+            await _finish_drop(db, schema.layout, name)
+        complete = None
+        if isinstance(error, UniqueError) and error.index is not None:
+            with suppress(NokvError):
+                complete = await find_duplicates(db, schema, schema.indexer(definition, annex, error.index))
+        (complete or error).add_note(f"These new indexes were not created: {', '.join(names)}.")
+        if complete is None:
+            raise
+        raise complete from None
+
+
+async def _begin_rollback(tx: AsyncTxn, layout: Layout, names: list[str], created_ts: int) -> list[str]:
+    """Begin to drop the indexes of a failed call. A ready index stays if it may be that of a later call."""
+    definition = layout.usable(await tx.get(layout.definition))
+    states = ("building", "ready") if definition.created_ts == created_ts else ("building",)
+    undone = [name for name in names if name in definition.indexes and definition.indexes[name].state in states]
+    for name in undone:
+        definition = definition.with_index(name, definition.indexes[name].in_state("dropping"))
+        await tx.write_many({layout.definition: definition.encode(), layout.build_position(name): None})
+    return undone
 
 
 def _unfinished_drops(schema: Schema[Any, R], definition: Definition) -> list[str | None]:
@@ -101,15 +224,17 @@ async def _begin_drop(tx: AsyncTxn, layout: Layout, index: str | None) -> bool:
     definition = layout.usable(raw)
     if (stored := definition.indexes.get(index)) is not None:
         dropping = definition.with_index(index, stored.in_state("dropping"))
-        await tx.write_many({layout.definition: dropping.encode(), layout.build_position(index): None})
+        annex = layout.decoded_annex(await tx.get(layout.annex)).after_drop(index, stored.in_state("ready"))
+        await tx.write_many(
+            {layout.definition: dropping.encode(), layout.annex: annex.encode(), layout.build_position(index): None}
+        )
     return stored is not None
 
 
 async def _finish_drop(db: AsyncClient, layout: Layout, index: str | None) -> None:
     after: bytes | None = layout.definition
     while after is not None:
-        attempts = db.attempts(timeout=BATCH_TIMEOUT_S, isolation="snapshot")
-        after = await attempts.run(_drop_step, layout, index, after, min(DROP_KEYS, db.limits.txn_keys_max))
+        after = await run_step(db, _drop_step, layout, index, after, min(DROP_KEYS, db.limits.txn_keys_max))
 
 
 async def _drop_step(tx: AsyncTxn, layout: Layout, index: str | None, after: bytes, size: int) -> bytes | None:

@@ -5,18 +5,19 @@ so that `run` reads only old records. It changes the transaction only after all 
 catches an error can still commit.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal, TypeVar
 
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.errors import CodecError
 from nokv.client.lookup import Query
+from nokv.tables import values
 from nokv.tables._async.expiry import NEVER, Expiry, expiry_in, write_with
 from nokv.tables.changes import EntryPlan, new_entries, old_entries
-from nokv.tables.definition import Definition
-from nokv.tables.errors import UniqueError
-from nokv.tables.schema import Indexer, NewRecord, Schema, shown
+from nokv.tables.definition import DECODE_ERRORS, Definition
+from nokv.tables.errors import TableError, UniqueError
+from nokv.tables.indexes import BAD_RECORD, Indexer, Record
+from nokv.tables.schema import NewRecord, Prepared, Schema
 
 R = TypeVar("R")
 
@@ -52,81 +53,142 @@ async def write(
     query = Query([*keys, layout.definition], stable=layout.definition)
     records = await tx.lookup(query, expected=expected, isolation="serializable")
     definition, found = schema.definition(records.values[layout.definition]), records.present(keys)
-    indexers = await verified_indexers(tx, schema, definition)
+    indexers = await indexers_of(tx, schema, definition, puts)
     if mode == "insert" and found:
         taken = next(iter(found))
-        key = shown(keys[taken])
+        key = values.shown(keys[taken])
         raise UniqueError(table=layout.name, value=key, keys=(key, key), key=taken)
     writes: dict[bytes, bytes | None] = dict.fromkeys(found)
-    writes.update((layout.records + primary, record.raw) for primary, record in puts.items())
+    new = [schema.to_store(one, found.get(layout.records + primary), definition) for primary, one in puts.items()]
+    writes.update((layout.records + one.stored.primary, one.stored.raw) for one in new)
     expiry = Expiry(ttl)
     if mode == "keep_ttl" and found:
         (kept,) = found
         expiry = await expiry_in(tx, records, kept) or expiry
     if indexers:
-        new = new_entries(schema, indexers, puts.values())
-        old, unreadable = old_entries(schema, indexers, {keys[key]: raw for key, raw in found.items()})
-        locks = []
-        if unreadable:
-            documents = {primary: schema.untyped(found[layout.records + primary]) for primary in unreadable}
-            for indexer in indexers:
-                old[indexer.name] |= await _find_entries(tx, indexer, documents, new[indexer.name])
-            locks = [layout.build_position(indexer.name) for indexer in indexers if indexer.is_building]
-        plan = EntryPlan(indexers, old, new)
-        # The commit needs no refresh of these reads: it writes an entry, or else the record that the entry belongs to.
-        expected = plan.expected({keys[key] for key in found if key in records.expiries})
-        stored = (await tx.lookup(Query(wanted := plan.keys()), expected=expected, isolation="snapshot")).present(
-            wanted
-        )
-        try:
-            entries = plan.changes(stored, expires=expiry != NEVER)
-        except UniqueError as error:
-            await tx.get(error.key)  # a caller that continues depends on this entry
-            raise
-        await tx.lock(*locks, *entries.locks)
-        writes.update(entries.writes)
+        old = {keys[key]: raw for key, raw in found.items()}
+        expiring = {keys[key] for key in found if key in records.expiries}
+        writes.update(await _entry_writes(tx, schema, indexers, old, new, expiring, expires=expiry != NEVER))
     await write_with(tx, writes, keys, expiry)
     return len(found)
 
 
+async def _entry_writes(
+    tx: AsyncTxn,
+    schema: Schema[Any, R],
+    indexers: list[Indexer[R]],
+    old_records: Mapping[bytes, bytes],
+    new_records: list[NewRecord[R]],
+    expiring: Container[bytes],
+    *,
+    expires: bool,
+) -> dict[bytes, bytes | None]:
+    """The writes of entries, after taking the locks that they need. `expiring`: the old records that expire."""
+    new = new_entries(schema, indexers, new_records)
+    old, unknown = old_entries(schema, indexers, old_records)
+    locks = []
+    while True:
+        for indexer in indexers:
+            if primaries := unknown.get(indexer.name):
+                records = {primary: old_records[primary] for primary in primaries}
+                old[indexer.name] |= await _find_entries(tx, schema, indexer, records, new[indexer.name])
+                locks += [schema.layout.build_position(indexer.name)] * indexer.is_building
+        plan = EntryPlan(indexers, old, new)
+        # The commit needs no refresh of these reads: it writes an entry, or else the record that the entry belongs to.
+        query, expected = Query(plan.keys()), {} if unknown else plan.expected(expiring)
+        stored = (await tx.lookup(query, expected=expected, isolation="snapshot")).present(query.keys)
+        if not (missing := plan.missing(stored)):
+            break
+        searched, unknown = unknown, {}
+        for indexer, entry, primary in missing:
+            # A new entry of another function would be wrong for all other programs.
+            if primary in searched.get(indexer.name, ()) or (
+                indexer.index.needs_function and primary in new[indexer.name]
+            ):
+                raise indexer.mismatch(entry, primary)
+            unknown.setdefault(indexer.name, []).append(primary)
+    try:
+        entries = plan.changes(stored, expires=expires)
+    except UniqueError as error:
+        await tx.get(error.key)  # a caller that continues depends on this entry
+        raise
+    await tx.lock(*locks, *entries.locks)
+    return entries.writes
+
+
 async def _find_entries(
-    tx: AsyncTxn, indexer: Indexer[R], documents: Mapping[bytes, object], new: Mapping[bytes, bytes]
-) -> dict[bytes, bytes]:
-    """The entries of records that this program cannot decode, by their encoded primary keys.
+    tx: AsyncTxn,
+    schema: Schema[Any, R],
+    indexer: Indexer[R],
+    records: Mapping[bytes, bytes],
+    new: Mapping[bytes, Sequence[bytes]],
+) -> dict[bytes, Sequence[bytes]]:
+    """The stored entries of records for which this program cannot compute them, by the encoded primary keys.
 
-    An entry names its record. So this tries the entries of the records without their type (`documents`) and of their
-    `new` versions, and scans the index only for the remaining records.
+    An entry names its record. So this tries the entries of the records without their type and of their `new` versions,
+    and scans the index only for the remaining records.
     """
-    guesses = [indexer.guess(document, primary) for primary, document in documents.items()]
-    stored = await tx.get_many(filter(None, [*guesses, *map(new.get, documents)]), isolation="snapshot")
-    entries = {held[1:]: entry for entry, held in stored.items() if held[1:] in documents}
-    if len(entries) < len(documents):
+    guesses = [key for primary in records for key in new.get(primary, ())]
+    for primary, raw in records.items() if not indexer.index.needs_function else ():
+        with suppress(*BAD_RECORD, *DECODE_ERRORS, KeyError):
+            guesses += indexer.entries(Record(primary, raw, schema.document(raw)))
+    stored = {} if indexer.index.each else await tx.get_many(guesses, isolation="snapshot")
+    entries = {held[1:]: [entry] for entry, held in stored.items() if held[1:] in records}
+    if wanted := records.keys() - entries.keys():
         async for entry, held in tx.scan(prefix=indexer.prefix, page=SEARCH_PAGE, isolation="snapshot"):
-            if held[1:] in documents:
-                entries[held[1:]] = entry
-                if len(entries) == len(documents):
+            if held[1:] in wanted:
+                entries.setdefault(held[1:], []).append(entry)
+                if len(entries) == len(records) and not indexer.index.each:
                     break
-    return entries
+    return {primary: entries.get(primary, ()) for primary in records}
 
 
-async def verified_indexers(tx: AsyncTxn, schema: Schema[Any, R], definition: Definition) -> list[Indexer[R]]:
-    """The indexers for a write.
+async def indexers_of(
+    tx: AsyncTxn, schema: Schema[Any, R], definition: Definition, written: Collection[bytes] | None = None
+) -> list[Indexer[R]]:
+    """The indexers for a write that puts the records `written`.
 
     A definition cannot contain a function or a record type. So once for each definition, a sample of entries shows
-    whether this program computes the same values as the programs before it.
+    whether this program computes the same values as the programs before it. A write that only deletes needs no sample,
+    and the written records are not part of it. So a damaged record can always be deleted or corrected.
 
     Raises:
         TableError: this program cannot maintain an index.
     """
-    indexers, records = schema.indexers(definition), schema.layout.records
-    if schema.verified is not definition:
-        for indexer in indexers:
-            scan = tx.scan(prefix=indexer.prefix, limit=SAMPLE_ENTRIES, isolation="snapshot")
-            sample = {value[1:]: entry async for entry, value in scan}
-            for key, raw in (await tx.get_many([records + key for key in sample], isolation="snapshot")).items():
-                primary = key[len(records) :]
-                with suppress(CodecError):  # a record of a newer program must not stop the writes of other records
-                    if (entry := indexer.entry(schema.decoded(primary, raw), primary)) != sample[primary]:
-                        raise indexer.mismatch(entry, primary)
-        schema.verified = definition
-    return indexers
+    prepared = schema.prepared
+    if prepared is None or prepared.definition is not definition:
+        annex = schema.layout.decoded_annex(await tx.get(schema.layout.annex, isolation="snapshot"))
+        prepared = schema.prepared = Prepared(definition, schema.indexers(definition, annex), False)
+    if not prepared.is_verified and (written is None or written):
+        await check_key_types(tx, schema)
+        for indexer in prepared.indexers:
+            await _compare_sample(tx, schema, indexer, written or ())
+        schema.prepared = prepared._replace(is_verified=True)
+    return prepared.indexers
+
+
+async def check_key_types(tx: AsyncTxn, schema: Schema[Any, R]) -> None:
+    """Raises TableError if this program would write a stored record back under a key of another type."""
+    prefix = schema.layout.records
+    async for key, raw in tx.scan(prefix=prefix, limit=1, isolation="snapshot"):
+        try:
+            own = schema.key_of(schema.decoded(primary := key[len(prefix) :], raw).typed)
+            names = [list(map(values.type_name, values.columns_of(one))) for one in (values.shown(primary), own)]
+        except (*BAD_RECORD, TypeError):
+            return
+        if names[0] != names[1] and None not in names[1]:
+            text = f"has the primary key {values.shown(primary)!r}, which this program reads as {own!r:.80}"
+            raise TableError(f"{text}: keep the type, or copy the records to a new table", table=schema.layout.name)
+
+
+async def _compare_sample(tx: AsyncTxn, schema: Schema[Any, R], indexer: Indexer[R], ignored: Container[bytes]) -> None:
+    prefix = schema.layout.records
+    scan = tx.scan(prefix=indexer.prefix, limit=SAMPLE_ENTRIES, isolation="snapshot")
+    sample = {value[1:]: entry async for entry, value in scan if value[1:] not in ignored}
+    for key, raw in (await tx.get_many([prefix + primary for primary in sample], isolation="snapshot")).items():
+        try:
+            entries = indexer.entries(schema.decoded(primary := key[len(prefix) :], raw))
+        except BAD_RECORD:  # such a record must not stop the writes of other records
+            continue
+        if sample[primary] not in entries:
+            raise indexer.mismatch(entries[0] if entries else sample[primary], primary)

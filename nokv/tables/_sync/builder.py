@@ -3,103 +3,120 @@
 # ruff: noqa
 """Adds the entries of a new index for the existing records, while other programs write.
 
-- Each batch is a transaction that also stores the position. So any program can continue after a crash, and of two
-  builders only one commits a batch.
-- A change of the definition may wait for a lease. So only a batch without other writes makes the index ready.
 - A batch writes only the entries that are missing. The package documentation explains why it needs no locks.
+- A change of the definition may wait for a lease. So only a batch without other writes makes the index ready.
 - A transaction cannot give a new key exactly the expiry of an existing key. So a record that expires is written again
   with all its entries, which delays its expiry by at most the duration of the commit.
 """
 
-from collections.abc import Callable
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from nokv.client._sync.client import Client
+from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.limits import Limits
 from nokv.client.results import KV
-from nokv.tables._sync.writes import verified_indexers
-from nokv.tables.definition import EXPIRING, PERMANENT, BuildPosition
-from nokv.tables.results import BuildProgress
-from nokv.tables.schema import Indexer, Schema
+from nokv.tables._sync.batches import OnProgress, Reached, next_batch, run_batches
+from nokv.tables._sync.writes import indexers_of
+from nokv.tables.definition import EXPIRING, PERMANENT
+from nokv.tables.errors import UniqueError
+from nokv.tables.indexes import BAD_RECORD, Indexer
+from nokv.tables.schema import Schema
+from nokv.tables.values import shown
 
 R = TypeVar("R")
 
-BATCH_RECORDS: Final = 1000
-BATCH_BYTES: Final = 1 << 20
-"""Size of a batch: large enough to share its round trips, small enough not to delay other writes."""
-BATCH_TIMEOUT_S: Final = 60.0
-"""Time for one batch with all its attempts. A long job should outlast the failure of a node."""
+DUPLICATES_MAX: Final = 100
+"""Values that a failed build reports, and records of each value."""
+NAMED_MAX: Final = 10
+"""Those of them that the text of the error has."""
+HASH_BITS: Final = 1 << 27
+CANDIDATES_MAX: Final = 200_000
+"""The search for duplicates marks hashes in 16 MB, and then collects the entries of at most this many hashes."""
 
 
-def build(
-    db: Client, schema: Schema[Any, R], name: str, on_progress: Callable[[BuildProgress], object] | None
-) -> None:
+def build(db: Client, schema: Schema[Any, R], name: str, on_progress: OnProgress) -> None:
     """Continue the build of an index until it is ready.
 
     Raises:
-        UniqueError, CodecError, LimitError: a record cannot get its entry.
+        UniqueError, BAD_RECORD: a record cannot get its entry.
         TableError: the index was dropped meanwhile, or this program cannot maintain an index.
     """
-    total = 0
-    if on_progress is not None:
-        position = BuildPosition.decode(db.get(schema.layout.build_position(name)))
-        total, records = position.records, schema.layout.records
-        for _ in db.scan(prefix=records, after=records + position.last, keys_only=True, page=10_000):
-            total += 1
-    done, is_ready, reported = 0, False, None
-    while not is_ready:
-        attempts = db.attempts(timeout=BATCH_TIMEOUT_S, isolation="snapshot")
-        reached, is_ready = attempts.run(_build_batch, schema, name, db.limits)
-        done = max(done, total) if reached is None else reached
-        progress = BuildProgress(name, done, done if is_ready else max(done, total))
-        if on_progress is not None and progress != reported:
-            on_progress(reported := progress)
+    run_batches(db, schema.layout, name, lambda tx, size: _build_batch(tx, schema, name, size), on_progress)
 
 
-def _build_batch(tx: Txn, schema: Schema[Any, R], name: str, limits: Limits) -> tuple[int | None, bool]:
-    """Returns the number of records so far (None: another builder has finished), and whether the index is ready."""
+def entries_of(schema: Schema[Any, R], indexer: Indexer[R], records: Mapping[bytes, KV]) -> list[tuple[bytes, bytes]]:
+    """The entries of stored records, each with the encoded primary key. Raises BAD_RECORD."""
+    return [
+        (entry, primary)
+        for primary, (_key, raw) in records.items()
+        for entry in indexer.stable_entries(schema.decoded(primary, raw), schema.decoded(primary, raw))
+    ]
+
+
+def find_duplicates(db: Client, schema: Schema[Any, R], indexer: Indexer[R]) -> UniqueError | None:
+    """The error with all values that several records have in a unique index, up to the limit."""
+    seen, candidates, holders = bytearray(HASH_BITS // 8), set[int](), dict[bytes, list[bytes]]()
+    with db.snapshot() as snapshot:
+        for entry, _primary in _all_entries(snapshot, schema, indexer):
+            at, bit = divmod(hash(entry) % HASH_BITS, 8)
+            if seen[at] & 1 << bit and len(candidates) < CANDIDATES_MAX:
+                candidates.add(hash(entry))
+            seen[at] |= 1 << bit
+        for entry, primary in _all_entries(snapshot, schema, indexer):
+            if hash(entry) in candidates and len(keys := holders.setdefault(entry, [])) < DUPLICATES_MAX:
+                keys.append(primary)
+    if not (found := [(entry, keys) for entry, keys in holders.items() if len(keys) > 1]):
+        return None
+    error = indexer.duplicate(found[0][0], *found[0][1][:2])
+    for entry, keys in found[:DUPLICATES_MAX]:
+        error.duplicates[shown(entry[len(indexer.prefix) :])] = list(map(shown, keys))
+    named = [f"{value!r} in the records {keys!r:.200}" for value, keys in error.duplicates.items()][:NAMED_MAX]
+    more = f", and {len(found) - NAMED_MAX:,} more" if len(found) > NAMED_MAX else ""
+    error.args = (f"{error}. Duplicates: {'; '.join(named)}{more}",)
+    return error
+
+
+def _all_entries(
+    snapshot: Snapshot, schema: Schema[Any, R], indexer: Indexer[R]
+) -> Iterator[tuple[bytes, bytes]]:
+    prefix = schema.layout.records
+    for key, raw in snapshot.scan(prefix=prefix):
+        entries = []
+        with suppress(*BAD_RECORD):  # a later build reports it
+            entries = indexer.entries(schema.decoded(key[len(prefix) :], raw))
+        for entry in entries:
+            yield entry, key[len(prefix) :]
+
+
+def _build_batch(tx: Txn, schema: Schema[Any, R], name: str, size: int) -> Reached:
     layout, position_key = schema.layout, schema.layout.build_position(name)
     found = tx.get_many([layout.definition, position_key], isolation="serializable")
     definition = schema.definition(found.get(layout.definition))
-    index = schema.index(definition, name)
-    if index.state == "ready":
-        return None, True
-    indexers = verified_indexers(tx, schema, definition)
-    position = BuildPosition.decode(found.get(position_key))
-    # A smaller batch is less likely to have a record that changes or expires before the commit.
-    size = max(1, min(BATCH_RECORDS, limits.txn_keys_max // (len(indexers) + 3)) >> (tx.attempt - 1))
-    batch: dict[bytes, KV] = {}
-    size_bytes, is_last = 0, True
-    for pair in tx.scan(prefix=layout.records, after=layout.records + position.last, limit=size):
-        batch[pair.key[len(layout.records) :]] = pair
-        size_bytes += len(pair.key) + len(pair.value)
-        if len(batch) == size or size_bytes >= min(BATCH_BYTES, limits.txn_bytes_max // 8):
-            is_last = False
-            break
-    _add_entries(tx, schema, schema.indexer(definition, name), indexers, batch)
-    records = position.records + len(batch)
-    is_ready = is_last and not tx.size_bytes
+    if schema.index(definition, name).state == "ready":
+        return Reached(None, True)
+    indexers = indexers_of(tx, schema, definition)
+    batch = next_batch(tx, layout, found.get(position_key), size)
+    _add_entries(tx, schema, next(one for one in indexers if one.name == name), indexers, batch.records)
+    is_ready = batch.is_last and not tx.size_bytes
     if is_ready:
-        ready = definition.with_index(name, index.in_state("ready"))
+        ready = definition.with_index(name, definition.indexes[name].in_state("ready"))
         tx.write_many({layout.definition: ready.encode(), position_key: None})
     else:
-        tx.put(position_key, BuildPosition(next(reversed(batch)), records).encode())
-    return records, is_ready
+        tx.put(position_key, batch.position.encode())
+    return Reached(batch.position.records, is_ready)
 
 
 def _add_entries(
     tx: Txn, schema: Schema[Any, R], indexer: Indexer[R], indexers: list[Indexer[R]], batch: dict[bytes, KV]
 ) -> None:
     """Add the missing entries of records, which are given by their encoded primary keys."""
-    entries = {
-        primary: indexer.stable_entry(schema.decoded(primary, pair.value), schema.decoded(primary, pair.value), primary)
-        for primary, pair in batch.items()
-    }
-    stored = tx.get_many(entries.values(), isolation="snapshot")
+    entries = entries_of(schema, indexer, batch)
+    stored = tx.get_many([entry for entry, _ in entries], isolation="snapshot")
     permanent: dict[bytes, bytes | None] = {}
     expiring: dict[bytes, KV] = {}
-    for primary, entry in entries.items():
+    for entry, primary in entries:
         if (held := stored.get(entry)) is not None:
             if held[1:] != primary:
                 raise indexer.duplicate(entry, held[1:], primary)
@@ -112,11 +129,7 @@ def _add_entries(
         return
     # With this read, the commit fails instead of restoring a record that has expired meanwhile.
     tx.get_many([pair.key for pair in expiring.values()], isolation="serializable")
-    candidates = [
-        (other.entry(schema.decoded(primary, pair.value), primary), primary)
-        for primary, pair in expiring.items()
-        for other in indexers
-    ]
+    candidates = [one for other in indexers for one in entries_of(schema, other, expiring)]
     stored.update(tx.get_many([entry for entry, _ in candidates if entry not in stored], isolation="snapshot"))
     for entry, primary in candidates:
         if stored.get(entry, b"")[1:] == primary:  # another build may not have reached the record

@@ -9,7 +9,7 @@ error, and every record has the value under which it was found.
 
 import base64
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final, Generic, NoReturn, TypeVar, cast
 
@@ -21,11 +21,12 @@ from nokv.client.errors import UsageError
 from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.results import KV
 from nokv.client.routing.key_range import KeyRange, successor
+from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.proto.kv import Follow
-from nokv.tables import values
-from nokv.tables._sync.conditions import Row, check_types
-from nokv.tables.bounds import Bounds, selected_ranges
-from nokv.tables.errors import subject
+from nokv.tables._sync.conditions import check_declared_types, check_types
+from nokv.tables.bounds import Bounds, selected
+from nokv.tables.definition import IndexDefinition
+from nokv.tables.errors import PageTokenError, RecordError, subject
 from nokv.tables.results import Page
 from nokv.tables.schema import Schema
 
@@ -35,6 +36,8 @@ FIRST_CHUNK: Final = 32
 CHUNK_MAX: Final = 512
 """Records that an iteration fetches at once. It begins with few, because many loops end early."""
 _DIGEST_BYTES: Final = 6
+_UNSEEN: Final = IndexDefinition((), False, 0, "ready")
+"""Stands for an index that the program does not declare, until it has read the definition."""
 
 
 class Selection(Generic[R]):
@@ -44,26 +47,28 @@ class Selection(Generic[R]):
         IndexNotReadyError: the index is being built.
         TableError: the table or the index does not exist, or this program declares it differently.
         TypeError: a value or bound has a type that its field does not have.
-        CodecError: a record cannot be decoded.
+        RecordError: a record cannot be decoded, and `errors` is "strict".
         NokvError: a request has failed.
     """
 
     def __init__(
-        self, target: Readable, schema: Schema[Any, R], index: str | None, bounds: Bounds, *, reverse: bool
+        self,
+        target: Readable,
+        schema: Schema[Any, R],
+        index: str | None,
+        bounds: Bounds,
+        *,
+        reverse: bool,
+        errors: OnCodecError = "strict",
     ) -> None:
-        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if a bound is invalid."""
+        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if an argument is invalid."""
         self._target = target
         self._schema = schema
         self._index = index
+        self._bounds = bounds
         self._reverse = reverse
-        equal, prefix, start, end = bounds
-        first = values.columns_of(values.value_of(equal))
-        limits = [values.columns_of(bound) for bound in (prefix, start, end) if bound is not None]
-        self._fields_used = len(equal) + bool(limits)
-        self._rows = [Row(first + limit, is_bound=True) for limit in limits] or [Row(first)]
-        base = schema.layout.records if index is None else schema.layout.entries(index)
-        self._base = base + values.encode(first)
-        self._ranges = selected_ranges(self._base, bounds)
+        self._on_error = codec_error_handler(errors)
+        self._selected = selected(schema, index, schema.probable_index(index) or _UNSEEN, bounds)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {subject(self._schema.layout.name, self._index)}>"
@@ -75,15 +80,15 @@ class Selection(Generic[R]):
         """The records, from one snapshot, however long the iteration takes."""
         after, size = None, FIRST_CHUNK
         if isinstance(self._target, Client):  # a short selection needs no snapshot that lasts
-            pairs, records = self._read(self._target, after, size)
+            pairs, stored = self._read(self._target, after, size)
             if len(pairs) < size:
-                for record in records:
+                for record in self._records(pairs, stored):
                     yield record
                 return
         with one_snapshot(self._target) as view:
             while True:
-                pairs, records = self._read(view, after, size)
-                for record in records:
+                pairs, stored = self._read(view, after, size)
+                for record in self._records(pairs, stored):
                     yield record
                 if len(pairs) < size:
                     return
@@ -97,42 +102,50 @@ class Selection(Generic[R]):
         """The first record, or None."""
         after = None
         while True:
-            pairs, records = self._read(self._target, after, 1)
-            if records or not pairs:
-                return records[0] if records else None
+            pairs, stored = self._read(self._target, after, 1)
+            for record in self._records(pairs, stored):
+                return record
+            if not pairs:
+                return None
             after = pairs[0].key
 
     def count(self) -> int:
         """The number of records. This reads all their keys, because a stored counter could not follow their expiry."""
         found = 0
         with one_snapshot(self._target) as view:
-            self._check(view, view.get(self._schema.layout.definition))
-            for low, high in self._ranges:
+            self._follow(view.get(self._schema.layout.definition))
+            for low, high in self._selected.ranges:
                 for _ in view.scan(low, high, keys_only=True, page=10_000):
                     found += 1
+            self._check_types(view, is_empty=not found)
         return found
 
     def page(self, size: int, *, after: str | None = None) -> Page[R]:
         """The first `size` records, or those after the page whose `next_token` is `after`.
 
         Raises:
-            UsageError: `size` is below 1, or the token belongs to another index, other values or the other direction.
+            UsageError: `size` is below 1.
+            PageTokenError: the token belongs to another index, other values or the other direction.
         """
         if not isinstance(size, int) or size < 1:
             raise UsageError(f"the size of a page must be an int above 0, not {size!r:.80}")
-        last = None if after is None else self._key_of(after)
-        pairs, records = self._read(self._target, last, size + 1, decoded=size)
-        return Page(records, self._token(pairs[size - 1].key) if len(pairs) > size else None)
+        if after is not None and self._selected.definition is _UNSEEN:
+            self._follow(self._target.get(self._schema.layout.definition))
+        pairs, stored = self._read(self._target, None if after is None else self._key_of(after), size + 1)
+        return Page(
+            list(self._records(pairs[:size], stored)), self._token(pairs[size - 1].key) if len(pairs) > size else None
+        )
 
     def _read(
-        self, target: Readable, after: bytes | None, limit: int, *, decoded: int | None = None
-    ) -> tuple[list[KV], list[R]]:
-        """The next entries (the next records if there is no index), and the records of the first `decoded` of them.
+        self, target: Readable, after: bytes | None, limit: int
+    ) -> tuple[list[KV], dict[bytes, bytes | None]]:
+        """The next entries (the next records if there is no index), and the values of the keys that they name.
+
 
         The same round trip reads the definition, which must allow the lookup.
         """
-        schema, layout = self._schema, self._schema.layout
-        ranges = self._ranges[::-1] if self._reverse else self._ranges
+        layout, used = self._schema.layout, self._selected.ranges
+        ranges = used[::-1] if self._reverse else used
         if after is not None:
             ranges = [
                 (low, min(high, after)) if self._reverse else (max(low, successor(after)), high) for low, high in ranges
@@ -150,34 +163,54 @@ class Selection(Generic[R]):
                     found = cast("Client | Txn | Snapshot", view).lookup(query)
                     pairs += found.pairs
                     stored |= found.values
-            self._check(view, stored[layout.definition])
-        # An entry lacks its record while a restore is running.
-        raws = pairs[:decoded] if follow is None else [(key, stored[key]) for key in follow.keys_of(pairs[:decoded])]
-        return pairs, [schema.decoded(key[len(layout.records) :], raw) for key, raw in raws if raw is not None]
+            self._follow(stored[layout.definition])
+            if self._selected.ranges == used:
+                self._check_types(view, is_empty=not pairs)
+                return pairs, stored
+        return self._read(target, after, limit)
 
-    def _check(self, view: Readable, stored_definition: bytes | None) -> None:
-        """Raises an error unless the definition allows the lookup, and the bounds have the types of their fields."""
-        schema, layout = self._schema, self._schema.layout
-        definition = schema.definition(stored_definition)
-        fields = definition.key if self._index is None else schema.ready_index(definition, self._index).fields
-        if fields and self._fields_used > len(fields):
-            text = f"is ordered by ({', '.join(fields)}), but the lookup has conditions on {self._fields_used} fields"
-            raise UsageError(f"{subject(layout.name, self._index)} {text}")
-        check_types(view, schema, self._index, fields, self._rows)
+    def _records(self, pairs: list[KV], stored: Mapping[bytes, bytes | None]) -> Iterator[R]:
+        prefix = self._schema.layout.records
+        for key, value in pairs:
+            primary = key[len(prefix) :] if self._index is None else value[1:]
+            raw = value if self._index is None else stored[prefix + primary]
+            if raw is not None:  # an entry lacks its record while a restore is running
+                try:
+                    record = self._schema.decoded(primary, raw).typed
+                except RecordError as error:
+                    self._on_error(error)
+                else:
+                    yield record
+
+    def _follow(self, stored_definition: bytes | None) -> None:
+        """Select the keys by the stored index. Raises an error unless the definition allows the lookup."""
+        schema, (equal, *limits) = self._schema, self._bounds
+        index = schema.ready_index(schema.definition(stored_definition), self._index)
+        if index.fields and (used := len(equal) + any(limit is not None for limit in limits)) > len(index.fields):
+            text = f"is ordered by ({', '.join(index.fields)}), but the lookup has conditions on {used} fields"
+            raise UsageError(f"{subject(schema.layout.name, self._index)} {text}")
+        if index != self._selected.definition or self._selected.definition is _UNSEEN:
+            self._selected = selected(schema, self._index, index, self._bounds)
+
+    def _check_types(self, view: Readable, *, is_empty: bool) -> None:
+        index = self._selected.definition
+        check_types(view, self._schema, self._index, index, self._selected.rows)
+        if is_empty:
+            check_declared_types(view, self._schema, self._index, index)
 
     def _token(self, key: bytes) -> str:
-        digest = hashlib.sha256(b"%d %d %s" % (self._reverse, len(self._base), key)).digest()[:_DIGEST_BYTES]
-        return base64.urlsafe_b64encode(digest + key[len(self._base) :]).rstrip(b"=").decode()
+        digest = hashlib.sha256(b"%d %d %s" % (self._reverse, len(self._selected.base), key)).digest()[:_DIGEST_BYTES]
+        return base64.urlsafe_b64encode(digest + key[len(self._selected.base) :]).rstrip(b"=").decode()
 
     def _key_of(self, token: str) -> bytes:
         if not isinstance(token, str):
             raise TypeError(f"after must be the next_token of a page, not {type(token).__name__}")
         with suppress(ValueError):
-            key = self._base + base64.urlsafe_b64decode(token + "==")[_DIGEST_BYTES:]
+            key = self._selected.base + base64.urlsafe_b64decode(token + "==")[_DIGEST_BYTES:]
             if self._token(key) == token:
                 return key
         text = "it belongs to another table, index, value or direction, or it is damaged"
-        raise UsageError(f"{token!r:.80} is not a token of this lookup: {text}")
+        raise PageTokenError(f"{token!r:.80} is not a token of this lookup: {text}")
 
 
 def one_snapshot(target: Readable) -> AbstractContextManager[Readable]:

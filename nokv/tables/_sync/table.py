@@ -7,9 +7,10 @@ On a client, each write is a transaction of its own, which is repeated after a c
 part of this transaction.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import inspect
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import Generic, Literal, Self, TypeVar, cast, overload
+from typing import Any, Final, Generic, Literal, Self, TypeVar, cast, overload
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
@@ -17,25 +18,33 @@ from nokv.client._sync.space_calls import Readable, SpaceCalls, View
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
 from nokv.client.limits import checked_ttl
+from nokv.client.lookup import Query
 from nokv.client.results import Change
-from nokv.client.spaces.codecs import Codec, OnCodecError
+from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
 from nokv.client.transactions.read_set import Isolation
 from nokv.client.watching.blocking_watch import Watch
 from nokv.proto.ids import Ts, physical_ms
 from nokv.tables import values
-from nokv.tables._sync import catalog
+from nokv.tables._sync import catalog, migration
 from nokv.tables._sync.check import check
-from nokv.tables._sync.conditions import Row, check_types
+from nokv.tables._sync.conditions import check_declared_types, check_types
 from nokv.tables._sync.expiry import expiry_of
 from nokv.tables._sync.selection import Selection
 from nokv.tables._sync.writes import Mode, write
-from nokv.tables.bounds import Bounds
+from nokv.tables.bounds import Bounds, Row
 from nokv.tables.definition import IndexState, checked_name
+from nokv.tables.errors import RecordError
+from nokv.tables.indexes import Index
+from nokv.tables.records.versions import Migrations
 from nokv.tables.results import BuildProgress, CheckReport
-from nokv.tables.schema import Index, Schema
+from nokv.tables.schema import Schema
 
 K = TypeVar("K")
 R = TypeVar("R")
+T = TypeVar("T")
+
+TRUSTED_HITS: Final = 16
+"""Reads in a row that must find their records before a table reads without its definition."""
 
 
 class Table(View, Generic[K, R]):
@@ -56,6 +65,9 @@ class Table(View, Generic[K, R]):
         codec: the codec of the records.
         key: the field of the primary key. With several fields, the key is a tuple.
         indexes: the indexes by their names. They take effect with `create`.
+        migrations: for each version from 2, the function or `Migration` that converts a stored record of the version
+            before it. Old records are converted when they are read. See `migrate`.
+        version: needed only when all migrations have been removed. None: that of the last migration, or 1.
 
     Raises:
         UsageError: a name is invalid, or the record type lacks a field.
@@ -70,9 +82,11 @@ class Table(View, Generic[K, R]):
         *,
         key: str | Sequence[str],
         indexes: Mapping[str, Index[R]] | None = None,
+        migrations: Migrations | None = None,
+        version: int | None = None,
     ) -> None:
         super().__init__(_checked_target(target))
-        self._schema = Schema[K, R](name, codec, key, indexes or {})
+        self._schema = Schema[K, R](name, codec, key, indexes or {}, migrations or {}, version=version)
         self.name = name
 
     def __repr__(self) -> str:
@@ -84,21 +98,43 @@ class Table(View, Generic[K, R]):
 
     # ---- definition -------------------------------------------------------------------------------------------------
 
-    def create(self, *, on_progress: Callable[[BuildProgress], object] | None = None) -> None:
+    def create(
+        self, *, on_progress: Callable[[BuildProgress], object] | None = None, restore_dropped: bool = False
+    ) -> None:
         """Create the table if it does not exist, and add and build the declared indexes that it lacks.
 
         Other programs may use the table meanwhile, and may call this method too. After an error or a crash, call it
-        again to continue. It never removes an index.
+        again to continue. It never removes an index that was ready before.
 
         Args:
             on_progress: called after each batch of a build.
+            restore_dropped: also add the declared indexes that another `Table` object has dropped.
 
         Raises:
             TableError: the stored table or an index of the same name is different.
-            UniqueError, CodecError, LimitError: a record cannot get its entry. Correct it, or drop the index.
+            UsageError: the record type lacks a field of a new index, or the index does not support its type.
+            UniqueError, RecordError, LimitError: a record cannot get its entry. The new indexes are removed again.
             NokvError: a request has failed.
         """
-        catalog.create(self._client("create"), self._schema, on_progress)
+        schema = self._schema
+        restored = set(schema.indexes if restore_dropped else schema.dropped_here)
+        catalog.create(self._client("create"), schema, on_progress, restored)
+        schema.dropped_here.difference_update(restored)
+
+    def migrate(self, *, on_progress: Callable[[BuildProgress], object] | None = None) -> None:
+        """Raise the version of the table to that of the last migration, and write all older records again.
+
+        Call it when no older program runs any more, because these cannot use the table afterwards. Programs of this
+        version may use the table meanwhile. After an error or a crash, call it again to continue.
+
+        Args:
+            on_progress: called after each batch, also of the indexes that have waited for this version.
+
+        Raises:
+            RecordError: a record cannot be converted. Correct the migration, or replace or delete the record.
+            NokvError: as for `create`.
+        """
+        migration.migrate(self._client("migrate"), self._schema, on_progress)
 
     def index_states(self) -> dict[str, IndexState]:
         """The stored indexes, each "building", "ready" or "dropping". Raises TableError if there is no table."""
@@ -108,7 +144,8 @@ class Table(View, Generic[K, R]):
 
     def drop_index(self, name: str) -> bool:
         """Remove an index and its entries. Returns whether it existed. After an error, call it again to continue."""
-        return catalog.drop(self._client("drop_index"), self._schema.layout, checked_name("an index", name))
+        self._schema.dropped_here.add(checked_name("an index", name))
+        return catalog.drop(self._client("drop_index"), self._schema.layout, name)
 
     def drop(self) -> bool:
         """Remove the table with all records. Returns whether it existed. After an error, call it again to continue."""
@@ -132,32 +169,36 @@ class Table(View, Generic[K, R]):
         """The record with a primary key, or None. The options are those of a transaction's `get`.
 
         Raises:
-            TableError: the table does not exist, or has another key or codec. Only the first call checks that.
+            TableError: the table does not exist, or has another key, codec or version.
             TypeError: the key has the wrong type.
-            CodecError: the record cannot be decoded.
+            RecordError: the record cannot be decoded.
             NokvError: a request has failed.
         """
-        self._compare_once()
-        record = self._records().get(key, for_update=for_update, isolation=isolation)
-        if record is None:
-            self._check_keys([key])
-        return record
+        primary = self._schema.key.encode(key)
+        raw = (self._read({primary: key}, for_update=for_update, isolation=isolation)).get(primary)
+        return None if raw is None else self._schema.decoded(primary, raw).typed
 
     def get_many(
-        self, keys: Iterable[K], *, for_update: bool = False, isolation: Isolation | None = None
+        self,
+        keys: Iterable[K],
+        *,
+        for_update: bool = False,
+        isolation: Isolation | None = None,
+        errors: OnCodecError = "strict",
     ) -> dict[K, R]:
-        """Records by their primary keys, from one snapshot. Keys without a record are missing. See `get`."""
-        self._compare_once()
-        wanted = _listed(keys)
-        if len(distinct := set(wanted)) < len(wanted) and len(distinct) < len(
-            set(map(self._schema.key.encode, wanted))
-        ):
+        """Records by their primary keys, from one snapshot. Keys without a record are missing. See `get` and `find`."""
+        on_error, wanted = codec_error_handler(errors), {self._schema.key.encode(key): key for key in _listed(keys)}
+        if len(set(wanted.values())) < len(wanted):
             raise UsageError(
                 "two keys have the same local time in the hour that repeats, so a dict cannot hold both: "
                 "convert the times to UTC"
             )
-        records = self._records().get_many(wanted, for_update=for_update, isolation=isolation)
-        self._check_keys(key for key in wanted if key not in records)
+        records = {}
+        for primary, raw in (self._read(wanted, for_update=for_update, isolation=isolation)).items():
+            try:
+                records[wanted[primary]] = self._schema.decoded(primary, raw).typed
+            except RecordError as error:
+                on_error(error)
         return records
 
     def ttl(self, key: K) -> float | None:
@@ -165,7 +206,6 @@ class Table(View, Generic[K, R]):
 
         A transaction or a snapshot counts from its timestamp.
         """
-        self._compare_once()
         target, stored = self._target, self._records().raw_key(key)
         if isinstance(target, Client):
             left = target.ttl(stored)
@@ -174,8 +214,8 @@ class Table(View, Generic[K, R]):
         else:
             ts = target.start_ts if isinstance(target, Txn) else cast("Snapshot", target).ts
             left = (expiry.at_ms - physical_ms(Ts(ts))) / 1000 if expiry.at_ms else expiry.ttl
-        if left == 0:
-            self._check_keys([key])
+        if left == 0 or self._schema.last_stored is None:
+            self._read({self._schema.key.encode(key): key})
         return left
 
     def find(
@@ -187,6 +227,7 @@ class Table(View, Generic[K, R]):
         start: object = None,
         end: object = None,
         reverse: bool = False,
+        errors: OnCodecError = "strict",
     ) -> Selection[R]:
         """The records whose first fields in an index have the values `equal`, in the order of the index.
 
@@ -196,13 +237,15 @@ class Table(View, Generic[K, R]):
             prefix: the next field begins with this text or these bytes.
             start, end: `start <= next field < end`, and the field has the type of the bound. A tuple stands for
                 several fields.
-            reverse: in descending order.
+            reverse: in the opposite order.
+            errors: what to do with a record that cannot be decoded. "strict": raise RecordError. "ignore": leave it
+                out. A function: call it with the error, and leave the record out.
 
         Raises:
             UsageError, TypeError, CodecError: an argument is invalid.
         """
         name, bounds = checked_name("an index", index), Bounds(equal, prefix, start, end)
-        return Selection(self._target, self._schema, name, bounds, reverse=reverse)
+        return Selection(self._target, self._schema, name, bounds, reverse=reverse, errors=errors)
 
     def scan(
         self,
@@ -211,9 +254,11 @@ class Table(View, Generic[K, R]):
         start: object = None,
         end: object = None,
         reverse: bool = False,
+        errors: OnCodecError = "strict",
     ) -> Selection[R]:
         """The records in the order of their primary keys. The arguments are those of `find`, for the primary key."""
-        return Selection(self._target, self._schema, None, Bounds(equal, prefix, start, end), reverse=reverse)
+        bounds = Bounds(equal, prefix, start, end)
+        return Selection(self._target, self._schema, None, bounds, reverse=reverse, errors=errors)
 
     def count(self) -> int:
         """The number of records. This reads all their keys."""
@@ -256,7 +301,7 @@ class Table(View, Generic[K, R]):
         self._client("watch")
         columns = values.columns_of(values.value_of(equal))
         for position, column in enumerate(columns):
-            self._schema.checked_types(None, self._schema.key.fields, position, column)
+            self._schema.checked_types(None, self._schema.key.index, position, column)
         return self._records().watch(
             prefix=values.encode(columns),
             since=since,
@@ -271,7 +316,8 @@ class Table(View, Generic[K, R]):
     def put(self, record: R, *, ttl: float | None = None, keep_ttl: bool = False) -> None:
         """Insert a record, or replace the record with its primary key. It expires `ttl` seconds after the commit.
 
-        A write that raises an error leaves an open transaction without any of its changes.
+        Stored fields that the record type does not have are kept. A write that raises an error leaves an open
+        transaction without any of its changes.
 
         Args:
             keep_ttl: a record that exists keeps its expiry, or stays without one. `ttl` applies only to a new record.
@@ -296,6 +342,32 @@ class Table(View, Generic[K, R]):
         """
         self._write(records, (), ttl)
 
+    def update(self, key: K, function: Callable[[R], R | None]) -> R | None:
+        """Change a record, and return the new record. If there is no record, this returns None and writes nothing.
+
+        `function` gets the record, and changes it or returns a new one. The record keeps its expiry. On a client, the
+        function is called again after a conflict, so it must have no other effects.
+
+        Raises:
+            UsageError: the function is async, or has changed the primary key.
+            NokvError: as for `get` and `put`. Any error of the function.
+        """
+        if not callable(function) or inspect.iscoroutinefunction(function):
+            raise UsageError(f"update takes a plain function of the record, not {function!r:.80}")
+
+        def change(tx: Txn) -> R | None:
+            if (record := self.on(tx).get(key)) is None:
+                return None
+            result = function(record)
+            new = self._schema.encoded(record if result is None else result)
+            if new.stored.primary != self._schema.key.encode(key):
+                text = f"has changed the primary key {key!r:.80}: delete the record and insert a new one"
+                raise UsageError(f"the function of update {text}")
+            write(tx, self._schema, {new.stored.primary: new}, (), None, "keep_ttl")
+            return new.given
+
+        return self._transact(change)
+
     def delete(self, key: K) -> bool:
         """Remove the record with a primary key. Returns whether it existed. Raises as `put` does."""
         return self._write((), [key], None) > 0
@@ -308,27 +380,58 @@ class Table(View, Generic[K, R]):
 
     def _write(self, records: Iterable[R], keys: Sequence[K], ttl: float | None, mode: Mode = "put") -> int:
         checked_ttl(ttl)
-        schema, target = self._schema, self._target
-        puts = {record.primary: record for record in map(schema.encoded, records)}
+        schema = self._schema
+        puts = {record.stored.primary: record for record in map(schema.encoded, records)}
         deletes = [schema.key.encode(key) for key in keys]
-        self._check_keys(keys)
-        if isinstance(target, Txn):
-            return write(target, schema, puts, deletes, ttl, mode)
-        if not isinstance(target, Client):
+        if keys:
+            self._check_keys(keys)
+        return self._transact(lambda tx: write(tx, schema, puts, deletes, ttl, mode))
+
+    def _transact(self, step: Callable[[Txn], T]) -> T:
+        if isinstance(self._target, Txn):
+            return step(self._target)
+        if not isinstance(self._target, Client):
             raise UsageError("a snapshot is read-only: write through a client or a transaction")
-        return target.attempts(isolation="snapshot").run(write, schema, puts, deletes, ttl, mode)
+        return self._target.attempts(isolation="snapshot").run(step)
+
+    def _read(
+        self, keys: Mapping[bytes, K], *, for_update: bool = False, isolation: Isolation | None = None
+    ) -> dict[bytes, bytes]:
+        """The stored records by their encoded primary keys.
+
+        A record that is found shows that the table exists, and plain gets are the cheapest reads. Only the definition
+        can explain a missing record. So after a miss, the next reads ask for the definition in the same request.
+        """
+        schema, layout, target = self._schema, self._schema.layout, self._target
+        if (for_update or isolation is not None) and not isinstance(target, Txn):
+            raise UsageError("for_update or isolation needs a transaction: use table.on(tx)")
+        stored = [layout.records + primary for primary in keys]
+        options: dict[str, Any] = {} if isolation is None else {"isolation": isolation}
+        if for_update:
+            cast("Txn", target).lock(*stored)
+        found: dict[bytes, bytes] = {}
+        if schema.hits >= TRUSTED_HITS:
+            if len(stored) != 1:
+                found = target.get_many(stored, **options)
+            elif (raw := target.get(stored[0], **options)) is not None:
+                found = {stored[0]: raw}
+        if schema.hits < TRUSTED_HITS or len(found) < len(stored):
+            query = Query([*stored, layout.definition], stable=layout.definition)
+            result = cast("Txn", target).lookup(query, **options)
+            schema.definition(result.values[layout.definition])
+            found = result.present(stored)
+        schema.hits = schema.hits + 1 if len(found) == len(stored) else 0
+        if len(found) < len(stored):
+            self._check_keys(key for primary, key in keys.items() if layout.records + primary not in found)
+        return {key[len(layout.records) :]: raw for key, raw in found.items()}
 
     def _check_keys(self, keys: Iterable[K]) -> None:
-        rows = (Row(values.columns_of(key)) for key in keys)
-        check_types(self._target, self._schema, None, self._schema.key.fields, rows)
-
-    def _compare_once(self) -> None:
-        """Reads by primary key do not depend on the definition, so only the first one pays for reading it."""
-        if not self._schema.was_compared:
-            self._schema.definition(self._target.get(self._schema.layout.definition))
+        index, rows = self._schema.key.index, (Row(values.columns_of(key)) for key in keys)
+        check_types(self._target, self._schema, None, index, rows)
+        check_declared_types(self._target, self._schema, None, index)
 
     def _records(self) -> SpaceCalls[K, R]:
-        return SpaceCalls(self._target, self._schema.layout.records, self._schema.key, self._schema.codec)
+        return SpaceCalls(self._target, self._schema.layout.records, self._schema.key, self._schema)
 
     def _client(self, wanted: str) -> Client:
         if not isinstance(self._target, Client):

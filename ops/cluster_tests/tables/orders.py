@@ -5,18 +5,22 @@ addresses, products and rooms. After a third of the time, the node that leads th
 
 The run passes if all rules of the shop hold, the tables have exactly the acknowledged records, no call has failed
 because of a conflict, and orders were placed before and after the kill.
+
+With `--rollout`, the processes are replaced one by one by those of the second release, and the orders are then migrated
+while they run. Such a run passes only if no call at all has failed.
 """
 
 import multiprocessing
 import time
 from collections import Counter
-from concurrent.futures import ProcessPoolExecutor
+from collections.abc import Callable
+from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
+from dataclasses import astuple
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import pairwise
-from multiprocessing.synchronize import Barrier
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -25,7 +29,10 @@ from nokv.testing.cluster import LocalCluster
 from ops.cluster_tests.load import SHOWN, WAIT_S
 from ops.cluster_tests.program import Log, Program
 from ops.examples.order_service import Booking, Customer, Order, Refused, Shop
+from ops.examples.order_service_v2 import Shop as SecondShop
 
+START_S: Final = 4.0
+"""Time for the processes to load their modules."""
 STOCK: Final = {"pen": 10_000_000, "ink": 10_000_000, "lamp": 300}
 """The lamps run out."""
 ROOMS: Final = ("studio", "hall")
@@ -40,6 +47,7 @@ class Options(Struct, frozen=True):
     processes: int = 16
     seconds: float = 45.0
     regions: int = 1
+    rollout: bool = False
     seed: int = 1
 
 
@@ -48,6 +56,7 @@ class Outcomes(Struct):
 
     accepted: list[Customer | Order | Booking] = []
     refused: int = 0
+    unanswered: int = 0
     unanswered_but_committed: int = 0
     errors: list[str] = []
     conflicts: list[str] = []
@@ -71,16 +80,30 @@ class Report(Struct):
         return not self.findings
 
 
-def wait_for_all(started: Barrier) -> None:
-    """Wait until all processes have loaded their modules."""
-    started.wait(WAIT_S)
+def in_process(work: Callable[..., Outcomes], *arguments: object) -> Outcomes:
+    """Do the work in a new process."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+        return process.submit(work, *arguments).result()
 
 
-def use_shop(url: str, seed: int, customers: list[Customer], began: float, seconds: float) -> Outcomes:
+def after(predecessor: Future[Outcomes], work: Callable[[], Outcomes]) -> Outcomes:
+    """Do the work when another process has ended."""
+    predecessor.result()
+    return work()
+
+
+def as_first(order: Any) -> Order:
+    """An order of any release as one of the first."""
+    return Order(*astuple(order))
+
+
+def use_shop(
+    url: str, customers: list[Customer], began: float, release: type[Shop], seed: int, seconds: float
+) -> Outcomes:
     """Call the shop at random. All processes want the same addresses and hours, which advance with the time."""
     random, seen = Random(seed), Outcomes()
     with nokv.Client(url) as db:
-        shop = Shop(db)
+        (shop := release(db)).create()
         while (now := time.monotonic()) < began + seconds:
             customer, choice = random.choice(customers).id, random.random()
             step = int(4 * (now - began)) + random.randrange(4)
@@ -91,11 +114,15 @@ def use_shop(url: str, seed: int, customers: list[Customer], began: float, secon
                     start = FIRST_DAY + timedelta(hours=step, minutes=random.randrange(60))
                     end = start + timedelta(minutes=random.randrange(10, 90))
                     seen.accepted.append(shop.book(customer, random.choice(ROOMS), start, end))
+                elif choice < 0.45:
+                    shop.orders_of(customer)
                 else:
-                    seen.accepted.append(shop.order(customer, random.choice(list(STOCK)), random.randint(1, 3)))
+                    order = shop.order(customer, random.choice(list(STOCK)), random.randint(1, 3))
+                    seen.accepted.append(as_first(order))
             except Refused:
                 seen.refused += 1
             except nokv.CommitUnknownError as error:
+                seen.unanswered += 1
                 seen.unanswered_but_committed += error.resolve(timeout=WAIT_S) is not None
             except nokv.NokvError as error:
                 seen.errors.append(type(error).__name__)
@@ -114,7 +141,8 @@ def is_conflict(error: BaseException | None) -> bool:
 
 def broken_rules(shop: Shop, accepted: list[Customer | Order | Booking], unanswered: int) -> list[str]:
     """Compare the tables with the rules, and with what the processes were told."""
-    customers, orders, bookings = shop.customers.scan().all(), shop.orders.scan().all(), shop.bookings.scan().all()
+    customers, bookings = shop.customers.scan().all(), shop.bookings.scan().all()
+    orders = list(map(as_first, shop.orders.scan()))
     stored = {*customers, *orders, *bookings}
     found = [f"lost: {record}" for record in accepted if record not in stored]
     if len(stored) != len(accepted) + unanswered:
@@ -124,8 +152,8 @@ def broken_rules(shop: Shop, accepted: list[Customer | Order | Booking], unanswe
     for customer in customers:
         if shop.customer(customer.email) != customer:
             found.append(f"{customer} is not found by its address")
-        own = sorted((order.placed, order.id) for order in orders if order.customer == customer.id)
-        if [(order.placed, order.id) for order in all_pages(shop, customer)] != own[::-1]:
+        own, paged = {order for order in orders if order.customer == customer.id}, all_pages(shop, customer)
+        if set(paged) != own or [one.placed for one in paged] != sorted((one.placed for one in own), reverse=True):
             found.append(f"the pages of {customer} differ from its orders")
     for product, first in STOCK.items():
         left, sold = shop.stock[product], sum(order.count for order in orders if order.product == product)
@@ -145,13 +173,12 @@ def all_pages(shop: Shop, customer: Customer) -> list[Order]:
     while token is not None:
         more, token = shop.orders_of(customer.id, after=token)
         orders += more
-    return orders
+    return list(map(as_first, orders))
 
 
 def run(options: Options, *, log: Log) -> Report:
     """Run on a new cluster. Raises ClusterError."""
-    context = multiprocessing.get_context("spawn")
-    pool = ProcessPoolExecutor(options.processes, context, wait_for_all, (context.Barrier(options.processes),))
+    pool, seconds = ThreadPoolExecutor(2 * options.processes), options.seconds
     with LocalCluster(fixed_layout=False) as cluster, nokv.Client(cluster.url, timeout=WAIT_S) as db, pool:
         for border in BORDERS[::-1][: options.regions - 1]:
             db.cluster.split(border)
@@ -159,21 +186,32 @@ def run(options: Options, *, log: Log) -> Report:
         shop.create()
         shop.stock.put_many(STOCK)
         customers = [shop.register(f"first{number}@example.com") for number in range(8)]
-        list(pool.map(int, range(options.processes)))  # starts the processes
-        work = partial(use_shop, cluster.url, customers=customers, began=time.monotonic(), seconds=options.seconds)
-        running = [pool.submit(work, options.seed * 1000 + number) for number in range(options.processes)]
-        time.sleep(options.seconds / 3)
+        work = partial(in_process, partial(use_shop, cluster.url, customers, time.monotonic() + START_S))
+        running, successors = [], []
+        for number in range(options.processes):
+            seed, share = options.seed * 1000 + number, 0.1 + 0.5 * number / options.processes
+            running.append(first := pool.submit(work, Shop, seed, seconds * share if options.rollout else seconds))
+            if options.rollout:
+                successors.append(pool.submit(after, first, partial(work, SecondShop, -seed, seconds)))
+        time.sleep(START_S + seconds / 3)
         route = next(route for route in cluster.routes() if route.region.covers_all([shop.stock.prefix]))
         victim = cluster.node(route.leader_store) if route.leader_store else cluster.nodes[0]
         victim.kill()
         killed = datetime.now(UTC)
         log(f"killed the node at {victim.client_addr}")
         outcomes = [process.result() for process in running]
+        if options.rollout:
+            (shop := SecondShop(db)).complete_rollout()
+            is_late = all(process.done() for process in successors)
+            log(f"migrated the orders {'after' if is_late else 'before'} the end of the load")
+            outcomes += [process.result() for process in successors]
         accepted = [record for seen in outcomes for record in seen.accepted]
         unanswered = sum(seen.unanswered_but_committed for seen in outcomes)
         findings = broken_rules(shop, [*customers, *accepted], unanswered)[:SHOWN] + cluster.complaints()[:SHOWN]
     conflicts = [text for seen in outcomes for text in seen.conflicts]
     findings += conflicts[:SHOWN]
+    if options.rollout and (failed := sum(len(seen.errors) + seen.unanswered for seen in outcomes)):
+        findings.append(f"{failed} calls have failed")
     are_later = Counter(record.placed > killed for record in accepted if isinstance(record, Order))
     if len(are_later) < 2:
         findings.append(f"{are_later[False]} orders were placed before the kill, and {are_later[True]} after it")

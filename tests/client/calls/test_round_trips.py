@@ -2,7 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass
-from itertools import count
+from itertools import count, pairwise
 
 import pytest
 
@@ -104,6 +104,22 @@ def round_trips(cluster: FakeCluster) -> dict[str, int]:
 
 def test_calls_in_one_region() -> None:
     assert round_trips(FakeCluster()) == IN_ONE_REGION
+
+
+def test_gets_of_missing_records_and_update_need_no_further_round_trips() -> None:
+    sim = Simulation()
+
+    async def scenario() -> list[int]:
+        async with sim.client() as db:
+            await (shop := Shop(db)).open()
+            await shop.users.get(-1)
+            times = [sim.now()]
+            for call in (shop.users.get(-2), shop.users.update(7, lambda user: setattr(user, "age", 9))):
+                await call
+                times.append(sim.now())
+            return [round((end - start) / (2 * LATENCY_S)) for start, end in pairwise(times)]
+
+    assert sim.run(scenario()) == [1, 2]
 
 
 def test_calls_in_several_regions_need_no_more_than_in_version_0_3() -> None:

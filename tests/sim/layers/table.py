@@ -3,12 +3,15 @@
 `email` has a unique index and `city` a second one. One client at a time adds and drops an index on `team`, which only
 half of the clients declare. Some transactions wait before their commit while the definition changes. In half of the
 runs, the table begins in several regions.
+
+The first version of the program stores `city` as `town`. Half of the clients begin with it, and are replaced when the
+table has been migrated.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import ClassVar, Final, get_args
+from typing import ClassVar, Final, TypeVar, get_args
 
 from msgspec.structs import replace
 
@@ -21,6 +24,8 @@ from nokv.testing.checkers.operations import CheckTable, DeleteRow, FindRows, Ro
 from nokv.testing.workloads.serializable.running import pause_perhaps, run_client, split_at, until_done, use_once
 from nokv.testing.workloads.site import Actor, Declined, Site, until_answered
 
+T = TypeVar("T")
+
 NAME: Final = "rows"
 VALUES: Final = {
     "id": ("a", "b", "c", "d", "e"),
@@ -31,16 +36,44 @@ VALUES: Final = {
 """The values of each field. No value is a prefix of another one."""
 BORDERS: Final = (b"i/", b"i/email/\x21e5", b"i/team/", b"r/", b"r/\x21c")
 """Places after the prefix of the table: after the definition, inside and between indexes, and inside the records."""
-UNEXPECTED: Final = ("definition", "no_table", "no_index", "index_not_ready", "codec")
+UNEXPECTED: Final = ("definition", "no_table", "no_index", "index_not_ready", "codec", "version")
 """The codes of errors that no fault explains."""
 WRITING: Final = 0.5
 CHANGE_PAUSE_S_MAX: Final = 0.6
 """Longest time between two changes of the index on `team`."""
+MIGRATING: Final = 0.25
+"""Probability that a change is the migration."""
 LINGERING: Final = 0.15
 LINGER_S_MAX: Final = 8.0
 """Probability that an update waits between its write and its commit, and the longest wait."""
 
 Table = nokv.AsyncTable[str, Row]
+
+
+class _FirstCodec(nokv.Json[Row]):
+    def encode(self, value: Row) -> bytes:
+        return super().encode(value).replace(b'"city"', b'"town"')
+
+    def decode(self, data: bytes) -> Row:
+        return super().decode(data.replace(b'"town"', b'"city"'))
+
+
+class _Program:
+    """The table of one client."""
+
+    def __init__(self, site: Site) -> None:
+        self._site, self._knows_team = site, site.random.random() < 0.5
+        self._table = _table(site, knows_team=self._knows_team, is_first=site.random.random() < 0.5)
+
+    async def call(self, call: Callable[[Table, T], Awaitable[T]], asked: T) -> T:
+        """A call that is refused for the version of the program is repeated by the second version."""
+        try:
+            return await call(self._table, asked)
+        except (nokv.TableError, nokv.RecordError) as error:
+            if "update" not in str(error):
+                raise
+        self._table = _table(self._site, knows_team=self._knows_team)
+        return await call(self._table, asked)
 
 
 class Records:
@@ -54,20 +87,21 @@ class Records:
     async def prepare(self, site: Site) -> None:
         """Create the table, and perhaps split it."""
         await use_once(site)
-        await until_done(site, _table(site, knows_team=False).create)
+        await until_done(site, _table(site, knows_team=False, is_first=True).create)
         if site.random.random() < 0.5:
             chosen = site.random.sample(BORDERS, site.random.randint(1, 2))
             await split_at(site, sorted(b"_table/%s/%s" % (NAME.encode(), border) for border in chosen))
 
     async def work(self, site: Site, operations: int) -> None:
         """Write and look up records, and take turns with the other clients in changing the index."""
-        table = _table(site, knows_team=site.random.random() < 0.5)
-        await asyncio.gather(run_client(site, operations, partial(self._operate, table)), self._change_index(site))
+        operate = partial(self._operate, _Program(site))
+        await asyncio.gather(run_client(site, operations, operate), self._change_index(site))
 
     async def conclude(self, site: Site) -> None:
-        """Complete the index on `team`, read all records by each index, and compare the indexes with the records."""
+        """Complete the index on `team` and the migration, read all records by each index, and check the table."""
         actor, table = Actor(site), _table(site, knows_team=True)
-        await until_done(site, table.create)
+        await until_done(site, partial(table.create, restore_dropped=True))
+        await until_done(site, table.migrate)
         for lookup in (FindRows("id"), FindRows("email"), FindRows("city"), FindRows("team")):
             await until_answered(actor, lookup, partial(_find, site, table))
         await until_answered(actor, CheckTable(), partial(_check, table))
@@ -77,20 +111,20 @@ class Records:
         refused = [Anomaly("table error", call.describe()) for call in calls if call.reason in UNEXPECTED]
         return refused + check_table(calls)
 
-    async def _operate(self, table: Table, site: Site, actor: Actor) -> None:
+    async def _operate(self, program: _Program, site: Site, actor: Actor) -> None:
         random = site.random
         key, email, city, team = map(random.choice, VALUES.values())
         if (dice := random.random()) < WRITING / 5:
-            await actor.perform(DeleteRow(key), partial(_delete, table))
+            await actor.perform(DeleteRow(key), partial(program.call, _delete))
         elif dice < WRITING:
             row = Row(key, actor.new_value(), email, city, team)
             write = WriteRow(random.choice(("insert", "put", "update")), row)
-            await actor.perform(write, partial(_write, site, table))
+            await actor.perform(write, partial(program.call, partial(_write, site)))
         else:
             lookup = FindRows(random.choice(("id", "email", "city", "team")))
             prefix = random.choice(VALUES[lookup.field]) if random.random() < 0.6 else ""
             lookup = replace(lookup, prefix=prefix, reverse=random.random() < 0.3, limit=random.choice((0, 0, 1, 2)))
-            await actor.perform(lookup, partial(_find, site, table))
+            await actor.perform(lookup, partial(program.call, partial(_find, site)))
 
     async def _change_index(self, site: Site) -> None:
         """A change that has failed is continued or reversed by the next one."""
@@ -98,10 +132,12 @@ class Records:
         async with self._changing:
             while not site.stopping():
                 try:
-                    if "team" in await table.index_states() and site.random.random() < 0.7:
+                    if site.random.random() < MIGRATING:
+                        await table.migrate()
+                    elif "team" in await table.index_states() and site.random.random() < 0.7:
                         await table.drop_index("team")
                     else:
-                        await table.create()
+                        await table.create(restore_dropped=True)
                         await actor.perform(CheckTable(), partial(_check, table))
                 except nokv.NokvError as error:
                     if error.code in UNEXPECTED or isinstance(error, nokv.UsageError | nokv.UniqueError):
@@ -109,11 +145,14 @@ class Records:
                 await asyncio.sleep(site.random.uniform(0.0, CHANGE_PAUSE_S_MAX))
 
 
-def _table(site: Site, *, knows_team: bool) -> Table:
+def _table(site: Site, *, knows_team: bool, is_first: bool = False) -> Table:
     indexes: dict[str, nokv.Index[Row]] = {"email": nokv.Index("email", unique=True), "city": nokv.Index("city")}
     if knows_team:
         indexes["team"] = nokv.Index("team")
-    return Table(site.db, NAME, nokv.Json(Row), key="id", indexes=indexes)
+    if is_first:
+        return Table(site.db, NAME, _FirstCodec(Row), key="id", indexes=indexes)
+    migrations = {2: nokv.Rename({"town": "city"})}
+    return Table(site.db, NAME, nokv.Json(Row), key="id", indexes=indexes, migrations=migrations)
 
 
 async def _write(site: Site, table: Table, asked: WriteRow) -> WriteRow:
@@ -176,4 +215,5 @@ async def _select(site: Site, table: Table, asked: FindRows) -> list[Row]:
 
 
 async def _check(table: Table, _asked: CheckTable) -> CheckTable:
-    return CheckTable(tuple(map(str, (await table.check()).differences)))
+    report = await table.check()
+    return CheckTable((*map(str, report.differences), *filter(None, [report.unchecked.get("")])))

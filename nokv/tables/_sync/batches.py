@@ -1,0 +1,96 @@
+# Generated from _async/batches.py by `python ops/unasync.py`. Do not edit.
+# fmt: off
+# ruff: noqa
+"""Works through all records of a table in batches, while other programs write. Builds and migrations do that.
+
+- Each batch is a transaction that also stores the position. So any program can continue after a crash, and of two
+  programs only one commits a batch.
+- Only one small batch is in flight. So other requests to the same worker wait for at most that batch.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Concatenate, Final, NamedTuple, ParamSpec, TypeVar
+
+from nokv.client._sync.client import Client
+from nokv.client._sync.transactions.txn import Txn
+from nokv.client.errors import LimitError
+from nokv.client.results import KV
+from nokv.tables.definition import BuildPosition, Layout
+from nokv.tables.results import BuildProgress
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+BATCH_RECORDS: Final = 200
+BATCH_BYTES: Final = 256 << 10
+"""Size of a batch: large enough to share its round trips, small enough not to delay other requests."""
+STEP_TIMEOUT_S: Final = 60.0
+"""Time for one step with all its attempts. A long job should outlast the failure of a node."""
+
+OnProgress = Callable[[BuildProgress], object] | None
+
+
+class Batch(NamedTuple):
+    """Records by their encoded primary keys, and the position after them."""
+
+    records: dict[bytes, KV]
+    position: BuildPosition
+    is_last: bool
+
+
+class Reached(NamedTuple):
+    """The result of a batch. `records` None: another program has finished the work."""
+
+    records: int | None
+    is_complete: bool
+
+
+def run_step(
+    db: Client, step: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
+) -> R:
+    """Commit one step of a change of a table."""
+    return db.attempts(timeout=STEP_TIMEOUT_S, isolation="snapshot").run(step, *args, **kwargs)
+
+
+def run_batches(
+    db: Client,
+    layout: Layout,
+    index: str,
+    step: Callable[[Txn, int], Reached],
+    on_progress: OnProgress,
+) -> None:
+    """Run `step` with the size of its batch until the build of an index is complete, or with "" the migration."""
+    total = 0
+    if on_progress is not None:
+        position = BuildPosition.decode(db.get(layout.build_position(index) if index else layout.migration))
+        total, prefix = position.records, layout.records
+        for _ in db.scan(prefix=prefix, after=prefix + position.last, keys_only=True):
+            total += 1
+    size, done, is_complete, reported = BATCH_RECORDS, 0, False, None
+    while not is_complete:
+        try:
+            reached, is_complete = run_step(db, step, size)
+        except LimitError as error:
+            if size == 1 or error.what not in ("txn_keys_max", "txn_bytes_max"):
+                raise
+            size = max(1, size // 4)
+            continue
+        done = max(done, total) if reached is None else reached
+        progress = BuildProgress(index, done, done if is_complete else max(done, total))
+        if on_progress is not None and progress != reported:
+            on_progress(reported := progress)
+
+
+def next_batch(tx: Txn, layout: Layout, stored_position: bytes | None, size: int) -> Batch:
+    """Read the records after a position."""
+    position, prefix = BuildPosition.decode(stored_position), layout.records
+    size = max(1, size >> (tx.attempt - 1))  # a smaller batch is less likely to have a record that changes or expires
+    records: dict[bytes, KV] = {}
+    size_bytes, is_last = 0, True
+    for pair in tx.scan(prefix=prefix, after=prefix + position.last, limit=size):
+        records[pair.key[len(prefix) :]] = pair
+        size_bytes += len(pair.key) + len(pair.value)
+        if len(records) == size or size_bytes >= BATCH_BYTES:
+            is_last = False
+            break
+    return Batch(records, BuildPosition(max(records, default=position.last), position.records + len(records)), is_last)

@@ -1,0 +1,238 @@
+"""An index as a program declares it, and the entries that a stored index has for a record."""
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from enum import Enum
+from typing import Any, Final, Generic, NamedTuple, TypeVar, cast, overload
+
+from nokv.client.errors import CodecError, LimitError, UsageError
+from nokv.proto.region import KEY_BYTES_MAX
+from nokv.tables import values
+from nokv.tables.definition import DECODE_ERRORS, Constant, IndexDefinition, Layout
+from nokv.tables.errors import RecordError, TableError, UniqueError, call_program, subject
+from nokv.tables.records.fields import MissingFieldError, Rows, elements_of
+from nokv.tables.values import shown
+
+R = TypeVar("R")
+R_contra = TypeVar("R_contra", contravariant=True)
+
+BAD_RECORD: Final = (CodecError, LimitError, TableError)
+"""The errors of a record whose entries cannot be computed."""
+
+
+class Index(Generic[R_contra]):
+    """An index on fields, or on the result of a function of the record.
+
+        Index("email", unique=True)
+        Index("address.city", "age", descending="age")
+        Index("tags", each="tags", where={"state": "open"})
+        Index(lambda user: user.email.lower(), unique=True)
+
+    A function must return the same result for the same record in all programs. A tuple counts as several fields.
+
+    Args:
+        unique: no two records may have the same value, unless the value is or contains None.
+        version: raise it whenever a function changes, so that programs with the old function cannot write.
+        descending: the fields that are in descending order; for a function, their positions from 0.
+        each: a list field. A record has an entry for each element, and the fields in the list are those of the element.
+            For a function: True, and it returns a list.
+        where: only records with these values of fields, or for which this function is true, have entries.
+
+    Raises:
+        TypeError: the arguments are neither names of fields nor one function, or an option has the wrong type.
+        UsageError: an option names a field that the index does not have.
+    """
+
+    @overload
+    def __init__(
+        self: "Index[object]",
+        field: str,
+        /,
+        *fields: str,
+        unique: bool = False,
+        version: int = 0,
+        descending: bool | str | Sequence[str] = (),
+        each: str | None = None,
+        where: Mapping[str, object] | Callable[[Any], object] | None = None,
+    ) -> None: ...
+    @overload
+    def __init__(
+        self,
+        function: Callable[[R_contra], object],
+        /,
+        *,
+        unique: bool = False,
+        version: int = 0,
+        descending: Sequence[int] = (),
+        each: bool = False,
+        where: Mapping[str, object] | Callable[[R_contra], object] | None = None,
+    ) -> None: ...
+    def __init__(
+        self,
+        *sources: str | Callable[[Any], object],
+        unique: bool = False,
+        version: int = 0,
+        descending: bool | str | Sequence[str | int] = (),
+        each: str | bool | None = None,
+        where: Mapping[str, object] | Callable[[Any], object] | None = None,
+    ) -> None:
+        self.function: Final[Callable[[R_contra], object] | None] = (
+            sources[0] if len(sources) == 1 and callable(sources[0]) else None
+        )
+        self.condition: Final[Callable[[R_contra], object] | None] = where if callable(where) else None
+        fields = checked_fields("an index", sources) if self.function is None else ()
+        if type(version) is not int:
+            raise TypeError(f"the version of an index must be an int, not {type(version).__name__}")
+        options = _positions(descending, fields), _checked_each(each, fields), callable(where) or _constants(where)
+        self.definition: Final = IndexDefinition(fields, bool(unique), version, "ready", *options)
+
+    def __repr__(self) -> str:
+        return f"<Index {self.definition.describe()}>"
+
+    def rows(self, record: R_contra) -> Rows:
+        """The results of the function."""
+        assert self.function is not None
+        result = call_program(self.function, record)
+        results: Iterable[object] = call_program(tuple, elements_of(result)) if self.definition.each else (result,)
+        return list(map(values.columns_of, results))
+
+    def matches(self, record: R_contra) -> bool:
+        """The result of the function `where`."""
+        assert self.condition is not None
+        return bool(call_program(self.condition, record))
+
+
+class Record(NamedTuple, Generic[R]):
+    """A record with its encoded primary key, its stored bytes, and the object that these bytes are decoded to."""
+
+    primary: bytes
+    raw: bytes
+    typed: R
+
+
+class Indexer(Generic[R]):
+    """Computes the entries of one stored index."""
+
+    def __init__(self, layout: Layout, name: str, index: IndexDefinition, rows: Callable[[Record[R]], Rows]) -> None:
+        self.name: Final = name
+        self.index: Final = index
+        self.prefix: Final = layout.entries(name)
+        self.is_building: Final = index.state == "building"
+        self._layout = layout
+        self._rows = rows
+
+    def entries(self, record: Record[R]) -> list[bytes]:
+        """The distinct keys of the entries of a record.
+
+        Raises:
+            RecordError: the index does not support a value, or its function has raised an error.
+            LimitError: a key would be too long.
+            TableError: the record lacks a field.
+        """
+        try:
+            keys = [self._key(row, record.primary) for row in self._rows(record)]
+        except MissingFieldError as error:
+            text = f"needs the field {error.args[0]!r}, which the record {shown(record.primary)!r} does not have"
+            raise TableError(text, table=self._layout.name, index=self.name) from error
+        except (TypeError, *DECODE_ERRORS) as error:
+            raise self._fault(record, str(error)) from error
+        for key in keys:
+            if len(key) > KEY_BYTES_MAX:
+                limit = LimitError("key_bytes_max", KEY_BYTES_MAX, len(key))
+                owner = f"{subject(self._layout.name, self.name)}, record {shown(record.primary)!r}"
+                limit.args = (f"{owner}: the value is too long ({limit}): index a prefix or a hash",)
+                raise limit
+        return keys if len(keys) < 2 else sorted(set(keys))
+
+    def stable_entries(self, record: Record[R], again: Record[R]) -> list[bytes]:
+        """Like `entries`, but raises RecordError unless the same bytes, decoded `again`, have the same entries."""
+        if (entries := self.entries(record)) != self.entries(again):
+            raise self._fault(
+                record,
+                "the value is different each time that the record is read: if a default_factory fills a field, store "
+                "the field by writing the record again, and do not exclude it from the codec; a function must depend "
+                "only on the record",
+            )
+        return entries
+
+    def check_kept(self, given: R, stored: Record[R]) -> None:
+        """Raises RecordError if the codec changes the indexed fields, because a lookup would not find the record."""
+        if self.index.needs_function:
+            return
+        before, after = self._rows(stored._replace(typed=given)), self._rows(stored)
+        if not values.are_same(before, after):
+            one, other = (values.value_of(tuple(map(values.value_of, rows))) for rows in (before, after))
+            raise self._fault(stored, not_kept(one, other))
+
+    def duplicate(self, entry: bytes, holder: bytes, primary: bytes) -> UniqueError:
+        """The error for a record whose entry belongs to the record `holder`."""
+        value, keys = shown(entry[len(self.prefix) :]), (shown(holder), shown(primary))
+        return UniqueError(table=self._layout.name, index=self.name, value=value, keys=keys, key=entry)
+
+    def mismatch(self, entry: bytes, primary: bytes) -> TableError:
+        """The error for a stored record that lacks an entry which this program computes."""
+        text = (
+            f"does not have the record {shown(primary)!r} under the value {shown(entry[len(self.prefix) :])!r} that "
+            "this program computes. If a function, a migration, or the type or default of a field has changed the "
+            "values, replace the index. If check() shows that only this record is damaged, delete it and write it again"
+        )
+        return TableError(text, table=self._layout.name, index=self.name)
+
+    def _key(self, row: tuple[object, ...], primary: bytes) -> bytes:
+        key = self.prefix + values.encode(row, self.index.descending) + values.END
+        return key if self.index.unique and None not in row else key + primary
+
+    def _fault(self, record: Record[R], text: str) -> RecordError:
+        return self._layout.record_error(record.primary, text, self.name)
+
+
+def not_kept(before: object, after: object) -> str:
+    """The fault of a key or an indexed value that the codec changes."""
+    return (
+        f"{before!r:.80} would be read back as {after!r:.80}, so a lookup would not find it: use a record type that "
+        "declares and stores the field, or convert the value first"
+    )
+
+
+def checked_fields(owner: str, fields: Sequence[object]) -> tuple[str, ...]:
+    """Check the names of fields. Raises TypeError."""
+    if not fields or not all(isinstance(field, str) and all(field.split(".")) for field in fields):
+        raise TypeError(f"{owner} takes the names of fields, not {fields!r:.80}")
+    return cast("tuple[str, ...]", tuple(fields))
+
+
+def _positions(descending: bool | str | Sequence[str | int], fields: tuple[str, ...]) -> tuple[int, ...]:
+    if descending is False or (descending is True and fields):
+        return tuple(range(len(fields) * descending))
+    given = [descending] if isinstance(descending, str) else descending
+    if not isinstance(given, list | tuple) or not all(type(one) is (str if fields else int) for one in given):
+        wanted = "names of fields" if fields else "a list of positions in the result of the function, such as [0]"
+        raise TypeError(f"descending takes {wanted}, not {descending!r:.80}")
+    for one in given:
+        if one not in (fields or range(KEY_BYTES_MAX)):
+            raise UsageError(f"descending has {one!r:.80}, which is not a field of the index")
+    return tuple(sorted({fields.index(one) if fields else one for one in given}))
+
+
+def _checked_each(each: str | bool | None, fields: tuple[str, ...]) -> str | bool:
+    if each is None or each is False or (each is True and not fields):
+        return bool(each)
+    if not fields or not isinstance(each, str):
+        raise TypeError(f"each takes {'the name of a list field' if fields else 'True'}, not {each!r:.80}")
+    if not any(f"{field}.".startswith(f"{each}.") for field in fields):
+        raise UsageError(f"each is {each!r:.80}, but the index has neither this field nor a field of its elements")
+    return each
+
+
+def _constants(where: object) -> dict[str, Constant] | bool:
+    if where is None:
+        return False
+    if not isinstance(where, Mapping):
+        raise TypeError(f'where takes values of fields, such as {{"state": "open"}}, or a function, not {where!r:.80}')
+    found: dict[str, Constant] = {}
+    for field in checked_fields("where", list(where)):
+        value = where[field].value if isinstance(where[field], Enum) else where[field]
+        if not isinstance(value, Constant) or (isinstance(value, float) and not math.isfinite(value)):
+            raise TypeError(f"where compares with str, numbers, Enum and None, not {value!r:.80}: use a function")
+        found[field] = value
+    return found

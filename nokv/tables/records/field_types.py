@@ -1,0 +1,240 @@
+"""Derives from a record type what the values of a field are, and how they are stored.
+
+Each type has its own range of keys, so a lookup with another type could only give a wrong result.
+"""
+
+import collections.abc
+import dataclasses
+import types
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Annotated, Any, Final, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints, is_typeddict
+from uuid import UUID
+
+import msgspec
+from msgspec import NODEFAULT, UNSET, Struct, UnsetType
+
+from nokv.tables import values
+from nokv.tables.definition import FORMATS, CodecName, StoredField
+
+ELEMENT: Final = ""
+"""The step of a path from a list to its elements."""
+READ_AS: Final[Mapping[str, type]] = {kind.__name__: kind for kind in (Decimal, datetime, date, time, UUID)}
+"""The types that all codecs store as the same text. See StoredField."""
+AS_STORED: Final = "stored"
+
+
+class FieldTypes(NamedTuple):
+    """The types that a field may have besides None, by the names of `values.type_name`."""
+
+    names: frozenset[str]
+    is_declared: bool
+    """False: the record type does not restrict the field, so these are the types that the codec can decode."""
+    tuple_depth: int = 0
+    """How many tuples a value can begin with, one inside the other."""
+    is_always_tuple: bool = False
+
+
+UNKNOWN: Final = FieldTypes(frozenset(values.TYPE_NAMES.values()), False)
+
+_UNTYPED: Final[dict[CodecName, FieldTypes]] = {
+    "json": FieldTypes(frozenset({"number", "str"}), False),
+    "msgpack": FieldTypes(frozenset({"number", "str", "bytes", "aware datetime"}), False),
+    "other": UNKNOWN,
+}
+_CLASSES: Final[tuple[tuple[type | types.UnionType, tuple[str, ...]], ...]] = (
+    (int | float | Decimal, ("number",)),
+    (str, ("str",)),
+    (bytes | bytearray, ("bytes",)),
+    (datetime, ("naive datetime", "aware datetime")),
+    (date, ("date",)),
+    (time, ("time",)),
+    (timedelta, ("timedelta",)),
+    (UUID, ("UUID",)),
+)
+_EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple)
+
+
+class _Gap(Enum):
+    """Stands for the annotation of a field that has none."""
+
+    UNKNOWN = "the record type may have the field"
+    LACKING = "the record type does not have the field"
+
+
+class _Leaf(NamedTuple):
+    """One member of the union that a field has."""
+
+    hint: Any
+    defaults: Mapping[int, object] | None
+    """See StoredField. None: only the record type can read the field."""
+
+
+def steps_of(field: str, each: str | bool = False) -> list[str]:
+    """The path of a field such as "address.city", in an index on the elements of the list `each`."""
+    steps = field.split(".")
+    if isinstance(each, str) and f"{field}.".startswith(f"{each}."):
+        steps.insert(each.count(".") + 1, ELEMENT)
+    return steps
+
+
+def field_types(record_type: object, codec: CodecName, field: str, each: str | bool = False) -> FieldTypes:
+    """The types of a field."""
+    hints = [leaf.hint for leaf in _leaves(record_type, field, each)]
+    parts, depths = [_types(hint, _UNTYPED[codec]) for hint in hints], [_tuple_depth(hint) for hint in hints]
+    names = frozenset(name for part in parts for name in part.names)
+    is_declared = all(part.is_declared for part in parts)
+    return FieldTypes(names, is_declared, max(depths, default=0), min(depths, default=0) > 0)
+
+
+def lacks(record_type: object, field: str, each: str | bool = False) -> bool:
+    """Whether no record has the field. A stored definition must not make a program read the internals of its objects,
+    so no type has a field that begins with two underscores."""
+    return ".__" in f".{field}" or {leaf.hint is _Gap.LACKING for leaf in _leaves(record_type, field, each)} == {True}
+
+
+def unsupported_type(record_type: object, field: str, each: str | bool) -> str | None:
+    """The name of the type of a field, if an index supports none of its values."""
+    classes = [get_origin(leaf.hint) or leaf.hint for leaf in _leaves(record_type, field, each)]
+    return classes[0].__name__ if classes and all(map(_is_container, classes)) else None
+
+
+def stored_field(record_type: object, codec: CodecName, field: str, each: str | bool = False) -> StoredField:
+    """What other programs need to know about a field."""
+    declared, leaves = field_types(record_type, codec, field, each), _leaves(record_type, field, each)
+    names = tuple(sorted(declared.names)) if declared.is_declared else ()
+    ways = {_read_as(leaf.hint) for leaf in leaves}
+    if codec not in FORMATS or len(ways) != 1 or any(leaf.defaults != leaves[0].defaults for leaf in leaves):
+        return StoredField(names)
+    defaults = leaves[0].defaults
+    return StoredField(names) if defaults is None else StoredField(names, ways.pop(), dict(defaults))
+
+
+def _leaves(record_type: object, field: str, each: str | bool) -> list[_Leaf]:
+    with suppress(NameError, TypeError):  # an annotation cannot be resolved
+        return list(_follow(record_type, steps_of(field, each), 0, {}))
+    return [_Leaf(_Gap.UNKNOWN, None)]
+
+
+def _follow(hint: Any, steps: list[str], level: int, defaults: Mapping[int, object] | None) -> Iterator[_Leaf]:
+    """The members of the type at the end of a path, except None. `hint` is the type before the step `level`."""
+    origin, arguments = get_origin(hint), get_args(hint)
+    kind = origin or hint
+    if origin is Annotated:
+        yield from _follow(arguments[0], steps, level, None if _has_code(arguments[1:]) else defaults)
+    elif origin in (Union, types.UnionType):
+        for part in arguments:
+            yield from _follow(part, steps, level, defaults)
+    elif hasattr(hint, "__supertype__"):  # a NewType
+        yield from _follow(hint.__supertype__, steps, level, defaults)
+    elif hint in (None, types.NoneType, UnsetType):
+        return
+    elif level == len(steps):
+        yield _Leaf(hint, defaults)
+    elif hint in (Any, object) or (kind is dict and steps[level] != ELEMENT):
+        inner = arguments[1] if arguments else Any
+        yield from _follow(inner, steps, level + 1, None if defaults is None else {**defaults, level: None})
+    elif not isinstance(kind, type):
+        yield _Leaf(_Gap.UNKNOWN, None)
+    elif steps[level] != ELEMENT:
+        yield from _follow_attribute(kind, steps, level, defaults)
+    elif issubclass(kind, collections.abc.Iterable) and not issubclass(kind, str | bytes | Mapping):
+        for part in [one for one in arguments if one is not ...] or [Any]:
+            yield from _follow(part, steps, level + 1, defaults)
+    else:
+        yield _Leaf(_Gap.LACKING, None)
+
+
+def _follow_attribute(
+    kind: type, steps: list[str], level: int, defaults: Mapping[int, object] | None
+) -> Iterator[_Leaf]:
+    name, known = steps[level], {name for base in kind.__mro__ for name in getattr(base, "__annotations__", ())}
+    if name not in known:
+        is_closed = known or kind in (list, set, frozenset, tuple) or _types(kind, UNKNOWN).is_declared
+        yield _Leaf(_Gap.LACKING if is_closed and not hasattr(kind, name) else _Gap.UNKNOWN, None)
+        return
+    is_plain, default = _storage(kind, name)
+    if defaults is not None and is_plain and default is not NODEFAULT:
+        try:
+            defaults = {**defaults, level: None if default is UNSET else msgspec.to_builtins(default)}
+        except TypeError:
+            is_plain = False
+    hint = get_type_hints(kind, include_extras=True)[name]
+    yield from _follow(hint, steps, level + 1, defaults if is_plain else None)
+
+
+def _storage(kind: Any, name: str) -> tuple[bool, object]:
+    """Whether a field is stored under its name and without code of the program, and its constant default."""
+    field: Any
+    if is_typeddict(kind):
+        return True, None
+    if issubclass(kind, Struct):
+        field = next((one for one in msgspec.structs.fields(kind) if one.name == name), None)
+        is_plain = field is not None and field.encode_name == name and not kind.__struct_config__.array_like
+    elif dataclasses.is_dataclass(kind):
+        field = next((one for one in dataclasses.fields(kind) if one.name == name), None)
+        is_plain = field is not None and not hasattr(kind, "__pydantic_decorators__")
+    else:
+        field = getattr(kind, "model_fields", {}).get(name)
+        is_plain = field is not None and _is_plain_in_model(kind, name, field)
+    if not is_plain or hasattr(kind, "__post_init__"):
+        return False, NODEFAULT
+    if field.default_factory in _EMPTY_FACTORIES:
+        return True, field.default_factory()
+    is_required = field.default is dataclasses.MISSING or type(field.default).__name__ == "PydanticUndefinedType"
+    return True, NODEFAULT if is_required else field.default
+
+
+def _is_plain_in_model(model: Any, name: str, field: Any) -> bool:
+    """`_storage` for a pydantic model."""
+    code = model.__pydantic_decorators__
+    of_fields = (*code.validators.values(), *code.field_validators.values(), *code.field_serializers.values())
+    has_code = code.model_validators or code.model_serializers or code.root_validators or model.__pydantic_post_init__
+    is_moved = field.validation_alias or field.serialization_alias or field.exclude
+    return not (has_code or is_moved or any({name, "*"} & set(one.info.fields) for one in of_fields))
+
+
+def _has_code(metadata: tuple[object, ...]) -> bool:
+    """Whether an annotation has a validator or serializer of pydantic."""
+    return any(hasattr(one, "func") for one in metadata)
+
+
+def _constants(hint: Any) -> tuple[object, ...]:
+    """The values of a Literal or an Enum."""
+    if isinstance(hint, type) and issubclass(hint, Enum):
+        return tuple(member.value for member in hint)
+    return get_args(hint) if get_origin(hint) is Literal else ()
+
+
+def _types(hint: Any, untyped: FieldTypes) -> FieldTypes:
+    if hint in (Any, object, dict):
+        return untyped
+    with suppress(TypeError):  # a constant that no index supports
+        if found := frozenset(filter(None, map(values.type_name, _constants(hint)))):
+            return FieldTypes(found, True)
+    for classes, type_names in _CLASSES:
+        if isinstance(hint, type) and issubclass(hint, classes):
+            return FieldTypes(frozenset(type_names), True)
+    return UNKNOWN
+
+
+def _read_as(hint: Any) -> str:
+    classes = {type(value) for value in _constants(hint)} or {hint}
+    if classes <= {Any, object, str, int, float, bool, types.NoneType}:
+        return AS_STORED
+    return next((name for name, kind in READ_AS.items() if hint is kind), "")
+
+
+def _tuple_depth(hint: Any) -> int:
+    kind, arguments = get_origin(hint) or hint, get_args(hint)
+    if not isinstance(kind, type) or not issubclass(kind, tuple):
+        return 0
+    return 1 + (_tuple_depth(arguments[0]) if arguments else 0)
+
+
+def _is_container(kind: Any) -> bool:
+    is_record = dataclasses.is_dataclass(kind) or hasattr(kind, "__struct_fields__") or hasattr(kind, "model_fields")
+    return isinstance(kind, type) and (is_record or issubclass(kind, list | set | frozenset | dict))

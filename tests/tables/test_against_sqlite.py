@@ -1,0 +1,303 @@
+"""Two versions of a program share a table, which is compared with SQLite.
+
+The second version renames a field and adds one. SQLite has the records with the names of the second version. It
+evaluates each index as a query, which also decides which writes and builds fail.
+"""
+
+import json
+import sqlite3
+from contextlib import suppress
+from dataclasses import make_dataclass
+from datetime import date, time
+from typing import Any, NamedTuple
+from uuid import UUID
+
+import msgspec
+import pytest
+from hypothesis import HealthCheck, Phase, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
+
+import nokv
+from nokv.tables import bounds
+from nokv.tables._sync import batches, catalog, writes
+from nokv.tables._sync.check import check
+from nokv.tables.definition import Annex, Layout
+from nokv.tables.schema import Schema
+from nokv.testing import ManualClock, MemoryClient
+
+VALUES: dict[Any, list[Any]] = {
+    int: [-1, 0, 2, 10],
+    float: [-0.5, 0.0, 2.5, 1e20],
+    str: ["", "a", "ab", "b"],
+    date: [date(2029, 12, 31), date(2030, 1, 1)],
+    time: [time(0), time(9, 30), time(23, 59, 59)],
+    UUID: [UUID(int=1), UUID(int=2), UUID(int=1 << 127)],
+    tuple[int, ...]: [(), (1,), (1, 2), (2,)],
+}
+TAGS = ["x", "y", "z"]
+OLD_NAMES = {"id": "id", "b": "a", "c": "c", "tags": "tags"}
+"""The fields that the first version has, by their names in the second one."""
+
+
+class Spec(NamedTuple):
+    """An index on the fields of the second version."""
+
+    fields: tuple[str, ...]
+    unique: bool
+    descending: tuple[str, ...]
+    only_state: int | None
+
+    def declared(self, names: dict[str, str]) -> nokv.Index[Any]:
+        return nokv.Index(
+            *(names.get(field, field) for field in self.fields),
+            unique=self.unique,
+            descending=[names.get(field, field) for field in self.descending],
+            each="tags" if "tags" in self.fields else None,
+            where=None if self.only_state is None else {"state": self.only_state},
+        )
+
+    @property
+    def entries(self) -> str:
+        """The query for the primary key and the columns of all entries."""
+        columns = ", ".join(f"{'tag.value' if one == 'tags' else one} AS {one}" for one in self.fields)
+        where = "" if self.only_state is None else f"WHERE state = {self.only_state}"
+        tags = ", json_each(tags) AS tag" if "tags" in self.fields else ""
+        return f"SELECT DISTINCT records.id AS id, {columns} FROM records{tags} {where}"
+
+
+@st.composite
+def specs(draw: st.DrawFn) -> Spec:
+    fields = tuple(draw(st.lists(st.sampled_from(["b", "c", "tags", "state"]), min_size=1, max_size=2, unique=True)))
+    descending = tuple(field for field in fields if draw(st.booleans()))
+    return Spec(fields, draw(st.sampled_from([False, False, True])), descending, draw(st.sampled_from([None, None, 1])))
+
+
+def in_sql(value: Any) -> Any:
+    """A value with the same order."""
+    if isinstance(value, list):
+        return json.dumps(value)
+    if isinstance(value, tuple):
+        return bytes(value)
+    return value if isinstance(value, int | float | str | None) else str(value)
+
+
+class TableAsSqlite(RuleBasedStateMachine):
+    @initialize(
+        types=st.tuples(*[st.sampled_from(list(VALUES))] * 2),
+        codec=st.sampled_from([nokv.Json, nokv.Msgpack]),
+        make=st.sampled_from([msgspec.defstruct, make_dataclass]),
+        splits=st.sampled_from([(), (b"_table/t/i/", b"_table/t/r/")]),
+        first=specs(),
+        data=st.data(),
+    )
+    def begin(self, types: Any, codec: Any, make: Any, splits: Any, first: Spec, data: st.DataObject) -> None:
+        self.clock, self.sql = ManualClock(), sqlite3.connect(":memory:", isolation_level=None)
+        self.db = MemoryClient(splits=splits, clock=self.clock)
+        self.sql.execute("CREATE TABLE records (id PRIMARY KEY, b, c, tags, state, expires)")
+        self.types = {"id": int, "b": types[0] | None, "c": types[1], "tags": list[str]}
+        self.values = {"b": [None, *VALUES[types[0]]], "c": VALUES[types[1]], "tags": TAGS, "state": [0, 1]}
+        self.make, self.codec = make, codec
+        self.kinds = {
+            1: make("Old", [(OLD_NAMES[name], kind) for name, kind in self.types.items()]),
+            2: make("New", [*self.types.items(), ("state", int, 0)]),
+        }
+        self.indexes: dict[str, Spec] = {}
+        self.dropped: dict[str, Spec] = {}
+        self.versions, self.now = [1, 2], 0
+        self.programs = {version: self.started(version, {}) for version in self.versions}
+        self.add_index(first)
+        for _ in range(4):
+            self.write(data, "put", None)
+
+    def started(self, version: int, indexes: dict[str, Spec]) -> nokv.Table[int, Any]:
+        declared = {name: spec.declared(OLD_NAMES if version == 1 else {}) for name, spec in indexes.items()}
+        migrations = {} if version == 1 else {2: nokv.Rename({"a": "b"})}
+        table = nokv.Table(
+            self.db, "t", self.codec(self.kinds[version]), key="id", indexes=declared, migrations=migrations
+        )
+        table.create()
+        return table
+
+    def row_of(self, record: Any) -> tuple[Any, ...]:
+        names = OLD_NAMES.values() if isinstance(record, self.kinds[1]) else (*OLD_NAMES, "state")
+        return tuple(in_sql(getattr(record, name)) for name in names)
+
+    def duplicates(self, spec: Spec) -> int:
+        known = " AND ".join(f"{field} IS NOT NULL" for field in spec.fields)
+        query = f"SELECT 1 FROM ({spec.entries}) WHERE {known} GROUP BY {', '.join(spec.fields)} HAVING count(*) > 1"
+        return len(self.sql.execute(query).fetchall()) if spec.unique else 0
+
+    # ---- records
+
+    @rule(data=st.data(), call=st.sampled_from(["put", "insert", "update"]), ttl=st.sampled_from([None, None, 15]))
+    def write(self, data: st.DataObject, call: str, ttl: int | None) -> None:
+        version, key = data.draw(st.sampled_from(self.versions)), data.draw(st.integers(0, 5))
+        b, c, state = (data.draw(st.sampled_from(self.values[name])) for name in ("b", "c", "state"))
+        record = self.kinds[version](
+            key, b, c, data.draw(st.lists(st.sampled_from(TAGS), max_size=3)), *[state][: version - 1]
+        )
+        old = self.sql.execute("SELECT state, expires FROM records WHERE id = ?", (key,)).fetchone()
+        self.sql.execute("BEGIN")
+        if old or call != "update":
+            expires = old[1] if call == "update" else ttl and self.now + ttl
+            row = (*self.row_of(record), old[0] if old else 0)[:5]
+            self.sql.execute("REPLACE INTO records VALUES (?, ?, ?, ?, ?, ?)", (*row, expires))
+        is_refused = bool(old and call == "insert") or any(map(self.duplicates, self.indexes.values()))
+        self.sql.execute("ROLLBACK" if is_refused else "COMMIT")
+        table = self.programs[version]
+        try:
+            table.update(key, lambda _old: record) if call == "update" else getattr(table, call)(record, ttl=ttl)
+        except nokv.UniqueError:
+            assert is_refused
+        else:
+            assert not is_refused
+
+    @rule(data=st.data(), key=st.integers(0, 5))
+    def delete(self, data: st.DataObject, key: int) -> None:
+        existed = self.sql.execute("DELETE FROM records WHERE id = ?", (key,)).rowcount
+        assert self.programs[data.draw(st.sampled_from(self.versions))].delete(key) == bool(existed)
+
+    @rule()
+    def wait(self) -> None:
+        self.clock.advance(10)
+        self.now += 10
+        self.sql.execute("DELETE FROM records WHERE expires <= ?", (self.now,))
+
+    @precondition(lambda self: self.indexes)
+    @rule(data=st.data())
+    def look_up(self, data: st.DataObject) -> None:
+        name = data.draw(st.sampled_from(sorted(self.indexes)))
+        spec, reverse = self.indexes[name], data.draw(st.booleans())
+        table = self.programs[data.draw(st.sampled_from(self.versions))]
+        used = spec.fields[: data.draw(st.integers(0, len(spec.fields)))]
+        equal = [data.draw(st.sampled_from(self.values[field])) for field in used]
+        conditions, arguments, options = [f"entry.{field} IS ?" for field in used], list(map(in_sql, equal)), {}
+        for field in spec.fields[len(used) : len(used) + 1]:
+            for option, operator in (("start", ">="), ("end", "<")):
+                if (bound := data.draw(st.sampled_from([None, None, *self.values[field]]))) is not None:
+                    options[option] = bound
+                    conditions.append(f"entry.{field} {operator} ?")
+                    arguments.append(in_sql(bound))
+        order = [f"entry.{one} {'DESC' if (one in spec.descending) != reverse else ''}" for one in (*spec.fields, "id")]
+        if spec.declared({}).definition.is_flat:  # its stored format has the empty tuple before None
+            order.insert(0, f"entry.{spec.fields[0]} IS x'' {'' if reverse else 'DESC'}")
+        expected = self.sql.execute(
+            f"SELECT records.* FROM ({spec.entries}) AS entry JOIN records USING (id) "
+            f"WHERE {' AND '.join(conditions) or 1} ORDER BY {', '.join(order)}",
+            arguments,
+        ).fetchall()
+        found = table.find(name, *equal, **options, reverse=reverse)
+        pages = [found.page(2)]
+        while pages[-1].next_token:
+            pages.append(found.page(2, after=pages[-1].next_token))
+        rows = list(map(self.row_of, found))
+        assert rows == [self.row_of(record) for page in pages for record in page.records]
+        assert len(rows) == found.count() == len(expected)
+        assert rows == [wanted[: len(row)] for row, wanted in zip(rows, expected, strict=True)]
+
+    # ---- releases
+
+    @rule(spec=specs())
+    def add_index(self, spec: Spec) -> None:
+        name = f"i{len(self.indexes) + len(self.dropped)}"
+        # Only a program that has the type of a tuple can read it, so the second version would wait for the migration.
+        waits = 1 in self.versions and any(isinstance(self.values[field][-1], tuple) for field in spec.fields)
+        if waits and ("state" in spec.fields or spec.only_state):
+            return
+        try:
+            if waits:
+                self.programs[1] = self.started(1, {name: spec})
+            self.programs[2] = self.started(2, self.indexes | {name: spec})
+        except nokv.UniqueError as error:
+            assert len(error.duplicates) == self.duplicates(spec) > 0
+        else:
+            assert not self.duplicates(spec)
+            self.indexes[name] = spec
+        self.restart()
+
+    @precondition(lambda self: self.indexes)
+    @rule(data=st.data())
+    def drop_index(self, data: st.DataObject) -> None:
+        name = data.draw(st.sampled_from(sorted(self.indexes)))
+        assert self.started(2, {}).drop_index(name)
+        self.dropped[name] = self.indexes.pop(name)
+        self.restart()
+
+    def restart(self) -> None:
+        """Start a process that declares all indexes that have ever existed."""
+        assert self.started(2, self.dropped | self.indexes).index_states() == dict.fromkeys(self.indexes, "ready")
+
+    @rule(mistake=st.sampled_from(["list", "function", "key type"]))
+    def release_with_a_mistake(self, mistake: str) -> None:
+        kind = self.make("Wrong", [("id", str)]) if mistake == "key type" else self.kinds[2]
+        indexes = {"list": {"bad": nokv.Index("tags")}, "function": {"bad": nokv.Index(lambda one: one.tags[0])}}
+        migrations = {2: nokv.Rename({"a": "b"})}
+        table = nokv.Table(
+            self.db, "t", self.codec(kind), key="id", indexes=indexes.get(mistake), migrations=migrations
+        )
+        with suppress(nokv.UsageError, nokv.RecordError, nokv.TableError):
+            table.create()
+            assert mistake == "function"
+            table.drop_index("bad")
+        self.restart()
+
+    @precondition(lambda self: self.now)
+    @rule(crashes=st.booleans())
+    def migrate(self, crashes: bool) -> None:
+        self.versions = [2]
+        with suppress(ZeroDivisionError):
+            self.programs[2].migrate(on_progress=lambda _progress: 1 / (not crashes))
+        with pytest.raises(nokv.TableError, match="update the program"):
+            self.programs[1].delete(0)
+
+    def teardown(self) -> None:
+        if not hasattr(self, "programs"):
+            return
+        with self.db, self.db.snapshot() as snapshot:
+            stored = self.sql.execute("SELECT id, b, c, tags, state FROM records ORDER BY id").fetchall()
+            self.sql.close()
+            assert list(map(self.row_of, self.programs[2].scan())) == stored
+            assert self.programs[2].check().ok and check(snapshot, Layout("t")).ok
+
+
+def run(examples: int, *, shrinks: bool = True) -> None:
+    phases = [Phase.generate, *[Phase.shrink] * shrinks]
+    options = {"derandomize": True, "database": None, "deadline": None, "suppress_health_check": list(HealthCheck)}
+    chosen = settings(
+        max_examples=examples, stateful_step_count=30, phases=phases, report_multiple_bugs=False, **options
+    )
+    run_state_machine_as_test(TableAsSqlite, settings=chosen)
+
+
+@pytest.fixture(autouse=True)
+def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batches, "BATCH_RECORDS", 2)
+
+
+@pytest.mark.parametrize("examples", [25, pytest.param(500, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
+def test_a_table_behaves_like_sqlite(examples: int) -> None:
+    run(examples)
+
+
+def nothing(*_arguments: object) -> None:
+    return None
+
+
+PLANTED = {
+    "a failed build stays": [(catalog, "_begin_rollback", lambda *_arguments: [])],
+    "the record type is not checked": [(catalog, "_check_declaration", nothing), (catalog, "entries_of", nothing)],
+    "a dropped index returns": [(Annex, "after_drop", lambda annex, *_arguments: annex)],
+    "the type of the key may change": [(Schema, "compare_annex", nothing), (writes, "check_key_types", nothing)],
+    "a tuple is taken for several fields": [(bounds, "_columns", lambda *given: bounds.values.columns_of(given[-1]))],
+    "unknown fields are erased": [(Schema, "_merged", lambda _schema, body, _old: body)],
+}
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("fault", PLANTED)
+def test_the_comparison_finds_a_planted_fault(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for owner, name, replacement in PLANTED[fault]:
+        monkeypatch.setattr(owner, name, replacement)
+    with pytest.raises((AssertionError, nokv.NokvError, TypeError)):
+        run(300, shrinks=False)

@@ -32,8 +32,8 @@ from nokv.proto.waiting.changes import AwaitChangeRequest
 from nokv.proto.waiting.reservations import AwaitUnlockRequest, ReserveRequest
 
 TIMESTAMPS_MAX: Final = 2048
-"""Timestamps in one request of a user who is no administrator. Clients ask for about half as many at most. Each 16,384
-timestamps move the oracle's time by a millisecond, so large requests could make values of others expire early."""
+"""Timestamps in one request of a user who is no administrator. Clients ask for about half as many at most. Routers
+limit the sum of all requests (nokv.router.timestamps)."""
 SHOWN_KEY_BYTES_MAX: Final = 80
 """Longer keys are cut in refusals and logs."""
 

@@ -499,7 +499,9 @@ class ManifestCore:
             case moves.MoveWorkerRequest():
                 self._answer(address, frame, self.moves.request(request, now_ms))
             case scheduling.OperationsRequest() | scheduling.SchedulersRequest() | scheduling.PrepareLoadRequest():
-                self._answer(address, frame, self._scheduler.answer(request, now_ms))
+                self._answer(
+                    address, frame, self._scheduler.answer(request, now_ms, self._access.limited_user(address))
+                )
             case control.RoutesRequest():
                 self._answer(address, frame, self._routes(address, request))
             case control.StatusRequest():

@@ -8,6 +8,8 @@ that was already sent, and no timestamp is kept for a later request.
   others that arrive until the reply, or until PATIENCE_MS have passed.
 - While many clients queue at a worker, combined requests are sent only at intervals (`_Pace`).
 - Every request gets one reply: its share of the timestamps, or the error of the combined request.
+- Timestamps beyond 16,384 in a millisecond would move the cluster's time. So a router has a budget, and when that is
+  used up, each request gets only a few timestamps. Clients ask again for the rest.
 - Unusual and invalid requests are not combined. The manifest answers them itself.
 """
 
@@ -27,6 +29,12 @@ PATIENCE_MS: Final = 10
 request, or may be waiting for other stores."""
 LOST_MS: Final = 1000
 """Time after `limits.read_timeout_ms` at which a combined request counts as lost. The manifest answers earlier."""
+
+BUDGET_PER_MS: Final = 256
+BUDGET_MAX: Final = 1000 * BUDGET_PER_MS
+"""Timestamps for which a router asks in a millisecond, and at once. That is five times as many as it has calls."""
+WITHOUT_BUDGET_MAX: Final = 4
+"""Timestamps for one request when the budget is used up."""
 
 CLIENTS_PER_MS: Final = 16
 """Number of clients whose writes keep a worker and its routers busy for about a millisecond."""
@@ -112,6 +120,8 @@ class TimestampCombiner:
         self._pace: Final = _Pace(config)
         self._paced_ms: int | None = None
         """The time that the pace has chosen for the unsent requests."""
+        self._budget = BUDGET_MAX
+        self._budget_ms = 0
         self._last_id = int(incarnation)
         self._unsent: list[_Combined] = []
         """Requests join the last element. There are several only if one cannot hold all timestamps."""
@@ -135,6 +145,8 @@ class TimestampCombiner:
         count = request.count
         if request.above or not deadline_ms or not 0 < count <= self._count_max:
             return False
+        count = min(count, max(self._budget, WITHOUT_BUDGET_MAX))
+        self._budget = max(0, self._budget - count)
         if not self._unsent or self._unsent[-1].count + count > self._count_max:
             self._unsent.append(_Combined())
         combined = self._unsent[-1]
@@ -158,6 +170,8 @@ class TimestampCombiner:
             self.refuse(next(iter(self._sent)), "the manifest does not answer")
         if not self._unsent:
             return []
+        self._budget = min(BUDGET_MAX, self._budget + (now_ms - self._budget_ms) * BUDGET_PER_MS)
+        self._budget_ms = now_ms
         if self._paced_ms is None:
             self._paced_ms = self._pace.next_ms(now_ms)
         if now_ms < self._send_ms():

@@ -33,7 +33,7 @@ from nokv.proto import errors
 from nokv.proto.control import TransferLeaderReply, TransferLeaderRequest
 from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
-from nokv.proto.ids import LATEST, RegionId, StoreId, Ts, physical_ms
+from nokv.proto.ids import LATEST, RegionId, StoreId, Ts, physical_ms, ts_of
 from nokv.proto.kv import (
     FORMAT_OF,
     OVERTAKEN,
@@ -92,6 +92,10 @@ microsecond each."""
 
 REFRESHED_RANGE_KEYS: Final = 256
 """The ranges that a commit refreshes count as this many keys (ApplyLimits.refresh_visited_max, at 1 µs each)."""
+
+LOCK_LIFE_MS_MAX: Final = 25_000
+"""Longest time from a prewrite or heartbeat to the expiry of its lock while access rights are enabled. Clients ask for
+at most 20 s."""
 
 BLIND_OPS: Final = frozenset({MutationOp.PUT, MutationOp.DELETE})
 
@@ -303,6 +307,8 @@ class Admission:
             return detail
         if commit_ts > start_ts and (detail := self._unissued("commit_ts", commit_ts, replica, effects, now_ms)):
             return detail
+        if self.oracle_clock is not None and (detail := self._lives_too_long(request, replica, effects, now_ms)):
+            return detail
         if prefetched and (silent := self._timestamps.refusal(replica, effects, now_ms)):
             return silent
         queues = self._wait_queues
@@ -364,6 +370,24 @@ class Admission:
             return errors.InvalidArgument(field, f"{ts} lies more than {ahead_ms_max} ms ahead of the oracle")
         replica.timestamp_floor.ask(replica.term, replica.region, effects)
         return errors.ServerIsBusy(f"timestamp {ts} is ahead of this node's clock: asking the oracle", ORACLE_WAIT_MS)
+
+    def _lives_too_long(
+        self, request: KvRequest, replica: Replica, effects: Effects, now_ms: int
+    ) -> errors.ServerIsBusy | None:
+        """Refuse a lock that would delay the reads and backups of other users for long after its client has gone. The
+        clock of this node may be behind, so the leader asks the oracle, and the client may try again."""
+        if isinstance(request, PrewriteRequest):
+            expiry_ms = physical_ms(request.start_ts) + request.lock_ttl_ms
+        elif isinstance(request, TxnHeartbeatRequest):
+            expiry_ms = physical_ms(request.start_ts) + request.advise_ttl_ms
+        else:
+            return None
+        assert self.oracle_clock is not None
+        if not replica.leads or not self.oracle_clock.is_ahead(ts_of(max(0, expiry_ms - LOCK_LIFE_MS_MAX)), now_ms):
+            return None
+        replica.timestamp_floor.ask(replica.term, replica.region, effects)
+        text = f"the lock would live for more than {LOCK_LIFE_MS_MAX} ms without a heartbeat"
+        return errors.ServerIsBusy(text, ORACLE_WAIT_MS)
 
     def transfer_leader(self, address: bytes, frame: Frame, effects: Effects) -> Replica | None:
         """Begin to transfer a region's leadership. Returns the replica, or None if the request was refused."""

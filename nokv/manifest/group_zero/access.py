@@ -195,6 +195,11 @@ class AccessDriver:
             )
             raise PolicyError("change", reason)
 
+    def limited_user(self, address: bytes) -> str:
+        """The user of a client, or "" if the limits for users do not apply to it."""
+        caller = self._caller(address)
+        return "" if caller.rights.admin else caller.user
+
     def own_hold(self, address: bytes, request: HoldSafePointRequest) -> HoldSafePointRequest | errors.ErrorDetail:
         """A request to hold the safe point, with a name that no other user can renew or release."""
         caller = self._caller(address)

@@ -25,6 +25,10 @@ from nokv.proto.region import KEY_BYTES_MAX
 
 ANNOUNCED_MAX: Final = 4 * LOAD_STARTS_MAX
 """Maximum number of keys of all loads together, which limits the memory and the time of a pass."""
+OF_USER_MAX: Final = 128
+"""Keys of one user who is no administrator. Further keys are ignored, and their regions are split by size later."""
+OF_USERS_MAX: Final = ANNOUNCED_MAX - LOAD_STARTS_MAX
+"""Keys beyond this number are left to administrators."""
 INTERVAL_MS: Final = 100
 """Time between two passes while a region is not ready, unless the cluster has so many regions that passes are slow."""
 
@@ -34,6 +38,8 @@ class BulkLoads:
 
     def __init__(self) -> None:
         self._until_ms: dict[bytes, int] = {}
+        self._users: dict[bytes, str] = {}
+        """Who has announced a key, except for administrators."""
         self._pending: set[bytes] = set()
         self._next_pass_ms = 0
 
@@ -45,21 +51,30 @@ class BulkLoads:
     def clear(self) -> None:
         """Forget all announcements."""
         self._until_ms.clear()
+        self._users.clear()
         self._pending.clear()
 
     def announce(
-        self, request: PrepareLoadRequest, settings: ScheduleSection, now_ms: int
+        self, request: PrepareLoadRequest, settings: ScheduleSection, now_ms: int, user: str = ""
     ) -> PrepareLoadReply | errors.ErrorDetail:
-        """Record or renew the keys of a request, and say how many of their regions are not ready."""
+        """Record or renew the keys of a request, and say how many of their regions are not ready. `user` is empty for
+        an administrator."""
         if len(request.starts) > LOAD_STARTS_MAX:
             return errors.LimitExceeded("load_starts_max", LOAD_STARTS_MAX, len(request.starts))
         if (key_bytes := max(map(len, request.starts), default=0)) > KEY_BYTES_MAX:
             return errors.LimitExceeded("key_bytes_max", KEY_BYTES_MAX, key_bytes)
         new = set(request.starts).difference(self._until_ms)
+        if user and new:
+            own = sum(other == user for other in self._users.values())
+            free = max(0, min(OF_USER_MAX - own, OF_USERS_MAX - len(self._until_ms), len(new)))
+            ordered = sorted(new)
+            new = {ordered[at * len(ordered) // free] for at in range(free)}
+            self._users.update(dict.fromkeys(new, user))
         if (count := len(self._until_ms) + len(new)) > ANNOUNCED_MAX:
             return errors.LimitExceeded("announced_regions_max", ANNOUNCED_MAX, count)
         self._pending |= new
-        self._until_ms.update(dict.fromkeys(request.starts, now_ms + LOAD_HOLD_MS))
+        accepted = (key for key in request.starts if key in new or key in self._until_ms)
+        self._until_ms.update(dict.fromkeys(accepted, now_ms + LOAD_HOLD_MS))
         pending = len(self._pending.intersection(request.starts))
         return PrepareLoadReply(filled_bytes(settings), filled_keys(settings), pending)
 
@@ -83,6 +98,7 @@ class BulkLoads:
             return False
         self._next_pass_ms = now_ms + max(INTERVAL_MS, interval_ms_min)
         self._until_ms = {key: until_ms for key, until_ms in self._until_ms.items() if until_ms > now_ms}
+        self._users = {key: user for key, user in self._users.items() if key in self._until_ms}
         self._pending.intersection_update(self._until_ms)
         return bool(self._pending)
 

@@ -421,9 +421,10 @@ class SchedulerDriver:
     # ---- administrators ---------------------------------------------------------------------------------------------
 
     def answer(
-        self, request: OperationsRequest | SchedulersRequest | PrepareLoadRequest, now_ms: int
+        self, request: OperationsRequest | SchedulersRequest | PrepareLoadRequest, now_ms: int, user: str = ""
     ) -> OperationsReply | SchedulersReply | PrepareLoadReply | errors.ErrorDetail:
-        """Answer a client: list the operations, list and switch the schedulers, or prepare a bulk load."""
+        """Answer a client: list the operations, list and switch the schedulers, or prepare a bulk load. `user`: see
+        BulkLoads.announce."""
         queue = self._queue
         if not self._replica.leads:
             return self._replica.not_leader()
@@ -435,7 +436,7 @@ class SchedulerDriver:
         if isinstance(request, PrepareLoadRequest):
             if not self._enabled["split-by-size"]:
                 return PrepareLoadReply()
-            return self._bulk_loads.announce(request, self._applied_settings, now_ms)
+            return self._bulk_loads.announce(request, self._applied_settings, now_ms, user)
         if request.name and request.name not in SCHEDULERS:
             return errors.InvalidArgument("name", f"{request.name!r:.80} is none of {', '.join(SCHEDULERS)}")
         if request.name:

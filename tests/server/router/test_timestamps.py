@@ -10,7 +10,7 @@ from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, Ts
 from nokv.proto.replication.link import combiner_address
 from nokv.router.dispatch import Dispatcher
-from nokv.router.timestamps import LOST_MS, OBSERVE_MS, PATIENCE_MS
+from nokv.router.timestamps import BUDGET_MAX, LOST_MS, OBSERVE_MS, PATIENCE_MS, TimestampCombiner
 from tests.server.router.wire import dispatcher, get, links, routing, routing_message
 
 ALICE, BOB, CAROL = b"\0aaaa", b"\0bbbb", b"\0cccc"
@@ -218,3 +218,12 @@ def test_the_setting_replaces_the_automatic_interval() -> None:
         d.from_client(ALICE, tso(1))
     assert combined(never, 257) and not combined(always, 257)
     assert always.wait_ms(257, 1000) == 7 and combined(always, 264)
+
+
+def test_a_flood_of_large_requests_cannot_move_the_time_of_the_cluster() -> None:
+    combiner, asked = TimestampCombiner(NodeConfig(), Incarnation(1), lambda *_reply: None), 0
+    for now_ms in range(0, 1000, PATIENCE_MS):
+        for number in range(100):
+            combiner.add(ALICE, tso(number + 1, 2048))
+        asked += sum(count_of(next(split(frame))) for frame in combiner.take(now_ms))
+    assert BUDGET_MAX < asked < 3 * BUDGET_MAX < 16_384 * 1000 // 20

@@ -1,7 +1,11 @@
 """A worker accepts the timestamps that its wall clock or the oracle's last grant makes plausible."""
 
-from nokv.proto.ids import ts_of
+from nokv.proto import kv
+from nokv.proto.frame import Kind
+from nokv.proto.ids import physical_ms, ts_of
+from nokv.proto.region import FIRST_EPOCH
 from nokv.workers.oracle_clock import EXTRAPOLATED_MS_MAX, TOLERANCE_MS, OracleClock
+from tests.server.workers.cluster import Cluster
 
 WALL_MS = 1_000_000
 HOUR_MS = 3_600_000
@@ -20,3 +24,16 @@ def test_an_oracle_that_is_ahead_is_followed_for_a_limited_time_after_each_grant
     clock.granted(ts_of(WALL_MS + HOUR_MS), 0)
     assert not clock.is_ahead(ts_of(WALL_MS + HOUR_MS + 500), 500)
     assert clock.is_ahead(ts_of(WALL_MS + HOUR_MS + 2 * EXTRAPOLATED_MS_MAX), 9 * EXTRAPOLATED_MS_MAX)
+
+
+def test_with_access_rights_a_lock_cannot_outlive_its_client_for_long() -> None:
+    cluster = Cluster()
+    leader, start_ts, clock = cluster.leader(), cluster.timestamp(), OracleClock()
+    clock.tick(physical_ms(start_ts), cluster.now_ms)
+    cluster.core(leader).admission.oracle_clock = clock
+    put = (kv.Mutation(kv.MutationOp.PUT, b"k", b"v"),)
+    for ttl_ms, is_refused in ((3_600_000, True), (20_000, False)):
+        prewrite = kv.PrewriteRequest(FIRST_EPOCH, put, b"k", start_ts, ttl_ms)
+        heartbeat = kv.TxnHeartbeatRequest(FIRST_EPOCH, b"k", start_ts, ttl_ms)
+        for kind, request in ((Kind.KV_PREWRITE, prewrite), (Kind.KV_TXN_HEARTBEAT, heartbeat)):
+            assert cluster.answer(cluster.send(leader, kind, request)).refused == is_refused

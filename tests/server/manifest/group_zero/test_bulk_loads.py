@@ -10,7 +10,7 @@ from nokv.config import MIB, ScheduleSection
 from nokv.control.cluster_view import StoreView
 from nokv.control.operations import Operation, OperationQueue
 from nokv.control.schedulers import SCHEDULERS
-from nokv.manifest.group_zero.bulk_loads import ANNOUNCED_MAX, INTERVAL_MS, BulkLoads
+from nokv.manifest.group_zero.bulk_loads import ANNOUNCED_MAX, INTERVAL_MS, OF_USER_MAX, BulkLoads
 from nokv.proto import errors
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import (
@@ -146,3 +146,15 @@ def test_too_many_or_too_long_keys_are_refused() -> None:
     assert not any(is_refused(*keys[at : at + LOAD_STARTS_MAX]) for at in range(0, len(keys), LOAD_STARTS_MAX))
     assert is_refused(b"one more")
     assert not is_refused(keys[0])
+
+
+def test_users_cannot_take_all_announcements() -> None:
+    loads = BulkLoads()
+
+    def pending(user: str) -> int:
+        starts = tuple(b"%s/%04d" % (user.encode(), number) for number in range(1024))
+        return loads.announce(PrepareLoadRequest(starts), SETTINGS, 0, user).pending
+
+    assert [pending(user) for user in ("shop", "shop", "crm")] == [OF_USER_MAX] * 3
+    assert [pending(f"user{number}") for number in range(30)][-1] == 0
+    assert pending("") == 1024

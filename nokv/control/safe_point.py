@@ -45,6 +45,7 @@ from nokv.proto.control import AdvanceCollection, AdvanceSafePoint, HoldSafePoin
 from nokv.proto.errors import InvalidArgument, LimitExceeded, SnapshotTooOld
 from nokv.proto.ids import LATEST, RegionId, Ts, ts_of
 from nokv.proto.region import RegionEpoch
+from nokv.proto.stats import Hold
 
 HOLDERS_MAX: Final = 1024
 """Maximum number of holders. Each renewal writes all holders, with about 40 bytes each. Replicas check this limit when
@@ -56,20 +57,12 @@ NAME_BYTES_MAX: Final = 64
 HoldOutcome = HoldSafePointReply | SnapshotTooOld | InvalidArgument | LimitExceeded
 
 
-class Holder(Struct, array_like=True, frozen=True):
-    """Keeps the versions that a read at `ts` needs, until the oracle's clock reaches `until_ms`."""
-
-    name: str
-    ts: Ts
-    until_ms: int
-
-
 class SafePoint(Struct, array_like=True, frozen=True):
     """The replicated state of the safe point. `holders` are ordered by name."""
 
     ts: Ts = Ts(0)
     collect_ts: Ts = Ts(0)
-    holders: tuple[Holder, ...] = ()
+    holders: tuple[Hold, ...] = ()
 
     def check(self) -> str | None:
         """The reason why decoded bytes are not a valid safe point, or None if they are."""
@@ -99,7 +92,7 @@ class SafePoint(Struct, array_like=True, frozen=True):
         refusal = hold_refusal(command.name) or self._refusal(command.ts, len(others))
         if refusal is not None:
             return self, refusal
-        holders = sorted([*others, Holder(command.name, command.ts, command.until_ms)], key=lambda one: one.name)
+        holders = sorted([*others, Hold(command.name, command.ts, command.until_ms)], key=lambda one: one.name)
         return SafePoint(self.ts, self.collect_ts, tuple(holders)), HoldSafePointReply(self.ts)
 
     def collecting(self, command: AdvanceCollection) -> "SafePoint":

@@ -182,6 +182,18 @@ ORACLE_CLOCK: Final = "oracle-clock"
 """Kind of the problem that the oracle is far ahead of the nodes' clocks."""
 
 
+HOLDS_SHOWN_MAX: Final = 32
+"""The oldest holds, which a status names."""
+
+
+class Hold(Struct, array_like=True, frozen=True, gc=False):
+    """Keeps the versions that a read at `ts` needs, until the oracle's clock reaches `until_ms`."""
+
+    name: str
+    ts: Ts
+    until_ms: int
+
+
 class GcStats(Struct, array_like=True, frozen=True, gc=False):
     """The state of garbage collection, according to this node's replica of group 0.
 
@@ -197,6 +209,8 @@ class GcStats(Struct, array_like=True, frozen=True, gc=False):
     held_ts: Ts = Ts(0)
     behind: int = 0
     lifetime_ms: int = 0
+    holds: tuple[Hold, ...] = ()
+    """The oldest first."""
 
 
 AWAITS_FOUNDERS: Final = "awaits-founders"

@@ -27,6 +27,7 @@ from nokv.proto.region import Region
 from nokv.proto.stats import AWAITS_FOUNDERS, RECOVER_REMEDY, NodeStatus, Problem, has_control_leader
 from nokv.status.answers import KEY_REFUSED, NOT_ASKED, Answers, Unasked, heard_stores, reply_of
 from nokv.status.data_format import FormatState, format_state
+from nokv.status.holds import blocking_holds, described
 from nokv.status.problems import CAUSED_BY_NODE_DOWN, REFUSES, UNHEARD, UNREACHABLE
 from nokv.status.survival import Placements, Survival, assess_survival, placements_of
 
@@ -124,6 +125,8 @@ class ClusterHealth(Struct, frozen=True):
     """Which further failures the cluster survives. None if the regions or the control plane's voters are unknown."""
     data_format: FormatState | None = None
     """None if no node answers."""
+    holds: tuple[str, ...] = ()
+    """A sentence for each hold that keeps garbage collection from running."""
 
 
 class UnhealthyRegions(Struct, frozen=True):
@@ -212,7 +215,8 @@ def assess_health(
     )
     found = count(routes, liveness.alive)
     health = _assess(rows, liveness, _reports(stores, answers), routes, found)
-    health = structs.replace(health, data_format=format_state([reply.node for reply in statuses]))
+    holds = tuple(map(described, blocking_holds(reply.node.gc for reply in statuses)))
+    health = structs.replace(health, data_format=format_state([reply.node for reply in statuses]), holds=holds)
     if layout is None or not routes:
         return health
     cut_off = {problem.store_id for problem in health.problems if problem.kind in (UNREACHABLE, REFUSES, UNHEARD)}

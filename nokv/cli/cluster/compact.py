@@ -24,6 +24,7 @@ from nokv.proto.errors import ServerIsBusy, UnknownKind
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.placement.compaction import CompactionReport, CompactionStage, CompactReply, CompactRequest
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_DENIED, EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
+from nokv.status.holds import blocking_holds, described
 
 POLL_S: Final = 0.1
 PROGRESS_S: Final = 5.0
@@ -65,6 +66,9 @@ def compact(stores: tuple[int, ...], url: str, topology: str, timeout: float, as
             raise CommandError(f"there is no node {unknown[0]}: the cluster has {sorted(known)}", EXIT_USAGE)
         chosen = sorted(set(stores) or known)
         results = [one for id in chosen for one in NodeCompaction(reach.admin, known[id], timeout).run()]
+        answers = reach.statuses(tuple(known.values()), regions=False, timeout_ms=1000).values()
+    for hold in blocking_holds(answer.node.gc for answer in answers if not isinstance(answer, str)):
+        click.echo(f"note: {described(hold)}; see nokv-node ctl holds", err=True)
     if as_json:
         rows = [{name: value for name, value in asdict(one).items() if name != "exit_code"} for one in results]
         emit_json("nokv.compact.v1", {"workers": rows})

@@ -11,6 +11,7 @@ import click
 
 from nokv.cli.cluster.block import block, unblock
 from nokv.cli.cluster.data_format import data_format
+from nokv.cli.cluster.holds import holds
 from nokv.cli.cluster.regions import wait_until_listed
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
@@ -33,6 +34,7 @@ def ctl() -> None:
 ctl.add_command(block)
 ctl.add_command(unblock)
 ctl.add_command(data_format)
+ctl.add_command(holds)
 
 
 @ctl.command("operations")

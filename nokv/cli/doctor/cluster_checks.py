@@ -1,5 +1,6 @@
 """Checks of a running cluster: identity of the nodes, key ranges, replicas, log indexes, clocks."""
 
+import shlex
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Final
@@ -14,6 +15,7 @@ from nokv.proto.stats import ORACLE_CLOCK, RECLAIMABLE_BYTES_NOTED, SERVING, Nod
 from nokv.status.answers import Unasked, heard_stores
 from nokv.status.data_format import format_state
 from nokv.status.health import CONTROL_LEADER, assess_health, liveness_of
+from nokv.status.holds import blocking_holds, described
 from nokv.storage.engine import REJOIN_REMEDY
 
 SAME_START_MS: Final = 1_000
@@ -51,7 +53,7 @@ def check_cluster(facts: ClusterFacts) -> list[Finding]:
         *_indexes(facts),
         *_lag(facts),
     ]
-    found += [*_reported(facts), *_workers(facts), *_watches(facts), *_data_format(facts)]
+    found += [*_reported(facts), *_workers(facts), *_watches(facts), *_holds(facts), *_data_format(facts)]
     return [*found, *_clock(facts), *_node_clocks(facts), *_replicas(facts)]
 
 
@@ -288,6 +290,16 @@ def _watches(facts: ClusterFacts) -> list[Finding]:
     )
     fix = f"nokv-node config set --cluster gc.lifetime_ms {2 * lifetime_ms}   # or make the program faster"
     return [warn("watches", text, fix)]
+
+
+def _holds(facts: ClusterFacts) -> list[Finding]:
+    reports = [answer.node.gc for answer in facts.answers.values() if isinstance(answer, StatusReply)]
+    return [
+        warn(
+            "holds", described(hold), f"nokv-node ctl holds --release {shlex.quote(hold.name)}   # if its owner is gone"
+        )
+        for hold in blocking_holds(reports)
+    ]
 
 
 def _clock(facts: ClusterFacts) -> list[Finding]:

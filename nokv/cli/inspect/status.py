@@ -116,4 +116,6 @@ def show(health: ClusterHealth, *, as_json: bool) -> None:
         header.insert(2, "LABELS")
     survives = [] if health.survives is None else health.survives.lines()
     data_format = [] if health.data_format is None else [complete(health.data_format.sentence)]
-    click.echo("\n".join([table(header, rows), *survives, *data_format, *map(complete, problem_lines(health))]))
+    click.echo(
+        "\n".join([table(header, rows), *survives, *data_format, *health.holds, *map(complete, problem_lines(health))])
+    )

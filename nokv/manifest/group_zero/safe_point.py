@@ -20,7 +20,7 @@ from nokv.proto import control, errors
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, StoreId, physical_ms
 from nokv.proto.replication.link import TO_OWN_STORE, worker_address
-from nokv.proto.stats import GcStats
+from nokv.proto.stats import HOLDS_SHOWN_MAX, GcStats
 from nokv.workers.effects import Effects
 
 PUSH_MS: Final = 1000
@@ -117,4 +117,5 @@ class SafePointDriver:
         safe_point = self._state.safe_point
         behind = self.schedule.uncleared_regions(safe_point, self._state.directory) if self._oracle.leading else 0
         holders, lifetime_ms = len(safe_point.holders), self.schedule.lifetime_ms
-        return GcStats(safe_point.ts, safe_point.collect_ts, holders, safe_point.held_ts, behind, lifetime_ms)
+        oldest = tuple(sorted(safe_point.holders, key=lambda hold: hold.ts)[:HOLDS_SHOWN_MAX])
+        return GcStats(safe_point.ts, safe_point.collect_ts, holders, safe_point.held_ts, behind, lifetime_ms, oldest)

@@ -6,7 +6,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from nokv.access.policy import record_changes
-from nokv.control.safe_point import Holder, SafePoint
+from nokv.control.safe_point import SafePoint
 from nokv.manifest.group_zero.access import BEHIND_MS, HOLD_AGE_MS_MAX, HOLDS_MAX, AccessDriver
 from nokv.proto.access import AccessChange, AddRole, AddUser, Freshness, Role, SwitchAccess, User
 from nokv.proto.control import HoldSafePointRequest, StatusReply
@@ -15,7 +15,7 @@ from nokv.proto.frame import Kind
 from nokv.proto.ids import GROUP_ZERO, StoreId, Ts, ts_of
 from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.proto.replication.link import caller_tag, client_prefix
-from nokv.proto.stats import Problem
+from nokv.proto.stats import Hold, Problem
 from nokv.router.curve import new_pair
 from tests.server.status.node_maker import node_status
 
@@ -139,7 +139,7 @@ def test_a_user_holds_neither_very_old_timestamps_nor_all_holds() -> None:
     too_old = NOW - ts_of(HOLD_AGE_MS_MAX + 1)
     assert isinstance(hold(APP, "old", too_old), LimitExceeded)
     assert hold(ADMIN, "old", too_old).name == "old"
-    holders = tuple(Holder(hold(APP, str(number), NOW).name, NOW, 1) for number in range(HOLDS_MAX))
+    holders = tuple(Hold(hold(APP, str(number), NOW).name, NOW, 1) for number in range(HOLDS_MAX))
     node.state.safe_point = SafePoint(holders=holders)
     assert isinstance(hold(APP, "one more", NOW), LimitExceeded)
     assert hold(APP, "0", NOW).name == holders[0].name

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from nokv.control.directory import Directory
-from nokv.control.safe_point import HOLDERS_MAX, RETRY_MS, Holder, SafePoint, SafePointSchedule
+from nokv.control.safe_point import HOLDERS_MAX, RETRY_MS, SafePoint, SafePointSchedule
 from nokv.control.state import ControlState
 from nokv.proto.control import (
     AdvanceCollection,
@@ -18,6 +18,7 @@ from nokv.proto.control import (
 from nokv.proto.errors import InvalidArgument, LimitExceeded, SnapshotTooOld
 from nokv.proto.ids import PeerId, RegionId, StoreId, Ts, ts_of
 from nokv.proto.region import Peer, Region, RegionEpoch
+from nokv.proto.stats import Hold
 from nokv.storage.memory_engine import MemoryEngine
 from tests.server.control.builders import copy_state
 
@@ -82,7 +83,7 @@ def test_a_renewed_hold_replaces_the_old_one() -> None:
     state = ControlState(MemoryEngine())
     state.apply(hold("a", 10, until_ms=1000))
     state.apply(hold("a", 40, until_ms=3000))
-    assert state.safe_point.holders == (Holder("a", ts_of(40), 3000),)
+    assert state.safe_point.holders == (Hold("a", ts_of(40), 3000),)
 
 
 @pytest.mark.parametrize("name", ["", "x" * 65, "ä" * 33])

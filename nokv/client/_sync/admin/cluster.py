@@ -22,7 +22,15 @@ from nokv.client.errors import ProtocolError, TimeoutError, UsageError, error_of
 from nokv.client.limits import as_bytes
 from nokv.client.results import ClusterStatus, NodeView
 from nokv.proto.access import is_denial
-from nokv.proto.control import RegionRoute, StatusReply, StatusRequest, StoreInfo, TsoReply, TsoRequest
+from nokv.proto.control import (
+    HoldSafePointRequest,
+    RegionRoute,
+    StatusReply,
+    StatusRequest,
+    StoreInfo,
+    TsoReply,
+    TsoRequest,
+)
 from nokv.proto.errors import FormatTooLow, decode_error
 from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode_body
@@ -39,7 +47,7 @@ from nokv.proto.placement.scheduling import (
 from nokv.proto.region import Region
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT, RecordsChanged
 from nokv.proto.settings import ChangeSettingsRequest, SettingsReply, SettingsRequest
-from nokv.proto.stats import has_control_leader
+from nokv.proto.stats import Hold, has_control_leader
 from nokv.proto.stores import (
     DecommissionReply,
     DecommissionRequest,
@@ -287,6 +295,26 @@ class Cluster:
         with self._begin("switch_scheduler") as ctx:
             body = encode_body(SchedulersRequest(name, on))
             return (self._sender.call_control(ctx, Kind.SCHEDULERS, body, _decode_schedulers)).schedulers
+
+    def holds(self) -> list[Hold]:
+        """The 32 oldest holds with which snapshots and backups keep old versions from garbage collection.
+
+        Raises:
+            NokvError: as for `status`.
+        """
+        nodes = [node.status for node in (self.status()).nodes if node.status is not None]
+        newest = max(nodes, key=lambda node: (node.control_role == "leader", node.gc.safe_point), default=None)
+        return [] if newest is None else list(newest.gc.holds)
+
+    def release_hold(self, name: str) -> None:
+        """End a hold of `holds`. An owner that still runs takes it again, unless its versions are gone by then.
+
+        Raises:
+            NokvError: as for a write.
+        """
+        with self._begin("release_hold") as ctx:
+            body = encode_body(HoldSafePointRequest(name, Ts(0), 0))
+            self._sender.call_control(ctx, Kind.HOLD_SAFE_POINT, body, bytes)
 
     def prepare_load(self, *starts: bytes, patience: float = 0.0) -> PrepareLoadReply:
         """Announce that regions beginning at `starts` will soon be filled. Loaders, imports and restores do this.

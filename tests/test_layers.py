@@ -66,7 +66,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "raft": frozenset({"proto"}),
     "region": frozenset({"proto"}),
     "access": frozenset({"proto"}),
-    "storage": frozenset({"runtime.fault_sites", "proto", "raft.errors", "raft.storage"}),
+    "storage": frozenset({"runtime.fault_sites", "runtime.files", "proto", "raft.errors", "raft.storage"}),
     "mvcc": frozenset({"proto", "storage.engine", "storage.keys"}),
     "control": frozenset({"proto", "config", "region", "storage.engine", "storage.keys"}),
     "workers": SERVER,
@@ -107,7 +107,8 @@ ALLOWED: dict[str, frozenset[str]] = {
     "gateway": frozenset({"client", "proto", "access", "router.refusals", "runtime.ports", "status"}),
     "cli.doctor": OUTSIDE | {"storage", "mvcc.records", "manifest.catalog", "manifest.identity"},
     "cli.recover": OUTSIDE | {"recovery", "storage", "manifest.identity", "control.tso"},
-    "cli": OUTSIDE | {"tables"},
+    "backup": frozenset({"access", "client", "proto", "runtime", "settings", "status", "tables.definition"}),
+    "cli": OUTSIDE | {"backup", "tables"},
 }
 """What each package may import of the others: whole packages, or single modules. A part of a package can have a line of
 its own, which counts instead.
@@ -118,7 +119,7 @@ data directory. `cli.doctor` reads the data of a stopped node."""
 
 EXCEPTIONS: dict[str, frozenset[str]] = {
     "cli.inspect.offline": frozenset({"manifest.catalog", "manifest.identity", "storage"}),
-    "cli.backup.stopped": frozenset({"mvcc", "recovery", "storage.engine", "storage.keys"}),
+    "backup.stopped": frozenset({"mvcc", "recovery", "storage.engine", "storage.keys"}),
     "cli.cluster.stopped_backup": frozenset({"manifest.identity", "recovery", "storage.datadir", "storage.engine"}),
     "node.startup.rehoming": frozenset({"manifest.catalog", "manifest.moves.placement", "storage"}),
     "node.start": frozenset({"manifest.identity", "manifest.moves.placement", "storage.datadir", "storage.engine"}),
@@ -311,9 +312,9 @@ PURE = [
     "cli.top.history",
     "cli.top.rows",
     "cli.top.views",
-    "cli.backup.blocks",
-    "cli.backup.continuous.moments",
-    "cli.backup.index",
+    "backup.blocks",
+    "backup.continuous.moments",
+    "backup.index",
     "cli.doctor.cluster_checks",
     "cli.doctor.data_checks",
     "cli.doctor.facts",

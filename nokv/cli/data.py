@@ -182,7 +182,7 @@ def scan(
 
 def _moment(text: str) -> int | datetime:
     """A timestamp of the store, a time such as 2027-01-15T08:30:00Z, or an age such as 5min."""
-    from nokv.cli.backup.continuous.moments import parse_moment, time_of
+    from nokv.backup.continuous.moments import parse_moment, time_of
 
     if text.isdecimal():
         return int(text)
@@ -249,8 +249,8 @@ def export_file(
     formula gets a mark, which the import removes. Names that end in .gz are compressed. Expiry times are not exported:
     imported values do not expire. nokv-node backup keeps them.
     """
+    from nokv.backup.selection import Selection
     from nokv.cli import transfer
-    from nokv.cli.selection import Selection
 
     form = transfer.form_of(file, form)
     with _client(url, timeout) as db:

@@ -8,9 +8,10 @@ from msgspec import structs
 import nokv
 from nokv.access.rights import rights_of
 from nokv.cli.common.entry import CommandError
-from nokv.cli.common.output import emit_json, escaped, table
+from nokv.cli.common.output import emit_json, table
 from nokv.cli.common.questions import ask_to_continue
 from nokv.client._sync.space_calls import Readable
+from nokv.proto.key_text import escaped
 from nokv.runtime.exit_codes import EXIT_DEGRADED
 from nokv.tables._sync.catalog import TABLES_END, definitions, drop
 from nokv.tables._sync.check import check

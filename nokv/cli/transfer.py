@@ -26,19 +26,20 @@ import click
 import msgspec
 
 import nokv
+from nokv.backup.selection import Selection, SelectionError
 from nokv.cli.common.entry import CommandError, client_failure, standard_input, standard_output, unread
-from nokv.cli.common.output import TextError as CodedTextError
-from nokv.cli.common.output import coded, decode, encode, one_line
+from nokv.cli.common.output import one_line
 from nokv.cli.common.questions import warn
-from nokv.cli.ownership import copy_owner
-from nokv.cli.selection import Selection, SelectionError
 from nokv.cli.tables.cells import line_of, unmarked
 from nokv.cli.tables.json_rows import read_json_rows
 from nokv.cli.tables.rows import HeaderError, is_blank, read_table
 from nokv.cli.tables.text import TextError, read_lines
 from nokv.client._sync.split_ahead import SplitAhead
 from nokv.client.routing.key_range import KeyRange
+from nokv.proto.key_text import TextError as CodedTextError
+from nokv.proto.key_text import coded, decode, encode
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNEXPECTED
+from nokv.runtime.files import copy_owner
 
 if TYPE_CHECKING:
     from nokv import Client

@@ -15,6 +15,7 @@ import threading
 from pathlib import Path
 from typing import Final, NoReturn, Protocol
 
+from nokv.runtime import files
 from nokv.storage.damage import record_damage
 from nokv.storage.engine import OutOfSpaceError, StorageError
 
@@ -111,27 +112,17 @@ def free_bytes(path: str | os.PathLike[str]) -> int:
 def sync_directory(path: str | os.PathLike[str]) -> None:
     """Make the names in a directory durable. Raises StorageError."""
     try:
-        handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(handle)
-        finally:
-            os.close(handle)
+        files.sync_directory(path)
     except OSError as error:
         raise_os_error(error, f"syncing directory {path}")
 
 
 def replace_file(path: Path, data: bytes) -> None:
     """Replace a file's content atomically and durably. Raises StorageError, OutOfSpaceError."""
-    fresh = path.with_name(f"{path.name}.new")
     try:
-        with open(fresh, "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(fresh, path)
+        files.replace_file(path, data, fresh=path.with_name(f"{path.name}.new"))
     except OSError as error:
         raise_os_error(error, f"writing {path}")
-    sync_directory(path.parent)
 
 
 class RealDisk:

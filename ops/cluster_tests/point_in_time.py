@@ -27,7 +27,7 @@ import uvloop
 from msgspec import Struct
 
 import nokv
-from nokv.cli.backup.continuous.moments import time_of
+from nokv.backup.continuous.moments import time_of
 from nokv.testing.cluster import ClusterError, LocalCluster
 from nokv.testing.ports import PortLease
 from ops.cluster_tests.program import Log, Program

@@ -19,9 +19,9 @@ from typing import Final
 from msgspec import Struct
 
 import nokv
-from nokv.cli.backup.dump import back_up
-from nokv.cli.backup.files import Directory
-from nokv.cli.backup.restore import restore
+from nokv.backup.dump import back_up
+from nokv.backup.files import Directory
+from nokv.backup.restore import restore
 from nokv.cli.doctor.data_facts import open_log
 from nokv.node.admin import AdminError
 from nokv.storage.wal.log import SEGMENT_BYTES_MIN

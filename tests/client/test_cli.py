@@ -9,9 +9,10 @@ import sys
 import pytest
 
 from nokv.cli.common.entry import run
-from nokv.cli.common.output import escaped, in_json
+from nokv.cli.common.output import in_json
 from nokv.cli.data import data
 from nokv.proto.frame import Kind
+from nokv.proto.key_text import escaped
 from tests.client.fakes.fake_cluster import FakeCluster, Fault
 from tests.client.fakes.fake_nodes import FakeNodes
 

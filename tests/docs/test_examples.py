@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.backup.continuous.metrics import FollowerMetrics
 from nokv.cli import data
 from nokv.cli import node as node_cli
-from nokv.cli.backup.continuous.metrics import FollowerMetrics
 from nokv.cli.common import entry
 from nokv.testing.cluster import LocalCluster
 from tests.docs.conftest import running

@@ -11,14 +11,14 @@ import msgspec
 import pytest
 
 import nokv
+from nokv.backup.dump import back_up
+from nokv.backup.files import Directory
+from nokv.backup.restore import restore
+from nokv.backup.selection import Selection
+from nokv.backup.setup import SETUP_NAME
 from nokv.cli import data
 from nokv.cli import node as node_cli
-from nokv.cli.backup.dump import back_up
-from nokv.cli.backup.files import Directory
-from nokv.cli.backup.restore import restore
-from nokv.cli.backup.setup import SETUP_NAME
 from nokv.cli.common import entry
-from nokv.cli.selection import Selection
 from nokv.proto import kv
 from nokv.proto.access import is_denial
 from nokv.proto.control import HoldSafePointRequest, RoutesRequest, StatusRequest

@@ -1,4 +1,4 @@
-"""`nokv-node backup` and `nokv-node restore`: all keys at one timestamp, to a directory and back (see nokv.cli.backup).
+"""`nokv-node backup` and `nokv-node restore`: all keys at one timestamp, to a directory and back (see nokv.backup).
 
 Progress goes to stderr: bars on a terminal, otherwise a line now and then. An interrupted command continues when it is
 repeated soon. Exit code 3: the backup is damaged or was refused. Exit code 4: the cluster did not answer.
@@ -19,24 +19,25 @@ from typing import Any, NamedTuple, TypeVar
 import click
 
 import nokv
-from nokv.cli.backup.blocks import BackupDamagedError
-from nokv.cli.backup.continuous.archive import Archive
-from nokv.cli.backup.continuous.moments import parse_moment, time_of
-from nokv.cli.backup.dump import BackupRefusedError, back_up
-from nokv.cli.backup.files import Directory
-from nokv.cli.backup.index import BackupIndex
-from nokv.cli.backup.restore import carry_out, verify
-from nokv.cli.backup.restore_plan import Restored, RestorePlan, plan_restore
+from nokv.backup.blocks import BackupDamagedError
+from nokv.backup.continuous.archive import Archive
+from nokv.backup.continuous.moments import parse_moment, time_of
+from nokv.backup.dump import BackupRefusedError, back_up
+from nokv.backup.files import Directory
+from nokv.backup.index import BackupIndex
+from nokv.backup.restore import carry_out, verify
+from nokv.backup.restore_plan import Restored, RestorePlan, plan_restore
+from nokv.backup.selection import Selection, SelectionError
 from nokv.cli.cluster import continuous_backup
 from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import NODES, json_option, prefix_option, table_option, timeout_option
-from nokv.cli.common.output import duration, emit_json, encode, escaped, key_from_argument, range_text
+from nokv.cli.common.output import duration, emit_json, key_from_argument, range_text
 from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.questions import ask_to_continue, warn, yes_option
-from nokv.cli.selection import Selection, SelectionError
 from nokv.client.routing.key_range import KeyRange
 from nokv.proto.ids import Ts
+from nokv.proto.key_text import encode, escaped
 from nokv.proto.stats import WALL_OFF_MS_MAX
 from nokv.runtime import clocks
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_UNREACHABLE
@@ -203,7 +204,7 @@ def backup(
 def _verify(folder: Path, *, as_json: bool) -> None:
     indexes = verify(Directory(folder))
     if as_json:
-        emit_json("nokv.cli.backup-verify.v1", {"folder": str(folder), "chain": [index.ts for _at, index in indexes]})
+        emit_json("nokv.backup-verify.v1", {"folder": str(folder), "chain": [index.ts for _at, index in indexes]})
     else:
         click.echo(f"{folder}: sound; {len(indexes)} backups, newest at timestamp {indexes[-1][1].ts}")
         for keys in indexes[-1][1].missing:
@@ -240,7 +241,7 @@ def _report(folder: Path, index: BackupIndex, began: float, more_json: Mapping[s
     changes, file_bytes = sum(part.changes for part in index.parts), sum(part.file_bytes for part in index.parts)
     if more_json is not None:
         fields = {"folder": str(folder), "cluster_id": index.cluster_id, "at": index.ts, "parts": len(index.parts)}
-        emit_json("nokv.cli.backup.v1", {**fields, "changes": changes, "file_bytes": file_bytes, **more_json})
+        emit_json("nokv.backup.v1", {**fields, "changes": changes, "file_bytes": file_bytes, **more_json})
     else:
         click.echo(
             f"{folder}: {changes:,} {'changes' if index.parent else 'keys'} at timestamp {index.ts}, "

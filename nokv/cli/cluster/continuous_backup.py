@@ -11,13 +11,13 @@ from typing import Final
 import click
 
 import nokv
-from nokv.cli.backup.blocks import BackupDamagedError
-from nokv.cli.backup.continuous.archive import Archive, Span, covered, interval
-from nokv.cli.backup.continuous.follow import follow
-from nokv.cli.backup.continuous.metrics import FollowerMetrics
-from nokv.cli.backup.continuous.moments import last_time_up_to, time_of
-from nokv.cli.backup.continuous.prune import PrunePlan, plan_pruning, prune
-from nokv.cli.backup.continuous.replay import verify_span
+from nokv.backup.blocks import BackupDamagedError
+from nokv.backup.continuous.archive import Archive, Span, covered, interval
+from nokv.backup.continuous.follow import follow
+from nokv.backup.continuous.metrics import FollowerMetrics
+from nokv.backup.continuous.moments import last_time_up_to, time_of
+from nokv.backup.continuous.prune import PrunePlan, plan_pruning, prune
+from nokv.backup.continuous.replay import verify_span
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import duration, emit_json
 from nokv.cli.common.questions import ask_to_continue, on_terminal, warn
@@ -73,7 +73,7 @@ def show(archive: Archive, *, verify: bool, as_json: bool) -> None:
         if as_json:
             fields = {"folder": str(archive.path), "following": is_followed, "lag_ms": lag_ms, "verified": verify}
             shown = {"file_bytes": size_bytes, "spans": [_span_fields(span) for span in spans]}
-            emit_json("nokv.cli.backup-status.v1", {**fields, **shown})
+            emit_json("nokv.backup-status.v1", {**fields, **shown})
             return
         follower = "a follower runs" if is_followed else "no follower runs"
         lag = "" if lag_ms is None else f", lag {duration(lag_ms)}"
@@ -131,7 +131,7 @@ def run_pruner(archive: Archive, before: Ts, *, months: int, dry_run: bool, yes:
         spans, size_bytes = archive.spans(), _size_bytes(archive.path)
         if as_json:
             sizes = {"folder": str(archive.path), "file_bytes_before": size_before, "file_bytes": size_bytes}
-            emit_json("nokv.cli.backup-prune.v1", {**sizes, "spans": [_span_fields(span) for span in spans]})
+            emit_json("nokv.backup-prune.v1", {**sizes, "spans": [_span_fields(span) for span in spans]})
         else:
             sizes_text = f"{size_before / MIB:,.1f} MiB before, {size_bytes / MIB:,.1f} MiB now"
             click.echo(f"{archive.path}: {sizes_text}; covers {covered(spans)}")
@@ -144,7 +144,7 @@ def _print_plan(archive: Archive, plan: PrunePlan, *, as_json: bool) -> None:
             for name, intervals in (("removed", plan.lost), ("kept", plan.kept))
         }
         files = list(map(str, plan.files))
-        emit_json("nokv.cli.backup-prune-plan.v1", {"folder": str(archive.path), **moments, "files": files})
+        emit_json("nokv.backup-prune-plan.v1", {"folder": str(archive.path), **moments, "files": files})
     else:
         click.echo(f"{_plan_text(plan)}\ndry run: nothing was changed")
 

@@ -7,9 +7,10 @@ import click
 
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
-from nokv.cli.common.output import duration, emit_json, escaped, table
+from nokv.cli.common.output import duration, emit_json, table
 from nokv.cli.common.questions import ask_to_continue, yes_option
 from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.key_text import escaped
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
 from nokv.status.holds import owner_of
 

@@ -6,9 +6,9 @@ from typing import Final
 
 import click
 
-from nokv.cli.backup.dump import Progress
-from nokv.cli.backup.index import BackupIndex
-from nokv.cli.backup.stopped import back_up_stopped
+from nokv.backup.dump import Progress
+from nokv.backup.index import BackupIndex
+from nokv.backup.stopped import back_up_stopped
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import range_text
 from nokv.cli.recover.text import describe_transactions

@@ -8,26 +8,17 @@ Bytes
 
 JSON objects have `schema` (name and version of the shape) and `ts` (RFC 3339, UTC), one object per line, on stdout.
 
-Files that people edit hold bytes in the form below. Only a prefix selects an encoding: "user" and "beef" are read as
-plain text, although they are valid base64 and hexadecimal. `decode(encode(b)) == b` for all bytes.
-
-    text := "hex:" hexadecimal digits | "b64:" base64, padded | anything else: itself, UTF-8
 """
 
-import base64
-import binascii
 import json
 import os
-import re
 import sys
 import time
-import unicodedata
 from collections.abc import Mapping, Sequence
-from typing import Final
 
 import click
 
-from nokv.proto.key_text import B64, HEX, hex_text
+from nokv.proto.key_text import B64, HEX, TextError, decode, escaped, hex_text, text_of
 
 
 def from_argument(text: str, *, as_hex: bool) -> bytes:
@@ -59,28 +50,9 @@ def key_from_argument(text: str, *, as_hex: bool) -> bytes:
         raise click.BadParameter(str(error)) from error
 
 
-def escaped(data: bytes) -> str:
-    """Bytes for a terminal: printable text, everything else as \\xNN, backslashes doubled."""
-    text = data.decode("utf-8", "backslashreplace") if b"\\" not in data else _with_backslashes(data)
-    return "".join(char if _is_harmless(char) else _escape(char) for char in text)
-
-
 def range_text(start: bytes, end: bytes) -> str:
     """A range of keys, for messages. An empty bound is no bound."""
     return f"the keys from {escaped(start) or 'the beginning'} up to {escaped(end) or 'the end'}"
-
-
-def _is_harmless(char: str) -> bool:
-    """Whether a terminal gets a character as it is. Japanese needs its space, Persian and emoji need the joiners."""
-    return char.isprintable() or char in "\u200c\u200d" or unicodedata.category(char) == "Zs"
-
-
-def _with_backslashes(data: bytes) -> str:
-    return data.replace(b"\\", b"\\\\").decode("utf-8", "backslashreplace")
-
-
-def _escape(char: str) -> str:
-    return "".join(f"\\x{byte:02x}" for byte in char.encode())
 
 
 def in_json(data: bytes, *, as_hex: bool) -> str:
@@ -147,51 +119,3 @@ def duration(ms: int) -> str:
     if seconds < 3600:
         return f"{seconds // 60}m{seconds % 60:02d}s"
     return f"{seconds // 3600}h{seconds % 3600 // 60:02d}m"
-
-
-SHORT_BYTES: Final = 32
-"""Values longer than this are written as base64, which needs a third more bytes. Hexadecimal digits need twice as
-many."""
-_NOT_TEXT: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\ufffe\uffff]")
-"""Control characters other than tab and line breaks, and code points that are no characters."""
-
-
-class TextError(ValueError):
-    """A prefix that is not followed by valid digits."""
-
-
-def text_of(data: bytes) -> str | None:
-    """The bytes as plain text. None: they are not UTF-8, contain control characters, or begin with a prefix or a byte
-    order mark, which a reader would remove."""
-    try:
-        text = data.decode()
-    except UnicodeDecodeError:
-        return None
-    return None if _NOT_TEXT.search(text) or text.startswith((HEX, B64, "\ufeff")) else text
-
-
-def encode(data: bytes) -> str:
-    """Encode bytes: as plain text if possible."""
-    text = text_of(data)
-    return coded(data) if text is None else text
-
-
-def coded(data: bytes) -> str:
-    """Encode bytes with a prefix."""
-    return hex_text(data) if len(data) <= SHORT_BYTES else B64 + base64.b64encode(data).decode()
-
-
-def decode(text: str) -> bytes:
-    """Decode a text.
-
-    Raises:
-        TextError: invalid text after a prefix.
-    """
-    try:
-        if text.startswith(HEX):
-            return bytes.fromhex(text[len(HEX) :])
-        if text.startswith(B64):
-            return base64.b64decode(text[len(B64) :], validate=True)
-    except (ValueError, binascii.Error) as error:
-        raise TextError(f"{text[:40]!r}: {error}") from error
-    return text.encode()

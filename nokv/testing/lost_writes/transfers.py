@@ -11,7 +11,7 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 import nokv
-from nokv.cli.common.output import decode
+from nokv.proto.key_text import decode
 from nokv.testing.workloads.naming import key_of
 
 AMOUNT_MAX: Final = 10

@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import nokv
-from nokv.cli.backup.continuous.archive import Archive
-from nokv.cli.backup.continuous.follow import follow
-from nokv.cli.backup.continuous.metrics import FollowerMetrics
-from nokv.cli.backup.files import Directory
-from nokv.cli.backup.restore import restore
+from nokv.backup.continuous.archive import Archive
+from nokv.backup.continuous.follow import follow
+from nokv.backup.continuous.metrics import FollowerMetrics
+from nokv.backup.files import Directory
+from nokv.backup.restore import restore
 from nokv.proto.ids import Ts
 from nokv.testing import AsyncMemoryClient
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.cli.backup.dump import back_up
-from nokv.cli.backup.files import Directory, chain, state_in
-from nokv.cli.backup.index import BackupIndex
+from nokv.backup.dump import back_up
+from nokv.backup.files import Directory, chain, state_in
+from nokv.backup.index import BackupIndex
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.lost_writes.ledger import Ledger
 from nokv.testing.lost_writes.writers import Writers, key_of

@@ -13,9 +13,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 import nokv
+from nokv.backup.continuous.archive import Archive
+from nokv.backup.index import PARTIAL_FORMAT
 from nokv.cli import node as node_cli
-from nokv.cli.backup.continuous.archive import Archive
-from nokv.cli.backup.index import PARTIAL_FORMAT
 from nokv.cli.common import entry, questions
 from nokv.cli.data import data
 from nokv.client.limits import Limits

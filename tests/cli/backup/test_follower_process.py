@@ -16,10 +16,10 @@ from unittest.mock import Mock
 import pytest
 
 import nokv
+from nokv.backup.continuous.archive import Archive
+from nokv.backup.continuous.moments import time_of
+from nokv.backup.dump import BackupRefusedError, back_up
 from nokv.cli import node as node_cli
-from nokv.cli.backup.continuous.archive import Archive
-from nokv.cli.backup.continuous.moments import time_of
-from nokv.cli.backup.dump import BackupRefusedError, back_up
 from nokv.cli.common import entry
 from nokv.proto.ids import Ts, physical_ms
 from nokv.testing import AsyncMemoryClient

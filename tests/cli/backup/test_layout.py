@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
-from nokv.cli.backup.dump import PAGE, Pair, back_up
-from nokv.cli.backup.files import POSITION_BYTES, Directory, state_in
-from nokv.cli.backup.layout import region_starts
-from nokv.cli.backup.restore import in_turn, lanes, restore, verify
+from nokv.backup.dump import PAGE, Pair, back_up
+from nokv.backup.files import POSITION_BYTES, Directory, state_in
+from nokv.backup.layout import region_starts
+from nokv.backup.restore import in_turn, lanes, restore, verify
 from nokv.mvcc.evaluate import evaluate
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation, MutationOp, OnePhaseRequest

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nokv import AsyncClient, SnapshotTooOldError
-from nokv.cli.backup.blocks import FILE_HEAD, BackupDamagedError, Change, Scan, encode_block, encode_end
-from nokv.cli.backup.dump import PAGE, BackupRefusedError, back_up
-from nokv.cli.backup.files import Directory, PartWriter, chain, overlay, state_in
-from nokv.cli.backup.index import CHAIN_MAX, FORMAT, BackupIndex, Parent, Part, decode, encode, parts_of
-from nokv.cli.backup.restore import BATCH_KEYS, batches, verify
+from nokv.backup.blocks import FILE_HEAD, BackupDamagedError, Change, Scan, encode_block, encode_end
+from nokv.backup.dump import PAGE, BackupRefusedError, back_up
+from nokv.backup.files import Directory, PartWriter, chain, overlay, state_in
+from nokv.backup.index import CHAIN_MAX, FORMAT, BackupIndex, Parent, Part, decode, encode, parts_of
+from nokv.backup.restore import BATCH_KEYS, batches, verify
 from nokv.cli.cluster.backup import run_or_refuse
 from nokv.cli.common.entry import CommandError
 from nokv.client.limits import Limits

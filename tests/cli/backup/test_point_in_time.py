@@ -16,21 +16,21 @@ from typing import Any
 
 import pytest
 
-from nokv.cli.backup.blocks import BackupDamagedError
-from nokv.cli.backup.clocks import ClusterTime
-from nokv.cli.backup.continuous import archive as archive_module
-from nokv.cli.backup.continuous import follow, log, replay
-from nokv.cli.backup.continuous.archive import Archive
-from nokv.cli.backup.continuous.moments import last_time_up_to, parse_moment, time_of
-from nokv.cli.backup.continuous.prune import prune
-from nokv.cli.backup.continuous.replay import verify_span
-from nokv.cli.backup.dump import BackupRefusedError, back_up
-from nokv.cli.backup.files import Directory, state_in
-from nokv.cli.backup.index import ALL_KEYS
-from nokv.cli.backup.restore import restore
-from nokv.cli.backup.source import open_source
+from nokv.backup.blocks import BackupDamagedError
+from nokv.backup.clocks import ClusterTime
+from nokv.backup.continuous import archive as archive_module
+from nokv.backup.continuous import follow, log, replay
+from nokv.backup.continuous.archive import Archive
+from nokv.backup.continuous.moments import last_time_up_to, parse_moment, time_of
+from nokv.backup.continuous.prune import prune
+from nokv.backup.continuous.replay import verify_span
+from nokv.backup.dump import BackupRefusedError, back_up
+from nokv.backup.files import Directory, state_in
+from nokv.backup.index import ALL_KEYS
+from nokv.backup.restore import restore
+from nokv.backup.selection import Selection
+from nokv.backup.source import open_source
 from nokv.cli.cluster.continuous_backup import show
-from nokv.cli.selection import Selection
 from nokv.client.watching import tail
 from nokv.proto.ids import TS_STEP, Ts, physical_ms, ts_of
 from nokv.runtime.clocks import wall_ms

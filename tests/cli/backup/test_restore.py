@@ -8,10 +8,10 @@ import pytest
 from msgspec import structs
 
 from nokv import HistoryChangedError, Hooks
-from nokv.cli.backup.blocks import BackupDamagedError
-from nokv.cli.backup.dump import BackupRefusedError, back_up
-from nokv.cli.backup.files import Directory
-from nokv.cli.backup.restore import BATCH_KEYS, EXACT_ATTEMPTS, restore
+from nokv.backup.blocks import BackupDamagedError
+from nokv.backup.dump import BackupRefusedError, back_up
+from nokv.backup.files import Directory
+from nokv.backup.restore import BATCH_KEYS, EXACT_ATTEMPTS, restore
 from nokv.proto.ids import TS_STEP, ts_of
 from nokv.testing import AsyncMemoryClient, MemoryClient, MemoryStore
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from nokv.cli.backup.setup import SETUP_NAME, Setup, restore_warnings
+from nokv.backup.setup import SETUP_NAME, Setup, restore_warnings
 
 PRODUCTION = Setup(access_enabled=True, settings={"gc.lifetime_ms": 60_000, "schedule.leader_zone": "b"})
 

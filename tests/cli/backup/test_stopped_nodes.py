@@ -10,11 +10,11 @@ import msgspec
 import pytest
 
 import nokv
+from nokv.backup.blocks import BackupDamagedError
+from nokv.backup.dump import BackupRefusedError
+from nokv.backup.files import Directory
+from nokv.backup.restore import restore
 from nokv.cli import node as node_cli
-from nokv.cli.backup.blocks import BackupDamagedError
-from nokv.cli.backup.dump import BackupRefusedError
-from nokv.cli.backup.files import Directory
-from nokv.cli.backup.restore import restore
 from nokv.cli.common import entry
 from nokv.node.admin import AdminError, AdminRequest
 from nokv.proto import kv

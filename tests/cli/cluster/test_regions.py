@@ -11,9 +11,10 @@ from click import BadParameter
 
 from nokv.cli.cluster.regions import need_keys_inside, need_store, online_row, row_of, wait_until_listed
 from nokv.cli.common.entry import CommandError
-from nokv.cli.common.output import encode, key_from_argument
+from nokv.cli.common.output import key_from_argument
 from nokv.proto.control import RegionRoute, StoreInfo
 from nokv.proto.ids import StoreId, WorkerId
+from nokv.proto.key_text import encode
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import printable
 from nokv.proto.stores import StoreState, StoreView

@@ -14,11 +14,11 @@ from hypothesis import given, seed
 from hypothesis import strategies as st
 
 import nokv
+from nokv.backup.selection import ALL
 from nokv.cli import transfer
 from nokv.cli.common.entry import run
-from nokv.cli.common.output import TextError, decode, encode
 from nokv.cli.data import data
-from nokv.cli.selection import ALL
+from nokv.proto.key_text import TextError, decode, encode
 from nokv.testing import MemoryClient
 from nokv.testing.cluster import LocalCluster
 

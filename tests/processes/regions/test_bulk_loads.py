@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.cli.backup.dump import back_up
-from nokv.cli.backup.files import Directory
-from nokv.cli.backup.restore import restore
+from nokv.backup.dump import back_up
+from nokv.backup.files import Directory
+from nokv.backup.restore import restore
 from nokv.cli.transfer import Entry, import_pairs
 from nokv.config import MIB
 from nokv.control.schedulers.bulk_loads import WHY

@@ -13,7 +13,7 @@ from math import ceil
 from typing import Final
 
 import nokv
-from nokv.cli.backup.dump import Pair
+from nokv.backup.dump import Pair
 from nokv.proto.placement.scheduling import LOAD_HOLD_MS, LOAD_STARTS_MAX, PrepareLoadReply
 
 SAMPLES_PER_REGION: Final = 64

@@ -16,19 +16,20 @@ from msgspec import Struct
 
 import nokv
 from nokv.access.rights import ALL_RIGHTS, KeySet, Rights, rights_of
-from nokv.cli.backup.blocks import BackupDamagedError
-from nokv.cli.backup.clocks import cluster_time, source_time_ms
-from nokv.cli.backup.dump import PAGE, BackupRefusedError, Pair
-from nokv.cli.backup.files import Chain, Directory, state_in
-from nokv.cli.backup.index import outside, ranges_in
-from nokv.cli.backup.setup import restore_warnings, setup_of
-from nokv.cli.backup.source import Source, open_source
-from nokv.cli.common.output import duration, escaped
-from nokv.cli.selection import ALL, Selection, Warn, first_key_in
+from nokv.backup.blocks import BackupDamagedError
+from nokv.backup.clocks import cluster_time, source_time_ms
+from nokv.backup.dump import PAGE, BackupRefusedError, Pair
+from nokv.backup.files import Chain, Directory, state_in
+from nokv.backup.index import outside, ranges_in
+from nokv.backup.selection import ALL, Selection, Warn, first_key_in
+from nokv.backup.setup import restore_warnings, setup_of
+from nokv.backup.source import Source, open_source
 from nokv.client.limits import Limits
 from nokv.client.routing.key_range import EVERYTHING, KeyRange
 from nokv.client.watching.tail import history_of
 from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.key_text import escaped
+from nokv.settings.units import duration_text
 
 JUMP_MS_MAX: Final = 3_000
 """Longest jump of the oracle that values of the cluster must tolerate. A crash of its leader causes the same jump."""
@@ -159,7 +160,7 @@ async def plan_restore(
     source_ms, _shift_ms, jump_ms = await timing_of(db, source, is_own=is_own, reset_clock=reset_clock)
     if jump_ms and not rights.admin:
         raise nokv.PermissionDeniedError(
-            f"the backup's clock is {duration(jump_ms)} ahead of this cluster's clock, and advancing the clock needs "
+            f"the backup's clock is {_rounded(jump_ms)} ahead of this cluster's clock, and advancing the clock needs "
             "the right admin: restore as an administrator, or give --reset-clock (fencing tokens then decrease)"
         )
     live = LivePairs(source.chain, ranges, source_ms)
@@ -267,8 +268,12 @@ def _check_life(kept: "nokv.KV", jump_ms: int) -> None:
     """Raises BackupRefusedError if the jump of the oracle would cut the life of a key short."""
     if kept.expire_ms and jump_ms > JUMP_MS_MAX:
         raise BackupRefusedError(
-            f"the backup's clock is {duration(jump_ms)} ahead of this cluster's clock, and advancing the clock "
+            f"the backup's clock is {_rounded(jump_ms)} ahead of this cluster's clock, and advancing the clock "
             f"would expire keys that the backup lacks, such as {kept.key!r:.80}: restore into an empty cluster, "
             "or give --replace (deletes such keys in the restored range) or --reset-clock (fencing tokens then "
             "decrease)"
         )
+
+
+def _rounded(ms: int) -> str:
+    return duration_text(ms // 1000 * 1000 or ms)

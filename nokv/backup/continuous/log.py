@@ -24,11 +24,12 @@ import msgspec
 from google_crc32c import extend
 from msgspec import Struct
 
-from nokv.cli.backup.blocks import BODY_BYTES_MAX, COMPRESSION_LEVEL, BackupDamagedError, in_blocks
-from nokv.cli.backup.continuous.moments import time_of
-from nokv.cli.backup.files import numbered, sync_directory
+from nokv.backup.blocks import BODY_BYTES_MAX, COMPRESSION_LEVEL, BackupDamagedError, in_blocks
+from nokv.backup.continuous.moments import time_of
+from nokv.backup.files import numbered
 from nokv.proto.ids import Ts
 from nokv.proto.kv import KeyChange
+from nokv.runtime.files import sync_directory
 
 MAGIC: Final = b"NOKVLOG\n"
 FORMAT: Final = 1

@@ -20,15 +20,15 @@ from typing import Final, NoReturn, TypeVar
 from msgspec.structs import replace
 
 import nokv
-from nokv.cli.backup.blocks import BackupDamagedError
-from nokv.cli.backup.clocks import ClusterTime, cluster_time
-from nokv.cli.backup.continuous.archive import FOLLOW_LOCK, READ_LOCK, Archive, Span, Witness, remove_tree
-from nokv.cli.backup.continuous.metrics import FollowerMetrics
-from nokv.cli.backup.continuous.moments import time_of
-from nokv.cli.backup.dump import BackupRefusedError, back_up
-from nokv.cli.backup.files import Directory, chain, verify_chain
-from nokv.cli.backup.index import CONTINUOUS_FORMAT, PARTIAL_FORMAT, BackupIndex
-from nokv.cli.backup.setup import setup_of
+from nokv.backup.blocks import BackupDamagedError
+from nokv.backup.clocks import ClusterTime, cluster_time
+from nokv.backup.continuous.archive import FOLLOW_LOCK, READ_LOCK, Archive, Span, Witness, remove_tree
+from nokv.backup.continuous.metrics import FollowerMetrics
+from nokv.backup.continuous.moments import time_of
+from nokv.backup.dump import BackupRefusedError, back_up
+from nokv.backup.files import Directory, chain, verify_chain
+from nokv.backup.index import CONTINUOUS_FORMAT, PARTIAL_FORMAT, BackupIndex
+from nokv.backup.setup import setup_of
 from nokv.client.watching.spool import size_of
 from nokv.client.watching.tail import Tail, history_of
 from nokv.proto.ids import Ts, physical_ms

@@ -15,12 +15,12 @@ from typing import Final
 import msgspec
 
 from nokv.access.rights import KeySet
-from nokv.cli.backup.blocks import Change
-from nokv.cli.backup.continuous.archive import Archive, Span, covered
-from nokv.cli.backup.continuous.moments import time_of
-from nokv.cli.backup.dump import BackupRefusedError
-from nokv.cli.backup.files import Chain, Directory, verify_chain, write_part
-from nokv.cli.backup.index import Part
+from nokv.backup.blocks import Change
+from nokv.backup.continuous.archive import Archive, Span, covered
+from nokv.backup.continuous.moments import time_of
+from nokv.backup.dump import BackupRefusedError
+from nokv.backup.files import Chain, Directory, verify_chain, write_part
+from nokv.backup.index import Part
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import KeyChange
 

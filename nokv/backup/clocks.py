@@ -12,8 +12,8 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 import nokv
-from nokv.cli.backup.blocks import BackupDamagedError
-from nokv.cli.backup.index import BackupIndex
+from nokv.backup.blocks import BackupDamagedError
+from nokv.backup.index import BackupIndex
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.stats import WALL_OFF_MS_MAX
 from nokv.runtime import clocks

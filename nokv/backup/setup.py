@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 import nokv
-from nokv.cli.backup.files import replace_file
+from nokv.runtime.files import replace_file
 
 SETUP_NAME: Final = "cluster.json"
 

@@ -15,10 +15,10 @@ from typing import Final
 import msgspec
 
 import nokv
-from nokv.cli.backup.blocks import Change
-from nokv.cli.backup.clocks import ClusterTime, cluster_time
-from nokv.cli.backup.files import Chain, Directory, PartWriter, chain, state_in
-from nokv.cli.backup.index import (
+from nokv.backup.blocks import Change
+from nokv.backup.clocks import ClusterTime, cluster_time
+from nokv.backup.files import Chain, Directory, PartWriter, chain, state_in
+from nokv.backup.index import (
     CHAIN_MAX,
     CONTINUOUS_FORMAT,
     FORMAT,
@@ -29,8 +29,8 @@ from nokv.cli.backup.index import (
     parts_of,
     ranges_in,
 )
-from nokv.cli.backup.setup import Setup, setup_of
-from nokv.cli.selection import ALL, Selection, Warn, first_key_in
+from nokv.backup.selection import ALL, Selection, Warn, first_key_in
+from nokv.backup.setup import Setup, setup_of
 from nokv.client.routing.key_range import successor
 
 PAGE: Final = 1_000

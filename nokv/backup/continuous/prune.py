@@ -13,13 +13,14 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from nokv.cli.backup.continuous.archive import Archive, Span, remove_tree
-from nokv.cli.backup.continuous.moments import time_of
-from nokv.cli.backup.continuous.replay import chain_at, verify_span
-from nokv.cli.backup.dump import BackupRefusedError
-from nokv.cli.backup.files import Directory, state_in, sync_directory, verify_chain, write_part
-from nokv.cli.backup.index import ALL_KEYS, FORMAT
+from nokv.backup.continuous.archive import Archive, Span, remove_tree
+from nokv.backup.continuous.moments import time_of
+from nokv.backup.continuous.replay import chain_at, verify_span
+from nokv.backup.dump import BackupRefusedError
+from nokv.backup.files import Directory, state_in, verify_chain, write_part
+from nokv.backup.index import ALL_KEYS, FORMAT
 from nokv.proto.ids import Ts, physical_ms
+from nokv.runtime.files import sync_directory
 
 WORK_NAME: Final = "pruning"
 """The directory for an unfinished base, and for directories that are being removed."""

@@ -21,16 +21,16 @@ import msgspec
 from google_crc32c import extend
 from msgspec import Struct
 
-from nokv.cli.backup.blocks import BackupDamagedError
-from nokv.cli.backup.clocks import ClusterTime
-from nokv.cli.backup.continuous.log import Log, LogEnd
-from nokv.cli.backup.continuous.moments import last_time_up_to, time_of
-from nokv.cli.backup.dump import BackupRefusedError
-from nokv.cli.backup.files import Chain, Directory, chain, numbered, replace_file, sync_directory
-from nokv.cli.backup.index import BOOK_NAME, CONTINUOUS_FORMAT, BackupIndex
-from nokv.cli.ownership import copy_owner, copy_owner_to_tree
+from nokv.backup.blocks import BackupDamagedError
+from nokv.backup.clocks import ClusterTime
+from nokv.backup.continuous.log import Log, LogEnd
+from nokv.backup.continuous.moments import last_time_up_to, time_of
+from nokv.backup.dump import BackupRefusedError
+from nokv.backup.files import Chain, Directory, chain, numbered
+from nokv.backup.index import BOOK_NAME, CONTINUOUS_FORMAT, BackupIndex
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import KeyChange
+from nokv.runtime.files import copy_owner, copy_owner_to_tree, replace_file, sync_directory
 
 FOLLOW_LOCK: Final = "follow.lock"
 PRUNE_LOCK: Final = "prune.lock"
@@ -73,7 +73,7 @@ class SpanState(Struct, frozen=True, forbid_unknown_fields=True):
     position: Ts
     """The log has all commits up to this timestamp."""
     lead_ms: int
-    """How far the cluster's time was ahead of the nodes' clocks (nokv.cli.backup.clocks)."""
+    """How far the cluster's time was ahead of the nodes' clocks (nokv.backup.clocks)."""
     end: LogEnd
     next_base: Ts = Ts(0)
     """The timestamp of the base that the follower is writing, which pruning must not pass. 0: none."""

@@ -7,7 +7,7 @@ import os
 import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import reduce
 from hashlib import sha256
 from mmap import ACCESS_READ, mmap
@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from nokv.access.rights import KeySet
-from nokv.cli.backup.blocks import (
+from nokv.backup.blocks import (
     FILE_HEAD,
     BackupDamagedError,
     Change,
@@ -27,8 +27,8 @@ from nokv.cli.backup.blocks import (
     encode_end,
     in_blocks,
 )
-from nokv.cli.backup.index import ALL_KEYS, BOOK_NAME, CHAIN_MAX, BackupIndex, Part, decode, encode, ranges_in
-from nokv.cli.ownership import copy_owner
+from nokv.backup.index import ALL_KEYS, BOOK_NAME, CHAIN_MAX, BackupIndex, Part, decode, encode, ranges_in
+from nokv.runtime.files import replace_file
 
 HASH_BYTES: Final = 1 << 20
 POSITION_BYTES: Final = 1 << 20
@@ -132,33 +132,6 @@ class Directory:
 
 Chain = list[tuple[Directory, BackupIndex]]
 """Backups that build on each other, the full backup first."""
-
-
-def replace_file(path: Path, content: bytes) -> None:
-    """Replace a file atomically and durably, by way of a file with the suffix .new. It keeps its owner and mode.
-
-    Raises:
-        OSError: the disk failed.
-    """
-    fresh = path.with_suffix(".new")
-    fresh.unlink(missing_ok=True)  # another user may have left it
-    with open(fresh, "xb") as file:
-        with suppress(FileNotFoundError):
-            copy_owner(path.stat(), file.fileno())
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(fresh, path)
-    sync_directory(path.parent)
-
-
-def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable. Raises OSError."""
-    handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
 
 
 def numbered(path: Path, prefix: str, suffix: str = "") -> list[int]:

@@ -16,8 +16,8 @@ from typing import Final
 
 import nokv
 from nokv.access.rights import KeySet
-from nokv.cli.common.output import encode
 from nokv.client.routing.key_range import KeyRange, prefix_end
+from nokv.proto.key_text import encode
 from nokv.tables.definition import TABLES, Layout
 
 Warn = Callable[[str], None]

@@ -9,13 +9,13 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from nokv.access.rights import KeySet
-from nokv.cli.backup.continuous.archive import Archive, covered
-from nokv.cli.backup.continuous.moments import time_of
-from nokv.cli.backup.continuous.replay import chain_at, span_at
-from nokv.cli.backup.dump import BackupRefusedError
-from nokv.cli.backup.files import Chain, Directory, chain, verify_chain
-from nokv.cli.backup.index import BackupIndex
-from nokv.cli.backup.setup import SETUP_NAME
+from nokv.backup.continuous.archive import Archive, covered
+from nokv.backup.continuous.moments import time_of
+from nokv.backup.continuous.replay import chain_at, span_at
+from nokv.backup.dump import BackupRefusedError
+from nokv.backup.files import Chain, Directory, chain, verify_chain
+from nokv.backup.index import BackupIndex
+from nokv.backup.setup import SETUP_NAME
 from nokv.proto.ids import Ts
 
 

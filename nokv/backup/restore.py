@@ -22,11 +22,11 @@ from typing import Final
 from msgspec import structs
 
 import nokv
-from nokv.cli.backup.dump import BackupRefusedError, Pair, Progress
-from nokv.cli.backup.files import Chain, Directory, chain, verify_chain
-from nokv.cli.backup.layout import prepared_regions
-from nokv.cli.backup.restore_plan import LivePairs, Restored, RestorePlan, cluster_keys, plan_restore, timing_of
-from nokv.cli.selection import ALL, Selection, Warn
+from nokv.backup.dump import BackupRefusedError, Pair, Progress
+from nokv.backup.files import Chain, Directory, chain, verify_chain
+from nokv.backup.layout import prepared_regions
+from nokv.backup.restore_plan import LivePairs, Restored, RestorePlan, cluster_keys, plan_restore, timing_of
+from nokv.backup.selection import ALL, Selection, Warn
 from nokv.client.limits import Limits
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.proto.region import KEY_BYTES_MAX

@@ -16,12 +16,12 @@ from msgspec.structs import replace
 
 import nokv
 from nokv.access.policy import is_enabled
-from nokv.cli.backup.blocks import Change
-from nokv.cli.backup.clocks import ClusterTime
-from nokv.cli.backup.dump import PAGE, BackupRefusedError, Progress
-from nokv.cli.backup.files import Directory, write_part
-from nokv.cli.backup.index import PARTIAL_FORMAT, BackupIndex, parts_of
-from nokv.cli.backup.setup import Setup
+from nokv.backup.blocks import Change
+from nokv.backup.clocks import ClusterTime
+from nokv.backup.dump import PAGE, BackupRefusedError, Progress
+from nokv.backup.files import Directory, write_part
+from nokv.backup.index import PARTIAL_FORMAT, BackupIndex, parts_of
+from nokv.backup.setup import Setup
 from nokv.mvcc.key_state import newest_version, outcome_of, read_value
 from nokv.mvcc.records import decode_commit, decode_lock
 from nokv.mvcc.two_phase.commit import commit_lock

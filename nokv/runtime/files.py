@@ -1,5 +1,5 @@
-"""Gives new files the owner and mode of an existing file. Without this, a command that root runs once would leave files
-that the usual user can neither read nor remove."""
+"""Replaces files durably, and gives new files the owner and mode of an existing file. Without the latter, a command
+that root runs once would leave files that the usual user can neither read nor remove."""
 
 import os
 import stat
@@ -45,5 +45,35 @@ def _copy_to_entry(model: os.stat_result, name: str, directory: int | None) -> N
             _copy_to_entry(model, entry, handle)
         if present.st_uid == os.geteuid() and (is_directory or present.st_nlink == 1):
             copy_owner(model, handle)
+    finally:
+        os.close(handle)
+
+
+def replace_file(path: Path, content: bytes, *, fresh: Path | None = None) -> None:
+    """Replace a file atomically and durably, and keep its owner and mode.
+
+    Args:
+        fresh: the temporary file. None: that with the suffix .new instead of the file's own.
+
+    Raises:
+        OSError: the disk failed.
+    """
+    fresh = fresh or path.with_suffix(".new")
+    fresh.unlink(missing_ok=True)  # another user may have left it
+    with open(fresh, "xb") as file:
+        with suppress(FileNotFoundError):
+            copy_owner(path.stat(), file.fileno())
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(fresh, path)
+    sync_directory(path.parent)
+
+
+def sync_directory(path: str | os.PathLike[str]) -> None:
+    """Make the names in a directory durable. Raises OSError."""
+    handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(handle)
     finally:
         os.close(handle)

@@ -6,7 +6,7 @@ newest base at or below T, overlaid with the commits up to T.
     follow.lock  prune.lock  read.lock
     span-00001/                 a time without a gap, in one history of the cluster (archive.py)
         span.json               the position up to which the log is complete, and where the log ends
-        cluster.json            the last known setup of the cluster (nokv.cli.backup.setup)
+        cluster.json            the last known setup of the cluster (nokv.backup.setup)
         base-<timestamp>/       an ordinary, complete backup
         base.new/               the base that the follower is writing
         log-<timestamp>.nkl     commits above the timestamp, in commit order (log.py)

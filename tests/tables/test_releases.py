@@ -297,6 +297,13 @@ def test_a_rename_with_a_wrong_name_is_refused_although_the_field_has_a_default(
             call()
 
 
+def test_a_program_whose_migration_fails_for_all_records_does_not_start(old: Users, db: MemoryClient) -> None:
+    db.put(b"_table/users/r/\x12", b"junk")
+    people(db, RENAME.upgrade).create()
+    with pytest.raises(nokv.RecordError):
+        people(db, lambda record: record["mial"]).create()
+
+
 def test_duplicates_in_a_waiting_index_are_found_before_old_programs_are_stopped(old: Users, db: MemoryClient) -> None:
     old.put(User(20, "U9"))
     with pytest.raises(nokv.UniqueError, match=r"'u9' in the records \[9, 20\]"):

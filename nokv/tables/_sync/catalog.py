@@ -28,7 +28,7 @@ from nokv.tables._sync.batches import BATCH_RECORDS, OnProgress, next_batch, run
 from nokv.tables._sync.builder import build, entries_of, find_duplicates
 from nokv.tables._sync.writes import check_key_types, indexers_of
 from nokv.tables.definition import TABLES, Annex, BuildPosition, Definition, IndexDefinition, Layout, is_name
-from nokv.tables.errors import TableError, UniqueError, subject
+from nokv.tables.errors import RecordError, TableError, UniqueError, subject
 from nokv.tables.indexes import BAD_RECORD
 from nokv.tables.records.field_types import field_types, lacks, unsupported_type
 from nokv.tables.schema import Schema
@@ -95,7 +95,8 @@ def _define(tx: Txn, schema: Schema[Any, R], restored: Container[str]) -> tuple[
         before = schema.definition(raw)
         annex = layout.decoded_annex(found.get(layout.annex)).for_fields_of(before)
         schema.compare_annex(before, annex)
-        check_key_types(tx, schema)
+        if schema.types_of(schema.key.index, 0).is_declared:  # a program without a record type may only want to read
+            check_key_types(tx, schema)
         if before.version < newest:
             try_migrations(tx, schema, before)
     definition, added = before, missing_indexes(schema, before, annex, restored)
@@ -122,10 +123,18 @@ def _define(tx: Txn, schema: Schema[Any, R], restored: Container[str]) -> tuple[
 
 
 def try_migrations(tx: Txn, schema: Schema[Any, R], definition: Definition) -> None:
-    """Raises an error if the first records show that a migration changes entries or has a wrong name of a field."""
+    """Raises an error if the first records show that a migration fails, changes entries, or misnames a field."""
     indexers_of(tx, schema, definition)
-    first = (next_batch(tx, schema.layout, None, BATCH_RECORDS)).records.values()
-    unknown = [schema.unknown_fields(raw) for _key, raw in first if schema.versions.of(raw)[0] < schema.versions.newest]
+    unknown, failure = [], None
+    for primary, (_key, raw) in (next_batch(tx, schema.layout, None, BATCH_RECORDS)).records.items():
+        if schema.versions.of(raw)[0] < schema.versions.newest:
+            try:
+                schema.decoded(primary, raw)
+                unknown.append(schema.unknown_fields(raw))
+            except RecordError as error:
+                failure = failure or error
+    if failure is not None and not unknown:
+        raise failure
     if unknown and (left := set.intersection(*unknown)):
         text = (
             f"has stored fields that the record type lacks after the migrations ({', '.join(sorted(left))}): rename or "

@@ -39,7 +39,7 @@ from nokv.proto.labels import NO_LABELS, label_doubts
 from nokv.proto.region import PeerRole
 from nokv.runtime.text_files import NotTextError, bare, decode_text
 from nokv.runtime.topology import REPLICAS_DEFAULT, Topology, TopologyError, parse
-from nokv.settings.dependent_defaults import RULES, defaults_of_switches, following, refuse_large_values
+from nokv.settings.dependent_defaults import RULES, defaults_of_switches, following, refuse_large_values, switch_doubts
 from nokv.settings.useful_ranges import doubt
 from nokv.settings.values import (
     DEFAULT_ORIGIN,
@@ -125,7 +125,8 @@ def load(
         if env.misnamed:
             raise ConfigError("", env.misnamed[0])
         _check_join(config)
-    warnings = (*env.misnamed, *doubts_of(layers), *label_doubts(topology.labels if topology else {}))
+    switches = switch_doubts(flatten(config), {path for layer in layers for path in layer.values})
+    warnings = (*env.misnamed, *doubts_of(layers), *switches, *label_doubts(topology.labels if topology else {}))
     return Settings(config, origins, topology, tuple(sources), warnings)
 
 

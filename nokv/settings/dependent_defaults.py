@@ -38,13 +38,23 @@ _SWITCHES: Final[Mapping[tuple[str, str], Values]] = {
 
 def defaults_of_switches(values: Values, given: Collection[str]) -> dict[str, Any]:
     """The defaults that follow from schedulers that are switched on explicitly. `given`: the settings that are set."""
-    return {
-        path: value
-        for (switch, choice), defaults in _SWITCHES.items()
-        if switch in given and values[switch] and choice not in given
-        for path, value in defaults.items()
-        if path not in given
-    }
+    chosen = (_SWITCHES[pair] for pair in _old_rules(values, given))
+    return {path: value for defaults in chosen for path, value in defaults.items() if path not in given}
+
+
+def switch_doubts(values: Values, given: Collection[str]) -> list[str]:
+    """A warning for each switch that selects the rules of 0.2, although its value is the default."""
+    return [
+        f"{switch} is set to true, which selects the rules of version 0.2: remove it for the current rules, or also "
+        f"set {choice}"
+        for switch, choice in _old_rules(values, given)
+    ]
+
+
+def _old_rules(values: Values, given: Collection[str]) -> list[tuple[str, str]]:
+    return [
+        (switch, choice) for switch, choice in _SWITCHES if switch in given and values[switch] and choice not in given
+    ]
 
 
 def following(values: Values) -> set[str]:

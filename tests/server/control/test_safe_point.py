@@ -18,7 +18,8 @@ from nokv.proto.control import (
 from nokv.proto.errors import InvalidArgument, LimitExceeded, SnapshotTooOld
 from nokv.proto.ids import PeerId, RegionId, StoreId, Ts, ts_of
 from nokv.proto.region import Peer, Region, RegionEpoch
-from nokv.proto.stats import Hold
+from nokv.proto.stats import GcStats, Hold
+from nokv.status.holds import blocking_holds, described
 from nokv.storage.memory_engine import MemoryEngine
 from tests.server.control.builders import copy_state
 
@@ -239,3 +240,10 @@ def test_a_lowered_lifetime_leaves_clients_time_to_hold_their_snapshots() -> Non
     schedule.set_intervals(lifetime_ms=60_000, interval_ms=30_000)  # another setting has changed
     assert schedule.advance(SafePoint(), clock_ms, 9_999) is None
     assert schedule.advance(SafePoint(), clock_ms, 10_000) == AdvanceSafePoint(ts_of(940_000), clock_ms)
+
+
+def test_only_a_hold_at_which_the_safe_point_has_stopped_is_reported() -> None:
+    stopped, recent = Hold("backup-1", ts_of(1000), 9000), Hold("client-1", ts_of(5000), 9000)
+    reports = [GcStats(ts_of(10)), GcStats(ts_of(1000), holds=(stopped, recent))]
+    assert blocking_holds(reports) == [stopped]
+    assert "a continuous backup: the hold 'backup-1'" in described(stopped)

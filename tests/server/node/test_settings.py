@@ -484,3 +484,12 @@ def test_the_limits_for_clients_are_those_of_the_configuration() -> None:
 def test_a_host_name_that_begins_like_a_loopback_address_is_not_one() -> None:
     hosts = ("localhost", "127.0.0.1", "127.1", "127.example.com", "10.0.0.1")
     assert [config_module.is_loopback(host) for host in hosts] == [True, True, True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("sets", "count"),
+    [([], 0), (["schedule.merge_small=true"], 1), (["schedule.merge_small=true", "schedule.merge_fixed=true"], 0)],
+)
+def test_a_switch_that_selects_the_rules_of_0_2_gets_a_warning(sets: list[str], count: int, tmp_path: Path) -> None:
+    warnings = load(config_path=None, environ={}, flags={}, sets=sets, cwd=tmp_path).warnings
+    assert ["rules of version 0.2" in text for text in warnings] == [True] * count

@@ -10,7 +10,7 @@ goes to one address, with one deadline, and, unlike in `nokv.client`, is never r
 import itertools
 import time
 from collections.abc import Hashable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from enum import Enum
 from math import ceil
 from typing import Final, TypeVar
@@ -185,7 +185,9 @@ class AdminClient:
             for key, request in requests.items():
                 one = pending[key] = self._connect(request.address, opened)
                 kind, region_id = request.kind, request.region_id
-                one.socket.send(frame.encode(kind, one.request_id, region_id, request.body, deadline_ms=timeout_ms))
+                message = frame.encode(kind, one.request_id, region_id, request.body, deadline_ms=timeout_ms)
+                with suppress(zmq.Again):  # the connection is refused already, and the monitor has the reason
+                    one.socket.send(message, zmq.NOBLOCK)
                 poller.register(one.socket, zmq.POLLIN)
                 poller.register(one.monitor, zmq.POLLIN)
             while pending and (left := deadline - time.monotonic()) > 0:

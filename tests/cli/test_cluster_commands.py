@@ -282,6 +282,22 @@ def test_a_node_with_other_keys_is_not_down(encrypted: str) -> None:
     assert raised.value.fault is ConnectionFault.NO_HANDSHAKE
 
 
+def test_a_connection_that_is_refused_before_the_request_is_sent_does_not_block(
+    encrypted: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connect = zmq.Socket.connect
+
+    def connect_until_refused(socket: zmq.Socket, address: str) -> None:
+        connect(socket, address)
+        while address.startswith("tcp") and socket.poll(0, zmq.POLLOUT):
+            socket.poll(1, zmq.POLLIN)
+
+    monkeypatch.setattr(zmq.Socket, "connect", connect_until_refused)
+    with AdminClient() as admin, pytest.raises(AdminError) as raised:
+        admin.status(Address(encrypted), timeout_ms=20_000)
+    assert raised.value.fault in (ConnectionFault.ONE_SIDED_CURVE, ConnectionFault.NO_HANDSHAKE)
+
+
 def test_wait_ready_does_not_wait_for_a_node_that_refuses_the_key(
     encrypted: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

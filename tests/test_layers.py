@@ -177,6 +177,7 @@ PURE = [
     "workers.compaction.idle_logs",
     "workers.compaction.policy",
     "workers.effects",
+    "workers.fairness",
     "workers.gc.collector",
     "workers.gc.lock_age",
     "workers.hibernation.hibernation",

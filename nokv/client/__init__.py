@@ -26,6 +26,7 @@ Modules
     older_nodes      what to send instead of a request that a node of an older version refuses
     call_context     deadline and history of one call
     deadline         one deadline for all calls of a block
+    priority         a low priority for all calls of a block
 
 Terms
 -----

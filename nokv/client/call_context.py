@@ -24,7 +24,7 @@ from nokv.client.errors import NokvError, ProtocolError, TimeoutError, Unavailab
 from nokv.client.hooks import Hooks
 from nokv.client.routing.backoff import BACKOFF_S_MAX, Backoff
 from nokv.client.transactions.contention import Reservation
-from nokv.proto.frame import trace_text
+from nokv.proto.frame import TRACE_MASK, trace_text
 from nokv.proto.ids import RegionId, StoreId, Ts
 from nokv.proto.region import Region, RegionEpoch
 from nokv.region.route_table import NO_STORE
@@ -39,8 +39,6 @@ REDIRECTS_MAX: Final = 16
 """Redirects to follow without a pause. One call normally meets fewer replicas and splits than this."""
 CLOCK_S: Final = 0.001
 """Resolution of the clocks of event loops."""
-TRACE_MASK: Final = 0xFFFFFFFF
-"""Trace ids have 32 bits. If two calls have the same id, the times of their log lines tell them apart."""
 
 _NO_TS: Final = Ts(0)
 
@@ -199,7 +197,8 @@ class CallContext:
         self._counter = counter
 
         self.trace = trace
-        """The trace id of its requests, which appears in the logs of the nodes. Calls in one batch share an id."""
+        """The trace id of its requests, which appears in the logs of the nodes. Calls in one batch share an id.
+        It may have the bit LOW_PRIORITY_TRACE."""
 
         # History
         self.attempts = 0

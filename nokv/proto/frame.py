@@ -10,7 +10,8 @@ Grammar (all integers big-endian)::
                kind         1   type of the body, Kind
                trace        4   id of the client's call, for client hooks and for client and node logs; 0 = none
                body_bytes   4   length of the body
-               deadline_ms  4   remaining time of the request when it was sent; 0 = the kind has no deadline
+               deadline_ms  4   remaining time of the request when it was sent; 0 = the kind has no deadline.
+                                The highest bit is LOW_PRIORITY
                request_id   8   echoed by the reply; in RAFT frames: the store that sends it
                region_id    8   the Raft group that must handle it; 0 = the node's manifest (group 0)
 
@@ -34,6 +35,11 @@ HEADER_BYTES: Final = HEADER.size
 FRAME_BYTES_MAX: Final = 64 << 20
 """Longest frame, in bytes. A transaction has at most 16 MiB and a Raft append at most 1 MiB. The remaining room is for
 one oversized entry, which must be sent in one frame."""
+LOW_PRIORITY: Final = 1 << 31
+"""The bit of `deadline_ms` by which a read or write yields to other requests. Nodes of version 0.3 take it for a long
+deadline, which they shorten to their own limit."""
+TRACE_MASK: Final = 0xFFFFFFFF
+"""Trace ids have 32 bits. If two calls have the same id, the times of their log lines tell them apart."""
 encode_body: Final = msgspec.msgpack.Encoder().encode
 """Encodes any message of nokv.proto as the body of a frame."""
 
@@ -215,7 +221,7 @@ def plane_allows(plane: Plane, kind: int) -> bool:
 
 def trace_text(trace: int) -> str:
     """A trace id as text for hooks, errors and log lines. Clients and nodes use the same text. "" means no trace id."""
-    return f"{trace:08x}" if trace else ""
+    return f"{trace & TRACE_MASK:08x}" if trace else ""
 
 
 def encode(kind: int, request_id: int, region_id: int, body: bytes = b"", *, deadline_ms: int = 0) -> bytes:
@@ -227,7 +233,17 @@ def encode(kind: int, request_id: int, region_id: int, body: bytes = b"", *, dea
 class Frame:
     """A decoded header and the position of the frame in its message. `body` copies the body."""
 
-    __slots__ = ("deadline_ms", "end", "kind", "message", "region_id", "request_id", "start", "trace")
+    __slots__ = (
+        "deadline_ms",
+        "end",
+        "has_low_priority",
+        "kind",
+        "message",
+        "region_id",
+        "request_id",
+        "start",
+        "trace",
+    )
 
     def __init__(
         self,
@@ -244,7 +260,8 @@ class Frame:
         self.start = start
         self.end = end
         self.kind = kind
-        self.deadline_ms = deadline_ms
+        self.has_low_priority = deadline_ms > LOW_PRIORITY
+        self.deadline_ms = deadline_ms - LOW_PRIORITY if self.has_low_priority else deadline_ms
         self.request_id = request_id
         self.region_id = region_id
         self.trace = trace

@@ -45,6 +45,7 @@ last checkpoint.
 The sub-packages:
 
     replica/         proposals, reads, leases, state machine and stored state of one replica
+    fairness/        the order in which the requests of several clients are admitted
     transport/       which Raft messages leave when, and the connections to routers and other stores
     hibernation/     idle replicas get no ticks and send nothing; one heartbeat for all groups replaces theirs
     region_changes/  splits, merges, changes of members, and moves of replicas between the workers of a store

@@ -3,7 +3,7 @@
 An entry that cannot be applied would stop every replica of its region, and a client should not wait in a queue to learn
 that its request cannot be served.
 
-- Checks go from cheap to expensive: duplicate id, full queue, deadline, decoding, limits; then region, epoch, key
+- Checks go from cheap to expensive: duplicate id, full queue, deadline, limits; then region, epoch, key
   range and data format; for writes also a full disk, a drain and the write rate of the keys; finally timestamps,
   reserved keys and leadership. The refusal names the first check that fails. A refused request has changed nothing.
 - A request that older nodes do not know is refused until the cluster has its data format (nokv.proto.formats).
@@ -37,8 +37,9 @@ from nokv.proto.ids import LATEST, RegionId, StoreId, Ts, physical_ms, ts_of
 from nokv.proto.kv import (
     FORMAT_OF,
     OVERTAKEN,
+    PLAIN_KINDS,
     READ_KINDS,
-    REQUEST_DECODERS,
+    STAMPED_KINDS,
     AtomicRequest,
     BatchGetRequest,
     BatchRollbackRequest,
@@ -175,12 +176,16 @@ class Admission:
         lacking = self._lacking_formats
         self._lacking_formats = {kind: needed for kind, needed in lacking.items() if needed > data_format}
 
-    def admit(self, address: bytes, frame: Frame, effects: Effects, now_ms: int, prefetched: bool) -> Replica | None:
-        """Give a read or write to its region's replica. Returns the replica, or None if the request has its answer.
-
-        `prefetched`: see kv.STAMPED_KINDS.
-        """
-        meter, kind = self.meter, frame.kind
+    def admit(
+        self, address: bytes, frame: Frame, request: KvRequest, effects: Effects, arrived_ms: int, now_ms: int
+    ) -> Replica | None:
+        """Give a read or write to its region's replica. Returns the replica, or None if the request has its answer."""
+        meter, kind, waited_ms = self.meter, frame.kind, now_ms - arrived_ms
+        frame.deadline_ms -= waited_ms
+        prefetched = kind in STAMPED_KINDS
+        if prefetched and kind in PLAIN_KINDS:
+            kind = PLAIN_KINDS[kind]
+            frame = frame.with_kind(kind)  # replicas of older versions can apply only this kind
         meter.requests += 1
         waiting = (address, frame.request_id)
         if waiting in effects.pending:
@@ -190,11 +195,6 @@ class Admission:
         if not frame.deadline_ms:
             meter.expired += 1
             return self._refuse(address, frame, errors.DeadlineExceeded("arrival"), effects)
-        try:
-            request = REQUEST_DECODERS[kind].decode(frame.body)
-        except DECODE_ERRORS as error:
-            meter.bad_input += 1
-            return self._refuse(address, frame, errors.MalformedFrame(str(error)), effects)
         invalid = validate(request, self.limits)
         if invalid is not None:
             meter.bad_input += 1
@@ -223,7 +223,7 @@ class Admission:
         if detail is not None:
             return self._refuse(address, frame, detail, effects)
         calls = 1 if type(request) is GetRequest else calls_of(request)
-        effects.pending[waiting] = (kind, meter.now_us, frame.trace, calls)
+        effects.pending[waiting] = (kind, meter.now_us - waited_ms * 1000, frame.trace, calls)
         meter.requests += calls - 1
         if kind in READ_KINDS:
             meter.reads += calls
@@ -417,14 +417,14 @@ class Admission:
         effects.refuse(address, encode(Kind.OK, frame.request_id, frame.region_id, body))
         return replica
 
-    def refuse_unknown(self, address: bytes, frame: Frame, effects: Effects) -> None:
-        """Answer a request of a kind that workers do not serve."""
+    def refuse(self, address: bytes, frame: Frame, detail: errors.ErrorDetail, effects: Effects) -> None:
+        """Count and answer a request that does not reach `admit`."""
         self.meter.requests += 1
-        self._refuse(address, frame, errors.UnknownKind(frame.kind), effects)
+        self._refuse(address, frame, detail, effects)
 
     def _refuse(self, address: bytes, frame: Frame, detail: errors.ErrorDetail, effects: Effects) -> Replica | None:
         """Send a refusal. Returns None, so that the caller can return the result of this function."""
-        self.meter.refused(frame.kind, errors.tag_of(detail))
+        self.meter.refused(PLAIN_KINDS.get(frame.kind, frame.kind), errors.tag_of(detail))
         effects.refuse(address, encode(Kind.ERROR, frame.request_id, frame.region_id, errors.encode_error(detail)))
         return None
 

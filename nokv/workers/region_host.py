@@ -25,6 +25,7 @@ from nokv.workers.change_tracker import Change
 from nokv.workers.effects import Effects
 from nokv.workers.hibernation.legacy import CompatibleHibernation
 from nokv.workers.oracle_clock import OracleClock
+from nokv.workers.pacing import NOTHING_DUE_MS
 from nokv.workers.region_changes.coordinator import Operation, RegionChanges
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
@@ -64,6 +65,8 @@ class RegionHost(ReplicaHost):
             StoreId(config.node.store_id), incarnation, self.replicas, self.touch
         )
         self._readers: dict[RegionId, Replica] = {}  # hibernating leaders with new reads
+        self.requests_due_ms = NOTHING_DUE_MS
+        """Time at which a queued request of a client gets its turn (nokv.workers.fairness)."""
 
     def set_limits(self, limits: Limits) -> None:
         """Answer reads within other limits from now on."""
@@ -230,7 +233,7 @@ class RegionHost(ReplicaHost):
     @property
     def due_ms(self) -> int:
         """See ReplicaHost."""
-        return min(self.changes.moves.due_ms, self.write_timestamps.due_ms(super().due_ms))
+        return min(self.requests_due_ms, self.changes.moves.due_ms, self.write_timestamps.due_ms(super().due_ms))
 
     @property
     def copies_data(self) -> bool:

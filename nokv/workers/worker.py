@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from nokv.access.policy import is_enabled
+from nokv.access.policy import is_enabled, policy_of
 from nokv.config import NodeConfig
 from nokv.mvcc.limits import Limits
 from nokv.proto.control import (
@@ -29,13 +29,21 @@ from nokv.proto.control import (
     Stores,
     WorkerHeartbeat,
 )
-from nokv.proto.errors import MalformedFrame, ProtocolMismatch, encode_error
+from nokv.proto.errors import ErrorDetail, MalformedFrame, ProtocolMismatch, UnknownKind, encode_error
 from nokv.proto.formats import NEWEST_FORMAT
-from nokv.proto.frame import VERSION, Frame, FrameError, Kind, encode, encode_body, split
+from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
-from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS, STAMPED_KINDS
+from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS, KvRequest
 from nokv.proto.placement.compaction import decode_request
-from nokv.proto.replication.link import FROM_CLIENT, FROM_MANIFEST, FROM_ROUTER, FROM_STORE, FROM_WORKER, TO_MANIFEST
+from nokv.proto.replication.link import (
+    FROM_CLIENT,
+    FROM_MANIFEST,
+    FROM_ROUTER,
+    FROM_STORE,
+    FROM_WORKER,
+    TO_MANIFEST,
+    caller_key,
+)
 from nokv.proto.stores import StoreStart
 from nokv.runtime.fault_sites import site
 from nokv.settings.values import with_overrides
@@ -45,11 +53,15 @@ from nokv.storage.wal.log import Wal
 from nokv.workers.admission import Admission, mvcc_limits
 from nokv.workers.compaction.commands import CompactionCommands
 from nokv.workers.effects import Effects
+from nokv.workers.fairness.arrivals import Arrivals
+from nokv.workers.fairness.costs import REQUEST_KEYS, SMALL_COST_MAX, known_cost
+from nokv.workers.fairness.large_requests import LargeRequests
 from nokv.workers.gc.collector import GarbageCollector
 from nokv.workers.metrics.load_watch import LoadWatch
 from nokv.workers.metrics.region_reports import RegionReports, status_of
 from nokv.workers.metrics.size_watch import SizeWatch
 from nokv.workers.metrics.status_report import ReplicaTotals, WorkerReporter
+from nokv.workers.pacing import NOTHING_DUE_MS
 from nokv.workers.region_changes.scheduler_steps import request_in, send_outcomes
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.change_waits import ChangeWaits
@@ -118,6 +130,11 @@ class Worker:
             host.changes.refusal_for_missing,
             clock_ms,
         )
+        self._users: dict[str, bytes] = {}
+        """CURVE key -> identity of its user."""
+        self._users_revision = 0
+        self._arrivals: Final = Arrivals(self._client_frame, self._user_of, self._refuse)
+        self._large: Final = LargeRequests(self._admit, self._user_of, self._refuse, clock_ms)
         self.gc: Final = GarbageCollector(config.gc, self.store_id, engine, host)
         self.compactions: Final = CompactionCommands(worker_id)
         self._reports: Final = RegionReports(host)
@@ -193,7 +210,7 @@ class Worker:
         """See Core."""
         if not self.assigned or self._drain_until_ms or self._changes.moves.under_way or self.sizes.counting:
             return 1
-        return 1 if self.wait_queues.regions else self.host.hibernation.idle_ticks
+        return 1 if self.wait_queues.regions or self.host.meter.queued else self.host.hibernation.idle_ticks
 
     @property
     def _drain_wants_checkpoint(self) -> bool:
@@ -214,7 +231,8 @@ class Worker:
         try:
             if origin == FROM_CLIENT:
                 for frame in split(message):
-                    self._client_frame(address, frame, now_ms)
+                    if not self._arrivals.holds(address, frame, now_ms):
+                        self._arrivals.pass_cost += self._client_frame(address, frame, now_ms, now_ms)
             elif origin == FROM_STORE:
                 for frame in split(message):
                     self._peer_frame(frame, now_ms)
@@ -242,6 +260,8 @@ class Worker:
         self.host.pacer.tick(now_ms, requests=requests, busy_us=meter.loop_busy_us_total)
         self.admission.wall_ms = wall_ms
         self.host.oracle_clock.tick(wall_ms, now_ms)
+        self._arrivals.queue.expire(now_ms)
+        self._large.expire(now_ms)
         self._gc_due = True
         if not self.assigned:
             self._register(now_ms)
@@ -253,6 +273,9 @@ class Worker:
 
     def propose(self, now_ms: int) -> tuple[Effects, bool]:
         """See Core."""
+        self._arrivals.fill_pass(now_ms)
+        if self._large.queue.count and not self.host.checkpoint.blocks_engine:
+            self._large.admit_next(now_ms)
         self._changes.propose(now_ms)
         logged = self.host.propose(now_ms)
         return self._take_effects(), logged
@@ -261,6 +284,8 @@ class Worker:
         """See Core."""
         host = self.host
         logged, effects = host.apply(now_ms), host.effects
+        self._large.end_pass(effects, now_ms)
+        self._plan_queued_requests(now_ms)
         changed = self._changes.follow_ranges(now_ms) if host.events else []
         self.change_waits.step(effects, now_ms)
         if host.events:
@@ -278,6 +303,16 @@ class Worker:
                 self._gc_due = False
                 self.gc.tick(effects, now_ms)
         return self._take_effects(), logged
+
+    def _plan_queued_requests(self, now_ms: int) -> None:
+        host = self.host
+        host.meter.queued = self._arrivals.queue.count + self._large.queue.count
+        if self._arrivals.queue.count:
+            host.requests_due_ms = 0
+        elif host.meter.queued and not host.checkpoint.blocks_engine:
+            host.requests_due_ms = self._large.due_ms(now_ms)
+        else:
+            host.requests_due_ms = NOTHING_DUE_MS
 
     def _take_effects(self) -> Effects:
         """Return the messages so far. Replies to requests of other stores become messages to these stores."""
@@ -297,25 +332,54 @@ class Worker:
 
     # ---- clients -----------------------------------------------------------------------------------------------------
 
-    def _client_frame(self, address: bytes, frame: Frame, now_ms: int) -> None:
-        host, kind = self.host, frame.kind
-        prefetched = kind in STAMPED_KINDS
-        if prefetched and kind in PLAIN_KINDS:
-            kind = PLAIN_KINDS[kind]
-            frame = frame.with_kind(kind)  # replicas of older versions can apply only this kind
+    def _client_frame(self, address: bytes, frame: Frame, arrived_ms: int, now_ms: int) -> int:
+        """See arrivals.Handle."""
+        kind = PLAIN_KINDS.get(frame.kind, frame.kind)
         if kind not in NOT_SAMPLED:
             self._loads.countdown -= 1
             if not self._loads.countdown:
-                self._loads.sample(frame)
-        if kind in REQUEST_DECODERS:
-            replica = self.admission.admit(address, frame, host.effects, now_ms, prefetched)
-            if replica is not None and kind in READ_KINDS and not replica.reads.unasked:
-                return host.touch_for_reads(replica)
-        elif kind == Kind.KV_AWAIT_CHANGE:
+                self._loads.sample(frame if kind == frame.kind else frame.with_kind(kind))
+        decoder = REQUEST_DECODERS.get(kind)
+        if decoder is None:
+            frame.deadline_ms -= now_ms - arrived_ms
+            self._other_request(address, frame, now_ms)
+            return REQUEST_KEYS
+        try:
+            request = decoder.decode(frame.body)
+        except DECODE_ERRORS as error:
+            self.host.meter.bad_input += 1
+            self._refuse(address, frame, MalformedFrame(str(error)))
+            return REQUEST_KEYS
+        cost = known_cost(request, frame.end - frame.start)
+        if not self._large.holds(address, frame, request, cost, arrived_ms, now_ms):
+            self._admit(address, frame, request, arrived_ms, now_ms)
+        return REQUEST_KEYS + min(cost, SMALL_COST_MAX)  # a large request is only decoded in this pass
+
+    def _admit(self, address: bytes, frame: Frame, request: KvRequest, arrived_ms: int, now_ms: int) -> None:
+        host = self.host
+        replica = self.admission.admit(address, frame, request, host.effects, arrived_ms, now_ms)
+        if replica is None:
+            return
+        if frame.kind in READ_KINDS and not replica.reads.unasked:
+            host.touch_for_reads(replica)
+        else:
+            host.touch(replica)
+
+    def _refuse(self, address: bytes, frame: Frame, detail: ErrorDetail) -> None:
+        self.admission.refuse(address, frame, detail, self.host.effects)
+
+    def _user_of(self, address: bytes) -> bytes:
+        """See fair_queue.UserOf."""
+        return self._users.get(caller_key(address), address)
+
+    def _other_request(self, address: bytes, frame: Frame, now_ms: int) -> None:
+        """Handle a request that neither reads nor writes keys."""
+        host, kind = self.host, frame.kind
+        if kind == Kind.KV_AWAIT_CHANGE:
             return self.change_waits.request(address, frame, host.effects, now_ms)
-        elif kind in (Kind.KV_RESERVE, Kind.KV_AWAIT_UNLOCK):
+        if kind in (Kind.KV_RESERVE, Kind.KV_AWAIT_UNLOCK):
             return self.wait_queues.request(address, frame, host.effects, now_ms)
-        elif kind == Kind.TRANSFER_LEADER:
+        if kind == Kind.TRANSFER_LEADER:
             replica = self.admission.transfer_leader(address, frame, host.effects)
         elif kind == Kind.SPLIT_REGION:
             return self._changes.splits.request(address, frame, host.effects, now_ms, host.meter.now_us)
@@ -326,7 +390,7 @@ class Worker:
         elif kind == Kind.REPLICA_HASH:
             return answer_replica_hash(host, self.engine, address, frame, host.effects)
         else:
-            return self.admission.refuse_unknown(address, frame, host.effects)
+            return self._refuse(address, frame, UnknownKind(kind))
         if replica is not None:
             host.touch(replica)
         return None
@@ -346,7 +410,7 @@ class Worker:
             request = request_in(frame)
             taken = request is not None
             if request is not None:
-                self._client_frame(*request, now_ms)
+                self._other_request(*request, now_ms)
         elif frame.kind == Kind.PEER_REMOVED:
             taken = self._changes.removals.receive(frame)
         elif frame.kind == Kind.PEER_IDS_GRANT and self._changes.membership.receive_grant(frame, effects, now_ms):
@@ -387,6 +451,10 @@ class Worker:
             self._changes.moves.receive(address, frame, now_ms)
 
     def _follow_access(self) -> None:
+        if self.stores.records.revision != self._users_revision:
+            policy = policy_of(self.stores.records)
+            self._users = {key: b"user " + user.name.encode() for user in policy.users for key in user.keys}
+            self._users_revision = policy.revision
         self.admission.oracle_clock = self.host.oracle_clock if is_enabled(self.stores.records) else None
 
     def _register(self, now_ms: int) -> None:

@@ -24,6 +24,7 @@ from nokv.client.connections.async_net import current_owner
 from nokv.client.connections.connection import Endpoint
 from nokv.client.errors import ConflictError, LimitError, NokvError, UsageError, WrongThreadError
 from nokv.client.limits import BytesLike, checked_pair
+from nokv.client.priority import low_priority
 from nokv.client.transactions.commit_machine import BATCH_BYTES_MAX, BATCH_KEYS_MAX
 from nokv.proto.control import RegionRoute
 from nokv.proto.frame import Kind, encode_body
@@ -82,7 +83,7 @@ class AsyncLoader:
         return f"<{type(self).__name__} {self.written} pairs written>"
 
     async def run(self, *, on_progress: Callable[[int], object] | None = None) -> int:
-        """Write all pairs and return their number. Each round has its own deadline, the client's `timeout`.
+        """Write all pairs and return their number. The load fails if it makes no progress for the client's `timeout`.
 
         Args:
             on_progress: called with `written` after each round.
@@ -101,8 +102,9 @@ class AsyncLoader:
                 with self._parts.begin("load") as ctx:
                     await self._parts.oracle.get_timestamp(ctx)  # connects, so that the cluster's limits apply
             while self._groups or await self._take_round():
-                with self._parts.begin("load") as ctx:
-                    await self._write_round(ctx)
+                while self._groups:
+                    with low_priority(), self._parts.begin("load") as ctx:
+                        await self._write_some(ctx)
                 self.written += self._taken
                 self._taken = 0
                 if on_progress is not None:
@@ -145,14 +147,14 @@ class AsyncLoader:
             await self._split_ahead.before_writing(puts, size_bytes)
         return bool(puts)
 
-    async def _write_round(self, ctx: CallContext) -> None:
-        """Send requests until every group is committed.
+    async def _write_some(self, ctx: CallContext) -> None:
+        """Send the requests of all groups until at least one group is committed.
 
         Raises:
             NokvError: a request failed. `_groups` contains the pairs that are not committed.
         """
         parts = self._parts
-        while self._groups:
+        while True:
             addressed = await self._address(ctx)
             due = ctx.attempt_due(parts.sender.net.now())
             requests = []
@@ -187,7 +189,9 @@ class AsyncLoader:
                 group.maybe_applied = ctx.maybe_applied
             if failure is not None:
                 raise failure
-            if self._groups and delay_s:
+            if len(self._groups) < len(addressed):
+                return
+            if delay_s:
                 await parts.sender.pause(ctx, delay_s)
 
     async def _address(self, ctx: CallContext) -> list[tuple[_Group, RegionRoute, StoreId, Endpoint]]:

@@ -58,6 +58,7 @@ from nokv.client.limits import (
     checked_value,
 )
 from nokv.client.lookup import Found, Query
+from nokv.client.priority import priority_bits
 from nokv.client.results import CasResult, Change
 from nokv.client.routing.scan_range import scan_range, watch_range
 from nokv.client.spaces.blocking_space import Space
@@ -853,7 +854,8 @@ class Client:
             until = now + (self._timeout_s if timeout is None else checked_seconds("timeout", timeout))
         block_until = block_deadline()
         deadline = block_until if block_until < until else until
-        return CallContext(name, now, deadline, self._random, self._hooks, self._net, next(self._trace_ids.ids))
+        trace = next(self._trace_ids.ids) | priority_bits()
+        return CallContext(name, now, deadline, self._random, self._hooks, self._net, trace)
 
     def _begin_until(self, name: str, until: float) -> CallContext:
         """Begin a call that must end at `until`. Raises as `_begin`."""

@@ -33,6 +33,7 @@ from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import EXPIRY_SLACK_S
 from nokv.client.errors import ClientClosedError, NokvError
+from nokv.client.priority import LOW_PRIORITY_TRACE
 from nokv.client.routing.key_range import ManyRegionsError
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
@@ -130,6 +131,8 @@ class _Batch(Generic[T, R]):
         latest = max(contexts, key=_DEADLINE)
         self.first_deadline = min(map(_DEADLINE, contexts))
         self.ctx = latest.child(latest.name, now, hooks=(_SharedHooks(contexts),))
+        if self.ctx.trace >= LOW_PRIORITY_TRACE:  # the batch has a low priority only if all its calls have
+            self.ctx.trace = min(ctx.trace for ctx in contexts)
         for ctx in contexts:
             ctx.trace = self.ctx.trace
         self.task: asyncio.Task[None] | None = None

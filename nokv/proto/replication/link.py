@@ -77,6 +77,11 @@ def parse_caller_tag(tag: bytes) -> tuple[str, bool]:
     return tag[1:].decode("latin-1"), tag[:1] == b"N"
 
 
+def caller_key(address: bytes) -> str:
+    """The public key in the address of a client; "" without CURVE."""
+    return parse_caller_tag(address[CLIENT_PREFIX_BYTES:][:CALLER_TAG_BYTES])[0]
+
+
 def combiner_address(router: int) -> bytes:
     """The address from which a router sends its combined timestamp requests."""
     return TO_COMBINER + bytes((router,))

@@ -2,7 +2,7 @@
 
 - Each batch is a transaction that also stores the position. So any program can continue after a crash, and of two
   programs only one commits a batch.
-- Only one small batch is in flight. So other requests to the same worker wait for at most that batch.
+- Only one small batch is in flight, with a low priority. So other requests wait for at most that batch.
 """
 
 from collections.abc import Awaitable, Callable
@@ -11,6 +11,7 @@ from typing import Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import LimitError
+from nokv.client.priority import low_priority
 from nokv.client.results import KV
 from nokv.tables.definition import BuildPosition, Layout
 from nokv.tables.results import BuildProgress
@@ -61,12 +62,14 @@ async def run_batches(
     if on_progress is not None:
         position = BuildPosition.decode(await db.get(layout.build_position(index) if index else layout.migration))
         total, prefix = position.records, layout.records
-        async for _ in db.scan(prefix=prefix, after=prefix + position.last, keys_only=True):
-            total += 1
+        with low_priority():
+            async for _ in db.scan(prefix=prefix, after=prefix + position.last, keys_only=True):
+                total += 1
     size, done, is_complete, reported = BATCH_RECORDS, 0, False, None
     while not is_complete:
         try:
-            reached, is_complete = await run_step(db, step, size)
+            with low_priority():
+                reached, is_complete = await run_step(db, step, size)
         except LimitError as error:
             if size == 1 or error.what not in ("txn_keys_max", "txn_bytes_max"):
                 raise

@@ -79,7 +79,7 @@ def test_the_work_of_one_entry_is_limited() -> None:
     rollbacks = [kv.BatchRollbackRequest(FIRST_EPOCH, keys, cluster.timestamp()) for _ in range(4)]
     tokens = [cluster.send(leader, Kind.KV_BATCH_ROLLBACK, request) for request in rollbacks]
     assert not any(cluster.answer(token).refused for token in tokens)
-    assert replica.pipeline.meter.proposed == before + 2
+    assert replica.pipeline.meter.proposed == before + 4, "large requests are admitted one by one"
     for store_id in (1, 2, 3):
         assert cluster.core(store_id).host.replicas[RegionId(1)].machine.refused == 0
     assert {StoreId(store_id) for store_id in (1, 2, 3)} == set(cluster.stores)

@@ -1,0 +1,12 @@
+"""Divides the time of a worker between its clients, so that no user or connection stalls the others.
+
+A request of a client passes two stages before its admission. Usually it waits in neither:
+
+    arrivals.py        limits the work that one pass begins, so that a flood of requests cannot make passes long
+    large_requests.py  holds large requests back, so that small ones pass them and find the worker free
+
+Both stages keep their requests in a FairQueue (fair_queue.py), and measure work as in costs.py.
+
+A request that has begun is never interrupted, because a write is one log entry. So a small request can still wait for
+one large request, but not for a backlog.
+"""

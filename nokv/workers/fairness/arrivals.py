@@ -1,0 +1,45 @@
+"""Limits the work that one pass of the loop begins. A put needs three passes, so it would wait three times for all
+requests of a client that sends thousands at once.
+
+Requests are handled as they arrive until the pass has its limit. The others wait in a FairQueue for the next passes,
+which follow at once. So this stage changes the order of requests, but never leaves the worker idle.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from nokv.proto.frame import Frame
+from nokv.workers.fairness.fair_queue import FairQueue, Queued, Refuse, UserOf
+
+PASS_COST_MAX: Final = 320
+"""Work of one pass (costs.py): 64 requests for single keys. They take about 20 times as long as an empty pass."""
+
+Handle = Callable[[bytes, Frame, int, int], int]
+"""Handles (client address, frame, time of its arrival, present time), and returns the cost of the begun work."""
+
+
+class Arrivals:
+    """The first stage of all requests of clients. Times are monotonic milliseconds."""
+
+    def __init__(self, handle: Handle, user_of: UserOf, refuse: Refuse) -> None:
+        self._handle: Final = handle
+        self.queue: Final[FairQueue[Queued]] = FairQueue(user_of, refuse)
+        self.pass_cost = 0
+
+    def holds(self, address: bytes, frame: Frame, now_ms: int) -> bool:
+        """Queue a request if the pass is full. Otherwise the caller handles it, and adds its cost to `pass_cost`."""
+        if self.queue.count or self.pass_cost >= PASS_COST_MAX:
+            self.queue.add(Queued(address, frame, now_ms), now_ms)
+            return True
+        return False
+
+    def fill_pass(self, now_ms: int) -> None:
+        """Handle waiting requests up to the limit. Call this once in each pass, after its messages were received."""
+        while self.queue.count and self.pass_cost < PASS_COST_MAX:
+            self.queue.serve_next(self._serve, now_ms)
+        self.pass_cost = 0
+
+    def _serve(self, request: Queued, now_ms: int) -> int:
+        cost = self._handle(request.address, request.frame, request.arrived_ms, now_ms)
+        self.pass_cost += cost
+        return cost

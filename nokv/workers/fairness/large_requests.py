@@ -1,0 +1,185 @@
+"""Holds large requests back, and admits them one by one. A small request would otherwise wait for all of them, in the
+log of its region or in the queue of its reads.
+
+Order alone is not enough: a worker that is always busy with a large request delays each pass of each small one. So
+while other connections send small requests, a pause follows each large request, and scans get shorter pages.
+
+- Without such small requests there are no pauses, and enough large requests are in flight to keep the worker busy.
+- A range request is large if it may find many keys, and its connection has lately sent or received many.
+- A write never passes a waiting write of its connection that has a key in common with it (see nokv.workers.admission).
+- A request that waits for other stores does not keep the worker idle.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
+from nokv.mvcc.validate import keys_of
+from nokv.proto.frame import HEADER, Frame, Kind
+from nokv.proto.kv import DeleteRangeRequest, KvRequest, ScanRequest
+from nokv.workers.effects import Effects
+from nokv.workers.fairness.costs import SMALL_COST_MAX, page_cost, page_limit
+from nokv.workers.fairness.fair_queue import FORGET_MS, FairQueue, Queued, Refuse, UserOf
+from nokv.workers.pacing import NOTHING_DUE_MS, SHARE_MAX
+
+SHARE: Final = 0.45
+"""Share of the time for large requests beside small ones. Below a half, the median small request finds no large one."""
+PAUSE_MS_MAX: Final = 1000
+"""Longest pause. A pass that the machine has held up must not stop large requests for even longer."""
+
+LOW_PRIORITY_SMALL_COST_MAX: Final = 32
+LOW_PRIORITY_SHARE: Final = SHARE_MAX
+LOW_PRIORITY_WEIGHT: Final = 4
+"""Requests with a low priority count as large sooner, get the share of other background work, and get a quarter as
+much work done as other large requests."""
+
+YIELD_MS: Final = 100
+YIELD_MS_MAX: Final = 1000
+"""Each small request makes large ones yield for YIELD_MS longer, up to YIELD_MS_MAX from now. So ten requests a second
+have the full effect, and a health check costs a bulk load little."""
+
+IN_FLIGHT_COST_MAX: Final = 8192
+YIELDING_IN_FLIGHT_COST_MAX: Final = 1000
+"""No request is admitted while this much work is in flight: about 150 ms of writes, or 20 ms beside small requests."""
+IDLE_MS_MAX: Final = 50
+"""A request no longer counts as in flight when the worker has been idle for this long since its admission."""
+PAGE_COST_MAX: Final = 10_000
+"""Highest assumed cost of a page, whose limit is not validated yet."""
+YIELDING_PAGE_KEYS: Final = 334
+"""Pairs in a page of a scan beside small requests: a third of the client's default, and about a millisecond."""
+
+_BACKGROUND_KINDS: Final = frozenset({int(Kind.KV_CHANGES), int(Kind.KV_TXN_HEARTBEAT), int(Kind.KV_CHECK_TXN_STATUS)})
+"""Requests that clients repeat while they wait. Large requests do not yield to them."""
+
+Admit = Callable[[bytes, Frame, KvRequest, int, int], None]
+"""Admits (client address, frame, its request, time of its arrival, present time)."""
+
+
+class _Held(Queued):
+    """A decoded request that waits for its turn."""
+
+    __slots__ = ("_keys", "cost", "request")
+
+    def __init__(self, address: bytes, frame: Frame, arrived_ms: int, request: KvRequest, cost: int) -> None:
+        super().__init__(address, frame, arrived_ms)
+        self.request: Final = request
+        self.cost: Final = cost
+        self._keys: frozenset[bytes] | None = None
+
+    def must_precede(self, later: KvRequest) -> bool:
+        """Whether this request may write a key of a later write."""
+        own = self.request
+        if type(own) not in NEEDS_COMMIT_TS:
+            return False
+        if isinstance(later, DeleteRangeRequest):
+            return True
+        if isinstance(own, DeleteRangeRequest):
+            return False  # it leaves the keys that were written after its start_ts
+        if self._keys is None:
+            self._keys = frozenset(keys_of(own))
+        return not self._keys.isdisjoint(keys_of(later))
+
+
+class _InFlight(NamedTuple):
+    cost: int
+    share: float
+    idle_until_ms: int  # on a clock that stands still while the worker is busy
+
+
+class LargeRequests:
+    """The second stage of reads and writes. Times are monotonic milliseconds."""
+
+    def __init__(self, admit: Admit, user_of: UserOf, refuse: Refuse, clock_ms: Callable[[], int]) -> None:
+        self._admit: Final = admit
+        self._clock_ms: Final = clock_ms
+        self.queue: Final[FairQueue[_Held]] = FairQueue(user_of, refuse)
+
+        self._in_flight: dict[tuple[bytes, int], _InFlight] = {}
+        self._pages: dict[tuple[bytes, int], tuple[int, int]] = {}  # unanswered range requests: (kind, limit)
+        self._bulk: dict[bytes, int] = {}  # connection -> time of its last large request or page
+        self._yield_until_ms = 0
+        self._pause_until_ms = 0
+        self._busy_ms = 0  # duration of all passes with a request in flight
+        self._pass_share = 1.0  # lowest share of the requests that this pass has admitted or answered
+
+    def holds(self, address: bytes, frame: Frame, request: KvRequest, cost: int, arrived_ms: int, now_ms: int) -> bool:
+        """Queue a request if it is large. Otherwise the caller admits it. `cost`: see costs.known_cost."""
+        limit = page_limit(request)
+        small_max = LOW_PRIORITY_SMALL_COST_MAX if frame.has_low_priority else SMALL_COST_MAX
+        is_bulk = frame.has_low_priority or address in self._bulk
+        if cost > small_max:
+            self._bulk[address] = now_ms
+        elif not (is_bulk and limit > small_max) and not (self.queue.count and self._must_follow(address, request)):
+            if not is_bulk and frame.kind not in _BACKGROUND_KINDS:
+                self._yield_until_ms = min(max(self._yield_until_ms, now_ms) + YIELD_MS, now_ms + YIELD_MS_MAX)
+            if limit > SMALL_COST_MAX:
+                self._pages[address, frame.request_id] = frame.kind, limit
+            return False
+        self.queue.add(_Held(address, frame, arrived_ms, request, max(cost, min(limit, PAGE_COST_MAX))), now_ms)
+        return True
+
+    def _must_follow(self, address: bytes, request: KvRequest) -> bool:
+        is_write = type(request) in NEEDS_COMMIT_TS
+        return is_write and any(held.must_precede(request) for held in self.queue.waiting_of(address))
+
+    def due_ms(self, now_ms: int) -> int:
+        """The time at which the next request can be admitted, unless a reply allows it sooner."""
+        if not self.queue.count:
+            return NOTHING_DUE_MS
+        yields = now_ms < self._yield_until_ms
+        counted = [one for one in self._in_flight.values() if one.idle_until_ms + self._busy_ms > now_ms]
+        if sum(one.cost for one in counted) >= (YIELDING_IN_FLIGHT_COST_MAX if yields else IN_FLIGHT_COST_MAX):
+            return counted[0].idle_until_ms + self._busy_ms
+        return min(self._pause_until_ms, self._yield_until_ms)
+
+    def admit_next(self, now_ms: int) -> None:
+        """Admit one request if it is due."""
+        if self.due_ms(now_ms) <= now_ms:
+            self.queue.serve_next(self._serve, now_ms)
+
+    def _serve(self, held: _Held, now_ms: int) -> int:
+        frame, request, cost = held.frame, held.request, held.cost
+        if now_ms < self._yield_until_ms and isinstance(request, ScanRequest) and request.limit > YIELDING_PAGE_KEYS:
+            request, cost = replace(request, limit=YIELDING_PAGE_KEYS), YIELDING_PAGE_KEYS
+        share = self._pass_share = LOW_PRIORITY_SHARE if frame.has_low_priority else SHARE
+        self._in_flight[held.address, frame.request_id] = _InFlight(cost, share, now_ms - self._busy_ms + IDLE_MS_MAX)
+        if limit := page_limit(request):
+            self._pages[held.address, frame.request_id] = frame.kind, limit
+        self._admit(held.address, frame, request, held.arrived_ms, now_ms)
+        return cost * (LOW_PRIORITY_WEIGHT if frame.has_low_priority else 1)
+
+    def end_pass(self, effects: Effects, began_ms: int) -> None:
+        """Account for the time of a pass, and for the replies in the effects of its second half."""
+        if self._pages:
+            self._measure_pages(effects, began_ms)
+        if not self._in_flight:
+            return
+        now_ms = self._clock_ms()
+        self._busy_ms += now_ms - began_ms
+        for answered in [request for request in self._in_flight if request not in effects.pending]:
+            self._pass_share = min(self._pass_share, self._in_flight.pop(answered).share)
+        if self._pass_share < 1:
+            # Time that nobody else wanted is not repaid. But a small request may have arrived during this pass.
+            since_ms = max(self._pause_until_ms, began_ms) if began_ms < self._yield_until_ms else began_ms
+            self._pause_until_ms = min(since_ms + round((now_ms - began_ms) / self._pass_share), now_ms + PAUSE_MS_MAX)
+            self._pass_share = 1.0
+
+    def _measure_pages(self, effects: Effects, now_ms: int) -> None:
+        for address in {address for address, _ in self._pages}:
+            for reply in effects.replies.get(address, ()):
+                _, _, kind, _, _, _, request_id, _ = HEADER.unpack_from(reply)
+                page = self._pages.pop((address, request_id), None)
+                if page is not None and kind == Kind.OK and page_cost(page[0], reply, page[1]) > SMALL_COST_MAX:
+                    self._bulk[address] = now_ms
+        self._pages = {request: page for request, page in self._pages.items() if request in effects.pending}
+
+    def expire(self, now_ms: int) -> None:
+        """Refuse the requests that have waited too long, and forget connections without large requests."""
+        self._bulk = {
+            address: last_ms
+            for address, last_ms in self._bulk.items()
+            if now_ms - last_ms < FORGET_MS or self.queue.waiting_of(address)
+        }
+        self.queue.expire(now_ms)

@@ -102,6 +102,34 @@ def test_a_repeated_request_of_a_load_does_not_undo_newer_writes() -> None:
     assert len(set(received[:3])) == 3
 
 
+def test_only_loads_and_calls_in_a_block_have_a_low_priority() -> None:
+    sim = Simulation(FakeCluster())
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            await db.loader(numbered(10)).run()
+            await db.get(b"k")
+            with nokv.low_priority():
+                assert len([pair async for pair in db.scan()]) == 10
+
+    sim.run(scenario())
+    assert {one.kind for one in sim.cluster.received if one.has_low_priority} == {Kind.KV_ONE_PHASE, Kind.KV_SCAN}
+    assert max(one.deadline_ms for one in sim.cluster.received) <= 5000
+
+
+def test_a_slow_load_does_not_time_out_while_it_makes_progress() -> None:
+    sim = Simulation(FakeCluster())
+    faults = iter([fault for left in range(7, 0, -1) for fault in (None, *[Fault.LOSE_REQUEST] * left)])
+    sim.cluster.rule(lambda request: next(faults, None) if request.kind == Kind.KV_ONE_PHASE else None)
+
+    async def scenario() -> None:
+        async with sim.client(timeout=3) as db:
+            assert await db.loader(numbered(8000)).run() == 8000
+
+    sim.run(scenario())
+    assert sim.cluster.count(Kind.KV_ONE_PHASE) == sum(range(9))
+
+
 def test_an_invalid_pair_is_named_and_ends_the_load() -> None:
     with MemoryClient() as db:
         load = db.loader([(b"a", b""), (b"b", b""), (b"", b"")])

@@ -76,6 +76,7 @@ class ReceivedRequest:
     trace: int = 0
     prefetched: bool = False
     """Whether it is a prefetched write. `kind` is the plain kind."""
+    has_low_priority: bool = False
 
     def decoded(self) -> object:
         """The decoded body of a read or write."""
@@ -240,6 +241,7 @@ class FakeCluster:
             frame.deadline_ms,
             frame.trace,
             frame.kind in kv.STAMPED_KINDS,
+            frame.has_low_priority,
         )
         self.received.append(received)
         decision = next((found for rule in self.rules if (found := rule(received)) is not None), None)

@@ -125,7 +125,7 @@ def load(
         if env.misnamed:
             raise ConfigError("", env.misnamed[0])
         _check_join(config)
-    switches = switch_doubts(flatten(config), {path for layer in layers for path in layer.values})
+    switches = switch_doubts(flatten(config), origins)
     warnings = (*env.misnamed, *doubts_of(layers), *switches, *label_doubts(topology.labels if topology else {}))
     return Settings(config, origins, topology, tuple(sources), warnings)
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from nokv.config import ENTRY_BYTES_PER_KEY, ENVELOPE_BYTES, MIB, ConfigError, NodeConfig
 from nokv.proto.frame import FRAME_BYTES_MAX, HEADER_BYTES
 from nokv.proto.region import KEY_BYTES_MAX
-from nokv.settings.values import flatten
+from nokv.settings.values import DEPENDENT_ORIGIN, flatten
 
 Values = Mapping[str, Any]
 """The value of every setting by dotted path."""
@@ -38,22 +38,22 @@ _SWITCHES: Final[Mapping[tuple[str, str], Values]] = {
 
 def defaults_of_switches(values: Values, given: Collection[str]) -> dict[str, Any]:
     """The defaults that follow from schedulers that are switched on explicitly. `given`: the settings that are set."""
-    chosen = (_SWITCHES[pair] for pair in _old_rules(values, given))
-    return {path: value for defaults in chosen for path, value in defaults.items() if path not in given}
+    return {
+        path: value
+        for (switch, choice), defaults in _SWITCHES.items()
+        if switch in given and values[switch] and choice not in given
+        for path, value in defaults.items()
+        if path not in given
+    }
 
 
-def switch_doubts(values: Values, given: Collection[str]) -> list[str]:
-    """A warning for each switch that selects the rules of 0.2, although its value is the default."""
+def switch_doubts(values: Values, origins: Mapping[str, str]) -> list[str]:
+    """A warning for each switch that has selected the rules of 0.2, although its value is the default."""
     return [
         f"{switch} is set to true, which selects the rules of version 0.2: remove it for the current rules, or also "
         f"set {choice}"
-        for switch, choice in _old_rules(values, given)
-    ]
-
-
-def _old_rules(values: Values, given: Collection[str]) -> list[tuple[str, str]]:
-    return [
-        (switch, choice) for switch, choice in _SWITCHES if switch in given and values[switch] and choice not in given
+        for switch, choice in _SWITCHES
+        if origins.get(choice) == DEPENDENT_ORIGIN and values[switch]
     ]
 
 

@@ -2,7 +2,7 @@
 help.
 
 Collecting and checking are separate. The modules `host_facts`, `cluster_facts` and `data_facts` read the machine, ask
-the nodes and read the disk. The checks (`host_checks`, `cluster_checks`, `data_checks`) are pure functions from facts
+the nodes and read the disk. The checks, in the modules whose names end in `_checks`, are pure functions from facts
 to findings. So checks can be tested with facts that no test machine has, and collecting with real, injected faults.
 
 A finding is one line with one of these levels, the name of the check, and commands:

@@ -17,13 +17,15 @@ from nokv.cli.doctor.facts import ClusterFacts
 from nokv.cli.doctor.finding import Level, worst
 from nokv.cli.doctor.replica_facts import compare_replicas, oracle_ts
 from nokv.config import ConfigError, parse_address
-from nokv.node.admin import Address, AdminClient, AdminError, status_request
+from nokv.node.admin import Address, AdminClient, AdminError, AdminRequest, status_request
 from nokv.proto.control import (
     RoutesReply,
     StatusReply,
     StoreInfo,
 )
+from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import physical_ms
+from nokv.proto.settings import SettingsReply, SettingsRequest
 from nokv.runtime.topology import with_listed_addresses
 
 SETTLE_S: Final = 3.0
@@ -78,7 +80,15 @@ def cluster_facts(
         tso_window_ms=tso_window_ms,
         replicas=tuple(compare_replicas(admin, answering, routes)) if replicas else (),
         replicas_compared=replicas,
+        settings=_settings(admin, [store for store in stores if store.id in answering], timeout_ms),
     )
+
+
+def _settings(admin: AdminClient, stores: Sequence[StoreInfo], timeout_ms: int) -> dict[str, SettingsReply | str]:
+    body = encode_body(SettingsRequest())
+    requests = {store.client_addr: AdminRequest(_address(store), Kind.SETTINGS, body) for store in stores}
+    answers = admin.request_all(requests, SettingsReply, timeout_ms=timeout_ms)
+    return {address: answer.reason if isinstance(answer, AdminError) else answer for address, answer in answers.items()}
 
 
 def _address(store: StoreInfo) -> Address:

@@ -2,10 +2,11 @@
 
 from enum import Enum
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from nokv.proto.control import RegionRoute, StatusReply, StoreInfo
 from nokv.proto.region import Region
+from nokv.proto.settings import SettingsReply
 
 # ---- host -----------------------------------------------------------------------------------------------------------
 
@@ -93,6 +94,8 @@ class ClusterFacts(Struct, frozen=True):
     tso_window_ms: int = 3000
     replicas: tuple[ReplicaFacts, ...] = ()
     replicas_compared: bool = False
+    settings: dict[str, SettingsReply | str] = field(default_factory=dict)
+    """The settings of each node that has sent its status, or why they are missing."""
 
 
 # ---- data -----------------------------------------------------------------------------------------------------------

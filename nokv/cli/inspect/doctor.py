@@ -22,6 +22,7 @@ from nokv.cli.doctor.facts import ClusterFacts
 from nokv.cli.doctor.finding import Finding, Level, worst
 from nokv.cli.doctor.host_checks import check_host
 from nokv.cli.doctor.host_facts import host_facts
+from nokv.cli.doctor.setting_checks import check_settings
 from nokv.config import ConfigError, NodeConfig
 from nokv.node.settings import load
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DEGRADED, EXIT_FINE
@@ -77,9 +78,10 @@ def doctor(
 ) -> int:
     """Find what is wrong with a node or a cluster, and name the command that helps. Changes nothing."""
     try:
-        config = load(config_path=config_path, environ=os.environ, flags={}, sets=sets, cwd=Path.cwd()).config
+        own = load(config_path=config_path, environ=os.environ, flags={}, sets=sets, cwd=Path.cwd())
     except ConfigError as error:
         raise CommandError(str(error), EXIT_CONFIG) from error
+    config = own.config
     if not data_dirs:
         warn_of_ignored("without --data-dir", "--deep")
     elif not url and not topology:
@@ -98,6 +100,7 @@ def doctor(
     places = data_dirs or (Path(config.node.data_dir),)
     answers = cluster.answers if cluster is not None else {}
     findings = check_host(host_facts(config, answers, places, probe=probe_disk))
+    findings += check_settings(own.warnings, cluster.settings if cluster is not None else {})
     if cluster is not None:
         findings += check_cluster(cluster)
     if data_dirs:

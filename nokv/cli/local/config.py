@@ -28,8 +28,10 @@ from nokv.runtime.process import load_origins
 from nokv.runtime.text_files import NotTextError, decode_text
 from nokv.runtime.topology import Topology
 from nokv.settings.cluster import effective, is_cluster_wide
+from nokv.settings.dependent_defaults import switch_doubts
+from nokv.settings.descriptions import USUAL, descriptions
 from nokv.settings.useful_ranges import doubt
-from nokv.settings.values import CLUSTER_ORIGIN, DEFAULT_ORIGIN, RUN_TIME_ORIGIN, convert, flatten, unit_of
+from nokv.settings.values import CLUSTER_ORIGIN, DEFAULT_ORIGIN, RUN_TIME_ORIGIN, convert, flatten, hint, unit_of
 from nokv.settings.values import schema as setting_types
 
 SET_POLL_S = 0.05
@@ -102,12 +104,13 @@ def check_file(file: Path) -> None:
             click.echo(f"{file}: {len(topology.stores)} stores, {len(topology.regions)} regions", err=True)
             return
         layers = [file_layer(decode_text(file.read_bytes()), str(file))]
-        check(merge(layers)[0])
+        merged, origins = merge(layers)
+        check(merged)
     except (OSError, NotTextError) as error:
         raise CommandError(f"{file}: {error}", EXIT_CONFIG) from error
     except ConfigError as error:
         raise CommandError(str(error), EXIT_CONFIG) from error
-    for text in doubts_of(layers):
+    for text in (*doubts_of(layers), *switch_doubts(flatten(merged), origins)):
         warn(text)
     click.echo(f"{file}: sound", err=True)
 
@@ -282,6 +285,19 @@ def _reload(node: LocalNodeProcess, path: str, is_applied: Callable[[], bool], t
         if time.monotonic() >= deadline:
             raise CommandError(f"node {node.store_id} has not applied {path}: see its log", EXIT_UNREACHABLE)
         time.sleep(SET_POLL_S)
+
+
+@config.command("describe")
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+def describe(names: tuple[str, ...]) -> None:
+    """Print the default and meaning of settings or sections. Without a name: the settings that an operator needs."""
+    texts, defaults = descriptions(), flatten(NodeConfig())
+    for name in names:
+        if name not in texts:
+            raise CommandError(f"{name!r:.80} is neither a setting nor a section{hint(name)}", EXIT_CONFIG)
+    for path in (path for name in names or USUAL for path in texts if name in (path, path.partition(".")[0])):
+        click.echo(f"{path} = {_toml(defaults[path])}" if path in defaults else f"[{path}]")
+        click.echo(click.wrap_text(texts[path], initial_indent="    ", subsequent_indent="    "))
 
 
 @config.command("schema")

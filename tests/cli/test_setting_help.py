@@ -1,0 +1,66 @@
+"""Commands explain settings, and warn of a switch that selects the rules of version 0.2."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+import nokv
+from nokv.cli.common.entry import run
+from nokv.cli.doctor.finding import Level
+from nokv.cli.doctor.setting_checks import check_settings
+from nokv.cli.node import node
+from nokv.config import NodeConfig
+from nokv.runtime.exit_codes import EXIT_CONFIG
+from nokv.settings.descriptions import USUAL
+from nokv.settings.values import flatten
+from nokv.testing.cluster import LocalCluster
+
+
+def described(*names: str) -> list[str]:
+    output = CliRunner().invoke(node, ["config", "describe", *names]).stdout
+    return re.findall(r"^(\S+) = .*\n    \S", output, re.MULTILINE)
+
+
+def warnings_of_doctor(*options: str) -> list[str]:
+    findings = json.loads(CliRunner().invoke(node, ["doctor", "--json", *options]).stdout)["findings"]
+    return [one["text"] for one in findings if (one["check"], one["level"]) == ("settings", "warn")]
+
+
+def test_describe_explains_the_usual_settings_or_those_that_are_named() -> None:
+    assert described() == list(USUAL)
+    assert described("raft.tick_ms") == ["raft.tick_ms"]
+    assert described(*NodeConfig.__struct_fields__) == list(flatten(NodeConfig()))
+
+
+def test_describe_suggests_a_setting_for_a_misspelt_name(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(node, "nokv-node", ["config", "describe", "raft.tick"]) == EXIT_CONFIG
+    assert "did you mean raft.tick_ms?" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("switch", ["split_by_load", "merge_small"])
+def test_config_check_and_doctor_warn_of_old_rules_in_a_file(switch: str, tmp_path: Path) -> None:
+    path = tmp_path / "nokv.toml"
+    path.write_text(f"[schedule]\n{switch} = true\n")
+
+    (warning,) = warnings_of_doctor("--config", str(path), "--data-dir", str(tmp_path))
+
+    assert warning.startswith(f"schedule.{switch} is set to true, which selects the rules of version 0.2")
+    assert warning in CliRunner().invoke(node, ["config", "check", str(path)]).stderr
+
+
+@pytest.mark.processes
+def test_doctor_warns_only_of_the_old_rules_that_a_running_node_uses() -> None:
+    with LocalCluster(nodes=1, workers=1, fixed_layout=False, settings={"schedule.merge_small": True}) as cluster:
+        with nokv.Client(cluster.url, timeout=30) as db:
+            db.cluster.change_settings({"schedule.split_by_load": True})  # keeps the current rule
+
+        (warning,) = warnings_of_doctor("--url", cluster.url, "--timeout", "30")
+
+        assert warning.startswith(f"the node at {cluster.nodes[0].client_addr}: schedule.merge_small is set to true")
+
+
+def test_settings_that_a_node_has_not_sent_are_not_reported_as_fine() -> None:
+    assert [one.level for one in check_settings((), {"127.0.0.1:1": "no answer"})] == [Level.UNKNOWN]

@@ -8,22 +8,20 @@ change them there.
 The output does not depend on the version of click or the width of the terminal.
 """
 
-import ast
 import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
-from nokv import config
-from nokv.cli.common.quantities import Duration, Size
 from nokv.cli.data import data
 from nokv.cli.node import node
 from nokv.config import NodeConfig
 from nokv.node.runtime_settings import CHANGEABLE
 from nokv.runtime import exit_codes
+from nokv.settings.descriptions import USUAL, descriptions
 from nokv.settings.values import flatten
 from nokv.status.metrics import NodeCollector
 from nokv.status.node_monitor import NodeMonitor
@@ -32,31 +30,6 @@ PAGES: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"
 NOTICE: Final = "<!-- Written by ops/docs/reference.py from the code: change the texts there, then run it. -->\n"
 
 # ---- settings -------------------------------------------------------------------------------------------------------
-
-USUAL: Final = (
-    "node.*",
-    "listen.*",
-    "curve.*",
-    "log.*",
-    "schedule.replicas",
-    "schedule.repair",
-    "schedule.store_gone_s",
-    "schedule.balance_*",
-    "schedule.max_leaders",
-    "schedule.split_*",
-    "schedule.merge_small",
-    "gc.lifetime_ms",
-    "raft.tick_ms",
-    "raft.election_ticks",
-    "raft.leases",
-    "storage.free_bytes_*",
-    "limits.key_bytes_max",
-    "limits.value_bytes_max",
-    "limits.txn_*",
-    "limits.key_writes_per_s_max",
-)
-"""Settings that an operator may want to change, in the order of the page; "*" stands for any end. All others are for
-special cases, and are listed after them."""
 
 SETTINGS_HEAD: Final = """\
 # Settings
@@ -79,53 +52,41 @@ workers = 8
 level = "debug"
 ```
 
-[Durations and sizes](commands.md#durations-and-sizes) may have a unit: `"200ms"`, `"10min"`, `"7d"`, `"512M"`. Numbers
-without one are in the unit that the name of the setting ends in. Unknown settings and contradictory values are refused
-with exit code 5. A value [far outside the useful range](../operate/settings.md#implausible-values) causes a warning.
+[Durations and sizes](commands.md#durations-and-sizes) may have a unit, as in `"10min"`. Unknown settings and
+contradictory values are refused with exit code 5; `nokv-node config check nokv.toml` finds them before a start. If a
+default does not fit a setting that you changed, the default follows. `nokv-node config show --origin` shows where each
+value comes from.
 
-| command | purpose |
-|---|---|
-| `nokv-node config default` | print a file with all defaults |
-| `nokv-node config check nokv.toml` | check a file |
-| `nokv-node config show --origin` | print the settings in force here, and where each comes from |
-| `nokv-node config set log.level debug` | change a running node until it stops |
-| `nokv-node config set --cluster gc.lifetime_ms 1h` | change [all nodes, for good](../operate/settings.md) |
+Some settings can be [stored for the whole cluster](../operate/settings.md). `nokv-node config set log.level debug`
+changes the running nodes on this machine until they stop, and SIGHUP makes a node read its file again. These two ways
+can change {changeable}.
 
-Some settings must fit together. If a default does not fit a setting that you changed, the default follows: for
-example, raising `limits.value_bytes_max` raises `limits.scan_page_bytes`. `config show --origin` marks such settings.
-If values that you set contradict each other, the node does not start.
+## Usual settings
 
-`config set` reaches the nodes on this machine. It can change {changeable}. A change that should last belongs in the
-configuration file; SIGHUP makes a running node read these settings from the file again.
+| setting | default | meaning |
+|---|---|---|"""
+
+ADVANCED_HEAD: Final = """
+## Advanced settings
+
+These settings are for special cases, and are listed with their defaults. `nokv-node config describe raft.tick_ms`
+explains one of them, and `nokv-node config describe raft` a whole section. The same texts are in
+[config.py](../../nokv/config.py).
 """
 
 
 def settings_page() -> str:
-    """All settings with their defaults and meaning."""
-    texts = docstrings()
+    """The usual settings with their meaning, and a list of all others."""
+    texts = descriptions()
     defaults = flatten(NodeConfig())
-    usual = [path for pattern in USUAL for path in defaults if matches(path, pattern)]
-    unknown = [pattern for pattern in USUAL if not any(matches(path, pattern) for path in defaults)]
-    assert not unknown, f"no setting is called {unknown}"
+    shown = {path: default_text(path, value) for path, value in defaults.items()}
     lines = [NOTICE + SETTINGS_HEAD.format(changeable=changeable(defaults))]
-    for title, paths in (("Usual settings", usual), ("Advanced settings", [p for p in defaults if p not in usual])):
-        lines.append(f"## {title}\n")
-        for section in dict.fromkeys(path.partition(".")[0] for path in paths):
-            about = f"{texts.pop(section)}\n\n" if section in texts else ""  # once, where the section comes first
-            mark = "" if paths is usual else " (advanced)"
-            lines.append(f"### {section}{mark}\n\n{about}| setting | default | meaning |\n|---|---|---|")
-            lines += [
-                f"| `{path}` | {default_text(path, defaults[path])} | {cell(texts[path])} |"
-                for path in paths
-                if path.startswith(f"{section}.")
-            ]
-            lines.append("")
+    lines += [f"| `{path}` | {shown[path]} | {cell(texts[path])} |" for path in USUAL]
+    lines.append(ADVANCED_HEAD)
+    for section in NodeConfig.__struct_fields__:
+        if paths := sorted(within(section, defaults) - set(USUAL)):
+            lines += [f"### {section}\n", *(f"- `{path}`: {shown[path]}" for path in paths), ""]
     return "\n".join(lines)
-
-
-def matches(path: str, pattern: str) -> bool:
-    """Whether a setting is meant by an entry of USUAL."""
-    return path.startswith(pattern[:-1]) if pattern.endswith("*") else path == pattern
 
 
 def changeable(defaults: dict[str, object]) -> str:
@@ -138,26 +99,6 @@ def changeable(defaults: dict[str, object]) -> str:
 def within(section: str, defaults: dict[str, object]) -> set[str]:
     """The settings of a section."""
     return {path for path in defaults if path.startswith(f"{section}.")}
-
-
-def docstrings() -> dict[str, str]:
-    """The text of each section and setting, which stands behind it in the source."""
-    classes = {
-        found.name: found
-        for found in ast.parse(Path(config.__file__).read_text(encoding="utf-8")).body
-        if isinstance(found, ast.ClassDef)
-    }
-    texts = {}
-    for section in NodeConfig.__struct_fields__:
-        body = classes[type(getattr(NodeConfig(), section)).__name__]
-        texts[section] = " ".join((ast.get_docstring(body) or "").split())
-        name = ""
-        for statement in body.body:
-            if isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name):
-                name = statement.target.id
-            elif name and isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant):
-                texts[f"{section}.{name}"] = " ".join(str(statement.value.value).split())
-    return texts
 
 
 _MS: Final = ((3_600_000, "h"), (60_000, "min"), (1000, "s"), (1, "ms"))
@@ -189,25 +130,26 @@ def scaled(value: float, units: tuple[tuple[int, str], ...]) -> str:
 
 # ---- commands -------------------------------------------------------------------------------------------------------
 
-COMMON: Final = ("url", "topology", "as_json")
+COMMON: Final = ("url", "topology", "as_json", "timeout")
 """Parameters that mean the same everywhere, and are described once."""
 
 COMMANDS_HEAD: Final = """\
 # Commands
 
-`nokv` reads and writes keys. `nokv-node` runs and operates nodes.
-
-Data is printed to the standard output, messages to the standard error. `nokv-node completion bash` prints completions
-for a shell.
+`nokv` reads and writes keys, and `nokv-node` runs and operates nodes. This page lists all commands and options.
+`--help` after a command explains its options and their defaults. Data is printed to the standard output, messages to
+the standard error.
 
 ## Common options
+
+Commands take these options where they apply. The tables below leave them out.
 
 | option | meaning |
 |---|---|
 | `--url TEXT` | Nodes of the cluster, as `nokv://host:port,host:port`. Default: `$NOKV_URL`, else the node on this machine. [All options of a URL](../python-client.md#connect) |
 | `--topology FILE` | Topology file that lists the nodes, instead of `--url` |
 | `--json` | Print JSON. Each object has `schema`, the name of its format with a version, and `ts`, the time |
-| `-h`, `--help` | Describe the command |
+| `--timeout DURATION` | Longest time to wait |
 
 A command warns and continues if an option is repeated with different values (the last one counts), has an empty value,
 has another option as its value, or has no effect. It also warns about a prefix that looks like a pattern, such as
@@ -235,12 +177,8 @@ def commands_page() -> str:
     """All commands with their options."""
     lines = [NOTICE + COMMANDS_HEAD + "\n".join(f"| {at} | {text} |" for at, text in exit_codes.MEANINGS.items()), ""]
     for name, group in (("nokv", data), ("nokv-node", node)):
-        commands = list(walk(click.Context(group, info_name=name)))
-        lines.append(f"## {name}\n\n| command | purpose |\n|---|---|")
-        lines += [f"| {link(found.command_path)} | {cell(summary(found.command))} |" for found in commands]
-        lines.append("")
-        for found in commands:
-            lines += [f"### {found.command_path}", "", *described(found), ""]
+        lines.append(f"## {name}\n\n| command | purpose | options |\n|---|---|---|")
+        lines += [*map(command_row, walk(click.Context(group, info_name=name))), ""]
     return "\n".join(lines)
 
 
@@ -261,40 +199,15 @@ def walk(context: click.Context) -> Iterator[click.Context]:
             yield inner
 
 
-def paragraphs(command: click.Command) -> list[str]:
-    """The help text."""
-    return [" ".join(part.split()) for part in (command.help or "").split("\n\n")]
-
-
-def summary(command: click.Command) -> str:
-    """The first sentence of the help text."""
-    return re.split(r"(?<!\.)\.(?= [A-Z]|$)", paragraphs(command)[0])[0]
-
-
-def link(path: str) -> str:
-    """A command as a link to its section."""
-    return f"[`{path}`](#{path.replace(' ', '-')})"
-
-
-def described(context: click.Context) -> list[str]:
-    """How a command is called, what it does, and its options."""
-    command = context.command
-    parents = [] if context.parent is None else [one for one in context.parent.command.params if one.name in COMMON]
-    shown = [one for one in command.params if not getattr(one, "hidden", False)]
-    options = [one for one in shown if isinstance(one, click.Option) and one.name not in COMMON]
+def command_row(context: click.Context) -> str:
+    """A command with its arguments, the first sentence of its help text, and the names of its options."""
+    shown = [one for one in context.command.params if not getattr(one, "hidden", False)]
     arguments = [argument_name(one) for one in shown if isinstance(one, click.Argument)]
-    words = [context.command_path, *(["[OPTIONS]"] if options else []), *arguments]
-    if isinstance(command, click.Group):
-        words.append("[COMMAND]")
-    lines = ["```", " ".join(words), "```", "", "\n\n".join(paragraphs(command))]
-    if options:
-        lines += ["", "| option | meaning |", "|---|---|"]
-        lines += [f"| {option_names(one)} | {cell(option_text(one))} |" for one in options]
-    common = [f"`{one.opts[0]}`" for one in [*shown, *parents] if one.name in COMMON]
-    if common:
-        where = f", before the name of the command: `{context.parent.command_path} --json ...`" if parents else ""
-        lines += ["", f"[Common options](#common-options){where}: {', '.join(common)}."]
-    return lines
+    usage = " ".join([context.command_path, *arguments])
+    summary = re.split(r"(?<!\.)\.(?= [A-Z`]|$)", " ".join((context.command.help or "").split()))[0]
+    options = [one for one in shown if isinstance(one, click.Option) and one.name not in COMMON]
+    names = ", ".join(" or ".join(f"`{name}`" for name in (*one.opts, *one.secondary_opts)) for one in options)
+    return f"| `{cell(usage)}` | {cell(summary)} | {names} |"
 
 
 def argument_name(argument: click.Argument) -> str:
@@ -304,39 +217,7 @@ def argument_name(argument: click.Argument) -> str:
         name = "|".join(argument.type.choices)
     if argument.nargs == -1 and not name.endswith("..."):
         name += "..."
-    return name if argument.required else f"[{name}]"
-
-
-def option_names(option: click.Option) -> str:
-    """All names of an option, the last one with its value."""
-    names = [*option.opts, *option.secondary_opts]
-    if not option.is_flag:
-        names[-1] += f" {option.metavar or value_name(option.type)}"
-    return ", ".join(f"`{name}`".replace("|", "\\|") for name in names)
-
-
-def value_name(kind: click.ParamType) -> str:
-    """What a value of this type is called."""
-    if isinstance(kind, click.Choice):
-        return "|".join(map(str, kind.choices))
-    if isinstance(kind, Duration | Size):
-        return kind.name.upper()
-    if isinstance(kind, click.Path):
-        return "FILE" if not kind.dir_okay else "DIR"
-    return "N" if isinstance(kind, click.types.IntParamType | click.types.FloatParamType) else "TEXT"
-
-
-def option_text(option: click.Option) -> str:
-    """What an option means, with its default."""
-    text = (option.help or "").replace("  [default: ", " [default: ")
-    if "[default" not in text and option.show_default:
-        default: Any = option.default
-        if isinstance(default, bool):
-            default = option.opts[0] if default else (option.secondary_opts or ["off"])[0]
-        text += f" [default: {f'{default:g}' if isinstance(default, float) else default}]"
-    if option.required:
-        text += " [required]"
-    return text.strip()
+    return name if argument.required or name.startswith("[") else f"[{name}]"
 
 
 # ---- metrics --------------------------------------------------------------------------------------------------------

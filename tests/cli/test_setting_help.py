@@ -35,6 +35,11 @@ def test_describe_explains_the_usual_settings_or_those_that_are_named() -> None:
     assert described(*NodeConfig.__struct_fields__) == list(flatten(NodeConfig()))
 
 
+def test_describe_prints_default_and_meaning_as_json() -> None:
+    settings = json.loads(CliRunner().invoke(node, ["config", "describe", "log", "--json"]).stdout)["settings"]
+    assert settings["log.level"] == {"default": "info", "meaning": "debug, info, warning or error."}
+
+
 def test_describe_suggests_a_setting_for_a_misspelt_name(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(node, "nokv-node", ["config", "describe", "raft.tick"]) == EXIT_CONFIG
     assert "did you mean raft.tick_ms?" in capsys.readouterr().err

@@ -289,13 +289,19 @@ def _reload(node: LocalNodeProcess, path: str, is_applied: Callable[[], bool], t
 
 @config.command("describe")
 @click.argument("names", nargs=-1, metavar="[NAME]...")
-def describe(names: tuple[str, ...]) -> None:
+@json_option
+def describe(names: tuple[str, ...], as_json: bool) -> None:
     """Print the default and meaning of settings or sections. Without a name: the settings that an operator needs."""
     texts, defaults = descriptions(), flatten(NodeConfig())
     for name in names:
         if name not in texts:
             raise CommandError(f"{name!r:.80} is neither a setting nor a section{hint(name)}", EXIT_CONFIG)
-    for path in (path for name in names or USUAL for path in texts if name in (path, path.partition(".")[0])):
+    paths = [path for name in names or USUAL for path in texts if name in (path, path.partition(".")[0])]
+    if as_json:
+        settings = {path: {"default": defaults[path], "meaning": texts[path]} for path in paths if path in defaults}
+        emit_json("nokv.config_descriptions.v1", {"settings": settings})
+        return
+    for path in paths:
         click.echo(f"{path} = {_toml(defaults[path])}" if path in defaults else f"[{path}]")
         click.echo(click.wrap_text(texts[path], initial_indent="    ", subsequent_indent="    "))
 

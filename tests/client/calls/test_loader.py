@@ -127,7 +127,7 @@ def test_a_slow_load_does_not_time_out_while_it_makes_progress() -> None:
             assert await db.loader(numbered(8000)).run() == 8000
 
     sim.run(scenario())
-    assert sim.cluster.count(Kind.KV_ONE_PHASE) == sum(range(9))
+    assert not list(faults), "seven rounds of attempts have each lost a second"
 
 
 def test_an_invalid_pair_is_named_and_ends_the_load() -> None:

@@ -12,7 +12,7 @@
     outcomes              finds out whether a write without an answer was applied
     transaction           the keys that the commands of one transaction see
     request_timer         one deadline for requests that arrive together
-    time_slice            pauses in long computations, so that other connections are served
+    fairness/             divides time, memory and connections between users and connections
 
 INCR and SET NX never lose updates, because the store evaluates them.
 

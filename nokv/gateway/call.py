@@ -6,10 +6,11 @@ from typing import Final, NamedTuple, TypeAlias
 
 from nokv import AsyncClient
 from nokv.gateway.databases import DEFAULT, Cursors, Database
+from nokv.gateway.fairness.share import PAGE_KEYS, Buffer, Share
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.security.login import Login
-from nokv.gateway.transaction import KeyState, RedisTransaction
+from nokv.gateway.transaction import KeyState, RedisTransaction, read_keys
 
 Request: TypeAlias = Sequence[bytes]
 """A request: the name of the command and its arguments."""
@@ -28,6 +29,7 @@ class SessionState:
         metrics: GatewayMetrics,
         timer: RequestTimer,
         login: Login,
+        share: Share,
         session_id: int,
         addresses: tuple[str, str],
         sessions: "Mapping[int, SessionState] | None",
@@ -38,6 +40,7 @@ class SessionState:
         self.metrics: Final = metrics
         self.timer: Final = timer
         self.login: Final = login
+        self.share: Final = share
         self.id: Final = session_id
         self.sessions: Final = {session_id: self} if sessions is None else sessions
         self._addresses: Final = addresses
@@ -61,6 +64,13 @@ class SessionState:
         self._queue_database = DEFAULT
         self._is_aborted = False
         self._watched: dict[bytes, KeyState] = {}
+        self._watched_bytes = 0
+
+    @property
+    def state_bytes(self) -> int:
+        """About the memory that the connection keeps between its requests."""
+        names_bytes = len(self.name) + len(self.library) + len(self.library_version)
+        return names_bytes + (self._queue_bytes if self._queue else 0) + (self._watched_bytes if self._watched else 0)
 
     @property
     def port(self) -> int:
@@ -107,3 +117,14 @@ class Call(NamedTuple):
         """The transaction, for commands that need one."""
         assert isinstance(self.store, RedisTransaction), "the command needs a transaction"
         return self.store
+
+    async def values_of(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """The values of the keys that exist, from one snapshot. See `read_keys` for the errors."""
+        distinct = dict.fromkeys(keys)
+        if isinstance(self.store, RedisTransaction):
+            return await self.store.get_many(distinct)
+        if len(distinct) > PAGE_KEYS:
+            return await (await read_keys(self.store, self.session.share, distinct, ())).get_many(distinct)
+        found = await self.store.get_many(distinct)
+        self.session.share.hold(Buffer.VALUES, sum(map(len, found.values())))
+        return found

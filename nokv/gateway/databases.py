@@ -4,7 +4,7 @@ Database 0 has the keys without a prefix, so programs that use the Python client
 N have a prefix. Database 0 does not list keys of other databases, and FLUSHDB in database 0 does not delete them.
 """
 
-from collections import OrderedDict
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from random import Random
 from typing import Final
@@ -17,7 +17,7 @@ PREFIX: Final = b"\xff\xffdb"
 """Prefix of the keys of all databases except database 0. No UTF-8 text contains the bytes of this prefix."""
 PREFIX_END: Final = b"\xff\xffdc"
 CURSORS_MAX: Final = 65_536
-"""Maximum number of stored SCAN cursors. A cursor takes up to 0.5 KB, and the oldest cursors are dropped."""
+"""Maximum number of stored SCAN cursors. A cursor takes up to 0.5 KB. The user with the most loses its oldest."""
 CURSOR_BITS: Final = 52
 """Number of bits of a cursor. JavaScript clients read a cursor as a float, which cannot hold more bits exactly."""
 
@@ -93,14 +93,16 @@ class Cursors:
 
     def __init__(self, random: Random) -> None:
         self.random: Final = random
-        self._next_keys: Final[OrderedDict[int, bytes]] = OrderedDict()
+        self._next_keys: Final[dict[int, bytes]] = {}
+        self._of_user: Final[defaultdict[str, deque[int]]] = defaultdict(deque)
 
-    def add(self, next_key: bytes) -> int:
+    def add(self, next_key: bytes, user: str = "") -> int:
         """Create a cursor that continues at this key."""
         cursor = self.random.randrange(1, 1 << CURSOR_BITS)
         self._next_keys[cursor] = next_key
+        self._of_user[user].append(cursor)
         if len(self._next_keys) > CURSORS_MAX:
-            self._next_keys.popitem(last=False)
+            self._next_keys.pop(max(self._of_user.values(), key=len).popleft(), None)
         return cursor
 
     def next_key(self, cursor: bytes) -> bytes:

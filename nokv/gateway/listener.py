@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import ExitStack, suppress
 from typing import Final, NoReturn
 
+from nokv.gateway.fairness.share import TOO_MANY_CONNECTIONS, Share
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.resp import ErrorReply, encode
 from nokv.gateway.security.refusals import Refusals
@@ -24,28 +25,31 @@ ACCEPT_RETRY_S: Final = 0.1
 """Pause after accept() has failed, for example for lack of memory."""
 KEEPALIVE_S: Final = 300
 """Silence after which TCP checks whether the client is still there. The value is the default of Redis."""
-_TOO_MANY: Final = encode(ErrorReply("ERR max number of clients reached"), 2)
+_TOO_MANY: Final = encode(ErrorReply(TOO_MANY_CONNECTIONS), 2)
 
 
 class Listener:
-    """Gives each connection to a new protocol object, which counts itself in `metrics.active` until it has ended.
+    """Gives each connection to a new protocol object, which closes its share when it has ended.
 
     Args:
+        admit: returns the share for a new connection from a host. None: there are too many connections.
         tls: None: connections are not encrypted.
     """
 
     def __init__(
-        self, protocol: Callable[[], asyncio.Protocol], tls: Tls | None, metrics: GatewayMetrics, connections_max: int
+        self,
+        admit: Callable[[str], Share | None],
+        protocol: Callable[[Share], asyncio.Protocol],
+        tls: Tls | None,
+        metrics: GatewayMetrics,
     ) -> None:
+        self._admit: Final = admit
         self._protocol: Final = protocol
         self._tls: Final = tls
         self._metrics: Final = metrics
-        self._connections_max: Final = connections_max
         self._refusals: Final = Refusals()
         self._sockets: Final = ExitStack()
         self._tasks: Final[set[asyncio.Task[None]]] = set()
-        self._opening = 0
-        """Number of accepted connections that have no protocol object yet."""
 
     async def start(self, host: str, port: int) -> int:
         """Listen on all addresses of a host. Returns the port.
@@ -88,9 +92,8 @@ class Listener:
                 self._refusals.add(f"a connection was not accepted: {error.strerror}", "unknown")
                 await asyncio.sleep(ACCEPT_RETRY_S)
                 continue
-            if self._metrics.active + self._opening < self._connections_max:
-                self._opening += 1
-                self._spawn(self._open(connection, f"{address[0]}:{address[1]}"))
+            if share := self._admit(address[0]):
+                self._spawn(self._open(connection, share, f"{address[0]}:{address[1]}"))
             else:
                 self._metrics.refused += 1
                 with connection, suppress(OSError):
@@ -98,20 +101,19 @@ class Listener:
                         connection.send(_TOO_MANY)
             await asyncio.sleep(0)  # sock_accept does not yield while connections wait
 
-    async def _open(self, connection: socket.socket, address: str) -> None:
+    async def _open(self, connection: socket.socket, share: Share, address: str) -> None:
         context, timeout_s = (None, None) if self._tls is None else (self._tls.context, HANDSHAKE_S)
         try:
             _set_options(connection)
             await asyncio.get_running_loop().connect_accepted_socket(
-                self._protocol, connection, ssl=context, ssl_handshake_timeout=timeout_s
+                lambda: self._protocol(share), connection, ssl=context, ssl_handshake_timeout=timeout_s
             )
         except OSError as error:
             connection.close()
+            share.close()
             if context is not None and not isinstance(error, ConnectionResetError):  # probes connect and leave
                 self._metrics.handshake_failures += 1
                 self._refusals.add(f"TLS handshake failed: {reason_of(error)}", address)
-        finally:
-            self._opening -= 1
 
 
 def _set_options(connection: socket.socket) -> None:

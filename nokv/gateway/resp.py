@@ -10,6 +10,7 @@ Sources: https://redis.io/docs/latest/develop/reference/protocol-spec/ and the e
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
+from math import inf
 from typing import Final
 
 ARGUMENTS_MAX: Final = 1 << 20
@@ -34,9 +35,10 @@ class ProtocolError(ValueError):
 class Requests:
     """Parser for the requests of one connection."""
 
-    __slots__ = ("_arguments", "_arguments_bytes", "_at", "_buffer", "_left", "_length")
+    __slots__ = ("_arguments", "_arguments_bytes", "_at", "_buffer", "_left", "_length", "is_interrupted")
 
     def __init__(self) -> None:
+        self.is_interrupted = False
         self._buffer = bytearray()
         self._at = 0
         self._arguments: list[bytes] = []
@@ -51,20 +53,30 @@ class Requests:
         """Number of received bytes that `next` has not returned yet."""
         return len(self._buffer) - self._at
 
+    @property
+    def held_bytes(self) -> int:
+        """About the memory for requests that `next` has not returned yet."""
+        return len(self._buffer) + self._arguments_bytes + OBJECT_BYTES * len(self._arguments)
+
     def feed(self, data: bytes) -> None:
         """Add received bytes."""
-        if self._at * 2 >= len(self._buffer):  # moving the remaining bytes each time would take quadratic time
-            del self._buffer[: self._at]
-            self._at = 0
         self._buffer += data
 
-    def next(self, *, before_login: bool = False) -> list[bytes] | None:
-        """The next request, as the name of the command and its arguments. None if the request is incomplete.
+    def next(self, *, before_login: bool = False, steps_max: float = inf) -> list[bytes] | None:
+        """The next request, as the name of the command and its arguments. None if the request is incomplete, or if it
+        needs more than `steps_max` further lines and arguments. `is_interrupted` tells these cases apart.
 
         Raises:
             ProtocolError: the bytes are invalid, or exceed a limit. The limits `before_login` are small.
         """
+        if self._at * 2 >= len(self._buffer):  # moving the remaining bytes each time would take quadratic time
+            del self._buffer[: self._at]
+            self._at = 0
+        self.is_interrupted = False
         while not self._left:
+            if (steps_max := steps_max - 1) < 0:
+                self.is_interrupted = True
+                return None
             line = self._line()
             if line is None:
                 return None
@@ -74,17 +86,20 @@ class Requests:
                     return words
                 continue  # ignore empty lines
             self._left = max(0, _number(line, ARGUMENTS_MAX, "invalid multibulk length"))
-            self._arguments, self._arguments_bytes = [], 0
         if before_login and len(self._arguments) + self._left > ARGUMENTS_BEFORE_LOGIN_MAX:
             raise ProtocolError("unauthenticated multibulk length")
         while self._left:
+            if (steps_max := steps_max - 1) < 0:
+                self.is_interrupted = True
+                return None
             argument = self._argument(before_login)
             if argument is None:
                 return None
             self._arguments.append(argument)
             self._arguments_bytes += len(argument)
             self._left -= 1
-        return self._arguments
+        request, self._arguments, self._arguments_bytes = self._arguments, [], 0
+        return request
 
     def _argument(self, before_login: bool) -> bytes | None:
         if self._length < 0:

@@ -6,6 +6,7 @@
   READ_AHEAD_BYTES. Most clients send a whole pipeline before they read a reply.
 - A client that reads no replies for WRITE_S is disconnected. A silent client stays connected, as in Redis.
 - A connection that has to log in gets small limits, and is closed if it has not logged in after LOGIN_S.
+- A connection is closed if its requests or its state exceed the memory that its user may hold.
 - An error ends only its own connection.
 """
 
@@ -16,14 +17,18 @@ from collections.abc import Sequence
 from itertools import count
 from typing import Final, cast
 
+from nokv import LimitError
 from nokv.gateway.call import Request
 from nokv.gateway.commands.table import Commands
+from nokv.gateway.fairness.pools import EVERYBODY
+from nokv.gateway.fairness.share import Buffer, Resources, Share
 from nokv.gateway.listener import Listener
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.outcomes import OUTCOME_S
 from nokv.gateway.request_timer import REQUEST_S, RequestTimer
 from nokv.gateway.resp import (
     LINE_BYTES_MAX,
+    OBJECT_BYTES,
     REQUEST_BYTES_MAX,
     ErrorReply,
     ProtocolError,
@@ -36,7 +41,6 @@ from nokv.gateway.security.login import Login, Logins
 from nokv.gateway.security.tls import Tls
 from nokv.gateway.security.users import Users
 from nokv.gateway.session import Session
-from nokv.gateway.time_slice import TimeSlice
 
 CONNECTIONS_MAX: Final = 10_000
 """Maximum number of connections, as in Redis. A low limit of open files reduces this number, because a failing
@@ -45,6 +49,8 @@ OTHER_FILES: Final = 64
 """Number of files that the process needs besides the connections of clients."""
 PIPELINE_MAX: Final = 256
 """Maximum number of pipelined requests that are executed together."""
+STEPS: Final = 128
+"""Number of arguments that are parsed between two checks of the time slice."""
 READ_AHEAD_BYTES: Final = REQUEST_BYTES_MAX
 """Maximum size of received data of one connection that waits for execution."""
 READ_AHEAD_BYTES_BEFORE_LOGIN: Final = 2 * LINE_BYTES_MAX
@@ -88,7 +94,8 @@ class Server:
         self.metrics: Final = metrics
         self.connections: Final[dict[int, Connection]] = {}
         self.sessions: Final[dict[int, Session]] = {}
-        self._listener: Final = Listener(lambda: Connection(self, idle_s), tls, metrics, _connections_max())
+        self._resources: Final = Resources(_connections_max())
+        self._listener: Final = Listener(self._admit, lambda share: Connection(self, share, idle_s), tls, metrics)
 
     async def start(self) -> int:
         """Bind the address and start serving. Returns the port.
@@ -108,7 +115,12 @@ class Server:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    def session(self, timer: RequestTimer, addresses: tuple[str, str]) -> Session:
+    def _admit(self, host: str) -> Share | None:
+        """Until its login, a connection counts for its host. No name of a user contains a space."""
+        share = Share(self._resources)
+        return share if share.assign(f"host {host}" if self._logins.users.login_required else EVERYBODY) else None
+
+    def session(self, timer: RequestTimer, share: Share, addresses: tuple[str, str]) -> Session:
         """The session of a new connection."""
         session_id = next(self._ids)
         session = Session(
@@ -116,6 +128,7 @@ class Server:
             self.metrics,
             timer,
             login=Login(self._logins, addresses[0]),
+            share=share,
             session_id=session_id,
             addresses=addresses,
             sessions=self.sessions,
@@ -127,9 +140,10 @@ class Server:
 class Connection(asyncio.Protocol):
     """One connection. The event loop passes received bytes to it, and a task executes the requests."""
 
-    def __init__(self, server: Server, idle_s: float | None) -> None:
+    def __init__(self, server: Server, share: Share, idle_s: float | None) -> None:
         # These attributes never change
         self._server: Final = server
+        self._share: Final = share
         self._idle_s: Final = idle_s
         self._requests: Final = Requests()
         self._timer: Final = RequestTimer(asyncio.get_running_loop().time)
@@ -142,6 +156,7 @@ class Connection(asyncio.Protocol):
         # These attributes change
         self._changed: Final = asyncio.Event()
         """Set when bytes have arrived, when the client has closed the connection, and when it has read replies."""
+        self._time_slice = share.time_slice()
         self._is_closed = False
         self._is_lost = False
         self._is_reading = True
@@ -158,7 +173,7 @@ class Connection(asyncio.Protocol):
         metrics.accepted += 1
         metrics.active += 1
         addresses = _address(transport.get_extra_info("peername")), _address(transport.get_extra_info("sockname"))
-        self._session = self._server.session(self._timer, addresses)
+        self._session = self._server.session(self._timer, self._share, addresses)
         self._server.connections[self._session.id] = self
         self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -167,7 +182,12 @@ class Connection(asyncio.Protocol):
         self._requests.feed(data)
         self._timer.received()
         self._changed.set()
-        if self._requests.pending_bytes > self._read_ahead_bytes():
+        try:
+            self._share.hold(Buffer.RECEIVED, self._requests.held_bytes)
+            is_full = self._requests.pending_bytes > self._read_ahead_bytes()
+        except LimitError:  # the task tries again, and reports the error after the replies to earlier requests
+            is_full = True
+        if is_full:
             self._is_reading = False
             self._transport.pause_reading()
 
@@ -203,31 +223,47 @@ class Connection(asyncio.Protocol):
     async def _run(self) -> None:
         try:
             await self._serve()
+        except LimitError as error:
+            self._refuse(f"ERR {error}")
         except (ConnectionError, TimeoutError):
             pass  # the client has disconnected, is silent or reads too slowly
         finally:
             await self._close()
 
     async def _serve(self) -> None:
-        session = self._session
-        time_slice = TimeSlice()
-        while not session.is_closing:
-            if time_slice.is_over:
-                await time_slice.pause()
+        while not self._session.is_closing:
             self._changed.clear()
-            batch, fault = self._take()
-            async for replies in session.answer(batch):
-                await self._send(replies)
-            if fault and not session.is_closing:
-                self._server.metrics.errors += 1
-                self._transport.write(encode(ErrorReply(f"ERR Protocol error: {fault}"), session.protocol))
-                return
+            had_requests = await self._answer_batch()
+            self._share.hold(Buffer.REQUESTS, 0)
             patience_s = self._patience_s()
-            if not batch:
+            if not had_requests and not self._session.is_closing:
                 if self._is_closed:
                     return
                 await asyncio.wait_for(self._changed.wait(), patience_s)
-                time_slice = TimeSlice()
+                self._time_slice = self._share.time_slice()
+
+    async def _answer_batch(self) -> bool:
+        """Answer the next complete requests. Returns whether there were any."""
+        batch, fault = await self._take()
+        has_more = self._requests.pending_bytes > 0
+        if batch:
+            async for replies in self._session.answer(batch):
+                await self._send(replies)
+                self._share.hold(Buffer.VALUES, 0)
+                self._share.hold(Buffer.REPLIES, 0)
+                self._share.hold(Buffer.STATE, self._session.state_bytes)
+            if not has_more:  # further requests have arrived while other connections could run
+                self._time_slice = self._share.time_slice()
+        if fault and not self._session.is_closing:
+            self._refuse(f"ERR Protocol error: {fault}")
+        return bool(batch)
+
+    def _refuse(self, error: str) -> None:
+        """Send the last reply of the connection."""
+        self._server.metrics.errors += 1
+        self._session.is_closing = True
+        if not self._is_lost:
+            self._transport.write(encode(ErrorReply(error), self._session.protocol))
 
     def _patience_s(self) -> float | None:
         """How long the client may stay silent. None: for ever.
@@ -256,12 +292,14 @@ class Connection(asyncio.Protocol):
         """
         chunk: list[bytes] = []
         chunk_bytes = 0
+        time_slice = self._share.time_slice()
         for part in encode_parts(replies, self._session.protocol):
             if chunk_bytes >= CHUNK_BYTES:
                 await self._write(chunk)
-                await asyncio.sleep(0)  # a fast reader must not keep other connections waiting
                 self._timer.resumed()
                 chunk, chunk_bytes = [], 0
+            if time_slice.is_over:
+                await time_slice.pause()
             chunk.append(part)
             chunk_bytes += len(part)
         await self._write(chunk)
@@ -273,20 +311,35 @@ class Connection(asyncio.Protocol):
         if not self._can_write:
             await self._wait_for_reader()
 
-    def _take(self) -> tuple[list[Request], str]:
-        """The next complete requests, and the error in the data that follows them."""
+    async def _take(self) -> tuple[list[Request], str]:
+        """The next complete requests, and the error in the data that follows them.
+
+        Raises:
+            LimitError: the user may not hold that much memory.
+        """
         batch: list[Request] = []
+        batch_bytes = 0
         fault = ""
         before_login = self._session.login.is_missing
         count_max = 1 if before_login else PIPELINE_MAX  # the request after AUTH has the usual limits
         try:
-            while len(batch) < count_max and (request := self._requests.next(before_login=before_login)) is not None:
+            while len(batch) < count_max and batch_bytes < READ_AHEAD_BYTES:
+                if self._requests.pending_bytes and self._time_slice.is_over:
+                    await self._time_slice.pause()
+                request = self._requests.next(before_login=before_login, steps_max=STEPS)
+                if request is None:
+                    if self._requests.is_interrupted:
+                        continue
+                    break
                 if request[0].upper() in HTTP:
                     fault = "this is no HTTP server"
                     break
                 batch.append(request)
+                batch_bytes += sum(map(len, request)) + OBJECT_BYTES * len(request)
         except ProtocolError as error:
             fault = str(error)
+        self._share.hold(Buffer.RECEIVED, self._requests.held_bytes)
+        self._share.hold(Buffer.REQUESTS, batch_bytes)
         if not self._is_reading and self._requests.pending_bytes <= self._read_ahead_bytes():
             self._is_reading = True
             self._transport.resume_reading()
@@ -317,6 +370,7 @@ class Connection(asyncio.Protocol):
                 self._transport.abort()
                 deadline_s = loop.time() + WRITE_S
         server.metrics.active -= 1
+        self._share.close()
         del server.connections[session_id], server.sessions[session_id]
 
 

@@ -11,8 +11,9 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, TypeVar
 
 import nokv
 from nokv.client.transactions.contention import tenant
@@ -25,17 +26,19 @@ from nokv.gateway.commands.table import (
     Commands,
     batching_of,
     check_words,
+    demand_of,
     error_reply,
     with_prefix,
 )
 from nokv.gateway.databases import DEFAULT, Database, database_of
+from nokv.gateway.fairness.share import TOO_MANY_CONNECTIONS, Demand, Resources, Share
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.resp import OBJECT_BYTES, OK, REQUEST_BYTES_MAX, ClusterError, ErrorReply, Reply, Status
 from nokv.gateway.security.commands import PermissionRefusedError, check_keys
 from nokv.gateway.security.login import DEFAULT_USER, OUTDATED, Login, Logins
 from nokv.gateway.security.users import Users
-from nokv.gateway.time_slice import TimeSlice
+from nokv.gateway.transaction import KeyState
 
 QUEUE_BYTES_MAX: Final = REQUEST_BYTES_MAX
 QUEUED: Final = Status("QUEUED")
@@ -50,6 +53,8 @@ HELLO_WITHOUT_LOGIN: Final = (
     "option can be used to authenticate the client and select the RESP protocol version at the same time"
 )
 
+T = TypeVar("T")
+
 
 class Session(SessionState):
     """The requests of one connection. See SessionState for the arguments. Without `login`, there are no users."""
@@ -61,13 +66,18 @@ class Session(SessionState):
         timer: RequestTimer,
         *,
         login: Login | None = None,
+        share: Share | None = None,
         session_id: int = 1,
         addresses: tuple[str, str] = ("", ""),
         sessions: Mapping[int, SessionState] | None = None,
     ) -> None:
         login = login or Login(Logins(Users(time.monotonic), metrics), addresses[0])
-        super().__init__(metrics, timer, login, session_id, addresses, sessions, commands.now_ms(), commands.started_ms)
+        share = share or Share(Resources(1))
+        super().__init__(
+            metrics, timer, login, share, session_id, addresses, sessions, commands.now_ms(), commands.started_ms
+        )
         self.commands: Final = commands
+        self._time_slice = share.time_slice()
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
@@ -80,10 +90,10 @@ class Session(SessionState):
         at = 0
         alone_until = 0
         """The requests before this position could not be executed together."""
-        time_slice = TimeSlice()
+        self._time_slice = self.share.time_slice()
         while at < len(requests) and not self.is_closing:
-            if time_slice.is_over:
-                await time_slice.pause()
+            if self._time_slice.is_over:
+                await self._time_slice.pause()
             self.timer.check()
             end = at + 1
             name = requests[at][0].upper()
@@ -106,20 +116,40 @@ class Session(SessionState):
     async def _execute_group(self, name: bytes, group: Sequence[Request], batching: Batching) -> Sequence[Reply] | None:
         """Execute requests within the time that is left; see `Commands.execute`. `name` is the first command."""
         requests = [with_prefix(request, self.database) for request in group]
+        execute = partial(self._check_and_execute, name, requests, batching)
+        if batching is Batching.LOCAL or name not in COMMANDS or self.login.is_missing:
+            return await self.share.resources.turns.run_small(execute)
+        try:
+            return await self._in_turn(demand_of(requests), execute)
+        except nokv.BusyError as error:
+            return self.commands.counted(requests, [error_reply(error)] * len(requests))
+
+    async def _in_turn(self, demand: Demand, execute: Callable[[], Awaitable[T]]) -> T:
+        """See `Resources.run`. `execute` must check the rights and the timer, which may change during the wait."""
+        began_s = time.perf_counter()
+        try:
+            return await self.share.resources.run(self.share.user, demand, self.timer.left_s(), execute)
+        finally:
+            self._time_slice.extend(time.perf_counter() - began_s)
+
+    async def _check_and_execute(
+        self, name: bytes, requests: Sequence[Request], batching: Batching
+    ) -> Sequence[Reply] | None:
+        self.timer.check()
         if self.login.users.login_required:
             try:
                 for request in requests:
                     self._check(request, self.database)
             except CommandError as error:
-                if len(group) > 1:
+                if len(requests) > 1:
                     return None
                 self.commands.count(name)
                 return [self._refused(name, error)]
             if self.login.users.is_outdated and batching is not Batching.LOCAL:
-                return [OUTDATED] * len(group)
+                return [OUTDATED] * len(requests)
         left_s = self.timer.left_s()
         if not left_s and batching is not Batching.LOCAL:
-            return [TOO_LATE] * len(group)
+            return [TOO_LATE] * len(requests)
         has_pages = name in COMMANDS and COMMANDS[name].has_pages
         with nokv.deadline(inf if has_pages else left_s):
             replies = await self.commands.execute(self, requests)
@@ -199,6 +229,17 @@ class Session(SessionState):
         self._queue, self._watched = None, {}
         if self._is_aborted:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
+        demand = demand_of([request for request, _database in queue], watched)
+        try:
+            return await self._in_turn(demand, partial(self._check_and_commit, queue, watched))
+        except nokv.BusyError as error:
+            self.metrics.errors += 1
+            return error_reply(error)
+
+    async def _check_and_commit(
+        self, queue: Sequence[tuple[Request, Database]], watched: Mapping[bytes, KeyState]
+    ) -> Reply:
+        self.timer.check()
         if self.login.users.login_required:  # the rights or the user may have changed since WATCH or MULTI
             check_keys(self.login.rights.read, watched)
             for request, database in queue:
@@ -231,12 +272,16 @@ class Session(SessionState):
         keys = [self.database.prefix + key for key in request[1:]]
         try:
             with nokv.deadline(self.timer.left_s()):
-                found = await self.commands.read_state(keys)
+                found = await self._in_turn(Demand(set(keys), True), partial(self.commands.read_state, self, keys))
         except nokv.NokvError as error:
             self.metrics.errors += 1
             return self.login.shown(error_reply(error))
+        if not self._watched:
+            self._watched_bytes = 0
         for key, state in found.items():
-            self._watched.setdefault(key, state)
+            if key not in self._watched:
+                self._watched[key] = state
+                self._watched_bytes += len(key) + len(state.value or b"") + 2 * OBJECT_BYTES
         return OK
 
     async def _unwatch(self, _request: Request) -> Reply:
@@ -253,6 +298,10 @@ class Session(SessionState):
 
     async def _log_in(self, user: bytes, password: bytes) -> None:
         await self.login.log_in(user, password, self.timer.left_s())
+        if not self.share.assign(self.login.name):
+            self.metrics.refused += 1
+            self.is_closing = True
+            raise CommandError(TOO_MANY_CONNECTIONS)
         self.timer.resumed()
         tenant.set(self.login.name)  # for the task of this connection
 

@@ -8,20 +8,23 @@ after the last command, and a refused command changes nothing.
 import asyncio
 from collections.abc import AsyncIterator, Collection, Iterable
 from enum import Enum
+from itertools import islice
 from typing import Final, NamedTuple
 
 from nokv import AsyncClient, AsyncSnapshot, AsyncTxn
 from nokv.access.rights import KeySet
 from nokv.client.errors import LimitError
-from nokv.client.limits import Limits
+from nokv.client.limits import Limits, checked_key
+from nokv.client.lookup import Query
 from nokv.client.results import KV, CasResult
 from nokv.gateway.arguments import CommandError
+from nokv.gateway.fairness.share import COMMAND_REQUESTS_MAX, PAGE_KEYS, Buffer, Share
+from nokv.gateway.resp import OBJECT_BYTES
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, integer_of
 
-EXPIRY_READS_MAX: Final = 256
-"""Maximum number of parallel requests for expiry times. The number is small, because all connections share the
-client's `max_inflight`."""
+MANY_KEYS: Final = 10_000
+"""This many keys are read in larger pages, because all round trips must fit into one deadline."""
 
 
 class KeyState(NamedTuple):
@@ -228,36 +231,45 @@ class RedisTransaction:
 
 
 async def read_keys(
-    db: AsyncClient, keys: Collection[bytes], with_expiry: Collection[bytes], tx: AsyncTxn | None = None
+    db: AsyncClient, share: Share, keys: Collection[bytes], with_expiry: Collection[bytes], tx: AsyncTxn | None = None
 ) -> RedisTransaction:
     """Read keys at the timestamp of a transaction, or now. For keys in `with_expiry`, read the expiry too.
 
     Raises:
-        NokvError: the cluster does not answer.
+        NokvError: the cluster does not answer, or the user may not hold that much memory.
     """
     if tx is not None and len(keys) <= 1:  # the usual case, such as a pipeline that increments one key
         pairs = [pair for key in keys if (pair := await _read_pair(tx, key))]
-        return _transaction_of(keys, pairs, tx.start_ts, db.limits, tx)
+        values = {pair.key: pair.value for pair in pairs}
+        expiries = {pair.key: pair.expire_ms for pair in pairs}
+        return RedisTransaction(keys, values, expiries, physical_ms(Ts(tx.start_ts)), db.limits, tx)
+    values, expiries, size_bytes = {}, {}, 0
     async with db.snapshot(None if tx is None else tx.start_ts) as snapshot:
-        values = await snapshot.get_many(key for key in keys if key not in with_expiry)
-        pairs = [KV(*item) for item in values.items()]
-        expiring = list(with_expiry)
-        for at in range(0, len(expiring), EXPIRY_READS_MAX):
-            reads = (_read_pair(snapshot, key) for key in expiring[at : at + EXPIRY_READS_MAX])
-            pairs += filter(None, await asyncio.gather(*reads))
-        return _transaction_of(keys, pairs, snapshot.ts, db.limits, tx)
+        unread = iter(keys)
+        page_keys = PAGE_KEYS if len(keys) < MANY_KEYS else 4 * PAGE_KEYS
+        while page := list(islice(unread, page_keys)):
+            found = await snapshot.lookup(Query(list(map(checked_key, page))))
+            present = found.present(page)
+            size_bytes += sum(map(len, present.values())) + OBJECT_BYTES * len(present)
+            share.hold(Buffer.VALUES, size_bytes)
+            values |= present
+            expiries |= await _expiries(snapshot, {key: at for key, at in found.expiries.items() if key in with_expiry})
+            if len(page) == page_keys and len(keys) > page_keys:
+                await share.time_slice().pause()
+        return RedisTransaction(keys, values, expiries, physical_ms(Ts(snapshot.ts)), db.limits, tx)
+
+
+async def _expiries(snapshot: AsyncSnapshot, sent: dict[bytes, int | None]) -> dict[bytes, int]:
+    """Complete the expiry times of a lookup, in which older nodes send none."""
+    expiries = {key: expire_ms for key, expire_ms in sent.items() if expire_ms}
+    unknown = (key for key, expire_ms in sent.items() if expire_ms is None)
+    while reads := [_read_pair(snapshot, key) for key in islice(unknown, COMMAND_REQUESTS_MAX)]:
+        expiries |= {pair.key: pair.expire_ms for pair in await asyncio.gather(*reads) if pair}
+    return expiries
 
 
 async def _read_pair(source: AsyncSnapshot | AsyncTxn, key: bytes) -> KV | None:
-    """Read one key with a scan, because only scans return the expiry of a value."""
+    """Read one key with a scan, which returns the expiry of the value on nodes of all versions."""
     async for pair in source.scan(key, key + b"\0", limit=1):
         return pair
     return None
-
-
-def _transaction_of(
-    keys: Collection[bytes], pairs: Collection[KV], ts: int, limits: Limits, tx: AsyncTxn | None
-) -> RedisTransaction:
-    values = {pair.key: pair.value for pair in pairs}
-    expiries = {pair.key: pair.expire_ms for pair in pairs if pair.expire_ms}
-    return RedisTransaction(keys, values, expiries, physical_ms(Ts(ts)), limits, tx)

@@ -6,6 +6,7 @@ from random import Random
 
 from nokv.client.hooks import Hooks
 from nokv.gateway.commands.table import Commands
+from nokv.gateway.fairness.share import Resources, Share
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.resp import Reply, Requests
@@ -29,13 +30,22 @@ class MemoryGateway:
         self.commands = Commands(self.db, self.metrics, lambda: int(self.clock() * 1000), Random(1))
         self.users = Users(self.clock)
         self.logins = Logins(self.users, self.metrics)
+        self.resources = Resources(10_000)
         self.session = self.connect()
 
     def connect(self) -> Session:
         """A new connection."""
         number, login = len(self.sessions) + 1, Login(self.logins, "192.0.2.1:5000")
         timer = RequestTimer(lambda: 0.0)
-        session = Session(self.commands, self.metrics, timer, login=login, session_id=number, sessions=self.sessions)
+        session = Session(
+            self.commands,
+            self.metrics,
+            timer,
+            login=login,
+            share=Share(self.resources),
+            session_id=number,
+            sessions=self.sessions,
+        )
         self.sessions[number] = session
         return session
 

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from nokv.gateway import time_slice
 from nokv.gateway.commands import table
+from nokv.gateway.fairness import turns as turns_module
 from nokv.gateway.patterns import PATTERN_BYTES_MAX, pattern_of
 from nokv.gateway.resp import OK
 from tests.gateway.memory_gateway import MemoryGateway, serving
@@ -97,7 +97,9 @@ async def test_a_large_reply_is_built_while_the_client_reads_it() -> None:
 async def test_other_tasks_run_between_the_steps_of_a_long_computation(
     lines: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(time_slice, "SLICE_S", 0)
+    monkeypatch.setattr(turns_module, "SLICE_S", 0)
+    monkeypatch.setattr(turns_module, "TURN_S_MAX", 0)
+    monkeypatch.setattr(turns_module, "PAUSE_S", 0)
     gateway = MemoryGateway()
     async with gateway.db:
         assert await gateway("MSET" + "".join(f" k{at} 1" for at in range(300))) == [OK]

@@ -6,7 +6,7 @@ import pytest
 
 from nokv import NokvError
 from nokv.client.hooks import Hooks
-from nokv.gateway.key_queues import KeyQueues
+from nokv.gateway.fairness.key_queues import KeyQueues
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.resp import NO_LIST, OK
 from nokv.gateway.session import QUEUE_BYTES_MAX, QUEUED, TOO_LATE, Session
@@ -134,7 +134,7 @@ async def test_transactions_that_read_the_same_key_wait_for_each_other() -> None
 
 
 async def test_a_transaction_that_hangs_delays_others_only_for_a_limited_time() -> None:
-    queues = KeyQueues()
+    queues = KeyQueues[bytes]()
     async with queues.at([b"a"], 10), asyncio.timeout(10):
         async with queues.at([b"a", b"b"], 0.01):
             pass

@@ -10,9 +10,9 @@ from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
 from nokv.gateway.call import Call, Request, SessionState
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.databases import DATABASES, database_of
+from nokv.gateway.fairness.share import Buffer
 from nokv.gateway.patterns import pattern_of
 from nokv.gateway.resp import ARGUMENT_BYTES_MAX, OK, Reply, Status, Text
-from nokv.gateway.time_slice import TimeSlice
 from nokv.proto.kv import integer_of
 
 REDIS_VERSION: Final = "7.0.0"
@@ -61,7 +61,7 @@ async def unwatch(_call: Call, _request: Request) -> Reply:
     return OK
 
 
-async def config(_call: Call, request: Request) -> Reply:
+async def config(call: Call, request: Request) -> Reply:
     """CONFIG GET. CONFIG SET is refused."""
     if request[1].upper() == b"HELP":
         return _help(request)
@@ -70,7 +70,7 @@ async def config(_call: Call, request: Request) -> Reply:
     if len(request) == 2:
         raise _wrong_number(request)
     found: set[bytes] = set()
-    time_slice = TimeSlice()
+    time_slice = call.session.share.time_slice()
     for word in request[2:]:
         if time_slice.is_over:
             await time_slice.pause()
@@ -114,7 +114,7 @@ async def client(call: Call, request: Request) -> Reply:
             return Text(session.description(call.now_ms))
         case b"LIST", options:
             found = _listed(_visible_to(session), [word.upper() for word in options])
-            return Text(b"".join(other.description(call.now_ms) for other in found))
+            return await _descriptions(call, list(found))
         case b"NO-EVICT" | b"NO-TOUCH", [switch]:  # the store never evicts keys
             if switch.upper() not in (b"ON", b"OFF"):
                 raise CommandError(SYNTAX_ERROR)
@@ -127,6 +127,17 @@ async def client(call: Call, request: Request) -> Reply:
         case _:
             raise _unknown_subcommand(request)
     return OK
+
+
+async def _descriptions(call: Call, sessions: Iterable[SessionState]) -> Text:
+    lines = bytearray()
+    time_slice = call.session.share.time_slice()
+    for session in sessions:
+        if time_slice.is_over:
+            await time_slice.pause()
+        lines += session.description(call.now_ms)
+        call.session.share.hold(Buffer.REPLIES, len(lines))
+    return Text(lines)
 
 
 def _visible_to(session: SessionState) -> Mapping[int, SessionState]:

@@ -7,9 +7,9 @@ from nokv import AsyncTxn
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, expire_conditions, number_in, scan_options, ttl_ms_of
 from nokv.gateway.call import Call, Request
 from nokv.gateway.databases import copy_options
+from nokv.gateway.fairness.share import Buffer
 from nokv.gateway.patterns import literal_prefix, pattern_of
-from nokv.gateway.resp import OK, Reply, Status
-from nokv.gateway.time_slice import TimeSlice
+from nokv.gateway.resp import OBJECT_BYTES, OK, Reply, Status
 from nokv.gateway.transaction import RedisTransaction
 from nokv.proto.region import KEY_BYTES_MAX
 
@@ -24,7 +24,7 @@ SAMPLE_KEYS: Final = 1000
 
 async def exists(call: Call, request: Request) -> Reply:
     """EXISTS and TOUCH: a key that is named twice counts twice."""
-    found = await call.store.get_many(dict.fromkeys(request[1:]))
+    found = await call.values_of(request[1:])
     return sum(key in found for key in request[1:])
 
 
@@ -152,8 +152,14 @@ async def dbsize(call: Call, _request: Request) -> Reply:
 
 async def keys(call: Call, request: Request) -> Reply:
     pattern = pattern_of(request[1])
-    names = (call.database.name_of(key) async for key in _keys_of(call, literal_prefix(request[1])))
-    return [name async for name in names if pattern.fullmatch(name)]
+    names, size_bytes = [], 0
+    async for key in _keys_of(call, literal_prefix(request[1])):
+        if pattern.fullmatch(name := call.database.name_of(key)):
+            names.append(name)
+            size_bytes += len(name) + OBJECT_BYTES
+            if len(names) % SCAN_KEYS_MIN == 0:
+                call.session.share.hold(Buffer.REPLIES, size_bytes)
+    return names
 
 
 async def randomkey(call: Call, _request: Request) -> Reply:
@@ -171,9 +177,10 @@ async def scan(call: Call, request: Request) -> Reply:
     async for key in _keys_of(call, literal_prefix(options.pattern), start=next_key, limit=limit + 1):
         count += 1
         if count > limit:
-            cursor = call.cursors.add(key)
+            cursor = call.cursors.add(key, call.session.share.user)
         elif pattern.fullmatch(name := call.database.name_of(key)):
             names.append(name)
+    call.session.share.hold(Buffer.REPLIES, sum(map(len, names)) + OBJECT_BYTES * len(names))
     return [b"%d" % cursor, names if options.type == b"string" else []]
 
 
@@ -198,7 +205,7 @@ async def _keys_of(
     if len(call.database.prefix + prefix) > KEY_BYTES_MAX:
         return
     count = 0
-    time_slice = TimeSlice()
+    time_slice = call.session.share.time_slice()
     readable = call.session.login.rights.read
     for first, end in (part for whole in call.database.ranges(prefix) for part in readable.parts_of(*whole)):
         first = max(first, start)
@@ -208,7 +215,7 @@ async def _keys_of(
         if isinstance(call.store, RedisTransaction):
             found = call.store.scan(first, end, limit=left)
         else:
-            pairs = call.store.scan(first, end, limit=left, keys_only=True, page=SCAN_KEYS_MAX)
+            pairs = call.store.scan(first, end, limit=left, keys_only=True, page=SCAN_KEYS_MIN + 1)
             found = (pair.key async for pair in pairs)
         async for key in found:
             count += 1

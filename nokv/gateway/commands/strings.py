@@ -7,7 +7,9 @@ from typing import Final
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, invalid_expiry, number_in, set_options, ttl_ms_of
 from nokv.gateway.call import Call, Request
+from nokv.gateway.fairness.share import OWN_BYTES, Buffer
 from nokv.gateway.resp import OK, Reply
+from nokv.gateway.transaction import RedisTransaction
 from nokv.proto.kv import INTEGER_MIN
 
 FLOAT_DIGITS: Final = 17
@@ -26,11 +28,14 @@ VALUE_BYTES_MAX: Final = 512 << 20
 
 
 async def get(call: Call, request: Request) -> Reply:
-    return await call.store.get(request[1])
+    value = await call.store.get(request[1])
+    if value and len(value) > OWN_BYTES and not isinstance(call.store, RedisTransaction):
+        call.session.share.hold(Buffer.VALUES, len(value))
+    return value
 
 
 async def mget(call: Call, request: Request) -> Reply:
-    found = await call.store.get_many(dict.fromkeys(request[1:]))
+    found = await call.values_of(request[1:])
     return [found.get(key) for key in request[1:]]
 
 

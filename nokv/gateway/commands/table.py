@@ -21,12 +21,12 @@ from nokv.gateway.commands import connection, keys, scripts, strings
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.commands.lcs import lcs
 from nokv.gateway.databases import Cursors, Database, copy_options
-from nokv.gateway.key_queues import KeyQueues
+from nokv.gateway.fairness.key_queues import KeyQueues
+from nokv.gateway.fairness.share import Buffer, Demand
 from nokv.gateway.metrics import OTHER, GatewayMetrics
 from nokv.gateway.outcomes import commit_ts_of, reply_to_write
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.resp import MAY_BE_APPLIED, NO_LIST, OK, ClusterError, ErrorReply, Reply, size_of
-from nokv.gateway.time_slice import TimeSlice
 from nokv.gateway.transaction import KeyState, RedisTransaction, read_keys
 
 SHOWN_BYTES_MAX: Final = 128
@@ -165,7 +165,7 @@ class Commands:
         self._metrics: Final = metrics
         self.now_ms: Final = now_ms
         self.started_ms: Final = now_ms()
-        self._queues: Final = KeyQueues()
+        self._queues: Final[KeyQueues[bytes]] = KeyQueues()
         self._cursors: Final = Cursors(random or Random())
         self._expiry_delay_ms = 0
         """The `expiry_delay_ms` of the last transaction that wrote expiry times, as an estimate for the next one."""
@@ -184,8 +184,10 @@ class Commands:
                 return await self._set_together(requests)
             case Batching.COUNTERS:
                 return await self._add_together(session, requests)
+        if any(request[0].upper() == b"CLIENT" for request in requests):  # each list of connections may be large
+            return None
         replies = []
-        time_slice = TimeSlice()
+        time_slice = session.share.time_slice()
         for request in requests:
             if time_slice.is_over:
                 await time_slice.pause()
@@ -207,14 +209,14 @@ class Commands:
             self._metrics.errors += 1
             return error_reply(error)
 
-    async def read_state(self, keys: Iterable[bytes]) -> dict[bytes, KeyState]:
+    async def read_state(self, session: SessionState, keys: Iterable[bytes]) -> dict[bytes, KeyState]:
         """The state of keys, for `transaction`.
 
         Raises:
             NokvError: the cluster does not answer.
         """
         distinct = dict.fromkeys(keys)
-        return (await read_keys(self._db, distinct, distinct)).state(distinct)
+        return (await read_keys(self._db, session.share, distinct, distinct)).state(distinct)
 
     def count(self, name: bytes) -> None:
         """Count a command."""
@@ -247,7 +249,7 @@ class Commands:
             nonlocal reply, metrics
             session.timer.check()
             metrics = GatewayMetrics()
-            store = await read_keys(self._db, keys, with_expiry, tx)
+            store = await read_keys(self._db, session.share, keys, with_expiry, tx)
             if store.state(watched) != watched:
                 reply = NO_LIST
                 return tx
@@ -308,7 +310,7 @@ class Commands:
         now_ms = store.now_ms if abs(store.now_ms - wall_ms) <= CLOCK_SKEW_MS_MAX else wall_ms
         replies: list[Reply] = []
         reply_bytes, reply_bytes_max = 0, REPLY_BYTES_MAX + store.read_bytes
-        time_slice = TimeSlice()
+        time_slice = session.share.time_slice()
         for request, database in requests:
             if time_slice.is_over:
                 await time_slice.pause()
@@ -318,6 +320,7 @@ class Commands:
             reply_bytes += size_of(replies[-1])
             if reply_bytes > reply_bytes_max:
                 raise nokv.LimitError("exec_reply_bytes_max", reply_bytes_max, reply_bytes)
+            session.share.hold(Buffer.REPLIES, reply_bytes)
         return replies
 
     async def _execute_alone(self, session: SessionState, request: Request, database: Database) -> Reply:
@@ -344,18 +347,24 @@ class Commands:
         """Execute consecutive reads at one timestamp: with separate requests, a later read could return older data than
         an earlier one."""
         try:
-            store = await read_keys(self._db, *_keys_needed(requests))
+            store = await read_keys(self._db, session.share, *_keys_needed(requests))
         except (nokv.LimitError, nokv.UsageError):
             return None
         except nokv.NokvError as error:
-            return self._counted(requests, [error_reply(error)] * len(requests))
+            return self.counted(requests, [error_reply(error)] * len(requests))
         call = Call(store, session, session.database, self._cursors, self.now_ms())
-        replies = []
-        time_slice = TimeSlice()
+        replies, reply_bytes = [], 0
+        time_slice = session.share.time_slice()
         for request in requests:
             if time_slice.is_over:
                 await time_slice.pause()
-            replies.append(await _run(call, request, self._metrics))
+            reply = await _run(call, request, self._metrics)
+            if isinstance(reply, bytes) and request[0].upper() != b"GET":  # other replies refer to the values
+                try:
+                    session.share.hold(Buffer.REPLIES, reply_bytes := reply_bytes + len(reply))
+                except nokv.LimitError as error:
+                    reply = error_reply(error)
+            replies.append(reply)
         return replies
 
     async def _set_together(self, requests: Sequence[Request]) -> list[Reply] | None:
@@ -371,7 +380,7 @@ class Commands:
             return None
         except nokv.NokvError as error:
             reply = error_reply(error, can_repeat=True)
-        return self._counted(requests, [reply] * len(requests))
+        return self.counted(requests, [reply] * len(requests))
 
     async def _add_together(self, session: SessionState, requests: Sequence[Request]) -> list[Reply] | None:
         """Execute consecutive increments in one commit.
@@ -382,7 +391,7 @@ class Commands:
         try:
             steps = [strings.increment_of(request) for request in requests]
             if len({request[1] for request in requests}) == 1 and (min(steps) >= 0 or max(steps) <= 0):
-                return self._counted(requests, await self._add_sum(requests[0][1], steps))
+                return self.counted(requests, await self._add_sum(requests[0][1], steps))
             if len(requests) < COUNTERS_MIN:
                 return None
             queue = [(request, session.database) for request in requests]
@@ -392,7 +401,7 @@ class Commands:
         except nokv.NokvError as error:
             if error.outcome == "not_applied" and not isinstance(error, nokv.UnreachableError):
                 return None
-            return self._counted(requests, [error_reply(error)] * len(requests))
+            return self.counted(requests, [error_reply(error)] * len(requests))
         assert isinstance(replies, list)
         return replies
 
@@ -413,7 +422,7 @@ class Commands:
             return [last] * len(steps)
         return [last - total + added for added in accumulate(steps)]
 
-    def _counted(self, requests: Sequence[Request], replies: list[Reply]) -> list[Reply]:
+    def counted(self, requests: Sequence[Request], replies: list[Reply]) -> list[Reply]:
         """Count requests that were executed together, and return their replies."""
         for request in requests:
             self.count(request[0].upper())
@@ -478,6 +487,17 @@ def batching_of(request: Request) -> Batching:
     if command is None or not COMMAND_INFO[name].accepts(request):
         return Batching.NONE
     return Batching.NONE if command.batching is Batching.SETS and not strings.is_put(request) else command.batching
+
+
+def demand_of(requests: Iterable[Request], watched: Iterable[bytes] = ()) -> Demand:
+    """What known commands need from the cluster."""
+    found, only_reads, has_pages = set(watched), True, False
+    for request in requests:
+        name = request[0].upper()
+        found.update(request[COMMAND_INFO[name].key_words(request)])
+        only_reads &= COMMANDS[name].batching in (Batching.READS, Batching.LOCAL)
+        has_pages |= COMMANDS[name].has_pages
+    return Demand(found, only_reads, has_pages)
 
 
 _REPEATABLE: Final = frozenset({b"SETEX", b"PSETEX", b"MSET", b"FLUSHDB", b"FLUSHALL"})

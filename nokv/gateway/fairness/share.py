@@ -1,0 +1,223 @@
+"""What one connection uses of the gateway, and when its commands may start.
+
+A small command starts at once. A command is bulk work and waits for a turn if it is large, if its key is crowded, or if
+its user has many commands in progress while another user is active. Waiting never affects correctness: a command
+that runs out of time here was not sent.
+"""
+
+import asyncio
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Collection, Hashable
+from contextlib import suppress
+from enum import StrEnum
+from math import inf
+from time import monotonic
+from typing import Final, NamedTuple, TypeVar
+
+import nokv
+from nokv.gateway.fairness.key_queues import PATIENCE_S, KeyQueues, Lane
+from nokv.gateway.fairness.pools import EVERYBODY, Holding, Pool
+from nokv.gateway.fairness.turns import START_S, TimeSlice, Turns
+from nokv.gateway.fairness.window import WINDOW_KEYS, Window, too_many_commands
+
+BUFFER_BYTES_MAX: Final = 2 << 30
+"""Memory for the requests and replies of all connections."""
+OWN_BYTES: Final = 64 << 10
+"""Memory that each connection may use in addition, so that small commands are never refused."""
+REQUESTS_MAX: Final = 1024
+"""Requests in flight for all users. It is the default of the client's `max_inflight`."""
+COMMAND_REQUESTS_MAX: Final = 16
+"""A command counts as one request for each key, but as no more than this: the keys of a region share a request."""
+SMALL_KEYS_MAX: Final = 32
+"""Commands with more keys are large."""
+PAGE_KEYS: Final = 256
+"""Number of keys that are read together. Other connections wait while the gateway handles a page."""
+ACTIVE_S: Final = 1.0
+"""A user counts as active for this long after a command."""
+KEY_CROWD: Final = 8
+USER_CROWD: Final = 32
+"""A key or a user with more commands in progress is crowded."""
+KEY_COMMANDS_MAX: Final = 16
+"""Commands that the queue of a crowded key lets run together. More would wait in the node, ahead of other keys."""
+EXECUTION_S: Final = 0.25
+"""A command leaves a queue this long before its deadline. A write that starts later risks an unknown outcome."""
+TOO_MANY_CONNECTIONS: Final = "ERR max number of clients reached"
+
+T = TypeVar("T")
+
+
+class Buffer(StrEnum):
+    """The purposes for which a connection holds memory."""
+
+    RECEIVED = "bytes that are not yet a complete request"
+    REQUESTS = "requests that are being executed"
+    STATE = "names, watched values, and requests that wait for EXEC"
+    VALUES = "values and keys that the current command has read"
+    REPLIES = "replies that the current command has computed"
+
+
+class Demand(NamedTuple):
+    """What commands that are executed together need from the cluster."""
+
+    keys: Collection[bytes]
+    only_reads: bool
+    has_pages: bool = False
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the commands are bulk work by their size."""
+        return self.has_pages or len(self.keys) > SMALL_KEYS_MAX
+
+    @property
+    def weight(self) -> int:
+        """How much of a window the commands take. Reads have one page in the cluster at a time."""
+        if self.has_pages:
+            return WINDOW_KEYS
+        return WINDOW_KEYS // USER_CROWD + (min(PAGE_KEYS, len(self.keys)) if self.only_reads else len(self.keys))
+
+
+class Resources:
+    """What all connections share. The class is for one event loop only."""
+
+    def __init__(self, connections_max: int) -> None:
+        self.turns: Final = Turns()
+        self.connections: Final = Pool(connections_max)
+        self.memory: Final = Pool(BUFFER_BYTES_MAX)
+        self._requests: Final = Pool(REQUESTS_MAX)
+        self._request_queues: Final[defaultdict[str, asyncio.Lock]] = defaultdict(asyncio.Lock)
+        self._request_ended: Final = asyncio.Event()
+        self._key_commands: Final[Counter[Hashable]] = Counter()
+        """The commands that use a key or wait for it."""
+        self._key_queues: Final[KeyQueues[Lane]] = KeyQueues(KEY_COMMANDS_MAX)
+        self._user_commands: Final[Counter[Hashable]] = Counter()
+        """The commands of each user, except those that wait for a key."""
+        self._windows: Final[defaultdict[str, Window]] = defaultdict(Window)
+        self._last_user = EVERYBODY
+        self._user_changed_s = self._small_command_s = -inf
+
+    async def run(self, user: str, demand: Demand, left_s: float, execute: Callable[[], Awaitable[T]]) -> T:
+        """Call `execute` when the commands may start.
+
+        Raises:
+            BusyError: they could not start within `left_s`.
+        """
+        due_s = asyncio.get_running_loop().time() + left_s - EXECUTION_S
+        if user != self._last_user:
+            self._last_user, self._user_changed_s = user, monotonic()
+        try:
+            if demand.is_large:
+                return await self._run_for_user(user, demand, due_s, execute, is_bulk=True)
+            self._small_command_s = monotonic()
+            return await self._run_for_keys(user, demand, due_s, execute)
+        except nokv.BusyError:
+            # Commands that arrived together also fail together. Their errors must not delay commands that can succeed.
+            await self.turns.wait(f"errors of {user}", START_S)
+            raise
+
+    async def _run_for_keys(self, user: str, demand: Demand, due_s: float, execute: Callable[[], Awaitable[T]]) -> T:
+        # Commands share a queue only if the same causes delay them. A lock, for example, does not delay reads.
+        has_one_key = len(demand.keys) == 1
+        lanes = [(user, demand.only_reads, has_one_key, key) for key in demand.keys]
+        counts, crowded = self._key_commands, None
+        for lane in lanes:
+            counts[lane] = count = counts.get(lane, 0) + 1
+            if count > KEY_CROWD and count > counts[crowded]:
+                crowded = lane
+        try:
+            if crowded is None:
+                return await self._run_for_user(user, demand, due_s, execute, is_bulk=False)
+            wait_s = min(due_s - asyncio.get_running_loop().time(), inf if has_one_key else PATIENCE_S)
+            async with self._key_queues.at([crowded], wait_s) as is_reserved:
+                if has_one_key and not is_reserved:
+                    raise nokv.BusyError("too many commands wait for this key: this one was not executed")
+                return await self._run_for_user(user, demand, due_s, execute, is_bulk=True)
+        finally:
+            for lane in lanes:
+                _decrement(counts, lane)
+
+    async def _run_for_user(
+        self, user: str, demand: Demand, due_s: float, execute: Callable[[], Awaitable[T]], *, is_bulk: bool
+    ) -> T:
+        commands = self._user_commands
+        commands[user] = count = commands.get(user, 0) + 1
+        try:
+            is_crowded = count > USER_CROWD and monotonic() - self._user_changed_s < ACTIVE_S
+            if is_crowded or (
+                demand.is_large and monotonic() - max(self._small_command_s, self._user_changed_s) < ACTIVE_S
+            ):
+                async with self._windows[user].entered(demand.weight, due_s):
+                    return await self._start(user, demand, due_s, execute, is_bulk=True)
+            return await self._start(user, demand, due_s, execute, is_bulk=is_bulk)
+        finally:
+            _decrement(commands, user)
+
+    async def _start(
+        self, user: str, demand: Demand, due_s: float, execute: Callable[[], Awaitable[T]], *, is_bulk: bool
+    ) -> T:
+        requests = min(COMMAND_REQUESTS_MAX, len(demand.keys), self._requests.limit_of(user)) or 1
+        if self._request_queues[user].locked() or not self._requests.take(user, requests):
+            await self._wait_for_requests(user, requests, due_s)
+        try:
+            if not is_bulk:
+                return await self.turns.run_small(execute)
+            await self.turns.wait(user, START_S * requests)
+            return await execute()
+        finally:
+            self._requests.add(user, -requests)
+            self._request_ended.set()
+
+    async def _wait_for_requests(self, user: str, requests: int, due_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(due_s), self._request_queues[user]:
+                while not self._requests.take(user, requests):
+                    self._request_ended.clear()
+                    await self._request_ended.wait()
+                return
+        raise too_many_commands()
+
+
+def _decrement(counts: Counter[Hashable], name: Hashable) -> None:
+    if left := counts.pop(name) - 1:
+        counts[name] = left
+
+
+class Share:
+    """The resources of one connection. They count for the user who has last logged in on it."""
+
+    def __init__(self, resources: Resources) -> None:
+        self.resources: Final = resources
+        self.user = EVERYBODY
+        self._connection: Final = Holding(resources.connections)
+        self._memory: Final = Holding(resources.memory)
+        self._buffers: Final[dict[Buffer, int]] = {}
+
+    def assign(self, user: str) -> bool:
+        """Count the connection for this user. False: the user has too many connections."""
+        if not self._connection.change(user, 1):
+            return False
+        self.user = user
+        return True
+
+    def hold(self, buffer: Buffer, size_bytes: int) -> None:
+        """Record the current size of a buffer.
+
+        Raises:
+            LimitError: the buffer has grown beyond the user's share of the memory. The caller must drop it.
+        """
+        growth = size_bytes - self._buffers.get(buffer, 0)
+        if not growth:
+            return
+        shared_bytes = max(0, sum(self._buffers.values()) + growth - OWN_BYTES)
+        if shared_bytes != self._memory.amount and not self._memory.change(self.user, shared_bytes) and growth > 0:
+            pool = self.resources.memory
+            raise nokv.LimitError("user_buffer_bytes", pool.limit_of(self.user), pool.held.get(self.user, 0) + growth)
+        self._buffers[buffer] = size_bytes
+
+    def time_slice(self) -> TimeSlice:
+        """The first slice for a loop that may take long."""
+        return TimeSlice(self.resources.turns, self.user)
+
+    def close(self) -> None:
+        """Give everything back."""
+        self._connection.change(self.user, 0)
+        self._memory.change(self.user, 0)

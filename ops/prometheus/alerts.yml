@@ -1,0 +1,132 @@
+# Alerts for the nodes (job nokv) and Redis gateways (job nokv-redis). Add this file to `rule_files`.
+# severity critical: wake an operator. warning: it can wait until the morning.
+# Tests: promtool test rules ops/prometheus/tests.yml
+groups:
+  - name: nokv
+    rules:
+      - alert: NoKVNodeDown
+        expr: up{job="nokv"} == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Node {{ $labels.instance }} does not answer."
+          description: "Run `nokv-node status`. The loss of a further node may stop the cluster."
+      - alert: NoKVNodesMissing
+        expr: absent(up{job="nokv"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus knows no node, so the other alerts cannot fire."
+          description: "Check that the nodes exist, and that their job has the name nokv."
+      - alert: NoKVNodeUnreachable
+        expr: max without (worker) (nokv_peer_unreachable) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot connect to node {{ $labels.store }}."
+          description: "`nokv-node status` names the cause."
+      - alert: NoKVNodeSilent
+        expr: nokv_store_silence_seconds > 60
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} receives nothing from node {{ $labels.store }}."
+          description: "Check that node and the network."
+      - alert: NoKVProcessDown
+        expr: nokv_process_up == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A {{ $labels.role }} of {{ $labels.instance }} does not run, or hangs."
+          description: "Read the log of the node, and run `nokv-node debug stacks` on its machine."
+      - alert: NoKVProcessRestarts
+        expr: increase(nokv_process_restarts_total[15m]) > 2
+        labels: {severity: critical}
+        annotations:
+          summary: "A {{ $labels.role }} of {{ $labels.instance }} dies again and again."
+          description: "Read the log of the node, and check its memory."
+      - alert: NoKVNoLeader
+        expr: nokv_regions_without_leader > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Regions on {{ $labels.instance }} have no leader, so their keys may be unavailable."
+          description: "Run `nokv-node status`, and start the missing nodes."
+      - alert: NoKVRedundancyReduced
+        expr: nokv_survivable_losses < max_over_time(nokv_survivable_losses[1d])
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster survives fewer failures of a {{ $labels.level }} than before."
+          description: "`nokv-node status` names the missing replicas."
+      - alert: NoKVReplicaLags
+        expr: nokv_raft_lagging_followers > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps logs for a replica that does not catch up."
+          description: "`nokv-node status` names its node."
+      - alert: NoKVDiskAlmostFull
+        expr: min without (worker) (nokv_disk_free_bytes) < 2 ^ 30
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has less than 1 GiB free. It refuses writes below 256 MiB."
+          description: "Enlarge the disk, or free space (docs/operate/disk-space.md)."
+      - alert: NoKVDiskFillsUp
+        expr: min without (worker) (predict_linear(nokv_disk_free_bytes[6h], 24 * 3600)) < 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} will be full within a day."
+          description: "Enlarge the disk, or add nodes."
+      - alert: NoKVDiskSlow
+        expr: histogram_quantile(0.99, sum without (worker) (rate(nokv_wal_sync_duration_seconds_bucket[5m]))) > 0.1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes on {{ $labels.instance }} wait more than 100 ms for the disk."
+          description: "Run `nokv-node doctor --probe-disk` on its machine."
+      - alert: NoKVRequestsSlow
+        expr: |
+          sum without (worker) (rate(nokv_slow_requests_total[5m]))
+            > 1 + 0.05 * sum without (worker, op, outcome) (rate(nokv_requests_total[5m]))
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "More than 5 % of the requests on {{ $labels.instance }} take log.slow_ms or longer."
+          description: "`nokv-node top` shows the busy workers and keys."
+      - alert: NoKVLockHeld
+        expr: max without (worker) (nokv_oldest_lock_age_seconds) > 60
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A transaction on {{ $labels.instance }} does not end."
+          description: "`nokv-node top` lists the transactions."
+      - alert: NoKVSafePointHeld
+        expr: time() - (nokv_gc_safepoint_timestamp_seconds > 0) > 1800 # three times the default gc.lifetime_ms
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The safe point on {{ $labels.instance }} is held, so old versions pile up."
+          description: "`nokv-node status` names the holder, such as a stopped backup follower or an open snapshot."
+      - alert: NoKVWatchLags
+        expr: max without (worker) (nokv_watch_lag_seconds) > 300 # half of the default gc.lifetime_ms
+        labels: {severity: warning}
+        annotations:
+          summary: "A watch on {{ $labels.instance }} is about to lose its changes."
+          description: "Let the program take its changes faster, or raise gc.lifetime_ms."
+      - alert: NoKVGatewayDown
+        expr: up{job="nokv-redis"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The Redis gateway {{ $labels.instance }} does not answer."
+          description: "Read its log, and start it."
+      - alert: NoKVGatewayRefusesConnections
+        expr: rate(nokv_redis_connections_refused_total[2m]) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The Redis gateway {{ $labels.instance }} refuses connections."
+          description: "CLIENT LIST shows the users and hosts that have the connections."

@@ -1,0 +1,232 @@
+# promtool test rules ops/prometheus/tests.yml
+# The instance "bad" has the fault. The instance "good" is healthy, or recovers in time. Samples are a minute apart.
+rule_files: [alerts.yml, backup-alerts.yml]
+tests:
+  - name: NoKVNodeDown
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="bad", job="nokv"}', values: 0x10}
+      - {series: 'up{instance="good", job="nokv"}', values: 0x3 1x6}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVNodeDown", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVNodesMissing
+    interval: 1m
+    input_series:
+      - {series: 'up{job="nokv"}', values: 1x5 stale}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVNodesMissing", alertstate="firing"})
+        eval_time: 8m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="NoKVNodesMissing", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{}', value: 1}]
+  - name: NoKVNodeUnreachable
+    interval: 1m
+    input_series:
+      - {series: 'nokv_peer_unreachable{instance="bad"}', values: 1x10}
+      - {series: 'nokv_peer_unreachable{instance="good"}', values: 1x2 stale}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVNodeUnreachable", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVNodeSilent
+    interval: 1m
+    input_series:
+      - {series: 'nokv_store_silence_seconds{instance="bad"}', values: 0+60x10}
+      - {series: 'nokv_store_silence_seconds{instance="good"}', values: 0 60 120 1x7}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVNodeSilent", alertstate="firing"})
+        eval_time: 8m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVProcessDown
+    interval: 1m
+    input_series:
+      - {series: 'nokv_process_up{instance="bad"}', values: 0x5}
+      - {series: 'nokv_process_up{instance="good"}', values: 1 1 0 0 1}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVProcessDown", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVProcessRestarts
+    interval: 1m
+    input_series:
+      - {series: 'nokv_process_restarts_total{instance="bad"}', values: 0+1x10}
+      - {series: 'nokv_process_restarts_total{instance="good"}', values: 7x5 8x5}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVProcessRestarts", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVNoLeader
+    interval: 1m
+    input_series:
+      - {series: 'nokv_regions_without_leader{instance="bad"}', values: 2x5}
+      - {series: 'nokv_regions_without_leader{instance="good"}', values: 0 0 2 0}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVNoLeader", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVRedundancyReduced
+    interval: 1m
+    input_series:
+      - {series: 'nokv_survivable_losses{instance="bad"}', values: 1 0x40}
+      - {series: 'nokv_survivable_losses{instance="good"}', values: 0x41}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVRedundancyReduced", alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVReplicaLags
+    interval: 1m
+    input_series:
+      - {series: 'nokv_raft_lagging_followers{instance="bad"}', values: 1x70}
+      - {series: 'nokv_raft_lagging_followers{instance="good"}', values: 0x30 1x40}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVReplicaLags", alertstate="firing"})
+        eval_time: 65m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVDiskAlmostFull
+    interval: 1m
+    input_series:
+      - {series: 'nokv_disk_free_bytes{instance="bad"}', values: 9e8x5}
+      - {series: 'nokv_disk_free_bytes{instance="good"}', values: 2e9x5}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVDiskAlmostFull", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVDiskFillsUp
+    interval: 1m
+    input_series:
+      - {series: 'nokv_disk_free_bytes{instance="bad"}', values: 1e11-1e8x70}
+      - {series: 'nokv_disk_free_bytes{instance="good"}', values: 1e11-1e6x70}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVDiskFillsUp", alertstate="firing"})
+        eval_time: 65m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVDiskSlow
+    interval: 1m
+    input_series:
+      - {series: 'nokv_wal_sync_duration_seconds_bucket{instance="bad", le="0.05"}', values: 0+50x20}
+      - {series: 'nokv_wal_sync_duration_seconds_bucket{instance="good", le="0.05"}', values: 0+100x20}
+      - {series: 'nokv_wal_sync_duration_seconds_bucket{instance="bad", le="0.5"}', values: 0+100x20}
+      - {series: 'nokv_wal_sync_duration_seconds_bucket{instance="good", le="0.5"}', values: 0+100x20}
+      - {series: 'nokv_wal_sync_duration_seconds_bucket{instance="bad", le="+Inf"}', values: 0+100x20}
+      - {series: 'nokv_wal_sync_duration_seconds_bucket{instance="good", le="+Inf"}', values: 0+100x20}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVDiskSlow", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVRequestsSlow
+    interval: 1m
+    input_series:
+      - {series: 'nokv_slow_requests_total{instance="bad", worker="0"}', values: 0+600x15}
+      - {series: 'nokv_slow_requests_total{instance="good", worker="0"}', values: 0+120x15}
+      - {series: 'nokv_requests_total{instance="bad", worker="0", op="get", outcome="ok"}', values: 0+6000x15}
+      - {series: 'nokv_requests_total{instance="good", worker="0", op="get", outcome="ok"}', values: 0+6000x15}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVRequestsSlow", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVLockHeld
+    interval: 1m
+    input_series:
+      - {series: 'nokv_oldest_lock_age_seconds{instance="bad"}', values: 0+60x20}
+      - {series: 'nokv_oldest_lock_age_seconds{instance="good"}', values: 0+60x10 0x10}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVLockHeld", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVSafePointHeld
+    interval: 1m
+    input_series:
+      - {series: 'nokv_gc_safepoint_timestamp_seconds{instance="bad"}', values: 60x50}
+      - {series: 'nokv_gc_safepoint_timestamp_seconds{instance="good"}', values: 0x10 60+60x40}
+      - {series: 'nokv_gc_safepoint_timestamp_seconds{instance="new"}', values: 0x50}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVSafePointHeld", alertstate="firing"})
+        eval_time: 45m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVWatchLags
+    interval: 1m
+    input_series:
+      - {series: 'nokv_watch_lag_seconds{instance="bad"}', values: 5 400}
+      - {series: 'nokv_watch_lag_seconds{instance="good"}', values: 5 5}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVWatchLags", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVGatewayDown
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="bad", job="nokv-redis"}', values: 0x5}
+      - {series: 'up{instance="good", job="nokv-redis"}', values: 1 1 1 0}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVGatewayDown", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVGatewayRefusesConnections
+    interval: 1m
+    input_series:
+      - {series: 'nokv_redis_connections_refused_total{instance="bad"}', values: 0+5x10}
+      - {series: 'nokv_redis_connections_refused_total{instance="good"}', values: 0 5x9}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVGatewayRefusesConnections", alertstate="firing"})
+        eval_time: 8m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVBackupFollowerDown
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="bad", job="nokv-backup"}', values: 0x10}
+      - {series: 'up{instance="good", job="nokv-backup"}', values: 1x4 0x2}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVBackupFollowerDown", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVBackupFollowerMissing
+    interval: 1m
+    input_series:
+      - {series: 'up{job="nokv-backup"}', values: 1x5 stale}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVBackupFollowerMissing", alertstate="firing"})
+        eval_time: 8m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="NoKVBackupFollowerMissing", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{}', value: 1}]
+  - name: NoKVBackupFollowerRestarts
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="bad", job="nokv-backup"}', values: 1 0 1 0 1 0 1}
+      - {series: 'up{instance="good", job="nokv-backup"}', values: 1 0 1x4}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVBackupFollowerRestarts", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVBackupLags
+    interval: 1m
+    input_series:
+      - {series: 'nokv_backup_lag_seconds{instance="bad"}', values: 0+60x15}
+      - {series: 'nokv_backup_lag_seconds{instance="good"}', values: 0x8 90x6}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVBackupLags", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVBackupNotRestorable
+    interval: 1m
+    input_series:
+      - {series: 'nokv_backup_restorable{instance="bad"}', values: 0x130}
+      - {series: 'nokv_backup_restorable{instance="good"}', values: 0x60 1x70}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVBackupNotRestorable", alertstate="firing"})
+        eval_time: 125m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVBackupGap
+    interval: 1m
+    input_series:
+      - {series: 'nokv_backup_gaps_total{instance="bad"}', values: 0x65 1x5}
+      - {series: 'nokv_backup_gaps_total{instance="good"}', values: 1x70}
+      - {series: 'nokv_backup_gaps_total{instance="restarted"}', values: _x65 1x5}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVBackupGap", alertstate="firing"})
+        eval_time: 70m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}, {labels: '{instance="restarted"}', value: 1}]

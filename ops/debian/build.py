@@ -3,8 +3,8 @@
     python ops/debian/build.py DIRECTORY      writes nokv_VERSION_ARCH.deb
 
 Contents: /usr/bin/{nokv,nokv-node}; /usr/lib/nokv/site with NoKV and its dependencies as installed in this environment;
-a systemd unit, which is disabled; /etc/nokv/nokv.toml as a conffile; manual pages and completions. The unit creates
-/var/lib/nokv for the data.
+systemd units for a node and a backup, which are disabled; their settings in /etc/nokv as conffiles; manual pages and
+completions. The unit of the node creates /var/lib/nokv for the data.
 
 The dependencies are included because those of Debian are older than pyproject.toml requires. They are compiled for one
 minor version of Python, so the package depends on this version.
@@ -73,7 +73,8 @@ PRERM: Final = """\
 set -e
 # The unit drains the node: leaders move first. An upgrade is followed by the restart that the operator chooses.
 if [ "$1" = remove ] && [ -d /run/systemd/system ]; then
-    systemctl --system stop nokv.service >/dev/null || true
+    systemctl --system stop nokv-backup-prune.timer nokv-backup-prune.service nokv-backup.service nokv.service \\
+        >/dev/null || true
 fi
 """
 POSTRM: Final = """\
@@ -122,14 +123,16 @@ def add_code(stage: Path) -> None:
 
 
 def needed(name: str) -> Iterator[metadata.Distribution]:
-    """The dependencies of `name` without extras, and their dependencies, sorted by name."""
+    """The dependencies of `name` with its extra s3, and their dependencies, sorted by name."""
     found: dict[str, metadata.Distribution] = {}
     waiting = [name]
     while waiting:
-        for line in metadata.distribution(waiting.pop()).requires or ():
+        current = waiting.pop()
+        extra = "s3" if current == name else ""
+        for line in metadata.distribution(current).requires or ():
             wanted = Requirement(line)
             key = wanted.name.lower().replace("_", "-")
-            if key in found or (wanted.marker is not None and not wanted.marker.evaluate({"extra": ""})):
+            if key in found or (wanted.marker is not None and not wanted.marker.evaluate({"extra": extra})):
                 continue
             found[key] = metadata.distribution(wanted.name)
             waiting.append(wanted.name)
@@ -144,10 +147,13 @@ def add_programs(stage: Path) -> None:
 
 
 def add_service(stage: Path) -> None:
-    """Add the systemd unit and its settings."""
-    unit = (ROOT / "ops/systemd/nokv.service").read_text()
-    write(stage / "usr/lib/systemd/system/nokv.service", unit)
-    write(stage / "usr/lib/sysusers.d/nokv.conf", 'u nokv - "NoKV" /var/lib/nokv\n')
+    """Add the systemd units and their settings."""
+    for pattern in ("*.service", "*.timer"):
+        for unit in (ROOT / "ops/systemd").glob(pattern):
+            write(stage / "usr/lib/systemd/system" / unit.name, unit.read_text())
+    users = 'u nokv - "NoKV" /var/lib/nokv\nu nokv-backup - "NoKV backup" /var/lib/nokv-backup\n'
+    write(stage / "usr/lib/sysusers.d/nokv.conf", users)
+    write(stage / "etc/nokv/backup.env", (ROOT / "ops/systemd/backup.env").read_text(), mode=0o600)
     write(stage / "etc/nokv/nokv.toml", (ROOT / "ops/systemd/nokv.toml").read_text())
 
 
@@ -184,7 +190,7 @@ def add_control(stage: Path) -> None:
     )
     directory = stage / "DEBIAN"
     write(directory / "control", control)
-    write(directory / "conffiles", "/etc/nokv/nokv.toml\n")
+    write(directory / "conffiles", "/etc/nokv/nokv.toml\n/etc/nokv/backup.env\n")
     for name, script in (("postinst", POSTINST), ("prerm", PRERM), ("postrm", POSTRM)):
         write(directory / name, script, mode=0o755)
     for path in (stage, *(found for found in stage.rglob("*") if found.is_dir() and not found.is_symlink())):

@@ -26,7 +26,7 @@ CALLS = {
 NOT_RESTRICTIONS = {
     *("Type", "NotifyAccess", "TimeoutStartSec", "WatchdogSec", "OOMPolicy", "ExecStart", "ExecReload", "Restart"),
     *("RestartSec", "RestartPreventExitStatus", "KillMode", "TimeoutStopSec", "StateDirectory", "StateDirectoryMode"),
-    *("RuntimeDirectory", "RuntimeDirectoryMode", "ConfigurationDirectory", "User"),
+    *("RuntimeDirectory", "RuntimeDirectoryMode", "ConfigurationDirectory", "User", "Environment", "EnvironmentFile"),
 }
 LOAD, EQUAL, ANY_BIT, RETURN, ALLOW, ERRNO = 0x20, 0x15, 0x45, 0x06, 0x7FFF0000, 0x50000
 PR_SET_SECCOMP, PR_CAPBSET_DROP, PR_SET_NO_NEW_PRIVS = 22, 24, 38

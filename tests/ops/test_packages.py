@@ -21,6 +21,7 @@ WANTED = """
 ./usr/lib/nokv/site/nokv/status/web/index.html ./usr/lib/nokv/site/msgspec/__init__.py
 ./usr/lib/systemd/system/nokv.service ./etc/nokv/nokv.toml ./usr/share/man/man1/nokv.1.gz
 ./usr/share/man/man1/nokv-node.1.gz ./usr/share/doc/nokv/copyright ./usr/share/bash-completion/completions/nokv-node
+./usr/lib/systemd/system/nokv-backup.service ./usr/lib/systemd/system/nokv-backup-prune.timer
 """
 
 
@@ -97,13 +98,14 @@ def test_the_debian_package_is_complete_and_runs(tmp_path: Path) -> None:
     assert [name for name in listed if "__pycache__" in name or "/site/pytest" in name] == []
     assert all(line.split()[1] == "root/root" for line in listed.values())
     assert listed["./usr/bin/nokv-node"].startswith("-rwxr-xr-x")
+    assert listed["./etc/nokv/backup.env"].startswith("-rw-------")
     control = run("dpkg-deb", "-f", package)
     assert f"Depends: python{sys.version_info.major}.{sys.version_info.minor}\n" in control
     version = run("dpkg-deb", "-f", package, "Version").strip()
     run("dpkg", "--compare-versions", version, "le", Version(nokv.__version__).base_version)
     assert package.name.startswith(f"nokv_{version}_")
     run("dpkg-deb", "-e", package, tmp_path / "control")
-    assert (tmp_path / "control/conffiles").read_text() == "/etc/nokv/nokv.toml\n"
+    assert (tmp_path / "control/conffiles").read_text() == "/etc/nokv/nokv.toml\n/etc/nokv/backup.env\n"
     for name in ("postinst", "prerm", "postrm"):
         run("sh", "-n", tmp_path / "control" / name)
 

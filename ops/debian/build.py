@@ -124,19 +124,16 @@ def add_code(stage: Path) -> None:
 
 def needed(name: str) -> Iterator[metadata.Distribution]:
     """The dependencies of `name` with its extra s3, and their dependencies, sorted by name."""
-    found: dict[str, metadata.Distribution] = {}
-    waiting = [name]
+    found: set[tuple[str, str]] = set()
+    waiting = [(name, "s3")]
     while waiting:
-        current = waiting.pop()
-        extra = "s3" if current == name else ""
-        for line in metadata.distribution(current).requires or ():
-            wanted = Requirement(line)
-            key = wanted.name.lower().replace("_", "-")
-            if key in found or (wanted.marker is not None and not wanted.marker.evaluate({"extra": extra})):
-                continue
-            found[key] = metadata.distribution(wanted.name)
-            waiting.append(wanted.name)
-    yield from (found[key] for key in sorted(found))
+        current, extra = waiting.pop()
+        for wanted in map(Requirement, metadata.distribution(current).requires or ()):
+            if wanted.marker is None or wanted.marker.evaluate({"extra": extra}):
+                new = {(wanted.name.lower().replace("_", "-"), one) for one in wanted.extras or ("",)} - found
+                found |= new
+                waiting += new
+    yield from map(metadata.distribution, sorted({key for key, _extra in found} - {name}))
 
 
 def add_programs(stage: Path) -> None:

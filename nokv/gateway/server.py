@@ -157,6 +157,8 @@ class Connection(asyncio.Protocol):
         self._changed: Final = asyncio.Event()
         """Set when bytes have arrived, when the client has closed the connection, and when it has read replies."""
         self._time_slice = share.time_slice()
+        self._has_received = False
+        """Whether bytes have arrived since the last requests were taken."""
         self._is_closed = False
         self._is_lost = False
         self._is_reading = True
@@ -180,6 +182,7 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Keep received bytes for the task."""
         self._requests.feed(data)
+        self._has_received = True
         self._timer.received()
         self._changed.set()
         try:
@@ -232,31 +235,32 @@ class Connection(asyncio.Protocol):
 
     async def _serve(self) -> None:
         while not self._session.is_closing:
-            self._changed.clear()
-            had_requests = await self._answer_batch()
+            has_more = await self._answer_batch()
             self._share.hold(Buffer.REQUESTS, 0)
             patience_s = self._patience_s()
-            if not had_requests and not self._session.is_closing:
+            if has_more or self._session.is_closing:
+                continue
+            if not self._has_received:
                 if self._is_closed:
                     return
+                self._changed.clear()
                 await asyncio.wait_for(self._changed.wait(), patience_s)
-                self._time_slice = self._share.time_slice()
+            self._time_slice = self._share.time_slice()
 
     async def _answer_batch(self) -> bool:
-        """Answer the next complete requests. Returns whether there were any."""
+        """Answer the next complete requests. Returns whether the bytes that were received with them have more."""
         batch, fault = await self._take()
-        has_more = self._requests.pending_bytes > 0
+        self._has_received = False
+        has_more = bool(batch and self._requests.pending_bytes)
         if batch:
             async for replies in self._session.answer(batch):
                 await self._send(replies)
                 self._share.hold(Buffer.VALUES, 0)
                 self._share.hold(Buffer.REPLIES, 0)
                 self._share.hold(Buffer.STATE, self._session.state_bytes)
-            if not has_more:  # further requests have arrived while other connections could run
-                self._time_slice = self._share.time_slice()
         if fault and not self._session.is_closing:
             self._refuse(f"ERR Protocol error: {fault}")
-        return bool(batch)
+        return has_more
 
     def _refuse(self, error: str) -> None:
         """Send the last reply of the connection."""

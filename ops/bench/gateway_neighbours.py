@@ -11,7 +11,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from typing import Final, NamedTuple
@@ -125,9 +125,10 @@ def gateway(url: str) -> Iterator[int]:
 def durations_ms(web: redis.Redis, seconds: float) -> tuple[list[float], list[float]]:
     """The durations of GET and of SET."""
     found: tuple[list[float], list[float]] = [], []
+    calls: list[Callable[[], object]] = [lambda: web.get("web"), lambda: web.set("web", "1")]
     end_s = time.monotonic() + seconds
     while time.monotonic() < end_s:
-        for times_ms, call in zip(found, (lambda: web.get("web"), lambda: web.set("web", "1")), strict=True):
+        for times_ms, call in zip(found, calls, strict=True):
             began_s = time.perf_counter()
             call()
             times_ms.append((time.perf_counter() - began_s) * 1000)

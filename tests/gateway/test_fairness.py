@@ -28,6 +28,11 @@ ROLES = Role("batch", write=(b"",)), Role("web", write=(b"",))
 HOT = Demand([b"hot"], only_reads=False)
 
 
+@pytest.fixture(autouse=True)
+def _others_stay_active(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(share, "ACTIVE_S", 600)
+
+
 @pytest.fixture
 async def users() -> Users:
     made = Users(lambda: 0.0)
@@ -80,6 +85,13 @@ async def test_commands_that_wait_for_a_key_delay_no_other_key_user_or_read() ->
     assert await resources.run("batch", HOT, 0, done)
 
 
+async def test_the_only_active_key_is_not_slowed_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(share, "ACTIVE_S", 0)
+    resources = Resources(1)
+    async with hanging(resources, [HOT] * 200, 200):
+        assert await resources.run("batch", HOT, 0, done)
+
+
 async def test_a_user_cannot_take_all_requests_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(share, "REQUESTS_MAX", 20)
     resources = Resources(1)
@@ -93,7 +105,6 @@ async def test_a_user_cannot_take_all_requests_in_flight(monkeypatch: pytest.Mon
 async def test_large_commands_of_a_user_wait_for_each_other_unless_they_are_stalled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(share, "ACTIVE_S", 600)
     resources, large = Resources(1), Demand([b"%d" % at for at in range(600)], only_reads=False)
     await resources.run("web", HOT, 0, done)
     for stalled_s, running in ((600, 1), (0, 3)):

@@ -8,6 +8,7 @@ from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, expire_conditions
 from nokv.gateway.call import Call, Request
 from nokv.gateway.databases import copy_options
 from nokv.gateway.fairness.share import Buffer
+from nokv.gateway.fairness.window import WINDOW_KEYS
 from nokv.gateway.patterns import literal_prefix, pattern_of
 from nokv.gateway.resp import OBJECT_BYTES, OK, Reply, Status
 from nokv.gateway.transaction import RedisTransaction
@@ -215,7 +216,7 @@ async def _keys_of(
         if isinstance(call.store, RedisTransaction):
             found = call.store.scan(first, end, limit=left)
         else:
-            pairs = call.store.scan(first, end, limit=left, keys_only=True, page=SCAN_KEYS_MIN + 1)
+            pairs = call.store.scan(first, end, limit=left, keys_only=True, page=WINDOW_KEYS)
             found = (pair.key async for pair in pairs)
         async for key in found:
             count += 1

@@ -6,8 +6,8 @@ that runs out of time here was not sent.
 """
 
 import asyncio
-from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Hashable
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from enum import StrEnum
 from math import inf
@@ -33,10 +33,12 @@ SMALL_KEYS_MAX: Final = 32
 PAGE_KEYS: Final = 256
 """Number of keys that are read together. Other connections wait while the gateway handles a page."""
 ACTIVE_S: Final = 1.0
-"""A user counts as active for this long after a command."""
+"""A user or a key counts as active for this long after a command."""
 KEY_CROWD: Final = 8
 USER_CROWD: Final = 32
 """A key or a user with more commands in progress is crowded."""
+ONLY_KEY_CROWD: Final = 256
+"""Replaces KEY_CROWD while no other key is active. Commands that start together can share a request."""
 KEY_COMMANDS_MAX: Final = 16
 """Commands that the queue of a crowded key lets run together. More would wait in the node, ahead of other keys."""
 EXECUTION_S: Final = 0.25
@@ -86,14 +88,15 @@ class Resources:
         self._requests: Final = Pool(REQUESTS_MAX)
         self._request_queues: Final[defaultdict[str, asyncio.Lock]] = defaultdict(asyncio.Lock)
         self._request_ended: Final = asyncio.Event()
-        self._key_commands: Final[Counter[Hashable]] = Counter()
+        self._key_commands: Final[dict[Lane, int]] = {}
         """The commands that use a key or wait for it."""
         self._key_queues: Final[KeyQueues[Lane]] = KeyQueues(KEY_COMMANDS_MAX)
-        self._user_commands: Final[Counter[Hashable]] = Counter()
+        self._user_commands: Final[defaultdict[str, int]] = defaultdict(int)
         """The commands of each user, except those that wait for a key."""
         self._windows: Final[defaultdict[str, Window]] = defaultdict(Window)
         self._last_user = EVERYBODY
-        self._user_changed_s = self._small_command_s = -inf
+        self._last_lanes: list[Lane] = []
+        self._lanes_changed_s = self._user_changed_s = self._small_command_s = -inf
 
     async def run(self, user: str, demand: Demand, left_s: float, execute: Callable[[], Awaitable[T]]) -> T:
         """Call `execute` when the commands may start.
@@ -101,60 +104,66 @@ class Resources:
         Raises:
             BusyError: they could not start within `left_s`.
         """
-        due_s = asyncio.get_running_loop().time() + left_s - EXECUTION_S
+        now_s = monotonic()
         if user != self._last_user:
-            self._last_user, self._user_changed_s = user, monotonic()
+            self._last_user, self._user_changed_s = user, now_s
+        due_s = now_s + left_s - EXECUTION_S
+        lanes: list[Lane] = []
+        if not (is_large := demand.is_large):
+            # Commands share a queue only if the same causes delay them. A lock, for example, does not delay reads.
+            lanes = [(user, demand.only_reads, len(demand.keys) == 1, key) for key in demand.keys]
+            self._small_command_s = now_s
+        crowded = self._enter_lanes(lanes, now_s)
         try:
-            if demand.is_large:
+            if crowded is None:
+                return await self._run_for_user(user, demand, due_s, execute, is_bulk=is_large)
+            wait_s = min(due_s - now_s, inf if len(lanes) == 1 else PATIENCE_S)
+            async with self._key_queues.at([crowded], wait_s) as is_reserved:
+                if len(lanes) == 1 and not is_reserved:
+                    raise nokv.BusyError("too many commands wait for this key: this one was not executed")
                 return await self._run_for_user(user, demand, due_s, execute, is_bulk=True)
-            self._small_command_s = monotonic()
-            return await self._run_for_keys(user, demand, due_s, execute)
         except nokv.BusyError:
             # Commands that arrived together also fail together. Their errors must not delay commands that can succeed.
             await self.turns.wait(f"errors of {user}", START_S)
             raise
-
-    async def _run_for_keys(self, user: str, demand: Demand, due_s: float, execute: Callable[[], Awaitable[T]]) -> T:
-        # Commands share a queue only if the same causes delay them. A lock, for example, does not delay reads.
-        has_one_key = len(demand.keys) == 1
-        lanes = [(user, demand.only_reads, has_one_key, key) for key in demand.keys]
-        counts, crowded = self._key_commands, None
-        for lane in lanes:
-            counts[lane] = count = counts.get(lane, 0) + 1
-            if count > KEY_CROWD and count > counts[crowded]:
-                crowded = lane
-        try:
-            if crowded is None:
-                return await self._run_for_user(user, demand, due_s, execute, is_bulk=False)
-            wait_s = min(due_s - asyncio.get_running_loop().time(), inf if has_one_key else PATIENCE_S)
-            async with self._key_queues.at([crowded], wait_s) as is_reserved:
-                if has_one_key and not is_reserved:
-                    raise nokv.BusyError("too many commands wait for this key: this one was not executed")
-                return await self._run_for_user(user, demand, due_s, execute, is_bulk=True)
         finally:
             for lane in lanes:
-                _decrement(counts, lane)
+                if left := self._key_commands.pop(lane) - 1:
+                    self._key_commands[lane] = left
+
+    def _enter_lanes(self, lanes: list[Lane], now_s: float) -> Lane | None:
+        """Count a command in its lanes. Returns the fullest lane if it is crowded."""
+        if lanes != self._last_lanes:
+            self._last_lanes, self._lanes_changed_s = lanes, now_s
+        crowded, most = None, KEY_CROWD if now_s - self._lanes_changed_s < ACTIVE_S else ONLY_KEY_CROWD
+        for lane in lanes:
+            self._key_commands[lane] = count = self._key_commands.get(lane, 0) + 1
+            if count > most:
+                crowded, most = lane, count
+        return crowded
 
     async def _run_for_user(
         self, user: str, demand: Demand, due_s: float, execute: Callable[[], Awaitable[T]], *, is_bulk: bool
     ) -> T:
-        commands = self._user_commands
-        commands[user] = count = commands.get(user, 0) + 1
+        self._user_commands[user] += 1
         try:
-            is_crowded = count > USER_CROWD and monotonic() - self._user_changed_s < ACTIVE_S
-            if is_crowded or (
-                demand.is_large and monotonic() - max(self._small_command_s, self._user_changed_s) < ACTIVE_S
-            ):
-                async with self._windows[user].entered(demand.weight, due_s):
-                    return await self._start(user, demand, due_s, execute, is_bulk=True)
-            return await self._start(user, demand, due_s, execute, is_bulk=is_bulk)
+            if is_bulk and demand.is_large:
+                delays_others = monotonic() - max(self._small_command_s, self._user_changed_s) < ACTIVE_S
+            else:
+                delays_others = self._user_commands[user] > USER_CROWD and monotonic() - self._user_changed_s < ACTIVE_S
+            if not delays_others:
+                return await self._start(user, demand, due_s, execute, is_bulk=is_bulk)
+            async with self._windows[user].entered(demand.weight, due_s - monotonic()):
+                return await self._start(user, demand, due_s, execute, is_bulk=True)
         finally:
-            _decrement(commands, user)
+            self._user_commands[user] -= 1
 
     async def _start(
         self, user: str, demand: Demand, due_s: float, execute: Callable[[], Awaitable[T]], *, is_bulk: bool
     ) -> T:
-        requests = min(COMMAND_REQUESTS_MAX, len(demand.keys), self._requests.limit_of(user)) or 1
+        requests = len(demand.keys) or 1
+        if requests > 1:
+            requests = min(COMMAND_REQUESTS_MAX, requests, self._requests.limit_of(user)) or 1
         if self._request_queues[user].locked() or not self._requests.take(user, requests):
             await self._wait_for_requests(user, requests, due_s)
         try:
@@ -168,17 +177,12 @@ class Resources:
 
     async def _wait_for_requests(self, user: str, requests: int, due_s: float) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(due_s), self._request_queues[user]:
+            async with asyncio.timeout(due_s - monotonic()), self._request_queues[user]:
                 while not self._requests.take(user, requests):
                     self._request_ended.clear()
                     await self._request_ended.wait()
                 return
         raise too_many_commands()
-
-
-def _decrement(counts: Counter[Hashable], name: Hashable) -> None:
-    if left := counts.pop(name) - 1:
-        counts[name] = left
 
 
 class Share:
@@ -190,6 +194,7 @@ class Share:
         self._connection: Final = Holding(resources.connections)
         self._memory: Final = Holding(resources.memory)
         self._buffers: Final[dict[Buffer, int]] = {}
+        self._bytes = 0
 
     def assign(self, user: str) -> bool:
         """Count the connection for this user. False: the user has too many connections."""
@@ -207,11 +212,16 @@ class Share:
         growth = size_bytes - self._buffers.get(buffer, 0)
         if not growth:
             return
-        shared_bytes = max(0, sum(self._buffers.values()) + growth - OWN_BYTES)
-        if shared_bytes != self._memory.amount and not self._memory.change(self.user, shared_bytes) and growth > 0:
+        shared_bytes = self._bytes + growth - OWN_BYTES
+        if (
+            (shared_bytes > 0 or self._memory.amount)
+            and not self._memory.change(self.user, max(0, shared_bytes))
+            and growth > 0
+        ):
             pool = self.resources.memory
             raise nokv.LimitError("user_buffer_bytes", pool.limit_of(self.user), pool.held.get(self.user, 0) + growth)
         self._buffers[buffer] = size_bytes
+        self._bytes += growth
 
     def time_slice(self) -> TimeSlice:
         """The first slice for a loop that may take long."""

@@ -24,14 +24,14 @@ class Window:
         self._changed: Final = asyncio.Event()
 
     @asynccontextmanager
-    async def entered(self, keys: int, due_s: float) -> AsyncIterator[None]:
+    async def entered(self, keys: int, wait_s: float) -> AsyncIterator[None]:
         """Count a command with this number of keys during the `with` block.
 
         Raises:
-            BusyError: the window was full until `due_s`, by the clock of the event loop.
+            BusyError: the window was full for `wait_s` seconds.
         """
         try:
-            async with asyncio.timeout_at(due_s), self._queue:
+            async with asyncio.timeout(wait_s), self._queue:
                 while self._keys >= WINDOW_KEYS:
                     self._changed.clear()
                     await self._changed.wait()

@@ -209,6 +209,7 @@ class Share:
         Raises:
             LimitError: the buffer has grown beyond the user's share of the memory. The caller must drop it.
         """
+        size_bytes -= size_bytes % 1024  # so small commands change nothing
         growth = size_bytes - self._buffers.get(buffer, 0)
         if not growth:
             return

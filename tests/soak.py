@@ -4,7 +4,7 @@ the same seeds, so that only the commit itself can cause a failure. New seeds fi
 - One lane runs real processes, and the other lanes run simulations and random tests.
 - Each lane alternates between kinds of tests, so that a short run does some of each.
 - A rolling upgrade from the last release, each other Python and the oldest dependencies are tested once. Each of these
-  runs is skipped if its version is not available.
+  runs is skipped if its version is not available. So is the backup to S3, without the program `weed` of SeaweedFS.
 - No command starts after the time of the run is over.
 - A failure prints the command that repeats it.
 """
@@ -179,6 +179,11 @@ def upgrade(_rng: Random) -> Iterator[Command]:
     yield *CLUSTER_TESTS, "upgrade"
 
 
+def object_storage(rng: Random) -> Iterator[Command]:
+    """Restore 20 random moments from an S3 server, after the follower and the server were killed."""
+    yield *CLUSTER_TESTS, "point-in-time", "--s3", "--seconds=60", "--kills=1", f"--seed={rng.randrange(SEED_MAX)}"
+
+
 def long_computations(rng: Random) -> Iterator[Command]:
     """Run each test without real processes that is marked `soak` once."""
     files = tests_marked("soak and not processes")
@@ -232,6 +237,7 @@ COMPUTING: Mapping[str, Kind] = {
 }
 WITH_PROCESSES: Mapping[str, Kind] = {
     "upgrade": upgrade,
+    "object storage": object_storage,
     "chaos": chaos,
     "long tests": long_tests,
     "other versions": other_versions,

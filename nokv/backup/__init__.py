@@ -1,9 +1,9 @@
 """Backups: the keys and values of a cluster at one timestamp, in files with checksums.
 
-A backup is a directory::
+A backup is a directory, on a disk or in an object store, and may be encrypted (locations/)::
 
     backup.json        cluster, timestamp, list of parts, and the parent of an incremental backup (index.py)
-    cluster.json       whether the cluster had access rights, and its settings (setup.py)
+    cluster.json       the settings of the cluster, and on request its users and roles (setup.py)
     part-00001.nkb     one key range in key order, in blocks with checksums (blocks.py)
     part-00002.nkb     ...
 

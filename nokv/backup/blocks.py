@@ -23,6 +23,8 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 from google_crc32c import extend
 
+from nokv.backup.errors import BackupDamagedError
+
 MAGIC: Final = b"NOKVBAK\n"
 FORMAT: Final = 1
 COMPRESSION_LEVEL: Final = 1
@@ -48,10 +50,6 @@ END_BYTES: Final = _END.size
 
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(list[tuple[bytes, bytes | None, int]])
-
-
-class BackupDamagedError(Exception):
-    """The backup is damaged. The text names file and position."""
 
 
 def in_blocks(changes: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 import nokv
-from nokv.backup.blocks import BackupDamagedError
+from nokv.backup.errors import BackupDamagedError
 from nokv.backup.index import BackupIndex
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.stats import WALL_OFF_MS_MAX

@@ -6,18 +6,18 @@ the same number of blocks of its parents.
 """
 
 import asyncio
-import os
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
 import nokv
 from nokv.backup.blocks import Change
 from nokv.backup.clocks import ClusterTime, cluster_time
-from nokv.backup.files import Chain, Directory, PartWriter, chain, state_in
+from nokv.backup.errors import BackupRefusedError
+from nokv.backup.files import Chain, Directory, PartWriter, chain, state_in, verify_chain
 from nokv.backup.index import (
     CHAIN_MAX,
     CONTINUOUS_FORMAT,
@@ -29,6 +29,8 @@ from nokv.backup.index import (
     parts_of,
     ranges_in,
 )
+from nokv.backup.locations.local import located
+from nokv.backup.locations.location import Location
 from nokv.backup.selection import ALL, Selection, Warn, first_key_in
 from nokv.backup.setup import Setup, setup_of
 from nokv.client.routing.key_range import successor
@@ -38,21 +40,29 @@ PAGE: Final = 1_000
 BLOCK_BYTES: Final = 4 << 20
 """Maximum size of a block, which limits the memory for values of a megabyte."""
 
+T = TypeVar("T")
 Progress = Callable[[str, int, int], None]
 """Receives the file name of a part, the number of changes written, and the bytes read from the cluster."""
 
 
-class BackupRefusedError(Exception):
-    """The backup cannot be made as requested. The text says why and what to do."""
+async def in_thread(work: Callable[..., T], *arguments: object) -> T:
+    """Use the storage without blocking the event loop. A cancelled call waits, so that no write outlives a lock."""
+    running = asyncio.get_running_loop().run_in_executor(None, work, *arguments)
+    try:
+        return await asyncio.shield(running)
+    except asyncio.CancelledError:
+        await asyncio.gather(running, return_exceptions=True)
+        raise
 
 
 async def back_up(
     db: "nokv.AsyncClient",
-    path: Path,
+    path: Path | Location,
     *,
-    since: Path | None = None,
+    since: Path | Location | None = None,
     at: ClusterTime | None = None,
     selection: Selection = ALL,
+    with_users: bool = False,
     jobs: int = 4,
     progress: Progress | None = None,
     warn: Warn = lambda _text: None,
@@ -63,6 +73,7 @@ async def back_up(
         since: an earlier backup of this cluster; only the differences to it are stored.
         at: the moment of a new backup, by default now.
         selection: the keys to back up.
+        with_users: also store all users and roles.
         jobs: number of ranges read at once.
         warn: is called before a new backup begins if the selection is implausible.
 
@@ -78,12 +89,14 @@ async def back_up(
     if since is not None and (earlier := Directory(since).read_index()) and earlier.format == CONTINUOUS_FORMAT:
         raise BackupRefusedError(f"{since} is a continuous backup, which pruning changes: give an ordinary backup")
     # resolve links: `latest` will soon point to another backup
-    parents = chain(Directory(since.resolve())) if since is not None else []
+    parents = chain(Directory(located(since).resolve())) if since is not None else []
     if len(parents) >= CHAIN_MAX:
         raise BackupRefusedError(f"--since ends a chain of {CHAIN_MAX} backups, the limit: make a full backup")
-    setup = await setup_of(db)
+    if parents and parents[-1][0].path.plain is None:  # downloads would block the event loop later
+        await asyncio.to_thread(verify_chain, parents, keep=True)
+    setup = await setup_of(db, with_users=with_users)
     index = await _index(db, directory, setup, parents, at, selection, warn)
-    setup.write(path)
+    await in_thread(setup.write, directory.path)
     indexes = asyncio.Lock()
     queue = [part for part in index.parts if not part.done]
     queue.reverse()
@@ -98,8 +111,7 @@ async def back_up(
             while queue:
                 part = await _dump_part(snapshot, directory, queue.pop(), parents=parents, report=report)
                 async with indexes:
-                    index = index.with_part(part)
-                    directory.write_index(index)
+                    index = await in_thread(directory.add_part, index, part)
 
         async with asyncio.TaskGroup() as group:
             for _ in range(min(jobs, len(queue))):
@@ -127,21 +139,23 @@ async def _index(
             raise BackupRefusedError(f"{base_dir.path} is a backup of cluster {base.cluster_id}, not {cluster_id}")
         if not keys.is_everything and base.ranges != ranges:
             raise BackupRefusedError(f"{base_dir.path} has other keys: give the same --prefix and --table as then")
-        parent = Parent(os.path.relpath(base_dir.path, directory.path.resolve()), base.ts)
-    index = directory.read_index()
+        if (relative := base_dir.path.relative_to(directory.path)) is None:
+            raise BackupRefusedError(f"{base_dir.path} is in another storage: keep an increment beside its parent")
+        parent = Parent(relative, base.ts)
+    index = await in_thread(directory.read_index)
     if index is None:
-        if directory.has_other_files():
+        if await in_thread(directory.has_other_files):
             raise BackupRefusedError(f"{directory.path} is not empty and holds no backup: choose an empty directory")
         # A user without the right to read the keys must not leave a begun backup, which only these keys can continue.
         for wanted in ranges:
             await first_key_in(db, wanted)
         await selection.check("the cluster", partial(first_key_in, db), warn)
-        setup.make_directory(directory.path)
+        await in_thread(setup.make_directory, directory.path)
         regions = [route.region for route in await db.cluster.regions()]
         now = at or await cluster_time(db)
         number = FORMAT if keys.is_everything else PARTIAL_FORMAT
         index = BackupIndex(number, cluster_id, now.ts, now.made, nokv.__version__, parts_of(regions, keys), parent)
-        directory.write_index(index)
+        index = await in_thread(directory.begin, index)
     if index.format == CONTINUOUS_FORMAT:
         raise BackupRefusedError(f"{directory.path} has a continuous backup: give --follow, or another directory")
     if index.cluster_id != cluster_id:
@@ -186,7 +200,7 @@ async def _dump_part(
                     block, block_bytes = [], 0
                     report(part.file, writer.changes, seen_bytes)
         writer.add(block)
-        finished = await asyncio.to_thread(writer.finish)
+        finished = await in_thread(writer.finish)
         report(part.file, finished.changes, seen_bytes)
         return finished
     finally:

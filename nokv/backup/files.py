@@ -1,25 +1,30 @@
 """The files of a backup: the index is replaced atomically, and parts are written and read in checked blocks.
 
-A part is synced before the index lists it as done. The index is replaced by a rename, so it is always complete.
+A part is synced before the index lists it as done. The index fixes the timestamp and the range of each part, so
+programs that continue the same backup in an object store write equal keys and values. The first upload of a part stays,
+and the index only gains finished parts.
 """
 
 import os
 import re
+import threading
+import weakref
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import reduce
 from hashlib import sha256
-from mmap import ACCESS_READ, mmap
+from itertools import zip_longest
+from mmap import ACCESS_READ, ALLOCATIONGRANULARITY, mmap
 from pathlib import Path
-from typing import Final
+from tempfile import TemporaryFile
+from typing import IO, Final
 
 import msgspec
 
 from nokv.access.rights import KeySet
 from nokv.backup.blocks import (
     FILE_HEAD,
-    BackupDamagedError,
     Change,
     Position,
     Scan,
@@ -27,38 +32,60 @@ from nokv.backup.blocks import (
     encode_end,
     in_blocks,
 )
+from nokv.backup.errors import BackupDamagedError, BackupRefusedError, WriteConflictError
 from nokv.backup.index import ALL_KEYS, BOOK_NAME, CHAIN_MAX, BackupIndex, Part, decode, encode, ranges_in
-from nokv.runtime.files import replace_file
+from nokv.backup.locations.local import located
+from nokv.backup.locations.location import PROBE_NAME, Content, Location, mapped
 
-HASH_BYTES: Final = 1 << 20
 POSITION_BYTES: Final = 1 << 20
 """Distance between the remembered positions in a file."""
-VOLUME_ENTRIES: Final = frozenset({"lost+found", ".snapshot", ".snapshots", ".zfs"})
-"""File systems put these directories into the root of an empty volume."""
+NEW_INDEX_NAME: Final = "backup.new"
+"""The index while it is written. An interrupted backup may leave this file."""
+
+
+class _Copies:
+    """Downloaded or decrypted parts. They share one file without a name, so that nothing is left after a crash, and
+    thousands of parts need one descriptor."""
+
+    def __init__(self) -> None:
+        self._file: IO[bytes] | None = None
+        self._extents: dict[str, tuple[int, int]] = {}
+        self._lock: Final = threading.Lock()
+
+    def content(self, source: Location) -> Content:
+        """The content of a file, which is fetched only once."""
+        if source.name not in self._extents:
+            self._fetch(source)
+        assert self._file is not None
+        offset, size = self._extents[source.name]
+        return mmap(self._file.fileno(), size, access=ACCESS_READ, offset=offset) if size else b""
+
+    def _fetch(self, source: Location) -> None:
+        with self._lock:
+            if self._file is None:
+                self._file = TemporaryFile()  # noqa: SIM115
+                weakref.finalize(self, self._file.close)
+            if source.name not in self._extents:
+                offset = self._file.seek(-self._file.tell() % ALLOCATIONGRANULARITY, os.SEEK_CUR)
+                source.download(self._file)
+                self._file.flush()
+                self._extents[source.name] = offset, self._file.tell() - offset
 
 
 class Directory:
     """The directory of a backup."""
 
-    def __init__(self, path: Path) -> None:
-        self.path: Final = path
+    def __init__(self, path: Path | Location) -> None:
+        self.path: Final = located(path)
+        self._index: Final = self.path / BOOK_NAME
+        self._copies: Final = _Copies()
         self._positions: dict[str, list[Position]] = {}
         """File name -> ends of some of its blocks. `verify` finds them, so that `blocks` can begin in the middle."""
 
-    @property
-    def index_path(self) -> Path:
-        """The path of the index."""
-        return self.path / BOOK_NAME
-
-    @property
-    def new_index_path(self) -> Path:
-        """The path of an index while it is written. An interrupted backup may leave this file."""
-        return self.index_path.with_suffix(".new")
-
     def has_other_files(self, *expected: str) -> bool:
         """Whether a directory without a backup has entries besides these names. Raises OSError."""
-        harmless = {*VOLUME_ENTRIES, self.new_index_path.name, *expected}
-        return self.path.exists() and not harmless.issuperset(os.listdir(self.path))
+        files, directories = self.path.entries()
+        return not {NEW_INDEX_NAME, PROBE_NAME, *expected}.issuperset([*files, *directories])
 
     def read_index(self) -> BackupIndex | None:
         """Read the index; None if there is none.
@@ -67,10 +94,10 @@ class Directory:
             BackupDamagedError: the file is damaged.
             OSError: the disk failed.
         """
-        try:
-            return decode(str(self.index_path), self.index_path.read_bytes())
-        except FileNotFoundError:
-            return None
+        return self._decoded(self._index.read()[0])
+
+    def _decoded(self, content: bytes | None) -> BackupIndex | None:
+        return None if content is None else decode(str(self._index), content)
 
     def need_index(self) -> BackupIndex:
         """Read the index of a complete backup.
@@ -91,7 +118,25 @@ class Directory:
 
     def write_index(self, index: BackupIndex) -> None:
         """Replace the index durably. Raises OSError."""
-        replace_file(self.index_path, encode(index))
+        self._index.update(lambda _present: encode(index))
+
+    def update_index(self, change: Callable[[BackupIndex | None], BackupIndex]) -> BackupIndex:
+        """Replace the index by a function of the present index. Raises like `read_index`."""
+        return decode(str(self._index), self._index.update(lambda present: encode(change(self._decoded(present)))))
+
+    def begin(self, index: BackupIndex) -> BackupIndex:
+        """Write the first index, unless another program was faster. Returns the index that applies."""
+        return self.update_index(lambda present: present or index)
+
+    def add_part(self, begun: BackupIndex, part: Part) -> BackupIndex:
+        """List a part as done. Raises BackupRefusedError if the directory has another backup by now."""
+
+        def with_part(present: BackupIndex | None) -> BackupIndex:
+            if present is None or present.ts != begun.ts:
+                raise BackupRefusedError(f"another program has removed or replaced the backup in {self.path}")
+            return msgspec.structs.replace(present.with_part(part), parent=begun.parent)
+
+        return self.update_index(with_part)
 
     def blocks(self, part: Part, start: bytes = b"") -> Iterator[list[Change]]:
         """The changes of a complete part, block by block. Blocks before the key `start` may be left out.
@@ -100,7 +145,7 @@ class Directory:
             BackupDamagedError: it is damaged.
             OSError: the disk failed.
         """
-        scan = Scan(str(self.path / part.file), self._content(part))
+        scan = Scan(str(self.path / part.file), self.content(part))
         positions = self._positions.get(part.file, [])
         if skipped := bisect_left(positions, start, key=lambda position: position.last_key):
             scan.skip_to(positions[skipped - 1])
@@ -111,9 +156,9 @@ class Directory:
         if not scan.complete or scan.changes != part.changes:
             raise BackupDamagedError(f"{self.path / part.file} is truncated after {scan.changes} changes")
 
-    def verify(self, part: Part) -> None:
+    def verify(self, part: Part, *, keep: bool = False) -> None:
         """Check a complete part against its hash and all checksums. Raises like `blocks`."""
-        content = self._content(part)
+        content = self.content(part, keep=keep)
         found = sha256(content).hexdigest()
         if found != part.sha256:
             raise BackupDamagedError(f"{self.path / part.file} has changed since the backup (sha256 {found})")
@@ -123,9 +168,11 @@ class Directory:
                 positions.append(Position(scan.last_key, scan.good_bytes, scan.changes))
         self._positions[part.file] = positions
 
-    def _content(self, part: Part) -> bytes | mmap:
+    def content(self, part: Part, *, keep: bool = True) -> Content:
+        """The bytes of a part. `keep`: if they must be fetched, later reads use a copy. Raises like `blocks`."""
+        file = self.path / part.file
         try:
-            return content_of(self.path / part.file)
+            return self._copies.content(file) if keep and file.plain is None else file.content()
         except FileNotFoundError:
             raise BackupDamagedError(f"{self.path / part.file} is missing") from None
 
@@ -134,20 +181,14 @@ Chain = list[tuple[Directory, BackupIndex]]
 """Backups that build on each other, the full backup first."""
 
 
-def numbered(path: Path, prefix: str, suffix: str = "") -> list[int]:
-    """The numbers in the names of a directory that have this form, in ascending order. Raises OSError."""
-    form = re.compile(f"{re.escape(prefix)}([0-9]+){re.escape(suffix)}")
-    return sorted(int(found[1]) for found in map(form.fullmatch, os.listdir(path)) if found)
-
-
-def content_of(path: Path) -> bytes | mmap:
-    """Map a file, which may be larger than the memory. Raises OSError."""
-    with open(path, "rb") as file:
-        return mmap(file.fileno(), 0, access=ACCESS_READ) if os.fstat(file.fileno()).st_size else b""
+def numbered(names: Iterable[str], prefix: str) -> list[int]:
+    """The numbers in the names that consist of a prefix and a number, in ascending order."""
+    form = re.compile(f"{re.escape(prefix)}([0-9]+)")
+    return sorted(int(found[1]) for found in map(form.fullmatch, names) if found)
 
 
 class PartWriter:
-    """Writes a new part, or continues an interrupted one."""
+    """Writes a new part, or continues an interrupted one. A part that cannot grow in place is uploaded at its end."""
 
     def __init__(self, directory: Directory, part: Part) -> None:
         """Open the file and remove what follows its last complete block.
@@ -156,16 +197,15 @@ class PartWriter:
             BackupDamagedError: a block is damaged.
             OSError: the disk failed.
         """
-        self._directory = directory
         self._part = part
-        path = directory.path / part.file
-        content = content_of(path) if path.exists() else b""
-        scan = Scan(str(path), content)
+        self._target = directory.path / part.file
+        path = self._target.plain
+        scan = Scan(str(path), self._target.content() if path is not None and path.exists() else b"")
         for _changes in scan:
             pass
         self.last_key = scan.last_key
         self.changes = scan.changes
-        self._file = open(path, "r+b" if content else "wb")  # noqa: SIM115  # closed by finish or close
+        self._file = TemporaryFile() if path is None else open(path, "a+b")  # noqa: SIM115  # closed by finish or close
         self._file.truncate(scan.good_bytes)
         self._file.seek(scan.good_bytes)
         if not scan.good_bytes:
@@ -181,17 +221,28 @@ class PartWriter:
     def finish(self) -> Part:
         """Finish and sync the file. Returns its entry for the index. Raises OSError."""
         self._file.write(encode_end(self.changes))
-        self._file.flush()
-        os.fsync(self._file.fileno())
-        self._file.close()
-        path = self._directory.path / self._part.file
-        digest = sha256()
-        with open(path, "rb") as file:
-            while chunk := file.read(HASH_BYTES):
-                digest.update(chunk)
+        with self._file:
+            content = mapped(self._file)
+            if self._target.plain is None:
+                content = self._upload(content)
+            else:
+                os.fsync(self._file.fileno())
         return msgspec.structs.replace(
-            self._part, done=True, changes=self.changes, file_bytes=path.stat().st_size, sha256=digest.hexdigest()
+            self._part, done=True, changes=self.changes, file_bytes=len(content), sha256=sha256(content).hexdigest()
         )
+
+    def _upload(self, content: Content) -> Content:
+        """Returns the stored content. That of an earlier upload has the same changes, but perhaps other blocks."""
+        try:
+            self._target.upload(content)
+        except WriteConflictError:
+            stored = self._target.content()
+            scans = Scan(str(self._target), stored), Scan(str(self._target), content)
+            both = zip_longest(*((change for block in scan for change in block) for scan in scans))
+            if any(theirs != ours for theirs, ours in both) or not scans[0].complete:
+                raise
+            return stored
+        return content
 
     def close(self) -> None:
         """Close an unfinished file. A later run can continue it."""
@@ -228,8 +279,8 @@ def chain(directory: Directory) -> Chain:
     return found
 
 
-def verify_chain(backups: Chain, keys: KeySet = ALL_KEYS) -> None:
-    """Check the parts that have some of `keys` against their hashes and checksums.
+def verify_chain(backups: Chain, keys: KeySet = ALL_KEYS, *, keep: bool = False) -> None:
+    """Check the parts that have some of `keys` against their hashes and checksums. `keep`: they will be read again.
 
     Raises:
         BackupDamagedError: a file is damaged.
@@ -238,7 +289,18 @@ def verify_chain(backups: Chain, keys: KeySet = ALL_KEYS) -> None:
     for directory, index in backups:
         for part in index.parts:
             if ranges_in(keys, *part.bounds()):
-                directory.verify(part)
+                directory.verify(part, keep=keep)
+
+
+def check_sizes(backups: Chain) -> None:
+    """Check that all parts exist and have their sizes, without reading them. Raises like `verify_chain`."""
+    for directory, index in backups:
+        sizes = directory.path.entries().files
+        for part in index.parts:
+            size, expected = sizes.get(part.file), directory.path.stored_size(part.file_bytes)
+            if size != expected:
+                fault = "is missing" if size is None else f"has {size} bytes instead of {expected}"
+                raise BackupDamagedError(f"{directory.path / part.file} {fault}")
 
 
 def changes_in(directory: Directory, index: BackupIndex, start: bytes, end: bytes) -> Iterator[Change]:

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from nokv.access.rights import KeySet
-from nokv.backup.blocks import BackupDamagedError
+from nokv.backup.errors import BackupDamagedError
 from nokv.client.routing.key_range import KeyRange
 from nokv.proto.region import Region
 

@@ -22,11 +22,14 @@ from typing import Final
 from msgspec import structs
 
 import nokv
-from nokv.backup.dump import BackupRefusedError, Pair, Progress
+from nokv.backup.dump import Pair, Progress
+from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Chain, Directory, chain, verify_chain
 from nokv.backup.layout import prepared_regions
+from nokv.backup.renaming import UNCHANGED, Renaming
 from nokv.backup.restore_plan import LivePairs, Restored, RestorePlan, cluster_keys, plan_restore, timing_of
 from nokv.backup.selection import ALL, Selection, Warn
+from nokv.backup.setup_restore import change_policy
 from nokv.client.limits import Limits
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.proto.region import KEY_BYTES_MAX
@@ -57,6 +60,9 @@ async def restore(
     at: Ts | None = None,
     selection: Selection = ALL,
     jobs: int = 8,
+    renaming: Renaming = UNCHANGED,
+    with_users: bool = False,
+    with_settings: bool = False,
     overwrite: bool = False,
     replace: bool = False,
     reset_clock: bool = False,
@@ -71,6 +77,9 @@ async def restore(
             directory,
             at=at,
             selection=selection,
+            renaming=renaming,
+            with_users=with_users,
+            with_settings=with_settings,
             overwrite=overwrite,
             replace=replace,
             reset_clock=reset_clock,
@@ -89,14 +98,17 @@ async def carry_out(
         progress: is first called before any key changes.
 
     Raises:
-        BackupRefusedError: the oracle cannot be moved; nothing was changed.
+        BackupRefusedError: the oracle cannot be moved, or the cluster refuses a user or role.
         nokv.NokvError: the cluster failed.
         OSError: the disk failed.
     """
     assert jobs > 0
+    if plan.setup.settings:
+        await db.cluster.change_settings(plan.setup.settings)
+    await change_policy(db, plan.setup.before)
     # An operator may have thought about the plan for a long time.
     source_ms, shift_ms, jump_ms = await timing_of(db, plan.source, is_own=plan.is_own, reset_clock=plan.reset_clock)
-    live = LivePairs(plan.source.chain, plan.ranges, source_ms)
+    live = LivePairs(plan.source.chain, plan.ranges, source_ms, plan.renaming)
     if jump_ms:
         await _advance_oracle(db, ts_of(source_ms))
     report = progress or (lambda _file, _changes, _bytes: None)
@@ -130,6 +142,7 @@ async def carry_out(
                 group.create_task(work(source, borders))
     expired = live.expired + expired_meanwhile
     deleted = await _delete_lacking(db, cluster_keys(db, live)) if plan.expected.deleted else 0
+    await change_policy(db, plan.setup.after)
     return structs.replace(
         plan.expected,
         keys=keys,

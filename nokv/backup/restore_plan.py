@@ -15,14 +15,16 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 import nokv
-from nokv.access.rights import ALL_RIGHTS, KeySet, Rights, rights_of
-from nokv.backup.blocks import BackupDamagedError
+from nokv.access.rights import KeySet
 from nokv.backup.clocks import cluster_time, source_time_ms
-from nokv.backup.dump import PAGE, BackupRefusedError, Pair
+from nokv.backup.dump import PAGE, Pair
+from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Chain, Directory, state_in
 from nokv.backup.index import outside, ranges_in
+from nokv.backup.renaming import UNCHANGED, Renaming
 from nokv.backup.selection import ALL, Selection, Warn, first_key_in
-from nokv.backup.setup import restore_warnings, setup_of
+from nokv.backup.setup import Setup, own_rights, read_setup, restore_warnings, setup_of
+from nokv.backup.setup_restore import SetupPlan, plan_setup
 from nokv.backup.source import Source, open_source
 from nokv.client.limits import Limits
 from nokv.client.routing.key_range import EVERYTHING, KeyRange
@@ -62,6 +64,7 @@ class RestorePlan(NamedTuple):
 
     source: Source
     ranges: list[KeyRange]
+    """In the cluster, so after the renaming."""
     is_own: bool
     """The backup is from the present history of this cluster, so both have the same clock."""
     reset_clock: bool
@@ -70,6 +73,8 @@ class RestorePlan(NamedTuple):
     overwritten: int
     """The number of keys that are both in the cluster and in the backup."""
     first_deleted: list[bytes]
+    renaming: Renaming
+    setup: SetupPlan
 
 
 class Timing(NamedTuple):
@@ -81,23 +86,31 @@ class Timing(NamedTuple):
 
 
 class LivePairs:
-    """The pairs of a backup in some ranges, without those that have expired at `now_ms`."""
+    """The pairs of a backup as some ranges of the cluster get them, without those that have expired at `now_ms`."""
 
-    def __init__(self, chain: Chain, ranges: Sequence[KeyRange], now_ms: int) -> None:
+    def __init__(self, chain: Chain, ranges: Sequence[KeyRange], now_ms: int, renaming: Renaming) -> None:
         self.ranges: Final = ranges
         self.expired = 0
         """Counts the pairs that were left out."""
         self._chain: Final = chain
         self._now_ms: Final = now_ms
+        self._renaming: Final = renaming
 
     def between(self, start: bytes = b"", end: bytes = b"") -> Iterator[Pair]:
         """The pairs between two bounds, in key order."""
         for inside in (keys.within(start, end) for keys in self.ranges):
-            for pair in () if inside.is_empty else state_in(self._chain, inside.start, inside.end):
+            for pair in () if inside.is_empty else self._renamed(inside):
                 if 0 < pair[2] <= self._now_ms:
                     self.expired += 1
                 else:
                     yield pair
+
+    def _renamed(self, keys: KeyRange) -> Iterator[Pair]:
+        renaming, stored = self._renaming, self._renaming.inverse.range(keys)
+        pairs = state_in(self._chain, stored.start, stored.end)
+        if renaming.old == renaming.new:
+            return pairs
+        return ((renaming.checked_key(key), value, expire_ms) for key, value, expire_ms in pairs)
 
 
 async def plan_restore(
@@ -107,6 +120,9 @@ async def plan_restore(
     *,
     at: Ts | None = None,
     selection: Selection = ALL,
+    renaming: Renaming = UNCHANGED,
+    with_users: bool = False,
+    with_settings: bool = False,
     overwrite: bool = False,
     replace: bool = False,
     reset_clock: bool = False,
@@ -118,6 +134,8 @@ async def plan_restore(
         files: gets the locks and temporary files. The plan is valid until it is closed.
         at: the moment to restore, by default the newest one in the backup.
         selection: only these keys are restored, deleted, or a reason to refuse.
+        renaming: another prefix for the keys. All selected keys must have its old prefix.
+        with_users, with_settings: also add the users and roles, or the settings, that the cluster lacks.
         overwrite: replace existing keys, and continue an interrupted restore. Keys that are not in the backup stay.
         replace: like `overwrite`, but keys that are not in the backup are deleted.
         reset_clock: do not move the oracle above the timestamp of the backup.
@@ -130,6 +148,8 @@ async def plan_restore(
         nokv.NokvError: the cluster failed, the user lacks a right, or a key or value is above a limit.
         OSError: the disk failed.
     """
+    if replace and renaming.old != renaming.new and renaming.old.startswith(renaming.new):
+        raise BackupRefusedError("the new prefix includes the old prefix, whose keys --replace would delete")
     source = await asyncio.to_thread(open_source, files, directory, at, selection.keys)
     origin, now = await history_of(db)
     is_own = bool(origin) and origin == source.origin and now > source.newest.ts
@@ -141,6 +161,7 @@ async def plan_restore(
     index = source.chain[-1][1]
     ranges = [inside for keys in index.ranges for inside in ranges_in(selection.keys, keys.start, keys.end)]
     missing = [inside for keys in index.missing for inside in ranges_in(selection.keys, keys.start, keys.end)]
+    ranges = list(map(renaming.range, ranges))
     in_cluster = partial(_first_in_cluster, db, ranges)
 
     async def in_backup(keys: KeyRange) -> bytes | None:
@@ -152,19 +173,23 @@ async def plan_restore(
             f"the cluster holds keys {'with this prefix ' if outside(ranges) else ''}already: restore into an empty "
             "cluster, or give --overwrite (keeps keys that the backup lacks) or --replace (deletes them)"
         )
-    if not is_own:
-        for warning in restore_warnings(source.setup_directory, await setup_of(db)):
-            warn(warning)
+    rights = own_rights(await db.access.read())
+    if (with_users or with_settings) and not rights.admin:
+        raise nokv.PermissionDeniedError("--with-users and --with-settings need the right admin")
+    present = await setup_of(db, with_users=with_users)
+    wanted = read_setup(source.setup_directory) if with_users or with_settings else Setup()
+    setup = plan_setup(wanted, present, warn, users=with_users, settings=with_settings)
+    for warning in () if is_own else restore_warnings(source.setup_directory, setup.applied_to(present)):
+        warn(warning)
 
-    rights = await _rights(db)
     source_ms, _shift_ms, jump_ms = await timing_of(db, source, is_own=is_own, reset_clock=reset_clock)
     if jump_ms and not rights.admin:
         raise nokv.PermissionDeniedError(
             f"the backup's clock is {_rounded(jump_ms)} ahead of this cluster's clock, and advancing the clock needs "
             "the right admin: restore as an administrator, or give --reset-clock (fencing tokens then decrease)"
         )
-    live = LivePairs(source.chain, ranges, source_ms)
-    keys, value_bytes = await asyncio.to_thread(_check_pairs, live.between(), rights.write, db.limits)
+    live = LivePairs(source.chain, ranges, source_ms, renaming)
+    keys, value_bytes = await asyncio.to_thread(_check_pairs, live.between(), rights.write, setup.limits(db.limits))
     expired, overwritten, lacking, first_deleted = live.expired, 0, 0, list[bytes]()
     async for found, is_in_backup in cluster_keys(db, live):
         if is_in_backup:
@@ -185,7 +210,7 @@ async def plan_restore(
     expected = Restored(
         keys, value_bytes, expired, timestamps, kept, deleted, jump_ms, 0, tuple(missing), source.lead_ms
     )
-    return RestorePlan(source, ranges, is_own, reset_clock, expected, overwritten, first_deleted)
+    return RestorePlan(source, ranges, is_own, reset_clock, expected, overwritten, first_deleted, renaming, setup)
 
 
 async def timing_of(db: "nokv.AsyncClient", source: Source, *, is_own: bool, reset_clock: bool) -> Timing:
@@ -232,13 +257,6 @@ def _first_in_backup(directory: Directory, source: Source, selected: KeySet, key
 
 
 # ---- rights and limits ----------------------------------------------------------------------------------------------
-
-
-async def _rights(db: "nokv.AsyncClient") -> Rights:
-    """The rights of the client. A key that has no user and was not refused so far is that of a node."""
-    reply = await db.access.read()
-    user = reply.policy.user(reply.user)
-    return rights_of(reply.policy, user) if reply.policy.enabled and user is not None else ALL_RIGHTS
 
 
 def _check_pairs(pairs: Iterator[Pair], writable: KeySet, limits: Limits) -> tuple[int, int]:

@@ -1,5 +1,6 @@
-"""cluster.json: how the cluster of a backup was set up. A restore writes only keys, so it warns of what the new cluster
-lacks; above all, keys that access rights have protected must not become readable unnoticed.
+"""cluster.json: how the cluster of a backup was set up. A restore applies it on request (setup_restore.py), and
+otherwise warns of what the new cluster lacks. Above all, keys that access rights have protected must not become
+readable unnoticed.
 
 The file lies beside the index, because older versions refuse unknown fields there. A backup without it is complete.
 """
@@ -7,14 +8,16 @@ The file lies beside the index, because older versions refuse unknown fields the
 import json
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
 import nokv
-from nokv.runtime.files import replace_file
+from nokv.access.rights import ALL_RIGHTS, Rights, rights_of
+from nokv.backup.errors import BackupDamagedError
+from nokv.backup.locations.location import Location
+from nokv.proto.access import AccessPolicy, AccessReply
 
 SETUP_NAME: Final = "cluster.json"
 
@@ -25,37 +28,56 @@ class Setup(Struct, frozen=True):
     access_enabled: bool = False
     settings: dict[str, Any] | None = None
     """The settings that are stored in the control plane. None: unknown."""
+    policy: AccessPolicy | None = None
+    """All users and roles, with the hashes of the passwords. None: they were not asked for."""
 
-    def make_directory(self, path: Path) -> None:
+    def make_directory(self, path: Location) -> None:
         """Create the directory of a backup unless it exists. Protected keys are for its owner only. Raises OSError."""
-        path.mkdir(0o700 if self.access_enabled else 0o777, parents=True, exist_ok=True)
+        path.make(private=self.access_enabled or self.policy is not None)
 
-    def write(self, directory: Path) -> None:
+    def write(self, directory: Location) -> None:
         """Replace the file durably. Raises OSError."""
-        replace_file(directory / SETUP_NAME, msgspec.json.format(msgspec.json.encode(self)) + b"\n")
+        (directory / SETUP_NAME).update(lambda _present: msgspec.json.format(msgspec.json.encode(self)) + b"\n")
 
 
-async def setup_of(db: "nokv.AsyncClient") -> Setup:
+def own_rights(reply: AccessReply) -> Rights:
+    """The rights of the client. A key that has no user and was not refused so far is that of a node."""
+    user = reply.policy.user(reply.user)
+    return rights_of(reply.policy, user) if reply.policy.enabled and user is not None else ALL_RIGHTS
+
+
+async def setup_of(db: "nokv.AsyncClient", *, with_users: bool = False) -> Setup:
     """The setup of a running cluster. Raises NokvError."""
     settings = None
     with suppress(nokv.PermissionDeniedError, nokv.ProtocolError):  # the user may not monitor, or the nodes are older
         settings = await db.cluster.settings()
-    return Setup((await db.access.policy()).enabled, settings)
+    reply = await db.access.read()
+    if with_users and not own_rights(reply).gateway:
+        raise nokv.PermissionDeniedError("this user sees only itself: --with-users needs the right gateway or admin")
+    return Setup(reply.policy.enabled, settings, reply.policy if with_users else None)
 
 
-def restore_warnings(directory: Path, target: Setup) -> Iterator[str]:
+def read_setup(directory: Location) -> Setup:
+    """The setup in a backup. Nothing is known of it if the file is missing. Raises BackupDamagedError and OSError."""
+    content, _version = (directory / SETUP_NAME).read()
+    try:
+        return Setup() if content is None else msgspec.json.decode(content, type=Setup)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise BackupDamagedError(f"{directory / SETUP_NAME}: {error}") from error
+
+
+def restore_warnings(directory: Location, target: Setup) -> Iterator[str]:
     """Warnings about access rights and settings that `target` lacks. A damaged file does not prevent a restore."""
     try:
-        source = msgspec.json.decode((directory / SETUP_NAME).read_bytes(), type=Setup)
-    except FileNotFoundError:
-        return
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
+        source = read_setup(directory)
+    except (OSError, BackupDamagedError) as error:
         yield f"{directory / SETUP_NAME} cannot be read ({error}): check the access rights and settings of this cluster"
         return
     if source.access_enabled and not target.access_enabled:
+        remedy = "Give --with-users" if source.policy else "Add the users, and run `nokv-node access enable`"
         yield (
             "the backup's cluster had access rights enabled, and this cluster has not: every client that can connect "
-            "may read and change the restored keys. Backups have no users: add them, and run `nokv-node access enable`"
+            f"may read and change the restored keys. {remedy}"
         )
     if source.settings and target.settings is not None:
         lacking = [
@@ -64,5 +86,5 @@ def restore_warnings(directory: Path, target: Setup) -> Iterator[str]:
         if lacking:
             yield (
                 f"the backup's cluster had settings that this cluster lacks: {', '.join(lacking)}. "
-                "A restore does not set them; `nokv-node config set --cluster` does"
+                "Give --with-settings, or use `nokv-node config set --cluster`"
             )

@@ -1,6 +1,7 @@
 """Finds and verifies what a restore reads: an ordinary backup with its parents, or a moment of a continuous backup."""
 
 from contextlib import ExitStack
+from functools import partial
 from operator import attrgetter
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -9,12 +10,13 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from nokv.access.rights import KeySet
-from nokv.backup.continuous.archive import Archive, covered
+from nokv.backup.continuous.archive import Archive, Span, covered
 from nokv.backup.continuous.moments import time_of
 from nokv.backup.continuous.replay import chain_at, span_at
-from nokv.backup.dump import BackupRefusedError
+from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Chain, Directory, chain, verify_chain
 from nokv.backup.index import BackupIndex
+from nokv.backup.locations.location import Location
 from nokv.backup.setup import SETUP_NAME
 from nokv.proto.ids import Ts
 
@@ -25,7 +27,7 @@ class Source(NamedTuple):
     chain: Chain
     newest: BackupIndex
     """Has the last known time of the backup's cluster, which the timestamps after a restore must exceed."""
-    setup_directory: Path
+    setup_directory: Location
     """Has the last known setup of the backup's cluster, if the backup knows it."""
     origin: Ts = Ts(0)
     """The history of the cluster to which the state belongs."""
@@ -48,13 +50,19 @@ def open_source(files: ExitStack, directory: Directory, at: Ts | None, keys: Key
     files.enter_context(archive.reading())
     if not archive.exists() or (archive.index().parts and archive.last_span() is None):
         return _ordinary(directory, at, keys)
+    return archive.read_spans(partial(_continuous, files, archive, at, keys))
+
+
+def _continuous(files: ExitStack, archive: Archive, at: Ts | None, keys: KeySet, spans: list[Span]) -> Source:
     span, ts = span_at(archive, at)
-    state, spans = span.state, archive.spans()
+    state = span.state
     found = chain_at(span, ts, keys, Path(files.enter_context(TemporaryDirectory(prefix="nokv-restore-"))))
-    last = max((other.state for other in spans if other.state.origin == state.origin), key=attrgetter("position"))
+    last = max(
+        (other.state for other in (span, *spans) if other.state.origin == state.origin), key=attrgetter("position")
+    )
     newest = replace(found[-1][1], ts=last.position, made=last.time_at(last.position).made)
-    needs_choice = archive.is_followed() or sum(other.first is not None for other in spans) > 1
-    setup_directory = span.path if (span.path / SETUP_NAME).exists() else found[-2][0].path
+    needs_choice = at is None and (sum(other.first is not None for other in spans) > 1 or archive.is_followed())
+    setup_directory = span.path if span.path.entries(SETUP_NAME).files else found[-2][0].path
     return Source(found, newest, setup_directory, state.origin, state.lead_ms, covered(spans) if needs_choice else "")
 
 
@@ -65,5 +73,5 @@ def _ordinary(directory: Directory, at: Ts | None, keys: KeySet) -> Source:
         raise BackupRefusedError(
             f"{directory.path} has only the moment {time_of(newest.ts)}: omit --at; other moments need --follow"
         )
-    verify_chain(found, keys)
+    verify_chain(found, keys, keep=True)
     return Source(found, newest, directory.path)

@@ -15,12 +15,14 @@ from typing import Final
 from msgspec.structs import replace
 
 import nokv
-from nokv.access.policy import is_enabled
+from nokv.access.policy import is_enabled, policy_of
 from nokv.backup.blocks import Change
 from nokv.backup.clocks import ClusterTime
-from nokv.backup.dump import PAGE, BackupRefusedError, Progress
+from nokv.backup.dump import PAGE, Progress
+from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Directory, write_part
 from nokv.backup.index import PARTIAL_FORMAT, BackupIndex, parts_of
+from nokv.backup.locations.location import Location
 from nokv.backup.setup import Setup
 from nokv.mvcc.key_state import newest_version, outcome_of, read_value
 from nokv.mvcc.records import decode_commit, decode_lock
@@ -40,7 +42,9 @@ Ranges = Sequence[tuple[Region, Engine]]
 _LOCK: Final = ColumnFamily.LOCK
 
 
-def back_up_stopped(data_dirs: Sequence[Path], path: Path, progress: Progress) -> tuple[BackupIndex, Plan]:
+def back_up_stopped(
+    data_dirs: Sequence[Path], path: Location, progress: Progress, *, with_users: bool = False
+) -> tuple[BackupIndex, Plan]:
     """Back up stopped nodes into a directory. Returns the index, and the plan that says what the backup may lack.
 
     Raises:
@@ -72,12 +76,12 @@ def back_up_stopped(data_dirs: Sequence[Path], path: Path, progress: Progress) -
         made = ClusterTime(ts, plan.wall_ms).made
         index = BackupIndex(PARTIAL_FORMAT, plan.cluster_id, ts, made, nokv.__version__, parts)
         records = load_state(plan.control.records).records
-        setup = Setup(is_enabled(records), settings_in(records))
+        setup = Setup(is_enabled(records), settings_in(records), policy_of(records) if with_users else None)
         setup.make_directory(path)
         directory.write_index(index)
         setup.write(path)
-        for interrupted in path.glob("part-*.nkb"):
-            interrupted.unlink()
+        for interrupted in path.entries("part-").files:
+            (path / interrupted).remove()
         parts = tuple(
             write_part(directory, part, _reported(_pairs(engine, region, ts), part.file, progress))
             for part, (region, engine) in zip(parts, ranges, strict=True)
@@ -90,7 +94,7 @@ def _check_target(directory: Directory, data_dirs: Sequence[Path]) -> None:
     """Accept an empty directory, or one with an interrupted backup of stopped nodes."""
     path, index = directory.path, directory.read_index()
     for data_dir in data_dirs:
-        if path.resolve().is_relative_to(data_dir.resolve()):
+        if path.local is not None and path.local.resolve().is_relative_to(data_dir.resolve()):
             raise BackupRefusedError(f"{path} lies in the data directory {data_dir}: choose another directory")
     if index is not None and index.format == PARTIAL_FORMAT and not index.complete:
         return

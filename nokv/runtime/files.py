@@ -5,6 +5,7 @@ import os
 import stat
 import sys
 from contextlib import suppress
+from mmap import mmap
 from pathlib import Path
 from typing import Final
 
@@ -49,7 +50,7 @@ def _copy_to_entry(model: os.stat_result, name: str, directory: int | None) -> N
         os.close(handle)
 
 
-def replace_file(path: Path, content: bytes, *, fresh: Path | None = None) -> None:
+def replace_file(path: Path, content: bytes | mmap, *, fresh: Path | None = None) -> None:
     """Replace a file atomically and durably, and keep its owner and mode.
 
     Args:

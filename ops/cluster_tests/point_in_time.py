@@ -7,15 +7,19 @@ are killed in turn. Each moment is then restored into another cluster; the later
 The run passes if all restores equal their snapshots, the backup is sound and has no gap, and the lag stays below 2 s.
 While a node is down, the time for which the bank itself stood still is added to this limit. After a restart of the
 follower, its lag must be below the limit again within 10 s.
+
+With --s3, the backup is encrypted and lies in a SeaweedFS server, which is killed, too. A pruner runs beside the
+follower. The lag is only reported, because it depends on the server, and the follower has 120 s to catch up.
 """
 
 import asyncio
 import json
+import secrets
 import subprocess
 import sys
 import time
 import urllib.request
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from datetime import datetime
 from hashlib import sha256
 from pathlib import Path
@@ -31,15 +35,20 @@ from nokv.backup.continuous.moments import time_of
 from nokv.testing.cluster import ClusterError, LocalCluster
 from nokv.testing.ports import PortLease
 from ops.cluster_tests.program import Log, Program
+from ops.cluster_tests.s3_server import BUCKET, S3Server, s3_server
 from ops.cluster_tests.watching.damage import Damage
 
 NOKV_NODE: Final = (sys.executable, "-m", "nokv.cli.node")
 BALANCE: Final = 100
 LAG_S_MAX: Final = 2.0
 CATCH_UP_S_MAX: Final = 10.0
+S3_CATCH_UP_S_MAX: Final = 120.0
 FIRST_BASE_S_MAX: Final = 120.0
 COMMAND_S: Final = 200.0
 POLL_S: Final = 0.05
+
+Place = tuple[str, ...]
+"""The arguments that name the backup and its key."""
 
 
 class Options(Struct, frozen=True):
@@ -53,6 +62,7 @@ class Options(Struct, frozen=True):
     keys: int = 10_000
     value_bytes: int = 100
     seed: int = 1
+    s3: bool = False
 
 
 class Report(Struct):
@@ -87,8 +97,8 @@ class Moment(NamedTuple):
 class Follower:
     """The process of `backup --follow`."""
 
-    def __init__(self, url: str, path: Path, port: int) -> None:
-        self._command: Final = [*NOKV_NODE, "backup", path, "--follow", "--url", url, "--metrics-addr"]
+    def __init__(self, url: str, place: Place, port: int) -> None:
+        self._command: Final = [*NOKV_NODE, "backup", *place, "--follow", "--url", url, "--metrics-addr"]
         self._address: Final = f"127.0.0.1:{port}"
         self._process = subprocess.Popen([*self._command, self._address])
 
@@ -136,15 +146,15 @@ class Run:
         pairs = ((b"data/%09d" % at, random.randbytes(options.value_bytes)) for at in range(options.keys))
         await self._db.loader(pairs).run()
 
-    async def follow(self, follower: Follower) -> list[Moment]:
+    async def follow(self, follower: Follower, server: S3Server | None) -> list[Moment]:
         """Run the bank and the faults. Returns the snapshots."""
         async with asyncio.TaskGroup() as group:
             endless = [group.create_task(self._transfers()) for _ in range(self._options.writers)]
             async with asyncio.timeout(FIRST_BASE_S_MAX):
-                while not await asyncio.to_thread(follower.metric, "nokv_backup_restorable"):
+                while not await self._has_base(follower):
                     await asyncio.sleep(POLL_S)
             endless.append(group.create_task(self._measure_lag(follower)))
-            moments, _ = await asyncio.gather(self._snapshots(), self._faults(follower))
+            moments, _ = await asyncio.gather(self._snapshots(), self._faults(follower, server))
             for task in endless:
                 task.cancel()
         return moments
@@ -184,7 +194,7 @@ class Run:
                 moments.append(await moment_of(self._db, str(ts), ts))
         return moments
 
-    async def _faults(self, follower: Follower) -> None:
+    async def _faults(self, follower: Follower, server: S3Server | None) -> None:
         pause_s = self._options.seconds / (3 * self._options.kills + 1)
         for _ in range(self._options.kills):
             await self._damage.change_regions()
@@ -192,12 +202,11 @@ class Run:
             self._phase = "follower"
             self._log("kill the follower")
             await asyncio.to_thread(follower.restart)
-            began = time.monotonic()
-            while (await self._lag_s(follower) or LAG_S_MAX) >= LAG_S_MAX:
-                if time.monotonic() > began + CATCH_UP_S_MAX:
-                    self.report.findings.append(f"the new follower has not caught up in {CATCH_UP_S_MAX:g} s")
-                    break
-            self.report.catch_up_s_max = max(self.report.catch_up_s_max, time.monotonic() - began)
+            await self._catch_up(follower)
+            if server is not None:
+                self._log("kill the S3 server")
+                await asyncio.to_thread(server.restart)
+                await self._catch_up(follower)
             await asyncio.sleep(LAG_S_MAX / 2)
             self._phase = "steady"
             await asyncio.sleep(self._random.uniform(0.5, 1.5) * pause_s)
@@ -206,6 +215,20 @@ class Run:
             await asyncio.sleep(LAG_S_MAX)
             self._phase = "steady"
         self.report.faults = {**self._damage.done, "kill follower": self._options.kills}
+        if server is not None:
+            self.report.faults["kill S3 server"] = self._options.kills
+
+    async def _catch_up(self, follower: Follower) -> None:
+        began, limit_s = time.monotonic(), S3_CATCH_UP_S_MAX if self._options.s3 else CATCH_UP_S_MAX
+        # A follower that has not opened the backup yet has no base, and does not know its lag.
+        while (await self._lag_s(follower) or LAG_S_MAX) >= LAG_S_MAX or not await self._has_base(follower):
+            if time.monotonic() > began + limit_s:
+                self.report.findings.append(f"the follower has not caught up in {limit_s:g} s")
+                break
+        self.report.catch_up_s_max = max(self.report.catch_up_s_max, time.monotonic() - began)
+
+    async def _has_base(self, follower: Follower) -> bool:
+        return bool(await asyncio.to_thread(follower.metric, "nokv_backup_restorable"))
 
     async def _lag_s(self, follower: Follower) -> float | None:
         await asyncio.sleep(POLL_S)
@@ -245,14 +268,19 @@ def nokv_node(*arguments: object) -> str:
     return done.stdout
 
 
-async def _back_up(cluster: LocalCluster, path: Path, options: Options, log: Log) -> tuple[Report, list[Moment]]:
+async def _back_up(
+    cluster: LocalCluster, place: Place, server: S3Server | None, options: Options, log: Log
+) -> tuple[Report, list[Moment]]:
     async with nokv.AsyncClient(cluster.url, timeout=30) as db:
         run = Run(cluster, db, options, log)
         await run.prepare()
         with closing(PortLease(1)) as lease:
-            follower = Follower(cluster.url, path, lease.ports[0])
+            follower = Follower(cluster.url, place, lease.ports[0])
             try:
-                moments = await run.follow(follower)
+                moments = await run.follow(follower, server)
+                if server is not None:
+                    await asyncio.to_thread(nokv_node, "backup", *place, "--prune", moments[0].text)
+                    log(await asyncio.to_thread(nokv_node, "backup", *place, "--status"))
                 if code := await asyncio.to_thread(follower.stop):
                     run.report.findings.append(f"the follower ended with exit code {code}")
             finally:
@@ -260,12 +288,12 @@ async def _back_up(cluster: LocalCluster, path: Path, options: Options, log: Log
     return run.report, moments
 
 
-async def _restore(url: str, path: Path, moments: list[Moment], report: Report, total: int) -> None:
+async def _restore(url: str, place: Place, moments: list[Moment], report: Report, total: int) -> None:
     async with nokv.AsyncClient(url, timeout=30) as db:
         for number, moment in enumerate(moments):
             if number == len(moments) // 2:
-                await asyncio.to_thread(nokv_node, "backup", path, "--prune", moment.text)
-            await asyncio.to_thread(nokv_node, "restore", path, "--at", moment.text, "--replace", "--url", url)
+                await asyncio.to_thread(nokv_node, "backup", *place, "--prune", moment.text)
+            await asyncio.to_thread(nokv_node, "restore", *place, "--at", moment.text, "--replace", "--url", url)
             if (restored := await moment_of(db, moment.text, None)) == moment and moment.total == total:
                 report.equal_restores += 1
             else:
@@ -275,16 +303,21 @@ async def _restore(url: str, path: Path, moments: list[Moment], report: Report, 
 
 def run(options: Options, log: Log) -> Report:
     """Run the program."""
-    with TemporaryDirectory(prefix="nokv-backup-") as directory:
-        path = Path(directory)
+    with TemporaryDirectory(prefix="nokv-backup-") as directory, s3_server() if options.s3 else nullcontext() as server:
+        place: Place = (directory,)
+        if server is not None:
+            (key_file := Path(directory, "key")).write_text(secrets.token_hex())
+            place = (f"s3://{BUCKET}/live", f"--encryption-key-file={key_file}")
         with LocalCluster(nodes=3, workers=2, fixed_layout=False) as cluster:
-            report, moments = uvloop.run(_back_up(cluster, path, options, log))
+            report, moments = uvloop.run(_back_up(cluster, place, server, options, log))
             report.findings += cluster.complaints()
-        if len(spans := json.loads(nokv_node("backup", path, "--verify", "--json"))["spans"]) != 1:
+        if len(spans := json.loads(nokv_node("backup", *place, "--verify", "--json"))["spans"]) != 1:
             report.findings.append(f"the backup has gaps: {spans}")
         log("restore")
         with LocalCluster(nodes=1, workers=1, fixed_layout=False) as target:
-            uvloop.run(_restore(target.url, path, moments, report, options.accounts * BALANCE))
+            uvloop.run(_restore(target.url, place, moments, report, options.accounts * BALANCE))
+    if options.s3:
+        return report
     if report.lag_s_max >= LAG_S_MAX:
         report.findings.append(f"the lag reached {report.lag_s_max:.2f} s")
     if report.lag_s_max_without_a_node >= LAG_S_MAX + report.standstill_s_max:

@@ -4,6 +4,7 @@ newest base at or below T, overlaid with the commits up to T.
     backup.json                 format 3, which older versions refuse. If an ordinary backup was continued, its parts
                                 stay listed here, and it is the first base of the first span
     follow.lock  prune.lock  read.lock
+    pruned-00001-<timestamp>    in an object store: hides the older bases of this span
     span-00001/                 a time without a gap, in one history of the cluster (archive.py)
         span.json               the position up to which the log is complete, and where the log ends
         cluster.json            the last known setup of the cluster (nokv.backup.setup)
@@ -21,8 +22,11 @@ Invariants
   two spans are refused.
 
 Modules
-    archive    the directory: spans, bases, locks
+    archive    the directory: spans, bases, and how programs share them
+    locks      locks and owners in a file system
     log        the format of segments
+    appenders  writes segments
+    status     `backup --status` and `--verify`
     follow     `backup --follow`
     metrics    the follower's lag and counters
     replay     the state at a timestamp, as a chain of ordinary backups

@@ -1,46 +1,48 @@
-"""The directory of a continuous backup: its spans, their bases, and the locks of the programs that use it.
+"""The directory of a continuous backup: its spans and their bases.
 
-One follower, one pruner and any number of readers can work at the same time. Only the follower writes span.json and
-adds spans. Only the pruner removes what readers use, and it waits for them. A directory gets its final name when it is
-complete, and loses this name before its files are removed.
+A follower, a pruner and any number of readers can work at the same time. Only the follower writes span.json and adds
+spans. Only the pruner removes what readers use.
 
-All files belong to the user of the follower, even if root prunes or follows once.
+In a file system, locks admit one follower and one pruner, which waits for readers (locks.py). A directory gets its
+final name when it is complete, and loses this name before its files are removed.
+
+An object store has neither locks nor renames, so any program may have a rival that it does not know of:
+- span.json is written conditionally. A follower that finds it changed ends.
+- A base is written in place, and counts when its index is complete.
+- A pruner first writes a mark that hides everything below a verified base, and removes only hidden files. The highest
+  mark applies. A reader begins again if there is a new mark.
 """
 
-import fcntl
 import json
 import os
-import shutil
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Final, TypeVar
 
 import msgspec
 from google_crc32c import extend
 from msgspec import Struct
 
-from nokv.backup.blocks import BackupDamagedError
 from nokv.backup.clocks import ClusterTime
-from nokv.backup.continuous.log import Log, LogEnd
+from nokv.backup.continuous.locks import FOLLOW_LOCK, Locks
+from nokv.backup.continuous.log import Log, LogEnd, empty_segment
 from nokv.backup.continuous.moments import last_time_up_to, time_of
-from nokv.backup.dump import BackupRefusedError
+from nokv.backup.errors import BackupDamagedError, BackupRefusedError, WriteConflictError
 from nokv.backup.files import Chain, Directory, chain, numbered
-from nokv.backup.index import BOOK_NAME, CONTINUOUS_FORMAT, BackupIndex
-from nokv.proto.ids import Ts, physical_ms
+from nokv.backup.index import CONTINUOUS_FORMAT, BackupIndex
+from nokv.backup.locations.location import ABSENT, Location
+from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import KeyChange
-from nokv.runtime.files import copy_owner, copy_owner_to_tree, replace_file, sync_directory
 
-FOLLOW_LOCK: Final = "follow.lock"
-PRUNE_LOCK: Final = "prune.lock"
-READ_LOCK: Final = "read.lock"
-LOCK_ATTEMPTS: Final = 20
-LOCK_PAUSE_S: Final = 0.05
-"""A lock is tried for a second, because `is_followed` and a process that was just killed hold it for a moment."""
 STATE_NAME: Final = "span.json"
-_OWN_ENTRIES: Final = (BOOK_NAME, "*.lock", "span*")
-"""The entries of the directory that a follower or pruner creates or replaces, and that stay."""
+_MARK: Final = "pruned-"
+WATCH_S: Final = 5.0
+WATCH_PAUSE_S: Final = 0.2
+"""Without locks, a follower counts as running if the position advances within WATCH_S. No data depend on this."""
+
+T = TypeVar("T")
 
 
 class Witness(Struct, frozen=True, forbid_unknown_fields=True):
@@ -79,6 +81,13 @@ class SpanState(Struct, frozen=True, forbid_unknown_fields=True):
     """The timestamp of the base that the follower is writing, which pruning must not pass. 0: none."""
     witness: Witness | None = None
 
+    @staticmethod
+    def new(origin: Ts, begin: ClusterTime, gap: str, previous: "Span | None") -> "SpanState":
+        """The state of a span with an empty log."""
+        hold = f"backup-{os.urandom(8).hex()}" if previous is None else previous.state.hold
+        end = empty_segment(begin.ts, int.from_bytes(os.urandom(4)))
+        return SpanState(origin, gap, hold, begin.ts, begin.lead_ms, end)
+
     def time_at(self, ts: Ts) -> ClusterTime:
         """A timestamp of the span with the time of the nodes' clocks."""
         return ClusterTime(ts, physical_ms(ts) - self.lead_ms)
@@ -88,44 +97,69 @@ class Span:
     """A span, with the state that it had when it was opened or last written. Methods raise OSError if the disk fails,
     and BackupDamagedError."""
 
-    def __init__(self, path: Path, continued: Directory | None) -> None:
-        """`continued`: the directory of the archive, if its own parts are a base of this span."""
-        self.path: Final = path
-        self.log: Final = Log(path)
-        self._continued: Final = continued
-        self.state = _read_state(path / STATE_NAME)
+    def __init__(self, archive: Directory, number: int) -> None:
+        self.number: Final = number
+        self.path: Final = _span_path(archive.path, number)
+        self.log: Final = Log(self.path)
+        self._archive: Final = archive
+        self._finished: Final = set[Ts]()
+        self.state, self._version = _read_state(self.path / STATE_NAME)
 
     def write(self, state: SpanState) -> None:
-        """Replace the state durably."""
-        _write_state(self.path / STATE_NAME, state)
+        """Replace the state durably. After a failure, repeat the call before any other write.
+
+        Raises:
+            BackupRefusedError: another follower has written the state.
+        """
+        self._version = _write_state(self.path / STATE_NAME, state, self._version)
         self.state = state
 
-    def base_path(self, ts: int) -> Path:
+    def base_path(self, ts: int) -> Location:
         """The directory of the base at a timestamp."""
         return self.path / f"base-{ts:020d}"
 
+    def stored_bases(self) -> dict[Ts, Directory]:
+        """Like `bases`, with those that are unfinished or hidden."""
+        names = self.path.entries("base-").directories
+        found = {Ts(ts): Directory(self.base_path(ts)) for ts in numbered(names, "base-")}
+        if self.number == 1 and (index := self._archive.read_index()) is not None and index.parts:
+            found[Ts(index.ts)] = self._archive
+        return {ts: found[ts] for ts in sorted(found) if ts <= self.state.position}
+
     def bases(self) -> dict[Ts, Directory]:
         """The bases up to the position by their timestamps, the oldest first."""
-        found = {Ts(ts): Directory(self.base_path(ts)) for ts in numbered(self.path, "base-")}
-        if self._continued is not None and (index := self._continued.read_index()) is not None and index.parts:
-            found[Ts(index.ts)] = self._continued
-        return {ts: found[ts] for ts in sorted(found) if ts <= self.state.position}
+        first = max(_marks(self._archive.path, self.number), default=0)
+        return {ts: base for ts, base in self.stored_bases().items() if ts >= first and self._is_finished(ts, base)}
+
+    def _is_finished(self, ts: Ts, base: Directory) -> bool:
+        """A damaged base counts, so that its readers report the damage."""
+        if ts not in self._finished:
+            with suppress(BackupDamagedError, PermissionError):
+                if (index := base.read_index()) is None:
+                    return base.has_other_files()
+                if not index.complete:
+                    return False
+            self._finished.add(ts)
+        return True
+
+    def is_marked(self) -> bool:
+        """Whether a pruning has left a mark for this span."""
+        return bool(_marks(self._archive.path, self.number))
+
+    def check_first_base(self) -> None:
+        """Raises BackupDamagedError if the base that the last pruning has marked is missing."""
+        if (marks := _marks(self._archive.path, self.number)) and self.first != marks[-1]:
+            raise BackupDamagedError(f"{self.base_path(marks[-1])} is missing")
 
     def base_for(self, ts: int) -> Chain:
         """The newest base at or below a timestamp of the span, after the backups that it builds on."""
-        base_ts, directory = [base for base in self.bases().items() if base[0] <= ts][-1]
+        if not (bases := [base for base in self.bases().items() if base[0] <= ts]):
+            raise BackupDamagedError(f"{self.path} has no base for {time_of(ts)} any more")
+        base_ts, directory = bases[-1]
         found = chain(directory)
         if found[-1][1].ts != base_ts:
             raise BackupDamagedError(f"{directory.path} has a backup of another timestamp, {found[-1][1].ts}")
         return found
-
-    def add_base(self, complete: Path, ts: int) -> None:
-        """Turn a complete backup into a base."""
-        if self.base_path(ts).exists():
-            shutil.rmtree(complete)
-        else:
-            complete.rename(self.base_path(ts))
-        sync_directory(self.path)
 
     @property
     def first(self) -> Ts | None:
@@ -136,9 +170,10 @@ class Span:
 class Archive:
     """The directory of a continuous backup. Methods raise OSError if the disk fails, and BackupDamagedError."""
 
-    def __init__(self, path: Path) -> None:
-        self.path: Final = path
+    def __init__(self, path: Path | Location) -> None:
         self.directory: Final = Directory(path)
+        self.path: Final = self.directory.path
+        self.locks: Final = None if self.path.local is None else Locks(self.path.local)
 
     def exists(self) -> bool:
         """Whether the directory has a continuous backup."""
@@ -158,109 +193,102 @@ class Archive:
 
     def spans(self) -> list[Span]:
         """All spans, the oldest first. REQUIRES: `reading`, or the caller is the pruner."""
-        return [self._span(number) for number in numbered(self.path, "span-")]
+        return [Span(self.directory, number) for number in self._numbers() if not self.is_hidden(number)]
 
     def last_span(self) -> Span | None:
         """The newest span, which is never pruned away."""
-        return next(map(self._span, reversed(numbered(self.path, "span-"))), None)
+        return next((Span(self.directory, number) for number in reversed(self._numbers())), None)
 
-    def _span(self, number: int) -> Span:
-        return Span(self.path / f"span-{number:05d}", self.directory if number == 1 else None)
+    def _numbers(self) -> list[int]:
+        return numbered(self.path.entries("span-").directories, "span-")
 
-    def begin_span(self, origin: Ts, begin: ClusterTime, gap: str) -> Span:
-        """Add a span with an empty log. REQUIRES: `following`."""
-        last, fresh = self.last_span(), self.path / "span.new"
-        remove_tree(fresh)
-        fresh.mkdir()
-        end = Log(fresh).begin(begin.ts, int.from_bytes(os.urandom(4)))
-        hold = f"backup-{os.urandom(8).hex()}" if last is None else last.state.hold
-        _write_state(fresh / STATE_NAME, SpanState(origin, gap, hold, begin.ts, begin.lead_ms, end))
-        number = max(numbered(self.path, "span-"), default=0) + 1
-        fresh.rename(self.path / f"span-{number:05d}")
-        sync_directory(self.path)
-        return self._span(number)
+    def is_hidden(self, number: int) -> bool:
+        """Whether a mark hides the whole span with this number."""
+        return LATEST in _marks(self.path, number)
 
-    # ---- owner ------------------------------------------------------------------------------------------------------
+    def begin_span(self, previous: Span | None, state: SpanState) -> Span:
+        """Add a span. A failed call may be repeated. REQUIRES: `following`. Raises like `Span.write`."""
+        number = 1 if previous is None else previous.number + 1
+        if self.is_hidden(number):
+            raise _taken_over(self.path)
+        path, temporary = _span_path(self.path, number), self.path / "span.new"
+        if (draft := path.draft(temporary)) is temporary:
+            draft.remove_tree()
+            draft.make()
+        _write_state(draft / STATE_NAME, state, ABSENT)
+        path.publish(draft)
+        return Span(self.directory, number)
 
-    def give_to_owner(self, path: Path) -> None:
-        """Give a new file or directory, with its content, the owner and mode of the backup's files."""
-        copy_owner_to_tree(self._model(), path)
+    def size_bytes(self) -> int:
+        """The size of all files that this user may list."""
+        files, directories = self.path.entries()
+        size = sum(files.values())
+        for name in directories:
+            with suppress(PermissionError):
+                size += sum(file_bytes for _file, file_bytes in (self.path / name).walk())
+        return size
 
-    def _model(self) -> os.stat_result:
-        """A file with the owner and mode of the backup. The follower's lock is the only one that is never replaced."""
-        lock = self.path / FOLLOW_LOCK
-        return (lock if lock.exists() else self.directory.index_path).stat()
-
-    def _return_files(self) -> None:
-        """Give the owner all files that this user has, including those that an interrupted command has left."""
-        if (model := self._model()).st_uid != os.geteuid():
-            for pattern in _OWN_ENTRIES:
-                for path in self.path.glob(pattern):
-                    copy_owner_to_tree(model, path)
-
-    # ---- locks ------------------------------------------------------------------------------------------------------
+    # ---- other programs ---------------------------------------------------------------------------------------------
 
     def following(self) -> AbstractContextManager[None]:
-        """Be the only follower. Raises BackupRefusedError if there is another one."""
-        return self._alone(FOLLOW_LOCK, "another `backup --follow` writes to it")
-
-    def pruning(self) -> AbstractContextManager[None]:
-        """Be the only pruner. Raises BackupRefusedError if there is another one."""
-        return self._alone(PRUNE_LOCK, "another `backup --prune` runs")
-
-    @contextmanager
-    def _alone(self, name: str, other: str) -> Iterator[None]:
-        self._open_lock(READ_LOCK).close()
-        with self._open_lock(name) as file:
-            for _ in range(LOCK_ATTEMPTS):
-                if _try_lock(file.fileno(), fcntl.LOCK_EX):
-                    break
-                time.sleep(LOCK_PAUSE_S)
-            else:
-                raise BackupRefusedError(f"{self.path} is in use: {other}")
-            try:
-                yield
-            finally:
-                with suppress(OSError):  # must not hide the cause of a failure
-                    self._return_files()
-
-    def _open_lock(self, name: str) -> BinaryIO:
-        """Open or create the file of an exclusive lock."""
-        path = self.path / name
-        if not path.exists():
-            model = self._model() if self.directory.index_path.exists() else None
-            with suppress(FileExistsError), open(path, "xb") as file:
-                if model is not None:
-                    copy_owner(model, file.fileno())
-        try:
-            return open(path, "r+b")  # NFS needs write access for the lock
-        except PermissionError:
-            return open(path, "rb")
+        """Be the follower. Raises BackupRefusedError if another follower runs."""
+        other = "another `backup --follow` writes to it"
+        if self.locks is not None:
+            return self.locks.alone(FOLLOW_LOCK, other)
+        if self.is_followed():
+            raise BackupRefusedError(f"{self.path} is in use: {other}")
+        self.path.make()
+        return nullcontext()
 
     def is_followed(self) -> bool:
         """Whether a follower runs."""
-        try:
-            with open(self.path / FOLLOW_LOCK, "rb") as file:
-                return not _try_lock(file.fileno(), fcntl.LOCK_SH)
-        except FileNotFoundError:
-            return False
+        if self.locks is not None:
+            return self.locks.is_followed()
+        before, due = self.last_span(), time.monotonic() + WATCH_S
+        while before is not None and time.monotonic() < due:
+            time.sleep(WATCH_PAUSE_S)
+            if _read_state(before.path / STATE_NAME)[0] != before.state:
+                return True
+        return False
 
-    @contextmanager
-    def reading(self) -> Iterator[None]:
-        """Keep the pruner from removing files. This needs no permission to write."""
-        if not (self.path / READ_LOCK).exists():  # an ordinary backup, or a copy without the empty files
-            yield
-            return
-        with open(self.path / READ_LOCK, "rb") as file:
-            fcntl.flock(file, fcntl.LOCK_SH)
-            yield
+    def reading(self) -> AbstractContextManager[None]:
+        """Keep the pruner from removing files, if the storage has locks."""
+        return nullcontext() if self.locks is None else self.locks.reading()
 
-    @contextmanager
-    def removing(self) -> Iterator[None]:
-        """Wait until all readers have ended, and keep new ones waiting."""
-        with self._open_lock(READ_LOCK) as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            yield
+    def read_spans(self, read: Callable[[list[Span]], T]) -> T:
+        """Call a function with all spans, and again if a pruner has hidden files meanwhile."""
+        while True:
+            marks = self.path.entries(_MARK).files.keys()
+            try:
+                result = read(self.spans())
+                if self.path.entries(_MARK).files.keys() == marks:
+                    return result
+            except (BackupDamagedError, BackupRefusedError, FileNotFoundError):
+                if self.path.entries(_MARK).files.keys() == marks:
+                    raise
+
+    def mark_pruned(self, span: Span, before: Ts) -> None:
+        """Hide the bases of a span below a timestamp in one step. LATEST hides the span."""
+        prefix = _mark_prefix(span.number)
+        (self.path / f"{prefix}{before:020d}").write(b"\n", ABSENT)
+        for older in _marks(self.path, span.number)[:-1]:
+            (self.path / f"{prefix}{older:020d}").remove()
+
+    def hidden_spans(self) -> list[Location]:
+        """The directories that remain of pruned spans."""
+        return [_span_path(self.path, number) for number in self._numbers() if self.is_hidden(number)]
+
+
+def _span_path(archive: Location, number: int) -> Location:
+    return archive / f"span-{number:05d}"
+
+
+def _mark_prefix(number: int) -> str:
+    return f"{_MARK}{number:05d}-"
+
+
+def _marks(archive: Location, number: int) -> list[int]:
+    return numbered(archive.entries(_mark_prefix(number)).files, _mark_prefix(number))
 
 
 def covered(spans: Sequence[Span]) -> str:
@@ -275,36 +303,30 @@ def interval(first: int, last: int) -> str:
     return f"{begin} to {end}" if begin <= end else f"{begin} (only timestamp {last})"
 
 
-def remove_tree(path: Path) -> None:
-    """Remove a directory if it exists. Raises OSError."""
-    if path.exists():
-        shutil.rmtree(path)
-
-
-def _try_lock(handle: int, mode: int) -> bool:
-    try:
-        fcntl.flock(handle, mode | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
-
-
 def _checksum(fields: object) -> int:
     return int(extend(0, json.dumps(fields, sort_keys=True).encode()))
 
 
-def _write_state(path: Path, state: SpanState) -> None:
+def _taken_over(path: Location) -> BackupRefusedError:
+    return BackupRefusedError(f"another `backup --follow` has changed {path}, and continues the backup")
+
+
+def _write_state(path: Location, state: SpanState, version: str) -> str:
     fields = msgspec.to_builtins(state)
-    replace_file(path, json.dumps({**fields, "checksum": _checksum(fields)}, indent=2).encode() + b"\n")
-
-
-def _read_state(path: Path) -> SpanState:
     try:
-        fields = msgspec.json.decode(path.read_bytes(), type=dict[str, object])
+        return path.write(json.dumps({**fields, "checksum": _checksum(fields)}, indent=2).encode() + b"\n", version)
+    except WriteConflictError:
+        raise _taken_over(path) from None
+
+
+def _read_state(path: Location) -> tuple[SpanState, str]:
+    content, version = path.read()
+    if content is None:
+        raise BackupDamagedError(f"{path} is missing")
+    try:
+        fields = msgspec.json.decode(content, type=dict[str, object])
         if fields.pop("checksum", None) != _checksum(fields):
             raise BackupDamagedError(f"{path} fails its checksum")
-        return msgspec.convert(fields, SpanState)
-    except FileNotFoundError:
-        raise BackupDamagedError(f"{path} is missing") from None
+        return msgspec.convert(fields, SpanState), version
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise BackupDamagedError(f"{path}: {error}") from error

@@ -20,12 +20,14 @@ from typing import Final, NoReturn, TypeVar
 from msgspec.structs import replace
 
 import nokv
-from nokv.backup.blocks import BackupDamagedError
 from nokv.backup.clocks import ClusterTime, cluster_time
-from nokv.backup.continuous.archive import FOLLOW_LOCK, READ_LOCK, Archive, Span, Witness, remove_tree
+from nokv.backup.continuous.appenders import appender_of
+from nokv.backup.continuous.archive import Archive, Span, SpanState, Witness
+from nokv.backup.continuous.locks import FOLLOW_LOCK, READ_LOCK
 from nokv.backup.continuous.metrics import FollowerMetrics
 from nokv.backup.continuous.moments import time_of
-from nokv.backup.dump import BackupRefusedError, back_up
+from nokv.backup.dump import back_up, in_thread
+from nokv.backup.errors import BackupDamagedError, BackupRefusedError, StorageUnavailableError
 from nokv.backup.files import Directory, chain, verify_chain
 from nokv.backup.index import CONTINUOUS_FORMAT, PARTIAL_FORMAT, BackupIndex
 from nokv.backup.setup import setup_of
@@ -37,6 +39,8 @@ from nokv.runtime import clocks
 
 SYNC_S: Final = 0.1
 """Pause between two writes of the log, unless the buffer is full."""
+UPLOAD_S: Final = 1.0
+"""The same pause if each write replaces a segment. Object stores charge for each request."""
 BUFFER_BYTES: Final = 16 << 20
 """Changes that are read and not written yet, besides the last transaction."""
 RETRY_S: Final = 0.5
@@ -77,12 +81,14 @@ async def follow(
     tell: Tell,
     *,
     jobs: int = 4,
+    with_users: bool = False,
 ) -> None:
     """Begin or continue a continuous backup, until `stop` is set. An ordinary backup becomes the first base.
 
     Args:
         tell: receives a line for each event that the operator should know.
         jobs: number of ranges that are read at once for a base.
+        with_users: also store all users and roles.
 
     Raises:
         BackupRefusedError: the directory has other files, a backup of another cluster, or a follower.
@@ -95,11 +101,11 @@ async def follow(
         _check_cluster(archive, index, await db.cluster.id())
         async with db.watch():
             pass  # a user who may not read all keys is refused before any file is created
-        (await setup_of(db)).make_directory(archive.path)
+        (await setup_of(db, with_users=with_users)).make_directory(archive.path)
     # The executor ends first: no write may outlive the lock.
-    with archive.following(), ThreadPoolExecutor(1, "nokv-backup") as disk:
+    with await asyncio.to_thread(archive.following), ThreadPoolExecutor(1, "nokv-backup") as disk:
         async with asyncio.TaskGroup() as group:
-            follower = group.create_task(_Follower(db, archive, disk, metrics, tell, jobs).run())
+            follower = group.create_task(_Follower(db, archive, disk, metrics, tell, jobs, with_users).run())
             await stop.wait()
             asked_at = time.monotonic()
             while metrics.complete_at < asked_at + CLOCK_STEP_S and time.monotonic() < asked_at + STOP_S:
@@ -140,18 +146,21 @@ class _Follower:
         metrics: FollowerMetrics,
         tell: Tell,
         jobs: int,
+        with_users: bool,
     ) -> None:
         """`disk` has one thread, which makes all changes of span.json."""
         self.db: Final = db
         self.metrics: Final = metrics
         self.tell: Final = tell
         self.jobs: Final = jobs
+        self.with_users: Final = with_users
         self._archive: Final = archive
         self._disk: Final = disk
 
     async def run(self) -> NoReturn:
         span = await self._open()
         while True:
+            await self._recover_end(span)
             try:
                 await _SpanFollower(self, span).run()
             except* _SpanEndedError as ended:
@@ -159,8 +168,8 @@ class _Follower:
             self.metrics.gaps += 1
             self.metrics.has_base = False
             ended_at = span.state.position
-            await self.write(partial(remove_tree, span.path / NEW_BASE_NAME))
-            span = await self._new_span(gap)
+            await self.write((span.path / NEW_BASE_NAME).remove_tree)
+            span = await self._new_span(span, gap)
             self.tell(
                 f"gap: moments between {time_of(ended_at)} and {time_of(span.state.position)} cannot be restored, "
                 f"because {gap}"
@@ -181,10 +190,11 @@ class _Follower:
         now = await self.persist("reaching the cluster", partial(cluster_time, self.db))
         if index is None:
             index = BackupIndex(CONTINUOUS_FORMAT, cluster_id, now.ts, now.made, nokv.__version__, ())
+            _check_cluster(archive, index := archive.directory.begin(index), cluster_id)
         if index.parts:
             await asyncio.to_thread(verify_chain, chain(archive.directory))
-        archive.directory.write_index(replace(index, format=CONTINUOUS_FORMAT))
-        return await self._new_span("", Ts(index.ts) if index.parts else None)
+        archive.directory.update_index(lambda present: replace(present or index, format=CONTINUOUS_FORMAT))
+        return await self._new_span(None, "", Ts(index.ts) if index.parts else None)
 
     async def _cut_damaged_end(self, span: Span) -> None:
         """A disk that ignores syncs, or a copy of a growing directory, can lose the end of the log. The cluster
@@ -197,14 +207,24 @@ class _Follower:
                 partial(span.write, replace(span.state, end=end, position=position, next_base=Ts(0), witness=None))
             )
 
-    async def _new_span(self, gap: str, base_ts: Ts | None = None) -> Span:
+    async def _recover_end(self, span: Span) -> None:
+        """Continue after the commits that a follower has stored before it could write span.json."""
+        end, last = await self.write(partial(appender_of(span.log).recover, span.state.end))
+        if last is not None:
+            position = max(span.state.position, last.commit_ts)
+            state = replace(span.state, end=end, position=position, witness=Witness.of(last))
+            await self.write(partial(span.write, state))
+
+    async def _new_span(self, previous: Span | None, gap: str, base_ts: Ts | None = None) -> Span:
         """Begin a span now, or at the timestamp of an existing base."""
         now = await self.persist("reaching the cluster", partial(cluster_time, self.db))
         origin, ts = await self.persist("reaching the cluster", partial(history_of, self.db))
         if base_ts is not None:
             origin, ts = origin if origin - 1 <= base_ts <= ts else Ts(0), base_ts
         begin = ClusterTime(ts, physical_ms(ts) - now.lead_ms)
-        return await self.write(partial(self._archive.begin_span, origin, begin, gap))
+        return await self.write(
+            partial(self._archive.begin_span, previous, SpanState.new(origin, begin, gap, previous))
+        )
 
     async def write(self, change: Callable[[], T]) -> T:
         """Change the files in the thread for the disk, as often as it takes."""
@@ -246,6 +266,9 @@ class _SpanFollower:
         self._span: Final = span
         self._tail: Final = Tail(follower.db, span.state.origin)
         self._lead_ms = span.state.lead_ms
+        self._appender: Final = appender_of(span.log)
+        self._state_turn: Final = asyncio.Lock()
+        """A write of span.json that has failed may have taken effect, so it is repeated before any other."""
 
         self._read_ts = span.state.position
         """All commits up to this timestamp are in the log or in the buffer."""
@@ -259,7 +282,7 @@ class _SpanFollower:
 
     async def run(self) -> None:
         """Raises an ExceptionGroup, with _SpanEndedError if the next span must begin."""
-        self._metrics.has_base = self._span.first is not None
+        self._metrics.has_base = bool(await self._follower.write(self._span.bases))
         self._follower.tell(f"following from {time_of(self._read_ts)} in {self._span.path}")
         with closing(self._tail):
             async with asyncio.TaskGroup() as group:
@@ -315,19 +338,23 @@ class _SpanFollower:
             await self._wait_for(lambda: self._read_ts > self._span.state.position)
             changes, complete_at = self._buffer, self._complete_at
             self._buffer, self._buffer_bytes = [], 0
-            append = partial(self._append, changes, self._read_ts, self._witness)
+            position, witness = self._read_ts, self._witness
             await self._notify()
-            await self._follower.write(append)
+            await self._append(changes, position, witness)
             self._metrics.complete_at = complete_at
             self._metrics.changes += len(changes)
             await self._notify()
-            if self._buffer_bytes < BUFFER_BYTES:
-                await asyncio.sleep(SYNC_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(UPLOAD_S if self._span.path.plain is None else SYNC_S):
+                    await self._wait_for(lambda: self._buffer_bytes >= BUFFER_BYTES)
 
-    def _append(self, changes: list[KeyChange], position: Ts, witness: Witness | None) -> None:
-        state = self._span.state
-        end = self._span.log.append(state.end, state.position, changes) if changes else state.end
-        self._span.write(replace(state, position=position, end=end, witness=witness, lead_ms=self._lead_ms))
+    async def _append(self, changes: list[KeyChange], position: Ts, witness: Witness | None) -> None:
+        span, write, end = self._span, self._follower.write, self._span.state.end
+        if changes:
+            end = await write(partial(self._appender.append, end, span.state.position, changes))
+        async with self._state_turn:
+            state = replace(span.state, position=position, end=end, witness=witness, lead_ms=self._lead_ms)
+            await write(partial(span.write, state))
 
     async def _wait_for(self, is_reached: Callable[[], bool]) -> None:
         async with self._changed:
@@ -346,7 +373,8 @@ class _SpanFollower:
             if not span.state.next_base:
                 while not await write(self._needs_base):
                     await asyncio.sleep(BASE_CHECK_S)
-                await write(lambda: span.write(replace(span.state, next_base=span.state.position)))
+                async with self._state_turn:
+                    await write(partial(span.write, replace(span.state, next_base=span.state.position)))
             try:
                 await self._write_base(span.state.next_base)
                 pause_s = RETRY_S
@@ -354,8 +382,9 @@ class _SpanFollower:
                 self._metrics.failures += 1
                 self._follower.tell(f"the base has failed, and begins again: {errors.exceptions[0]}")
                 pause_s = min(2 * pause_s, BASE_RETRY_S_MAX)
-            await write(partial(remove_tree, span.path / NEW_BASE_NAME))  # on a full disk, the log needs the space
-            await write(lambda: span.write(replace(span.state, next_base=Ts(0))))
+            await write((span.path / NEW_BASE_NAME).remove_tree)  # on a full disk, the log needs the space
+            async with self._state_turn:
+                await write(partial(span.write, replace(span.state, next_base=Ts(0))))
             await asyncio.sleep(pause_s)
 
     def _needs_base(self) -> bool:
@@ -371,21 +400,28 @@ class _SpanFollower:
 
     async def _write_base(self, ts: Ts) -> None:
         """Write or continue the base at a timestamp."""
-        follower, span, fresh = self._follower, self._span, Directory(self._span.path / NEW_BASE_NAME)
+        follower, span = self._follower, self._span
+        fresh = Directory(span.base_path(ts).draft(span.path / NEW_BASE_NAME))
 
         async def attempt() -> None:
-            index = fresh.read_index()
+            index = await in_thread(fresh.read_index)
             if index is not None and index.ts != ts:
                 raise BackupDamagedError(f"{fresh.path} was begun at another timestamp")
             if index is None or not index.complete:
-                fresh.path.mkdir(exist_ok=True)  # the directory of the archive decides who may read
-                await back_up(follower.db, fresh.path, at=span.state.time_at(ts), jobs=follower.jobs)
+                await in_thread(fresh.path.make)  # the directory of the archive decides who may read
+                await back_up(
+                    follower.db,
+                    fresh.path,
+                    at=span.state.time_at(ts),
+                    jobs=follower.jobs,
+                    with_users=follower.with_users,
+                )
 
-        while ts not in span.bases():
+        while ts not in await follower.write(span.bases):
             try:
                 await attempt()
-                await follower.write(partial(span.add_base, fresh.path, ts))
-            except* nokv.NokvError as errors:
+                await follower.write(partial(span.base_path(ts).publish, fresh.path))
+            except* (nokv.NokvError, StorageUnavailableError) as errors:
                 if not all(map(_can_end, errors.exceptions)):
                     raise
                 self._metrics.failures += 1
@@ -403,17 +439,17 @@ class _SpanFollower:
             await asyncio.sleep(LEAD_S if self._lead_ms > LEAD_S * 1000 else RENEW_S)
 
     async def _note_setup(self) -> NoReturn:
-        noted = None
+        follower = self._follower
         while True:
             try:
-                setup, now = await setup_of(self._follower.db), Ts(await self._follower.db.now())
+                setup, now = await setup_of(follower.db, with_users=follower.with_users), Ts(await follower.db.now())
+            except nokv.PermissionDeniedError:
+                raise
             except nokv.NokvError:  # the reading task reports failures
                 await asyncio.sleep(RETRY_S)
                 continue
-            if setup != noted:
-                await self._wait_for(partial(self._has_read_above, now))  # so the history is that of this span
-                await self._follower.write(partial(setup.write, self._span.path))
-                noted = setup
+            await self._wait_for(partial(self._has_read_above, now))  # so the history is that of this span
+            await follower.write(partial(setup.write, self._span.path))
             await asyncio.sleep(RENEW_S)
 
     def _has_read_above(self, ts: Ts) -> bool:

@@ -9,126 +9,200 @@ Grammar (integers little-endian)::
 A segment has the commits above its timestamp, and up to the timestamp of the next segment. A block's checksum is the
 CRC32C of its body, continued from the previous block's checksum; the first value is random. So missing, reordered and
 foreign blocks or segments are noticed.
+
+Segments that cannot be read in place also have a serial number in their names, so that a listing shows a missing
+segment. The last segment needs no file until it has a block. appenders.py writes the log.
 """
 
 import os
+import re
 import zlib
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from pathlib import Path
+from contextlib import contextmanager, suppress
+from io import BytesIO
+from itertools import pairwise
 from struct import Struct as Layout
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 import msgspec
 from google_crc32c import extend
 from msgspec import Struct
+from msgspec.structs import replace
 
-from nokv.backup.blocks import BODY_BYTES_MAX, COMPRESSION_LEVEL, BackupDamagedError, in_blocks
+from nokv.backup.blocks import BODY_BYTES_MAX, COMPRESSION_LEVEL, in_blocks
 from nokv.backup.continuous.moments import time_of
-from nokv.backup.files import numbered
+from nokv.backup.errors import BackupDamagedError
+from nokv.backup.locations.location import Location
 from nokv.proto.ids import Ts
 from nokv.proto.kv import KeyChange
-from nokv.runtime.files import sync_directory
 
 MAGIC: Final = b"NOKVLOG\n"
 FORMAT: Final = 1
-SEGMENT_BYTES_MIN: Final = 32 << 10
-SEGMENT_BYTES_MAX: Final = 64 << 20
-SEGMENT_SHARE: Final = 8
-"""A segment ends at an eighth of the log's size, within the two limits. Pruning removes only whole segments, so it
-leaves little of any log, and a large log still has few files."""
 
 _SEGMENT_HEAD: Final = Layout("<8sIQI")
 _BLOCK_HEAD: Final = Layout("<II")
+_NAME: Final = re.compile(r"log-([0-9]{20})(?:-([0-9]+))?\.nkl")
+_BROKEN_CHAIN: Final = "the changes before this segment are missing or incomplete"
 _encode: Final = msgspec.msgpack.encode
 _decode: Final = msgspec.msgpack.Decoder(list[KeyChange]).decode
 
 
-class LogEnd(Struct, frozen=True, forbid_unknown_fields=True):
-    """The end of a log: the timestamp of its last segment, the size of this segment, and the last checksum."""
+class Segment(NamedTuple):
+    """The timestamp of a segment, and its serial number or 0."""
+
+    ts: int
+    number: int
+
+    @property
+    def name(self) -> str:
+        """The name of its file."""
+        return f"log-{self.ts:020d}-{self.number}.nkl" if self.number else f"log-{self.ts:020d}.nkl"
+
+
+class LogEnd(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The end of a log: the timestamp, size, last checksum and serial number of its last segment."""
 
     segment: int
     offset: int
     checksum: int
+    number: int = 0
+
+    @property
+    def last(self) -> Segment:
+        """The last segment."""
+        return Segment(self.segment, self.number)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the last segment has no block."""
+        return self.offset == _SEGMENT_HEAD.size
+
+
+def empty_segment(after: int, checksum: int, number: int = 0) -> LogEnd:
+    """The end of a new segment for the commits above `after`."""
+    return LogEnd(after, _SEGMENT_HEAD.size, checksum, number)
+
+
+def encode_head(empty: LogEnd) -> bytes:
+    """The content of a new segment."""
+    return _SEGMENT_HEAD.pack(MAGIC, FORMAT, empty.segment, empty.checksum)
+
+
+def encode_blocks(changes: Sequence[KeyChange], checksum: int) -> tuple[bytes, int]:
+    """The blocks that follow a block with this checksum, and their last checksum."""
+    encoded = []
+    for block in in_blocks(changes, lambda change: len(change.key) + len(change.value or b"")):
+        body = zlib.compress(_encode(block), COMPRESSION_LEVEL)
+        checksum = extend(checksum, body)
+        encoded += [_BLOCK_HEAD.pack(len(body), checksum), body]
+    return b"".join(encoded), checksum
+
+
+class SegmentReader:
+    """Reads a segment block by block. `end` is that of the last intact block. All methods raise BackupDamagedError."""
+
+    def __init__(self, name: str, file: BinaryIO, segment: Segment) -> None:
+        self.name: Final = name
+        self.size: Final = file.seek(0, os.SEEK_END)
+        self._file: Final = file
+        self._body = b""
+        file.seek(0)
+        magic, version, named, previous = _SEGMENT_HEAD.unpack(self._read(_SEGMENT_HEAD.size))
+        if (magic, version, named) != (MAGIC, FORMAT, segment.ts):
+            raise BackupDamagedError(f"{name} does not begin with the header of a segment of format {FORMAT}")
+        self.end = empty_segment(segment.ts, previous, segment.number)
+
+    def advance(self) -> None:
+        """Read and check the next block."""
+        place = f"{self.name} offset {self.end.offset}"
+        body_bytes, checksum = _BLOCK_HEAD.unpack(self._read(_BLOCK_HEAD.size))
+        if not 0 < body_bytes <= BODY_BYTES_MAX:
+            raise BackupDamagedError(f"{place}: a block has the invalid size {body_bytes}")
+        body = self._read(body_bytes)
+        if extend(self.end.checksum, body) != checksum:
+            raise BackupDamagedError(f"{place}: a block fails its checksum")
+        self._body, self.end = body, replace(self.end, offset=self._file.tell(), checksum=checksum)
+
+    def block(self) -> list[KeyChange]:
+        """The changes of the last intact block."""
+        try:
+            return _decode(zlib.decompress(self._body))
+        except (zlib.error, msgspec.DecodeError) as error:
+            text = f"{self.name}: a block passes its checksum but cannot be decoded: {error}"
+            raise BackupDamagedError(text) from error
+
+    def _read(self, size: int) -> bytes:
+        data = self._file.read(size)
+        if len(data) < size:
+            raise BackupDamagedError(f"{self.name} is truncated at offset {self._file.tell()}")
+        return data
 
 
 class Log:
-    """The segments in the directory of a span. All methods raise OSError if the disk fails."""
+    """The segments in the directory of a span. All methods raise OSError if the storage fails."""
 
-    def __init__(self, path: Path) -> None:
-        self._path: Final = path
-        self._segment_bytes = SEGMENT_BYTES_MIN
+    def __init__(self, path: Location) -> None:
+        self.path: Final = path
 
-    def _file(self, segment: int) -> Path:
-        return self._path / f"log-{segment:020d}.nkl"
+    def segments(self, since: int = 0) -> dict[Segment, int]:
+        """The stored sizes of the segments that begin at or above a timestamp, the oldest first."""
+        files = self.path.entries("log-", f"log-{since:020d}").files
+        names = filter(None, map(_NAME.fullmatch, sorted(files)))
+        return {Segment(int(name[1]), int(name[2] or 0)): files[name[0]] for name in names}
 
-    def _segments(self) -> list[int]:
-        return numbered(self._path, "log-", ".nkl")
-
-    def _needed(self, after: int, end: LogEnd) -> list[int]:
+    def _needed(self, after: int, end: LogEnd) -> list[Segment]:
         """The segments that can have commits above `after`."""
-        segments = [*(segment for segment in self._segments() if segment < end.segment), end.segment]
-        first = bisect_right(segments, after) - 1
+        segments = [*(segment for segment in self.segments() if segment.ts < end.segment), end.last]
+        first = bisect_right(segments, after, key=lambda segment: segment.ts) - 1
         if first < 0:
-            raise BackupDamagedError(f"{self._path}: the segment with the changes after timestamp {after} is missing")
+            raise BackupDamagedError(f"{self.path}: the segment with the changes after timestamp {after} is missing")
         return segments[first:]
 
     def size_bytes(self, after: int = 0) -> int:
         """The size of the segments that begin at or above a timestamp."""
-        size = 0
-        for segment in self._segments():
-            with suppress(FileNotFoundError):  # pruned meanwhile
-                size += self._file(segment).stat().st_size if segment >= after else 0
-        return size
+        return sum(self.segments(after).values())
 
-    # ---- writing ----------------------------------------------------------------------------------------------------
-
-    def begin(self, after: int, checksum: int) -> LogEnd:
-        """Create a segment for the commits above `after`, durably."""
-        with open(self._file(after), "wb") as file:
-            file.write(_SEGMENT_HEAD.pack(MAGIC, FORMAT, after, checksum))
-            _sync(file)
-        sync_directory(self._path)
-        return LogEnd(after, _SEGMENT_HEAD.size, checksum)
-
-    def append(self, end: LogEnd, position: int, changes: Sequence[KeyChange]) -> LogEnd:
-        """Write the commits above `position` durably, in place of anything that an earlier attempt left after `end`.
-
-        Raises:
-            BackupDamagedError: the log does not reach `end`.
-        """
-        if end.offset >= self._segment_bytes:
-            self._segment_bytes = min(max(SEGMENT_BYTES_MIN, self.size_bytes() // SEGMENT_SHARE), SEGMENT_BYTES_MAX)
-        if end.offset >= self._segment_bytes and position > end.segment:
-            with self._opened_at(end) as file:
-                _sync(file)
-            for segment in self._segments():
-                if segment > end.segment:
-                    self._file(segment).unlink()
-            end = self.begin(position, end.checksum)
-        checksum = end.checksum
-        with self._opened_at(end) as file:
-            for block in in_blocks(changes, lambda change: len(change.key) + len(change.value or b"")):
-                body = zlib.compress(_encode(block), COMPRESSION_LEVEL)
-                checksum = extend(checksum, body)
-                file.write(_BLOCK_HEAD.pack(len(body), checksum) + body)
-            _sync(file)
-            return LogEnd(end.segment, file.tell(), checksum)
-
-    def _opened_at(self, end: LogEnd) -> BinaryIO:
-        path = self._file(end.segment)
-        if not path.exists() or path.stat().st_size < end.offset:
-            raise BackupDamagedError(f"{path} is missing or has fewer than {end.offset} bytes")
-        os.truncate(path, end.offset)
-        return open(path, "ab")
-
-    def files_up_to(self, ts: int, end: LogEnd) -> list[Path]:
-        """The segments that have no commit above `ts`, the oldest first."""
+    def files_up_to(self, ts: int, end: LogEnd) -> list[tuple[Location, int]]:
+        """The segments that have no commit above `ts`, with their sizes, the oldest first."""
         first = self._needed(ts, end)[0]
-        return [self._file(segment) for segment in self._segments() if segment < first]
+        return [(self.path / segment.name, size) for segment, size in self.segments().items() if segment < first]
 
-    # ---- reading ----------------------------------------------------------------------------------------------------
+    @contextmanager
+    def _reader(self, segment: Segment, end: LogEnd) -> Iterator[SegmentReader]:
+        path = self.path / segment.name
+        file: BinaryIO
+        try:
+            if segment == end.last and end.is_empty:
+                file = BytesIO(encode_head(end))
+            elif path.plain is None:
+                path.download(file := BytesIO())
+            else:
+                file = open(path.plain, "rb")  # noqa: SIM115  # not mapped, because the follower truncates it
+        except FileNotFoundError:
+            raise BackupDamagedError(f"{path} is missing") from None
+        with file:
+            yield SegmentReader(str(path), file, segment)
+
+    def check_segments(self, after: int, end: LogEnd) -> None:
+        """Raises BackupDamagedError if a segment with commits above `after` is missing. Reads few bytes."""
+        if not end.is_empty and self.segments(end.segment).get(end.last, 0) < self.path.stored_size(end.offset):
+            raise BackupDamagedError(f"{self.path / end.last.name} is missing or truncated")
+        for earlier, later in pairwise(self._needed(after, end)):
+            if not self._are_adjacent(earlier, later, end):
+                raise BackupDamagedError(f"{self.path / later.name}: {_BROKEN_CHAIN}")
+
+    def _are_adjacent(self, earlier: Segment, later: Segment, end: LogEnd) -> bool:
+        if later.number:
+            return later.number == earlier.number + 1
+        with self._reader(later, end) as reader:
+            checksum = reader.end.checksum
+        content = (self.path / earlier.name).content()
+        at = len(content)
+        while (at := content.rfind(checksum.to_bytes(4, "little"), _SEGMENT_HEAD.size, at + 3)) >= 0:
+            if content[at - 4 : at + 4] == _BLOCK_HEAD.pack(len(content) - at - 4, checksum):
+                return True  # the header of the last block
+        return False
 
     def changes(self, after: int, until: int, end: LogEnd) -> Iterator[KeyChange]:
         """The changes with after < commit_ts <= until, in commit order.
@@ -153,20 +227,16 @@ class Log:
     def _blocks(self, after: int, end: LogEnd) -> Iterator[list[KeyChange]]:
         checksum: int | None = None
         for segment in self._needed(after, end):
-            path = self._file(segment)
-            if not path.exists():
-                raise BackupDamagedError(f"{path} is missing")
-            with open(path, "rb") as file:
-                previous = _read_head(file, segment)
-                if checksum not in (None, previous):
-                    raise BackupDamagedError(f"{path}: the changes before this segment are missing or incomplete")
-                checksum = previous
-                size = end.offset if segment == end.segment else path.stat().st_size
-                while file.tell() < size:
-                    body, checksum = _read_block(file, checksum)
-                    yield _decoded(file, body)
+            with self._reader(segment, end) as reader:
+                if checksum not in (None, reader.end.checksum):
+                    raise BackupDamagedError(f"{reader.name}: {_BROKEN_CHAIN}")
+                size = end.offset if segment == end.last else reader.size
+                while reader.end.offset < size:
+                    reader.advance()
+                    yield reader.block()
+                checksum = reader.end.checksum
         if checksum != end.checksum:
-            raise BackupDamagedError(f"{self._file(end.segment)} does not end as span.json says")
+            raise BackupDamagedError(f"{self.path / end.last.name} does not end as span.json says")
 
     def intact_end(self, end: LogEnd) -> tuple[LogEnd, Ts] | None:
         """None if the last segment is intact. Otherwise the end of the last intact block before the damage, and the
@@ -175,54 +245,13 @@ class Log:
         Raises:
             BackupDamagedError: no segment can be read.
         """
-        for segment in reversed([segment for segment in self._segments() if segment <= end.segment]):
-            with open(self._file(segment), "rb") as file, suppress(BackupDamagedError):
-                intact, body = LogEnd(segment, _SEGMENT_HEAD.size, _read_head(file, segment)), b""
+        for segment in reversed([*(segment for segment in self.segments() if segment.ts < end.segment), end.last]):
+            with suppress(BackupDamagedError), self._reader(segment, end) as reader:
                 with suppress(BackupDamagedError):
-                    while intact != end:
-                        body, checksum = _read_block(file, intact.checksum)
-                        intact = LogEnd(segment, file.tell(), checksum)
-                if intact == end:
+                    while reader.end != end:
+                        reader.advance()
+                if reader.end == end:
                     return None
                 # The last transaction may continue in a lost block. Its changes do no harm if they are logged twice.
-                return intact, Ts(_decoded(file, body)[-1].commit_ts - 1 if body else segment)
-        raise BackupDamagedError(f"{self._path} has no readable segment")
-
-
-def _read_head(file: BinaryIO, segment: int) -> int:
-    """Check the header of a segment. Returns the checksum of the previous block."""
-    magic, version, named, previous = _SEGMENT_HEAD.unpack(_read(file, _SEGMENT_HEAD.size))
-    if (magic, version, named) != (MAGIC, FORMAT, segment):
-        raise BackupDamagedError(f"{file.name} does not begin with the header of a segment of format {FORMAT}")
-    return int(previous)
-
-
-def _read_block(file: BinaryIO, previous: int) -> tuple[bytes, int]:
-    """The body of the next block, and its checksum."""
-    place = f"{file.name} offset {file.tell()}"
-    body_bytes, checksum = _BLOCK_HEAD.unpack(_read(file, _BLOCK_HEAD.size))
-    if not 0 < body_bytes <= BODY_BYTES_MAX:
-        raise BackupDamagedError(f"{place}: a block has the invalid size {body_bytes}")
-    body = _read(file, body_bytes)
-    if extend(previous, body) != checksum:
-        raise BackupDamagedError(f"{place}: a block fails its checksum")
-    return body, checksum
-
-
-def _decoded(file: BinaryIO, body: bytes) -> list[KeyChange]:
-    try:
-        return _decode(zlib.decompress(body))
-    except (zlib.error, msgspec.DecodeError) as error:
-        raise BackupDamagedError(f"{file.name}: a block passes its checksum but cannot be decoded: {error}") from error
-
-
-def _read(file: BinaryIO, size: int) -> bytes:
-    data = file.read(size)
-    if len(data) < size:
-        raise BackupDamagedError(f"{file.name} is truncated at offset {file.tell()}")
-    return data
-
-
-def _sync(file: BinaryIO) -> None:
-    file.flush()
-    os.fsync(file.fileno())
+                return reader.end, Ts(segment.ts if reader.end.is_empty else reader.block()[-1].commit_ts - 1)
+        raise BackupDamagedError(f"{self.path} has no readable segment")

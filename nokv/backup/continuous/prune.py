@@ -8,18 +8,23 @@ step, all moments from this timestamp on can be restored, and the next run remov
 import errno
 import os
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
 import msgspec
 
-from nokv.backup.continuous.archive import Archive, Span, remove_tree
+from nokv.backup.continuous.archive import Archive, Span
+from nokv.backup.continuous.locks import PRUNE_LOCK
 from nokv.backup.continuous.moments import time_of
 from nokv.backup.continuous.replay import chain_at, verify_span
-from nokv.backup.dump import BackupRefusedError
-from nokv.backup.files import Directory, state_in, verify_chain, write_part
-from nokv.backup.index import ALL_KEYS, FORMAT
-from nokv.proto.ids import Ts, physical_ms
+from nokv.backup.errors import BackupRefusedError
+from nokv.backup.files import Directory, chain, state_in, verify_chain, write_part
+from nokv.backup.index import ALL_KEYS, FORMAT, Part
+from nokv.backup.locations.location import Location
+from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.runtime.files import sync_directory
 
 WORK_NAME: Final = "pruning"
@@ -45,12 +50,16 @@ class PrunePlan(NamedTuple):
     lost: list[tuple[Ts, Ts]]
     """The moments that cannot be restored afterwards, as intervals."""
     kept: list[tuple[Ts, Ts]]
-    files: list[Path]
+    files: list[tuple[Location, int]]
+    """With their sizes."""
 
 
 def plan_pruning(archive: Archive, before: Ts, now_ms: int) -> PrunePlan:
-    """Find what `prune` removes, and make all its checks. REQUIRES: `reading` or `pruning`. Raises like `prune`."""
-    spans = archive.spans()
+    """Find what `prune` removes, and make all its checks. REQUIRES: `reading`, or the lock. Raises like `prune`."""
+    return archive.read_spans(partial(_plan, archive, before, now_ms))
+
+
+def _plan(archive: Archive, before: Ts, now_ms: int, spans: list[Span]) -> PrunePlan:
     newest_ms = max([now_ms, *(physical_ms(span.state.position) for span in spans)])
     if physical_ms(before) > newest_ms + FUTURE_MS_MAX:
         raise BackupRefusedError(f"{time_of(before)} is in the future: give the first moment to keep")
@@ -61,7 +70,7 @@ def plan_pruning(archive: Archive, before: Ts, now_ms: int) -> PrunePlan:
         if at < newest and (state.position < before or not bases):
             plan.dropped.append(span)
             plan.lost.extend((begin, state.position) for begin in bases[:1])
-            plan.files.extend(_files_in(span.path))
+            plan.files.extend(span.path.walk())
             if archive.directory in span.bases().values():
                 plan.files.extend(_base_files(archive, archive.directory))
         elif bases:
@@ -76,36 +85,32 @@ def plan_pruning(archive: Archive, before: Ts, now_ms: int) -> PrunePlan:
             if base_ts <= first:
                 plan.cuts.append(Cut(span, first, base_ts))
                 plan.files.extend(_files_before(archive, span, first))
-    _check_rights({archive.path, *(cut.span.path for cut in plan.cuts), *(file.parent for file in plan.files)})
+    changed = {archive.path.local, *(cut.span.path.local for cut in plan.cuts)}
+    _check_rights(changed | {file.local and file.local.parent for file, _size in plan.files})
     for span, base_ts in needed if plan.files else ():
         verify_span(span, base_ts)
     return plan
 
 
-def _files_before(archive: Archive, span: Span, first: Ts) -> Iterator[Path]:
-    for ts, base in span.bases().items():
+def _files_before(archive: Archive, span: Span, first: Ts) -> Iterator[tuple[Location, int]]:
+    for ts, base in span.stored_bases().items():
         if ts < first:
             yield from _base_files(archive, base)
     yield from span.log.files_up_to(first, span.state.end)
 
 
-def _base_files(archive: Archive, base: Directory) -> list[Path]:
-    return _own_parts(archive) if base is archive.directory else _files_in(base.path)
+def _base_files(archive: Archive, base: Directory) -> list[tuple[Location, int]]:
+    return _own_parts(archive) if base is archive.directory else base.path.walk()
 
 
-def _own_parts(archive: Archive) -> list[Path]:
+def _own_parts(archive: Archive) -> list[tuple[Location, int]]:
     """The parts of the ordinary backup that the follower has continued."""
-    return sorted(archive.path.glob("part-*.nkb"))
+    files = archive.path.entries("part-").files
+    return [(archive.path / name, files[name]) for name in sorted(files) if name.endswith(".nkb")]
 
 
-def _files_in(path: Path) -> list[Path]:
-    """Unlike `rglob`, this raises OSError for a directory that the user may not read."""
-    entries = sorted(path.iterdir())
-    return [file for entry in entries for file in (_files_in(entry) if entry.is_dir() else [entry])]
-
-
-def _check_rights(directories: set[Path]) -> None:
-    for path in sorted(directories):
+def _check_rights(directories: set[Path | None]) -> None:
+    for path in sorted(filter(None, directories)):
         if not os.access(path, os.W_OK | os.X_OK, effective_ids=True):
             raise BackupRefusedError(
                 f"this user may not change {path}, which belongs to the user with id {path.stat().st_uid}, so nothing "
@@ -125,80 +130,100 @@ def prune(archive: Archive, before: Ts, now_ms: int, approve: Callable[[PrunePla
         BackupDamagedError, OSError.
     """
     archive.index()
-    _check_rights({archive.path})
-    with archive.pruning():
+    _check_rights({archive.path.local})
+    with archive.locks.alone(PRUNE_LOCK, "another `backup --prune` runs") if archive.locks else nullcontext():
         plan = plan_pruning(archive, before, now_ms)
         approve(plan)
         work = archive.path / WORK_NAME
-        remove_tree(work)
-        _make_directory(archive, work)
+        work.remove_tree()
+        _make_directory(archive, work if archive.locks else archive.path)
         try:
             _carry_out(archive, plan, work)
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
             remedy = "it needs space for one base and for the sorted changes; all kept moments can still be restored"
-            raise OSError(error.errno, f"no space for a new base in {archive.path}: {remedy}") from error
+            place = archive.path if archive.path.plain else f"{archive.path} or $TMPDIR"
+            raise OSError(error.errno, f"no space for a new base in {place}: {remedy}") from error
         finally:
-            remove_tree(work)
+            work.remove_tree()
 
 
-def _carry_out(archive: Archive, plan: PrunePlan, work: Path) -> None:
+def _carry_out(archive: Archive, plan: PrunePlan, work: Location) -> None:
     for span in plan.dropped:
-        with archive.removing():
-            for base in span.bases().values():
+        with _removing(archive, span, LATEST):
+            for base in span.stored_bases().values():
                 _remove_base(archive, base, work)
             _remove(span.path, work)
+    for path in archive.hidden_spans():
+        _remove(path, work)
     for span, first, base_ts in plan.cuts:
         _remove_before(archive, span, base_ts, work)  # first, because a full disk has no space for a new base
         if base_ts < first:
             _write_base(archive, span, first, work)
-            verify_chain(span.base_for(first))
+            verify_chain(chain(Directory(span.base_path(first))))
             _remove_before(archive, span, first, work)
+    if archive.is_hidden(1):
+        _remove_base(archive, archive.directory, work)  # an interrupted run has only hidden its span
     if not archive.index().parts:
-        for part in _own_parts(archive):
-            part.unlink()
+        for part, _size in _own_parts(archive):
+            part.remove()
 
 
-def _make_directory(archive: Archive, path: Path) -> None:
+def _make_directory(archive: Archive, path: Location) -> None:
     """Create a directory that the owner of the backup can remove if this process is killed."""
-    path.mkdir()
-    archive.give_to_owner(path)
+    path.make()
+    _give_to_owner(archive, path)
 
 
-def _write_base(archive: Archive, span: Span, ts: Ts, work: Path) -> None:
-    scratch, base = work / "changes", Directory(work / "base")
-    _make_directory(archive, scratch)
+def _give_to_owner(archive: Archive, path: Location) -> None:
+    if archive.locks is not None and path.local is not None:
+        archive.locks.give_to_owner(path.local)
+
+
+def _write_base(archive: Archive, span: Span, ts: Ts, work: Location) -> None:
+    base = Directory(span.base_path(ts).draft(work / "base"))
     _make_directory(archive, base.path)
-    chain = chain_at(span, ts, ALL_KEYS, scratch)
-    parts = []
-    for part in chain[-2][1].parts:
-        pairs = state_in(chain, *part.bounds())
-        parts.append(write_part(base, part, (pair for pair in pairs if not 0 < pair[2] <= physical_ms(ts))))
-    base.write_index(msgspec.structs.replace(chain[-1][1], format=FORMAT, parts=tuple(parts), parent=None))
-    archive.give_to_owner(base.path)
-    span.add_base(base.path, ts)
-    remove_tree(scratch)
+    with TemporaryDirectory(prefix="nokv-prune-", dir=work.plain) as scratch:  # the changes are not encrypted
+        if work.plain is not None:
+            _give_to_owner(archive, work)
+        state = chain_at(span, ts, ALL_KEYS, Path(scratch))
+        parts = tuple(Part(part.file, part.start, part.end) for part in state[-2][1].parts)
+        index = base.begin(msgspec.structs.replace(state[-1][1], format=FORMAT, parts=parts, parent=None))
+        for part in (part for part in index.parts if not part.done):
+            pairs = (pair for pair in state_in(state, *part.bounds()) if not 0 < pair[2] <= physical_ms(ts))
+            base.add_part(index, write_part(base, part, pairs))
+    _give_to_owner(archive, base.path)
+    span.base_path(ts).publish(base.path)
 
 
-def _remove_before(archive: Archive, span: Span, base_ts: Ts, work: Path) -> None:
+def _removing(archive: Archive, span: Span, before: Ts) -> AbstractContextManager[None]:
+    """Keep readers away from the files that only the moments before a timestamp need."""
+    if archive.locks is None or span.is_marked():  # a copy of a bucket has marks, too
+        archive.mark_pruned(span, before)
+    return nullcontext() if archive.locks is None else archive.locks.removing()
+
+
+def _remove_before(archive: Archive, span: Span, base_ts: Ts, work: Location) -> None:
     """Make an existing base the first one of its span."""
-    older = [base for ts, base in span.bases().items() if ts < base_ts]
-    with archive.removing():
+    older = [base for ts, base in span.stored_bases().items() if ts < base_ts]
+    with _removing(archive, span, base_ts):
         for base in older:
             _remove_base(archive, base, work)
-        for segment in span.log.files_up_to(base_ts, span.state.end):
-            segment.unlink()
+        for segment, _size in span.log.files_up_to(base_ts, span.state.end):
+            segment.remove()
 
 
-def _remove_base(archive: Archive, base: Directory, work: Path) -> None:
+def _remove_base(archive: Archive, base: Directory, work: Location) -> None:
     if base is archive.directory:  # its parts are removed last
         base.write_index(msgspec.structs.replace(archive.index(), parts=(), parent=None))
     else:
         _remove(base.path, work)
 
 
-def _remove(path: Path, work: Path) -> None:
-    path.rename(work / "removed")
-    sync_directory(path.parent)
-    remove_tree(work / "removed")
+def _remove(path: Location, work: Location) -> None:
+    if path.local is not None and work.local is not None:
+        path.local.rename(work.local / "removed")
+        sync_directory(path.local.parent)
+        path = work / "removed"
+    path.remove_tree()

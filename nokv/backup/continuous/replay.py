@@ -18,7 +18,7 @@ from nokv.access.rights import KeySet
 from nokv.backup.blocks import Change
 from nokv.backup.continuous.archive import Archive, Span, covered
 from nokv.backup.continuous.moments import time_of
-from nokv.backup.dump import BackupRefusedError
+from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Chain, Directory, verify_chain, write_part
 from nokv.backup.index import Part
 from nokv.proto.ids import LATEST, Ts, physical_ms
@@ -75,7 +75,7 @@ def chain_at(span: Span, at: Ts, keys: KeySet, scratch: Path) -> Chain:
         BackupDamagedError, OSError.
     """
     base = span.base_for(at)
-    verify_chain(base, keys)
+    verify_chain(base, keys, keep=True)
     changes = span.log.changes(base[-1][1].ts, at, span.state.end)
     directory = Directory(scratch)
     part = _sorted(directory, (change for change in changes if keys.has(change.key)))
@@ -129,5 +129,5 @@ def _merged(directory: Directory, runs: Sequence[Part], part: Part) -> Part:
     by_key = groupby(heapq.merge(*newest_first, key=_key), key=_key)
     merged = write_part(directory, part, (next(changes) for _, changes in by_key))
     for run in runs:
-        (directory.path / run.file).unlink()
+        (directory.path / run.file).remove()
     return merged

@@ -1,7 +1,8 @@
 """`nokv-node backup` and `nokv-node restore`: all keys at one timestamp, to a directory and back (see nokv.backup).
 
 Progress goes to stderr: bars on a terminal, otherwise a line now and then. An interrupted command continues when it is
-repeated soon. Exit code 3: the backup is damaged or was refused. Exit code 4: the cluster did not answer.
+repeated soon. Exit code 3: the backup is damaged or was refused. Exit code 4: the cluster or the S3 server did not
+answer. Exit code 5: the bucket, the credentials or an extra is missing or wrong.
 """
 
 import asyncio
@@ -19,15 +20,19 @@ from typing import Any, NamedTuple, TypeVar
 import click
 
 import nokv
-from nokv.backup.blocks import BackupDamagedError
 from nokv.backup.continuous.archive import Archive
 from nokv.backup.continuous.moments import parse_moment, time_of
-from nokv.backup.dump import BackupRefusedError, back_up
+from nokv.backup.dump import back_up
+from nokv.backup.errors import BackupDamagedError, BackupRefusedError, StorageConfigError, StorageUnavailableError
 from nokv.backup.files import Directory
 from nokv.backup.index import BackupIndex
+from nokv.backup.locations.address import S3Url, open_location, parse_url, read_key
+from nokv.backup.locations.location import Location
+from nokv.backup.renaming import UNCHANGED, Renaming
 from nokv.backup.restore import carry_out, verify
 from nokv.backup.restore_plan import Restored, RestorePlan, plan_restore
 from nokv.backup.selection import Selection, SelectionError
+from nokv.backup.setup_restore import SetupPlan
 from nokv.cli.cluster import continuous_backup
 from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
@@ -40,7 +45,7 @@ from nokv.proto.ids import Ts
 from nokv.proto.key_text import encode, escaped
 from nokv.proto.stats import WALL_OFF_MS_MAX
 from nokv.runtime import clocks
-from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_UNREACHABLE
+from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_UNREACHABLE
 from nokv.settings.cluster import is_cluster_wide
 
 T = TypeVar("T")
@@ -51,6 +56,31 @@ jobs_option = click.option(
     "--jobs", type=click.IntRange(1, 64), default=4, show_default=True, help="Parallel requests."
 )
 TIME = "an ISO 8601 time (local time without a zone), an age such as 15min or 7d, or a timestamp"
+key_option = click.option(
+    "--encryption-key-file",
+    "key_file",
+    type=LocalPath(exists=True, dir_okay=False, path_type=Path),
+    help="The backup is encrypted with the key in this file.",
+)
+
+
+class _BackupPath(LocalPath):
+    """A directory, or an s3:// URL."""
+
+    def __init__(self, *, exists: bool) -> None:
+        super().__init__(exists=exists, file_okay=False, path_type=Path)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            url = parse_url(str(value))
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        return url or super().convert(value, param, ctx)
+
+
+def _opened(address: Path | S3Url, key_file: Path | None) -> Location:
+    with explained_failures():
+        return open_location(address, None if key_file is None else read_key(key_file))
 
 
 def _moment(text: str) -> Ts:
@@ -79,6 +109,23 @@ def _selection(prefixes: Sequence[str], tables: Sequence[str], verb: str) -> Sel
         raise click.UsageError(f"--table: {error}") from error
 
 
+def _renaming(prefixes: Sequence[str], tables: Sequence[str], to_prefix: str | None, to_table: str | None) -> Renaming:
+    if to_table is not None:
+        if len(tables) != 1 or prefixes or to_prefix is not None:
+            raise click.UsageError("--to-table needs exactly one --table, and neither --prefix nor --to-prefix")
+        try:
+            return Renaming.of_table(tables[0], to_table)
+        except nokv.UsageError as error:
+            raise click.UsageError(f"--to-table: {error}") from error
+    if to_prefix is None:
+        return UNCHANGED
+    if tables or len(prefixes) > 1:
+        raise click.UsageError("--to-prefix replaces a single --prefix: run several commands; a table needs --to-table")
+    if not (new := key_from_argument(to_prefix, as_hex=False)):  # perhaps a variable of a script is not set
+        raise click.UsageError("--to-prefix is empty: give the new prefix, or omit the option")
+    return Renaming(key_from_argument(prefixes[0], as_hex=False) if prefixes else b"", new)
+
+
 def _address(text: str) -> str:
     host, _, port = text.rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) < 1 << 16:
@@ -87,15 +134,17 @@ def _address(text: str) -> str:
 
 
 @click.command("backup")
-@click.argument("folder", metavar="DIRECTORY", type=LocalPath(file_okay=False, path_type=Path))
+@click.argument("folder", metavar="DIRECTORY", type=_BackupPath(exists=False))
 @url_option
+@key_option
 @click.option(
     "--since",
-    type=LocalPath(exists=True, file_okay=False, path_type=Path),
+    type=_BackupPath(exists=True),
     help="Store only the differences from this earlier backup.",
 )
 @prefix_option
 @table_option
+@click.option("--with-users", is_flag=True, help="Also store all users and roles, with the hashes of their passwords.")
 @click.option(
     "--verify",
     "verify_only",
@@ -105,7 +154,11 @@ def _address(text: str) -> str:
 @click.option("--follow", is_flag=True, help="Append all changes as they happen, until Ctrl-C: a continuous backup.")
 @click.option("--metrics-addr", type=_address, metavar="HOST:PORT", help="With --follow: serve /metrics here.")
 @click.option("--metrics-hosts", default="", help="Further host names for --metrics-addr, separated by commas.")
-@click.option("--status", is_flag=True, help="Only show which moments a continuous backup can restore.")
+@click.option(
+    "--status",
+    is_flag=True,
+    help="Only show which moments a continuous backup can restore. Fails if its follower or a file is missing.",
+)
 @click.option(
     "--data-dir",
     "data_dirs",
@@ -125,11 +178,13 @@ def _address(text: str) -> str:
 @timeout_option(30.0)
 @json_option
 def backup(
-    folder: Path,
+    folder: Path | S3Url,
     url: str | None,
-    since: Path | None,
+    key_file: Path | None,
+    since: Path | S3Url | None,
     prefixes: tuple[str, ...],
     tables: tuple[str, ...],
+    with_users: bool,
     verify_only: bool,
     follow: bool,
     metrics_addr: str | None,
@@ -144,6 +199,8 @@ def backup(
     as_json: bool,
 ) -> int:
     """Back up all keys at one timestamp into DIRECTORY while the cluster runs.
+
+    DIRECTORY is a path or s3://BUCKET/PATH. The AWS_* variables give the server and the credentials.
 
     An interrupted backup continues if the command is repeated soon. After gc.lifetime_ms (10 minutes) the cluster may
     have removed the versions at that timestamp; then begin again in another directory.
@@ -169,23 +226,28 @@ def backup(
     if dry_run and prune is None:
         raise click.UsageError("--dry-run needs --prune")
     if verify_only or status or prune is not None:
-        warn_of_ignored(f"with {given[0]}, which uses only the files of DIRECTORY", "--url", "--since")
+        warn_of_ignored(f"with {given[0]}, which uses only the files of DIRECTORY", "--url", "--since", "--with-users")
     selection = _selection(prefixes, tables, "back up")
     if data_dirs and url:
         raise click.UsageError("--data-dir reads no cluster: omit --url")
     if len({path.resolve() for path in data_dirs}) < len(data_dirs):
         raise click.UsageError("a data directory is named twice")
-    archive = Archive(folder)
+    archive = Archive(location := _opened(folder, key_file))
 
     async def run_follower() -> None:
         async with nokv.AsyncClient(url, timeout=timeout, client_name="nokv-backup") as db:
             await continuous_backup.run_follower(
-                db, archive, metrics_addr=metrics_addr or "", metrics_hosts=metrics_hosts, jobs=jobs
+                db,
+                archive,
+                metrics_addr=metrics_addr or "",
+                metrics_hosts=metrics_hosts,
+                jobs=jobs,
+                with_users=with_users,
             )
 
     with explained_failures():
         if data_dirs:
-            return _back_up_stopped(folder, data_dirs, as_json=as_json)
+            return _back_up_stopped(location, data_dirs, with_users=with_users, as_json=as_json)
         if follow:
             run_or_refuse(run_follower())
         elif prune is not None:
@@ -193,15 +255,18 @@ def backup(
                 archive, prune.ts, months=prune.months, dry_run=dry_run, yes=yes, as_json=as_json
             )
         elif status or (verify_only and archive.exists()):
-            continuous_backup.show(archive, verify=verify_only, as_json=as_json)
+            return continuous_backup.show(archive, verify=verify_only, as_json=as_json)
         elif verify_only:
-            _verify(folder, as_json=as_json)
+            _verify(location, as_json=as_json)
         else:
-            _back_up(folder, url, since, selection, jobs=jobs, timeout=timeout, as_json=as_json)
+            parent = None if since is None else open_location(since, location.cipher)
+            _back_up(
+                location, url, parent, selection, with_users=with_users, jobs=jobs, timeout=timeout, as_json=as_json
+            )
     return EXIT_FINE
 
 
-def _verify(folder: Path, *, as_json: bool) -> None:
+def _verify(folder: Location, *, as_json: bool) -> None:
     indexes = verify(Directory(folder))
     if as_json:
         emit_json("nokv.backup-verify.v1", {"folder": str(folder), "chain": [index.ts for _at, index in indexes]})
@@ -212,11 +277,21 @@ def _verify(folder: Path, *, as_json: bool) -> None:
 
 
 def _back_up(
-    folder: Path, url: str | None, since: Path | None, keys: Selection, *, jobs: int, timeout: float, as_json: bool
+    folder: Location,
+    url: str | None,
+    since: Location | None,
+    keys: Selection,
+    *,
+    with_users: bool,
+    jobs: int,
+    timeout: float,
+    as_json: bool,
 ) -> None:
     async def work(progress: "Bars") -> Any:
         async with nokv.AsyncClient(url, timeout=timeout, client_name="nokv-backup") as db:
-            return await back_up(db, folder, since=since, selection=keys, jobs=jobs, progress=progress, warn=warn)
+            return await back_up(
+                db, folder, since=since, selection=keys, with_users=with_users, jobs=jobs, progress=progress, warn=warn
+            )
 
     began = time.monotonic()
     with Bars("backup") as bars:
@@ -224,19 +299,19 @@ def _back_up(
     _report(folder, index, began, {} if as_json else None)
 
 
-def _back_up_stopped(folder: Path, data_dirs: Sequence[Path], *, as_json: bool) -> int:
+def _back_up_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users: bool, as_json: bool) -> int:
     from nokv.cli.cluster import stopped_backup  # here, because it loads the code of the nodes
 
     began = time.monotonic()
     with Bars("backup") as bars:
-        index, plan = stopped_backup.read_stopped(data_dirs, folder, bars)
+        index, plan = stopped_backup.read_stopped(data_dirs, folder, bars, with_users=with_users)
     _report(folder, index, began, stopped_backup.losses_json(plan) if as_json else None)
     if not as_json:
         stopped_backup.print_losses(plan)
     return EXIT_DEGRADED if index.missing else EXIT_FINE
 
 
-def _report(folder: Path, index: BackupIndex, began: float, more_json: Mapping[str, object] | None) -> None:
+def _report(folder: Location, index: BackupIndex, began: float, more_json: Mapping[str, object] | None) -> None:
     """Print the result of a backup: as JSON with these further fields, or as text."""
     changes, file_bytes = sum(part.changes for part in index.parts), sum(part.file_bytes for part in index.parts)
     if more_json is not None:
@@ -250,8 +325,9 @@ def _report(folder: Path, index: BackupIndex, began: float, more_json: Mapping[s
 
 
 @click.command("restore")
-@click.argument("folder", metavar="DIRECTORY", type=LocalPath(exists=True, file_okay=False, path_type=Path))
+@click.argument("folder", metavar="DIRECTORY", type=_BackupPath(exists=True))
 @url_option
+@key_option
 @click.option(
     "--at",
     type=_moment,
@@ -260,6 +336,12 @@ def _report(folder: Path, index: BackupIndex, began: float, more_json: Mapping[s
 )
 @prefix_option
 @table_option
+@click.option("--to-prefix", metavar="TEXT", help="Write the keys with this prefix in place of --prefix.")
+@click.option("--to-table", metavar="NAME", help="Write the table of --table under this name.")
+@click.option(
+    "--with-users", is_flag=True, help="Also add the backup's users and roles, and enable rights that it had."
+)
+@click.option("--with-settings", is_flag=True, help="Also set the backup's settings that the cluster has not set.")
 @click.option(
     "--overwrite",
     is_flag=True,
@@ -277,11 +359,16 @@ def _report(folder: Path, index: BackupIndex, began: float, more_json: Mapping[s
 @timeout_option(30.0)
 @json_option
 def restore(
-    folder: Path,
+    folder: Path | S3Url,
     url: str | None,
+    key_file: Path | None,
     at: Ts | None,
     prefixes: tuple[str, ...],
     tables: tuple[str, ...],
+    to_prefix: str | None,
+    to_table: str | None,
+    with_users: bool,
+    with_settings: bool,
     overwrite: bool,
     replace: bool,
     reset_clock: bool,
@@ -293,9 +380,13 @@ def restore(
 ) -> int:
     """Verify a backup and the backups that it builds on, then write them into a cluster.
 
+    DIRECTORY is a path or s3://BUCKET/PATH. The AWS_* variables give the server and the credentials.
+
     On a terminal, --replace shows what it overwrites and deletes, and asks.
     """
     selection = _selection(prefixes, tables, "restore")
+    renaming = _renaming(prefixes, tables, to_prefix, to_table)
+    location = _opened(folder, key_file)
     if overwrite and replace:
         warn("--overwrite has no effect beside --replace, which deletes the keys that the backup lacks")
     connect = partial(nokv.AsyncClient, url, timeout=timeout, client_name="nokv-restore")
@@ -305,9 +396,12 @@ def restore(
             return await plan_restore(
                 db,
                 files,
-                Directory(folder),
+                Directory(location),
                 at=at,
                 selection=selection,
+                renaming=renaming,
+                with_users=with_users,
+                with_settings=with_settings,
                 overwrite=overwrite,
                 replace=replace,
                 reset_clock=reset_clock,
@@ -328,7 +422,7 @@ def restore(
         plan = run_or_refuse(check())
         if dry_run:
             if as_json:
-                _emit_restored(folder, plan.expected, plan, dry_run=True)
+                _emit_restored(location, plan.expected, plan, dry_run=True)
             else:
                 click.echo(f"{_plan_text(plan)}\ndry run: nothing was changed")
             return EXIT_FINE
@@ -339,10 +433,22 @@ def restore(
         with bars:
             done = run_or_refuse(write(plan))
     if as_json:
-        _emit_restored(folder, done, plan, dry_run=False)
+        _emit_restored(location, done, plan, dry_run=False)
     else:
         _print_restored(done, time.monotonic() - began)
+        for added in _setup_texts(plan.setup):
+            click.echo(f"added {added}")
+        if plan.setup.enables_access:
+            click.echo("enabled the access rights")
     return EXIT_FINE
+
+
+def _setup_names(setup: SetupPlan) -> dict[str, list[str]]:
+    return {"settings": list(setup.settings), "roles": setup.roles, "users": setup.users}
+
+
+def _setup_texts(setup: SetupPlan) -> list[str]:
+    return [f"{kind}: {', '.join(names)}" for kind, names in _setup_names(setup).items() if names]
 
 
 def _plan_text(plan: RestorePlan) -> str:
@@ -351,6 +457,9 @@ def _plan_text(plan: RestorePlan) -> str:
         f"would restore the state of {time_of(expected.chain[-1])}, timestamp {expected.chain[-1]}",
         f"would write {_keys(expected.keys)}, of which the cluster has {plan.overwritten:,} now",
     ]
+    lines += [f"would add {added}" for added in _setup_texts(plan.setup)]
+    if plan.setup.enables_access:
+        lines.append("would enable the access rights")
     if expected.expired:
         lines.append(f"would skip {_keys(expected.expired)} whose values have expired")
     lines += [f"would leave alone {range_text(keys.start, keys.end)}" for keys in expected.missing]
@@ -366,12 +475,13 @@ def _plan_text(plan: RestorePlan) -> str:
     return "\n".join(lines)
 
 
-def _emit_restored(folder: Path, done: Restored, plan: RestorePlan, *, dry_run: bool) -> None:
+def _emit_restored(folder: Location, done: Restored, plan: RestorePlan, *, dry_run: bool) -> None:
     fields = {"folder": str(folder), "keys": done.keys, "expired": done.expired, "chain": done.chain}
     counts = {"kept": done.kept, "deleted": done.deleted, "jump_ms": done.jump_ms, "delayed": done.delayed}
     moment = {"at": done.chain[-1], "time": time_of(done.chain[-1]), "missing": _ranges_json(done.missing)}
     planned = {"overwritten": plan.overwritten, "first_deleted": list(map(encode, plan.first_deleted))}
-    emit_json("nokv.restore.v1", {**fields, **counts, **moment, **planned, "dry_run": dry_run})
+    setup = {"added": _setup_names(plan.setup), "enabled_access": plan.setup.enables_access}
+    emit_json("nokv.restore.v1", {**fields, **counts, **moment, **planned, **setup, "dry_run": dry_run})
 
 
 def _print_restored(done: Restored, took_s: float) -> None:
@@ -456,7 +566,9 @@ def explained_failures() -> Iterator[None]:
         yield
     except (BackupDamagedError, BackupRefusedError, SelectionError) as error:
         raise CommandError(str(error), EXIT_DEGRADED) from error
-    except (nokv.ConnectError, nokv.TimeoutError, nokv.UnavailableError) as error:
+    except StorageConfigError as error:
+        raise CommandError(str(error), EXIT_CONFIG) from error
+    except (nokv.ConnectError, nokv.TimeoutError, nokv.UnavailableError, StorageUnavailableError) as error:
         raise CommandError(f"{error}; repeat the command to continue", EXIT_UNREACHABLE) from error
     except nokv.LimitError as error:
         path = f"limits.{error.what}"

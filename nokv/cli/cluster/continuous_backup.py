@@ -1,29 +1,26 @@
 """The forms of `nokv-node backup` for continuous backups: --follow, --status, --verify and --prune."""
 
 import asyncio
-import os
 import signal
 import time
 from contextlib import AsyncExitStack, suppress
-from pathlib import Path
 from typing import Final
 
 import click
 
 import nokv
-from nokv.backup.blocks import BackupDamagedError
-from nokv.backup.continuous.archive import Archive, Span, covered, interval
+from nokv.backup.continuous.archive import Archive, covered, interval
 from nokv.backup.continuous.follow import follow
 from nokv.backup.continuous.metrics import FollowerMetrics
 from nokv.backup.continuous.moments import last_time_up_to, time_of
 from nokv.backup.continuous.prune import PrunePlan, plan_pruning, prune
-from nokv.backup.continuous.replay import verify_span
+from nokv.backup.continuous.status import SpanStatus, span_statuses, status_of, verify_archive
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import duration, emit_json
 from nokv.cli.common.questions import ask_to_continue, on_terminal, warn
 from nokv.proto.ids import Ts, physical_ms
 from nokv.runtime import clocks
-from nokv.runtime.exit_codes import EXIT_PORT, EXIT_USAGE
+from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_PORT, EXIT_USAGE
 from nokv.status.server.http import HttpServer
 
 MIB: Final = 1 << 20
@@ -32,7 +29,7 @@ DOUBTFUL_LOSS_MS: Final = 3_600_000
 
 
 async def run_follower(
-    db: "nokv.AsyncClient", archive: Archive, *, metrics_addr: str, metrics_hosts: str, jobs: int
+    db: "nokv.AsyncClient", archive: Archive, *, metrics_addr: str, metrics_hosts: str, jobs: int, with_users: bool
 ) -> None:
     """Follow until Ctrl-C or SIGTERM. Raises like `follow`, and CommandError if the address cannot be used."""
     stop, metrics = asyncio.Event(), FollowerMetrics()
@@ -46,7 +43,7 @@ async def run_follower(
             except OSError as error:
                 raise CommandError(f"{error.strerror or error}: change --metrics-addr", EXIT_PORT) from error
             stack.push_async_callback(page.close)
-        await follow(db, archive, stop, metrics, _log, jobs=jobs)
+        await follow(db, archive, stop, metrics, _log, jobs=jobs, with_users=with_users)
 
 
 def _log(text: str) -> None:
@@ -54,48 +51,46 @@ def _log(text: str) -> None:
         click.echo(f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())} {text}", err=True)
 
 
-def show(archive: Archive, *, verify: bool, as_json: bool) -> None:
-    """Print the moments that can be restored. `verify`: check all files first.
+def show(archive: Archive, *, verify: bool, as_json: bool) -> int:
+    """Print the moments that can be restored, and return the exit code. `verify`: check all files instead of the
+    follower.
 
     Raises:
         BackupRefusedError, BackupDamagedError, OSError.
     """
-    archive.index()
-    with archive.reading():
-        spans = archive.spans()
-        for span in spans if verify else ():
-            verify_span(span)
-        if verify and all(span.first is None for span in spans):
-            raise BackupDamagedError(f"{archive.path} can restore no moment: its base is missing or not complete yet")
-        size_bytes, is_followed = _size_bytes(archive.path), archive.is_followed()
-        state = None if (last := archive.last_span()) is None else last.state
-        lag_ms = None if state is None else max(0, clocks.wall_ms() - state.time_at(state.position).wall_ms)
-        if as_json:
-            fields = {"folder": str(archive.path), "following": is_followed, "lag_ms": lag_ms, "verified": verify}
-            shown = {"file_bytes": size_bytes, "spans": [_span_fields(span) for span in spans]}
-            emit_json("nokv.backup-status.v1", {**fields, **shown})
-            return
-        follower = "a follower runs" if is_followed else "no follower runs"
-        lag = "" if lag_ms is None else f", lag {duration(lag_ms)}"
-        click.echo(f"{archive.path}: {'sound; ' if verify else ''}{size_bytes / MIB:,.1f} MiB, {follower}{lag}")
-        for span in spans:
-            if span is not spans[0]:
-                click.echo(f"gap: {span.state.gap}")
-            if (first := span.first) is None:
-                click.echo(f"not restorable without a complete base: the log up to {time_of(span.state.position)}")
+    if verify:
+        verify_archive(archive)
+    status = status_of(archive)
+    problems = [] if verify else status.problems
+    if as_json:
+        fields = {"folder": str(archive.path), "following": status.is_followed, "lag_ms": status.lag_ms}
+        shown = {"verified": verify, "file_bytes": status.size_bytes, "spans": list(map(_span_fields, status.spans))}
+        emit_json("nokv.backup-status.v1", {**fields, **shown, "problems": problems})
+    else:
+        follower = "a follower runs" if status.is_followed else "no follower runs"
+        lag = "" if status.lag_ms is None else f", lag {duration(status.lag_ms)}"
+        click.echo(f"{archive.path}: {'sound; ' if verify else ''}{status.size_bytes / MIB:,.1f} MiB, {follower}{lag}")
+        for span in status.spans:
+            if span is not status.spans[0]:
+                click.echo(f"gap: {span.gap}")
+            if span.bases:
+                click.echo(f"restorable: {interval(span.bases[0], span.last)}")
             else:
-                click.echo(f"restorable: {interval(first, span.state.position)}")
+                click.echo(f"not restorable without a complete base: the log up to {time_of(span.last)}")
+        for problem in problems:
+            click.echo(f"problem: {problem}")
+    return EXIT_DEGRADED if problems else EXIT_FINE
 
 
-def _span_fields(span: Span) -> dict[str, object]:
-    first, last = span.first, span.state.position
+def _span_fields(span: SpanStatus) -> dict[str, object]:
+    first, last = min(span.bases, default=None), span.last
     return {
         "first": first,
         "last": last,
         "first_time": None if first is None else time_of(first),
         "last_time": last_time_up_to(last),
-        "bases": list(span.bases()),
-        "gap_before": span.state.gap,
+        "bases": span.bases,
+        "gap_before": span.gap,
     }
 
 
@@ -125,13 +120,13 @@ def run_pruner(archive: Archive, before: Ts, *, months: int, dry_run: bool, yes:
         with archive.reading():
             _print_plan(archive, plan_pruning(archive, before, clocks.wall_ms()), as_json=as_json)
         return
-    size_before = _size_bytes(archive.path)
+    size_before = archive.size_bytes()
     prune(archive, before, clocks.wall_ms(), approve)
     with archive.reading():
-        spans, size_bytes = archive.spans(), _size_bytes(archive.path)
+        spans, size_bytes = archive.spans(), archive.size_bytes()
         if as_json:
             sizes = {"folder": str(archive.path), "file_bytes_before": size_before, "file_bytes": size_bytes}
-            emit_json("nokv.backup-prune.v1", {**sizes, "spans": [_span_fields(span) for span in spans]})
+            emit_json("nokv.backup-prune.v1", {**sizes, "spans": list(map(_span_fields, span_statuses(spans)))})
         else:
             sizes_text = f"{size_before / MIB:,.1f} MiB before, {size_bytes / MIB:,.1f} MiB now"
             click.echo(f"{archive.path}: {sizes_text}; covers {covered(spans)}")
@@ -143,14 +138,14 @@ def _print_plan(archive: Archive, plan: PrunePlan, *, as_json: bool) -> None:
             name: [{"first": first, "last": last} for first, last in intervals]
             for name, intervals in (("removed", plan.lost), ("kept", plan.kept))
         }
-        files = list(map(str, plan.files))
+        files = [str(file) for file, _size in plan.files]
         emit_json("nokv.backup-prune-plan.v1", {"folder": str(archive.path), **moments, "files": files})
     else:
         click.echo(f"{_plan_text(plan)}\ndry run: nothing was changed")
 
 
 def _plan_text(plan: PrunePlan) -> str:
-    size_bytes = sum(file.stat().st_size for file in plan.files)
+    size_bytes = sum(size for _file, size in plan.files)
     lines = [
         f"would remove the moments from {time_of(first)} to {time_of(last)} "
         f"({duration(physical_ms(last) - physical_ms(first))})"
@@ -159,12 +154,3 @@ def _plan_text(plan: PrunePlan) -> str:
     lines.append(f"would remove {len(plan.files):,} files with {size_bytes / MIB:,.1f} MiB")
     lines += [f"would keep {interval(first, last)}" for first, last in plan.kept]
     return "\n".join(lines)
-
-
-def _size_bytes(path: Path) -> int:
-    size = 0
-    for directory, _directories, names in os.walk(path):
-        for name in names:
-            with suppress(FileNotFoundError):  # the follower has renamed it
-                size += Path(directory, name).stat().st_size
-    return size

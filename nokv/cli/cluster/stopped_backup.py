@@ -8,6 +8,7 @@ import click
 
 from nokv.backup.dump import Progress
 from nokv.backup.index import BackupIndex
+from nokv.backup.locations.location import Location
 from nokv.backup.stopped import back_up_stopped
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import range_text
@@ -22,10 +23,12 @@ from nokv.storage.engine import StorageError
 _RANGE_FIELDS: Final = ("start", "end", "stores", "loss", "complete_until_ts", "complete_until", "unconfirmed_entries")
 
 
-def read_stopped(data_dirs: Sequence[Path], folder: Path, progress: Progress) -> tuple[BackupIndex, Plan]:
+def read_stopped(
+    data_dirs: Sequence[Path], folder: Location, progress: Progress, *, with_users: bool
+) -> tuple[BackupIndex, Plan]:
     """Like `back_up_stopped`, but raises CommandError for the faults of data directories."""
     try:
-        return back_up_stopped(data_dirs, folder, progress)
+        return back_up_stopped(data_dirs, folder, progress, with_users=with_users)
     except RecoveryRefusedError as error:
         raise CommandError(str(error), EXIT_DEGRADED) from error
     except DataDirLockedError as error:

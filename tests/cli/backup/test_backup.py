@@ -133,7 +133,7 @@ def test_an_interrupted_backup_continues_at_the_same_timestamp(source: LocalClus
 def test_a_backup_interrupted_while_it_wrote_its_first_index_can_be_repeated(
     source: LocalCluster, tmp_path: Path
 ) -> None:
-    Directory(tmp_path).new_index_path.write_text("{")
+    (tmp_path / "backup.new").write_text("{")
     done = command("backup", str(tmp_path), "--url", source.url)
     assert done.returncode == 0, done.stderr
     assert Directory(tmp_path).need_index().complete

@@ -289,14 +289,14 @@ def as_user(uid: int) -> Iterator[None]:
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")
 def test_the_owner_can_use_a_backup_that_root_has_pruned(run: Run, live: Archive) -> None:
     Path().chmod(0o755)
-    for path in (live.path, *live.path.rglob("*")):
+    for path in (Path("live"), *Path("live").rglob("*")):
         os.chown(path, NOBODY, NOBODY)
         path.chmod(0o750 if path.is_dir() else 0o640)
     assert run("backup live --prune 2d")[0] == 0
-    owners = {(found.st_uid, found.st_gid, found.st_mode & 0o777) for found in map(Path.stat, live.path.rglob("*"))}
+    owners = {(found.st_uid, found.st_gid, found.st_mode & 0o777) for found in map(Path.stat, Path("live").rglob("*"))}
     assert owners == {(NOBODY, NOBODY, 0o750), (NOBODY, NOBODY, 0o640)}
 
-    for path in (live.path / "prune.lock", *live.path.glob("span-*/base-*")):  # as version 0.3 has left them
+    for path in (Path("live") / "prune.lock", *Path("live").glob("span-*/base-*")):  # as version 0.3 has left them
         os.chown(path, 0, 0)
         path.chmod(0o755)
     before = files()

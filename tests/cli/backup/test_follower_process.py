@@ -18,7 +18,8 @@ import pytest
 import nokv
 from nokv.backup.continuous.archive import Archive
 from nokv.backup.continuous.moments import time_of
-from nokv.backup.dump import BackupRefusedError, back_up
+from nokv.backup.dump import back_up
+from nokv.backup.errors import BackupRefusedError
 from nokv.cli import node as node_cli
 from nokv.cli.common import entry
 from nokv.proto.ids import Ts, physical_ms
@@ -38,8 +39,8 @@ def test_the_commands_of_the_manual_undo_a_mistake(
     page = "".join(block.text for block in blocks("docs/operate/point-in-time.md", "sh"))
     follow, status, verify, undo, restore_all, prune = page.replace("/backup/live", str(tmp_path)).splitlines()
 
-    def run(line: str) -> str:
-        assert entry.run(node_cli.node, "nokv-node", shlex.split(line)[1:]) == 0
+    def run(line: str, code: int = 0) -> str:
+        assert entry.run(node_cli.node, "nokv-node", shlex.split(line)[1:]) == code
         return capsys.readouterr().out
 
     def metrics() -> str:
@@ -69,7 +70,7 @@ def test_the_commands_of_the_manual_undo_a_mistake(
         assert list(db.scan()) == expected
         assert "covers" in run(prune)
         assert "sound" in run(verify)
-        assert json.loads(run(f"{status} --json"))["spans"][0]["last_time"] > stopped_at
+        assert json.loads(run(f"{status} --json", 3))["spans"][0]["last_time"] > stopped_at
 
         db.delete_range(b"")
         run(restore_all.replace("nokv://127.0.0.1:6658", cluster.url))

@@ -10,8 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nokv import AsyncClient, SnapshotTooOldError
-from nokv.backup.blocks import FILE_HEAD, BackupDamagedError, Change, Scan, encode_block, encode_end
-from nokv.backup.dump import PAGE, BackupRefusedError, back_up
+from nokv.backup.blocks import FILE_HEAD, Change, Scan, encode_block, encode_end
+from nokv.backup.dump import PAGE, back_up
+from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory, PartWriter, chain, overlay, state_in
 from nokv.backup.index import CHAIN_MAX, FORMAT, BackupIndex, Parent, Part, decode, encode, parts_of
 from nokv.backup.restore import BATCH_KEYS, batches, verify
@@ -133,7 +134,7 @@ def test_a_complete_part_can_be_finished_again_if_the_index_was_not_written(tmp_
 def test_damage_is_found_before_anything_is_restored(tmp_path: Path) -> None:
     folder = make(tmp_path / "b", [(b"a", b"1", 0), (b"z", b"2", 0)], ts=5)
     index = folder.need_index()
-    path = folder.path / index.parts[1].file
+    path = folder.path.local / index.parts[1].file
     good = path.read_bytes()
     path.write_bytes(good[:-1] + bytes([good[-1] ^ 1]))
     with pytest.raises(BackupDamagedError, match="sha256"):

@@ -7,76 +7,53 @@ import re
 import shutil
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from datetime import datetime
 from itertools import count
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import pytest
 
-from nokv.backup.blocks import BackupDamagedError
 from nokv.backup.clocks import ClusterTime
-from nokv.backup.continuous import archive as archive_module
-from nokv.backup.continuous import follow, log, replay
+from nokv.backup.continuous import appenders, follow, locks, log, replay
 from nokv.backup.continuous.archive import Archive
 from nokv.backup.continuous.moments import last_time_up_to, parse_moment, time_of
 from nokv.backup.continuous.prune import prune
 from nokv.backup.continuous.replay import verify_span
-from nokv.backup.dump import BackupRefusedError, back_up
-from nokv.backup.files import Directory, state_in
-from nokv.backup.index import ALL_KEYS
+from nokv.backup.dump import back_up
+from nokv.backup.errors import BackupDamagedError, BackupRefusedError
+from nokv.backup.files import Directory
 from nokv.backup.restore import restore
 from nokv.backup.selection import Selection
-from nokv.backup.source import open_source
 from nokv.cli.cluster.continuous_backup import show
 from nokv.client.watching import tail
 from nokv.proto.ids import TS_STEP, Ts, physical_ms, ts_of
 from nokv.runtime.clocks import wall_ms
 from nokv.testing import AsyncMemoryClient, ManualClock
-from tests.cli.backup.following import State, following, moment_of, restored, state_of
-
-Moments = list[tuple[Ts, State]]
+from tests.cli.backup.following import (
+    assert_sound,
+    following,
+    history,
+    moment_of,
+    restored,
+    state_at,
+    state_of,
+)
 
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name in ((tail, "PERIOD_S"), (tail, "IDLE_S"), (follow, "SYNC_S"), (follow, "RETRY_S")):
         monkeypatch.setattr(module, name, 0.005)
-    monkeypatch.setattr(log, "SEGMENT_BYTES_MIN", 200)
-    monkeypatch.setattr(archive_module, "LOCK_ATTEMPTS", 1)
+    monkeypatch.setattr(appenders, "SEGMENT_BYTES_MIN", 200)
+    monkeypatch.setattr(locks, "LOCK_ATTEMPTS", 1)
 
 
 @pytest.fixture
 async def db() -> AsyncIterator[AsyncMemoryClient]:
     async with AsyncMemoryClient(splits=[b"k10", b"k20"]) as client:
         yield client
-
-
-async def history(db: AsyncMemoryClient, path: Path, steps: int = 6) -> Moments:
-    """Follow transactions over several regions, deletes and range deletes. Returns a snapshot after each step."""
-    random, moments = Random(steps), Moments()
-    async with following(db, path) as follower:
-        for _ in range(steps):
-            await db.put_many({b"k%02d" % random.randrange(30): random.randbytes(60) for _ in range(8)})
-            await db.delete(b"k%02d" % random.randrange(30))
-            moments.append(await moment_of(db))
-            await db.delete_range(b"k%02d" % (low := random.randrange(28)), b"k%02d" % (low + 2))
-            await follower.caught_up()
-    return moments
-
-
-def state_at(path: Path, at: Ts | None) -> State:
-    with ExitStack() as files:
-        source = open_source(files, Directory(path), at, ALL_KEYS)
-        return {key: value for key, value, _expire_ms in state_in(source.chain, b"", b"")}
-
-
-def assert_sound(path: Path, moments: Moments) -> None:
-    for span in Archive(path).spans():
-        verify_span(span)
-    assert [state_at(path, ts) for ts, _state in moments] == [state for _ts, state in moments]
 
 
 def segments(path: Path) -> list[Path]:
@@ -201,7 +178,7 @@ async def test_a_follower_replaces_what_a_crash_left_after_the_end_of_the_log(
     span = Archive(tmp_path).spans()[0]
     with open(segments(tmp_path)[-1], "ab") as file:
         file.write(b"\x40\0\0\0torn")
-    span.log.begin(span.state.position - 1, 0)
+    appenders.appender_of(span.log).recover(log.empty_segment(span.state.position - 1, 0))
     assert_sound(tmp_path, moments)
     assert_sound(tmp_path, moments + await history(db, tmp_path, 3))
 

@@ -8,8 +8,8 @@ import pytest
 from msgspec import structs
 
 from nokv import HistoryChangedError, Hooks
-from nokv.backup.blocks import BackupDamagedError
-from nokv.backup.dump import BackupRefusedError, back_up
+from nokv.backup.dump import back_up
+from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory
 from nokv.backup.restore import BATCH_KEYS, EXACT_ATTEMPTS, restore
 from nokv.proto.ids import TS_STEP, ts_of

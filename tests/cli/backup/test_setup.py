@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from nokv.backup.locations.local import located
 from nokv.backup.setup import SETUP_NAME, Setup, restore_warnings
 
 PRODUCTION = Setup(access_enabled=True, settings={"gc.lifetime_ms": 60_000, "schedule.leader_zone": "b"})
@@ -19,11 +20,11 @@ PRODUCTION = Setup(access_enabled=True, settings={"gc.lifetime_ms": 60_000, "sch
     ],
 )
 def test_only_what_the_cluster_is_known_to_lack_is_named(tmp_path: Path, target: Setup, expected: list[str]) -> None:
-    PRODUCTION.write(tmp_path)
-    assert all(part in text for part, text in zip(expected, restore_warnings(tmp_path, target), strict=True))
+    PRODUCTION.write(located(tmp_path))
+    assert all(part in text for part, text in zip(expected, restore_warnings(located(tmp_path), target), strict=True))
 
 
 def test_an_older_backup_gives_no_warning_and_a_damaged_file_only_a_warning(tmp_path: Path) -> None:
-    assert not list(restore_warnings(tmp_path, Setup()))
+    assert not list(restore_warnings(located(tmp_path), Setup()))
     (tmp_path / SETUP_NAME).write_bytes(b"{\xff")
-    assert "cannot be read" in next(restore_warnings(tmp_path, Setup()))
+    assert "cannot be read" in next(restore_warnings(located(tmp_path), Setup()))

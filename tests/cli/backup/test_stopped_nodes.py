@@ -10,8 +10,7 @@ import msgspec
 import pytest
 
 import nokv
-from nokv.backup.blocks import BackupDamagedError
-from nokv.backup.dump import BackupRefusedError
+from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory
 from nokv.backup.restore import restore
 from nokv.cli import node as node_cli
@@ -187,7 +186,7 @@ def test_a_directory_that_cannot_be_written_is_read(
 
 async def test_an_interrupted_backup_is_not_restored_and_can_be_repeated(stopped: Stopped, tmp_path: Path) -> None:
     back_up(tmp_path, stopped.data_dirs[0])
-    index_path = Directory(tmp_path).index_path
+    index_path = tmp_path / "backup.json"
     index_path.write_text(index_path.read_text().replace('"done": true', '"done": false'))
     with pytest.raises(BackupDamagedError, match="not complete"):
         await restored(tmp_path)

@@ -1,0 +1,160 @@
+"""Adds commits to a log (log.py): in place where files can grow, and otherwise by replacing the last segment."""
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from io import BytesIO
+from pathlib import Path
+from typing import BinaryIO, Final, NamedTuple, Protocol
+
+from msgspec.structs import replace
+
+from nokv.backup.continuous.log import Log, LogEnd, SegmentReader, empty_segment, encode_blocks, encode_head
+from nokv.backup.errors import BackupDamagedError, WriteConflictError
+from nokv.backup.locations.location import ABSENT
+from nokv.proto.kv import KeyChange
+from nokv.runtime.files import sync_directory
+
+SEGMENT_BYTES_MIN: Final = 32 << 10
+SEGMENT_BYTES_MAX: Final = 64 << 20
+SEGMENT_SHARE: Final = 8
+"""A growing segment ends at an eighth of the log's size, within the two limits. Pruning removes only whole segments, so
+it leaves little of any log, and a large log still has few files."""
+SEALED_BYTES: Final = 256 << 10
+"""A segment of this size is not replaced again, which limits the bytes that each write repeats. It is part of the
+format: all followers must agree on where a segment ends."""
+
+
+class Appender(Protocol):
+    """Methods raise OSError if the storage fails, and may then be repeated. They raise BackupDamagedError if the log
+    does not reach `end`."""
+
+    def recover(self, end: LogEnd) -> tuple[LogEnd, KeyChange | None]:
+        """Prepare for appends. Returns the end to continue at, and the last change if the end has moved."""
+
+    def append(self, end: LogEnd, position: int, changes: Sequence[KeyChange]) -> LogEnd:
+        """Write the commits above `position` durably. They are whole transactions."""
+
+
+def appender_of(log: Log) -> Appender:
+    """The appender that suits the storage."""
+    return ReplacingAppender(log) if log.path.plain is None else FileAppender(log, log.path.plain)
+
+
+class FileAppender:
+    """Writes in place of anything that an earlier attempt left after the end. REQUIRES: the follower's lock."""
+
+    def __init__(self, log: Log, path: Path) -> None:
+        self._log: Final = log
+        self._path: Final = path
+        self._segment_bytes = SEGMENT_BYTES_MIN
+
+    def recover(self, end: LogEnd) -> tuple[LogEnd, KeyChange | None]:
+        if end.is_empty:
+            self._begin(end)
+        return end, None
+
+    def append(self, end: LogEnd, position: int, changes: Sequence[KeyChange]) -> LogEnd:
+        if end.offset >= self._segment_bytes:
+            share = self._log.size_bytes() // SEGMENT_SHARE
+            self._segment_bytes = min(max(SEGMENT_BYTES_MIN, share), SEGMENT_BYTES_MAX)
+        if end.offset >= self._segment_bytes and position > end.segment:
+            with self._opened_at(end) as file:
+                _sync(file)
+            for segment in self._log.segments(end.segment + 1):
+                (self._path / segment.name).unlink()
+            self._begin(end := empty_segment(position, end.checksum))
+        blocks, checksum = encode_blocks(changes, end.checksum)
+        with self._opened_at(end) as file:
+            file.write(blocks)
+            _sync(file)
+            return replace(end, offset=file.tell(), checksum=checksum)
+
+    def _begin(self, end: LogEnd) -> None:
+        with open(self._path / end.last.name, "wb") as file:
+            file.write(encode_head(end))
+            _sync(file)
+        sync_directory(self._path)
+
+    def _opened_at(self, end: LogEnd) -> BinaryIO:
+        path = self._path / end.last.name
+        if not path.exists() or path.stat().st_size < end.offset:
+            raise BackupDamagedError(f"{path} is missing or has fewer than {end.offset} bytes")
+        os.truncate(path, end.offset)
+        return open(path, "ab")
+
+
+def _sync(file: BinaryIO) -> None:
+    file.flush()
+    os.fsync(file.fileno())
+
+
+class _Tail(NamedTuple):
+    """A version of a segment, and its last change."""
+
+    end: LogEnd
+    content: bytes
+    version: str
+    change: KeyChange | None
+
+    @property
+    def ts(self) -> int:
+        """The log has all commits up to this timestamp, and no later commit."""
+        return self.end.segment if self.change is None else self.change.commit_ts
+
+    def following(self) -> "_Tail":
+        """The segment that takes the next commit."""
+        if len(self.content) < SEALED_BYTES:
+            return self
+        end = empty_segment(self.ts, self.end.checksum, self.end.number + 1)
+        return _Tail(end, encode_head(end), ABSENT, None)
+
+
+class ReplacingAppender:
+    """Needs no lock. Any number of followers and of repeated or late requests leave each commit in the log once:
+
+    - A write is conditional, and extends the version that it replaces by the commits that this version lacks.
+    - The name of the next segment follows from the content of a sealed segment.
+    """
+
+    def __init__(self, log: Log) -> None:
+        self._path: Final = log.path
+        self._written: _Tail | None = None
+
+    def recover(self, end: LogEnd) -> tuple[LogEnd, KeyChange | None]:
+        tail = self._find_tail(end)
+        return tail.end, None if tail.end == end else tail.change
+
+    def append(self, end: LogEnd, position: int, changes: Sequence[KeyChange]) -> LogEnd:
+        while True:
+            tail, self._written = self._written or self._find_tail(end), None
+            known_ts = tail.ts
+            if not (lacking := [change for change in changes if change.commit_ts > known_ts]):
+                return tail.end
+            tail = tail.following()
+            blocks, checksum = encode_blocks(lacking, tail.end.checksum)
+            content = tail.content + blocks
+            with suppress(WriteConflictError):
+                version = (self._path / tail.end.last.name).write(content, tail.version)
+                end = replace(tail.end, offset=len(content), checksum=checksum)
+                self._written = _Tail(end, content, version, lacking[-1])
+                return end
+
+    def _find_tail(self, end: LogEnd) -> _Tail:
+        """The last stored segment, which is that of `end` or a later segment."""
+        tail = self._read(end)
+        while (following := tail.following()) is not tail and (stored := self._read(following.end)).change is not None:
+            tail = stored
+        return tail
+
+    def _read(self, end: LogEnd) -> _Tail:
+        file = self._path / end.last.name
+        content, version = file.read()
+        if content is None and end.is_empty:
+            content = encode_head(end)
+        if content is None or len(content) < end.offset:
+            raise BackupDamagedError(f"{file} is missing or has fewer than {end.offset} bytes")
+        reader = SegmentReader(str(file), BytesIO(content), end.last)
+        while reader.end.offset < len(content):
+            reader.advance()
+        return _Tail(reader.end, content, version, None if reader.end.is_empty else reader.block()[-1])

@@ -1,0 +1,115 @@
+"""The locks of a continuous backup in a file system, and the owner of its files.
+
+All files belong to the user of the follower, even if root prunes or follows once.
+"""
+
+import fcntl
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from nokv.backup.errors import BackupRefusedError
+from nokv.backup.index import BOOK_NAME
+from nokv.runtime.files import copy_owner, copy_owner_to_tree
+
+FOLLOW_LOCK: Final = "follow.lock"
+PRUNE_LOCK: Final = "prune.lock"
+READ_LOCK: Final = "read.lock"
+LOCK_ATTEMPTS: Final = 20
+LOCK_PAUSE_S: Final = 0.05
+"""A lock is tried for a second, because `is_followed` and a process that was just killed hold it for a moment."""
+_OWN_ENTRIES: Final = (BOOK_NAME, "*.lock", "span*")
+"""The entries of the directory that a follower or pruner creates or replaces, and that stay."""
+
+
+class Locks:
+    """The lock files in a directory. Methods raise OSError if the disk fails."""
+
+    def __init__(self, path: Path) -> None:
+        self.path: Final = path
+
+    # ---- owner ------------------------------------------------------------------------------------------------------
+
+    def give_to_owner(self, path: Path) -> None:
+        """Give a new file or directory, with its content, the owner and mode of the backup's files."""
+        copy_owner_to_tree(self._model(), path)
+
+    def _model(self) -> os.stat_result:
+        """A file with the owner and mode of the backup. The follower's lock is the only one that is never replaced."""
+        lock = self.path / FOLLOW_LOCK
+        return (lock if lock.exists() else self.path / BOOK_NAME).stat()
+
+    def _return_files(self) -> None:
+        """Give the owner all files that this user has, including those that an interrupted command has left."""
+        if (model := self._model()).st_uid != os.geteuid():
+            for pattern in _OWN_ENTRIES:
+                for path in self.path.glob(pattern):
+                    copy_owner_to_tree(model, path)
+
+    # ---- locks ------------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def alone(self, name: str, other: str) -> Iterator[None]:
+        """Hold FOLLOW_LOCK or PRUNE_LOCK. Raises BackupRefusedError with the text `other` if it is taken."""
+        self._open_lock(READ_LOCK).close()
+        with self._open_lock(name) as file:
+            for _ in range(LOCK_ATTEMPTS):
+                if _try_lock(file.fileno(), fcntl.LOCK_EX):
+                    break
+                time.sleep(LOCK_PAUSE_S)
+            else:
+                raise BackupRefusedError(f"{self.path} is in use: {other}")
+            try:
+                yield
+            finally:
+                with suppress(OSError):  # must not hide the cause of a failure
+                    self._return_files()
+
+    def _open_lock(self, name: str) -> BinaryIO:
+        """Open or create the file of an exclusive lock."""
+        path = self.path / name
+        if not path.exists():
+            model = self._model() if (self.path / BOOK_NAME).exists() else None
+            with suppress(FileExistsError), open(path, "xb") as file:
+                if model is not None:
+                    copy_owner(model, file.fileno())
+        try:
+            return open(path, "r+b")  # NFS needs write access for the lock
+        except PermissionError:
+            return open(path, "rb")
+
+    def is_followed(self) -> bool:
+        """Whether a follower runs."""
+        try:
+            with open(self.path / FOLLOW_LOCK, "rb") as file:
+                return not _try_lock(file.fileno(), fcntl.LOCK_SH)
+        except FileNotFoundError:
+            return False
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Keep the pruner from removing files. This needs no permission to write."""
+        if not (self.path / READ_LOCK).exists():  # an ordinary backup, or a copy without the empty files
+            yield
+            return
+        with open(self.path / READ_LOCK, "rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH)
+            yield
+
+    @contextmanager
+    def removing(self) -> Iterator[None]:
+        """Wait until all readers have ended, and keep new ones waiting."""
+        with self._open_lock(READ_LOCK) as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            yield
+
+
+def _try_lock(handle: int, mode: int) -> bool:
+    try:
+        fcntl.flock(handle, mode | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

@@ -1,0 +1,175 @@
+"""A file or directory of a backup, on a disk or in an object store. It offers what both can do: read a file, replace it
+atomically, list and remove. With a key, the content of every file is encrypted.
+
+Programs that share a directory exclude each other with locks. An object store has no locks, so its writes name the
+version that they replace. This also disarms a request that arrives after its sender has given up.
+"""
+
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from io import BytesIO
+from mmap import ACCESS_READ, mmap
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO, Final, NamedTuple, Self
+
+from nokv.backup.errors import BackupRefusedError, WriteConflictError
+from nokv.backup.locations.cipher import CHUNK_BYTES, MAGIC, Cipher, encrypted_size
+
+ABSENT: Final = ""
+"""The version of a file that does not exist."""
+PROBE_NAME: Final = "probe.lock"
+"""A file that `make` may leave."""
+
+Content = bytes | mmap
+Read = Callable[[int], bytes]
+"""Reads this many bytes, or fewer at the end of the file."""
+
+
+class Listing(NamedTuple):
+    """The entries of a directory: the stored sizes of its files by name, and the names of its directories."""
+
+    files: dict[str, int]
+    directories: list[str]
+
+
+class Location(ABC):
+    """A file or directory, which need not exist. Methods raise OSError if the storage fails. Reads also raise
+    FileNotFoundError, BackupRefusedError if the key does not fit, and BackupDamagedError."""
+
+    def __init__(self, name: str, cipher: Cipher | None, local: Path | None) -> None:
+        self.name: Final = name
+        self.cipher: Final = cipher
+        self.local: Final = local
+        """The path in a file system, which has locks, owners and renames."""
+        self.plain: Final = local if cipher is None else None
+        """The path, if the file can also be mapped and appended to."""
+
+    # ---- what each kind of storage implements -----------------------------------------------------------------------
+
+    @abstractmethod
+    def __truediv__(self, relative: str) -> Self: ...
+
+    @abstractmethod
+    def resolve(self) -> Self:
+        """The same location without symbolic links."""
+
+    @abstractmethod
+    def relative_to(self, start: "Location") -> str | None:
+        """The path from another directory to this one; None if it is in another storage."""
+
+    @abstractmethod
+    def make(self, *, private: bool = False) -> None:
+        """Make a directory ready for writes. `private`: a new directory is for its owner only."""
+
+    @abstractmethod
+    def entries(self, prefix: str = "", after: str = "") -> Listing:
+        """All entries whose names begin with `prefix` and sort above `after`. A missing directory has none."""
+
+    @abstractmethod
+    def remove(self) -> None:
+        """Remove a file if it exists."""
+
+    @abstractmethod
+    def remove_tree(self) -> None:
+        """Remove a directory if it exists."""
+
+    @abstractmethod
+    def draft(self, temporary: "Location") -> "Location":
+        """Where to write this new directory: in `temporary` if the storage can rename, and otherwise in place."""
+
+    @abstractmethod
+    def publish(self, draft: "Location") -> None:
+        """Give a complete draft this name durably, or discard it if the name exists."""
+
+    @abstractmethod
+    def _open(self) -> AbstractContextManager[tuple[Read, str]]:
+        """The stored bytes of a file, and its version."""
+
+    @abstractmethod
+    def _store(self, content: Content, version: str) -> str:
+        """Replace a version of a file atomically and durably. Returns the new version. Raises WriteConflictError."""
+
+    # ---- reading ----------------------------------------------------------------------------------------------------
+
+    def download(self, target: IO[bytes]) -> str:
+        """Copy the content into an open file. Returns its version."""
+        with self._open() as (read, version):
+            head = read(len(MAGIC))
+            if self.cipher is not None:
+                if head != MAGIC:
+                    raise BackupRefusedError(f"{self} is not encrypted: omit --encryption-key-file for this backup")
+                target.writelines(self.cipher.decrypt(self.name, read, str(self)))
+            elif head == MAGIC:
+                raise BackupRefusedError(f"{self} is encrypted: give its key with --encryption-key-file")
+            else:
+                target.write(head)
+                target.writelines(iter(lambda: read(CHUNK_BYTES), b""))
+        return version
+
+    def read(self) -> tuple[bytes | None, str]:
+        """The content and version of a small file; None and ABSENT if it does not exist."""
+        try:
+            version = self.download(buffer := BytesIO())
+        except FileNotFoundError:
+            return None, ABSENT
+        return buffer.getvalue(), version
+
+    def content(self) -> Content:
+        """The content of a file, which may be larger than the memory."""
+        with TemporaryFile() if self.plain is None else open(self.plain, "rb") as file:
+            if self.plain is None:
+                self.download(file)
+            return mapped(file)
+
+    def walk(self) -> list[tuple[Self, int]]:
+        """All files below a directory, with their stored sizes."""
+        files, directories = self.entries()
+        below = [found for name in sorted(directories) for found in (self / name).walk()]
+        return [*((self / name, files[name]) for name in sorted(files)), *below]
+
+    def stored_size(self, content_bytes: int) -> int:
+        """The size that a listing shows for a content of this size."""
+        return content_bytes if self.cipher is None else encrypted_size(content_bytes)
+
+    # ---- writing ----------------------------------------------------------------------------------------------------
+
+    def write(self, content: bytes, version: str) -> str:
+        """Replace a version of a small file, and return the new version. A failed call may be repeated.
+
+        Raises:
+            WriteConflictError: the file has another version, and not this content.
+        """
+        stored = content if self.cipher is None else b"".join(self.cipher.encrypt(self.name, content))
+        try:
+            return self._store(stored, version)
+        except WriteConflictError:
+            present, version = self.read()
+            if present != content:  # otherwise only the reply to an earlier attempt was lost
+                raise
+            return version
+
+    def update(self, change: Callable[[bytes | None], bytes]) -> bytes:
+        """Replace a small file by a function of its content, without losing the changes of other programs."""
+        while True:
+            present, version = self.read()
+            with suppress(WriteConflictError):
+                if (content := change(present)) != present:
+                    self.write(content, version)
+                return content
+
+    def upload(self, content: Content) -> None:
+        """Create a large file. Raises WriteConflictError if it exists."""
+        if self.cipher is not None:
+            with TemporaryFile() as file:
+                file.writelines(self.cipher.encrypt(self.name, content))
+                content = mapped(file)
+        self._store(content, ABSENT)
+
+
+def mapped(file: IO[bytes]) -> Content:
+    """The content of an open file. It stays valid when the file is closed. Raises OSError."""
+    file.flush()
+    return mmap(file.fileno(), 0, access=ACCESS_READ) if os.fstat(file.fileno()).st_size else b""

@@ -29,7 +29,7 @@ from nokv.backup.layout import prepared_regions
 from nokv.backup.renaming import UNCHANGED, Renaming
 from nokv.backup.restore_plan import LivePairs, Restored, RestorePlan, cluster_keys, plan_restore, timing_of
 from nokv.backup.selection import ALL, Selection, Warn
-from nokv.backup.setup_restore import change_policy
+from nokv.backup.setup_restore import change_policy, change_settings
 from nokv.client.limits import Limits
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.proto.region import KEY_BYTES_MAX
@@ -103,8 +103,7 @@ async def carry_out(
         OSError: the disk failed.
     """
     assert jobs > 0
-    if plan.setup.settings:
-        await db.cluster.change_settings(plan.setup.settings)
+    await change_settings(db, plan.setup)
     await change_policy(db, plan.setup.before)
     # An operator may have thought about the plan for a long time.
     source_ms, shift_ms, jump_ms = await timing_of(db, plan.source, is_own=plan.is_own, reset_clock=plan.reset_clock)

@@ -5,9 +5,10 @@ never open to all clients. Other roles and users come last, so that no program w
 limit of a role stops the restore. Each step can be repeated.
 """
 
+import asyncio
 import json
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec import structs
 
@@ -18,6 +19,10 @@ from nokv.backup.selection import Warn
 from nokv.backup.setup import Setup
 from nokv.client.limits import Limits
 from nokv.proto.access import AccessChange, AccessPolicy, AddRole, AddUser, SwitchAccess, User
+
+LIMITS_ATTEMPTS: Final = 50
+LIMITS_PAUSE_S: Final = 0.2
+"""The wait for new limits ends, because a node may have a setting that overrides those of the cluster."""
 
 
 class SetupPlan(NamedTuple):
@@ -98,6 +103,17 @@ def _new_users(wanted: AccessPolicy, present: AccessPolicy, warn: Warn) -> Itera
             yield structs.replace(user, keys=tuple(key for key in user.keys if present.owner_of(key) is None))
         elif present.user(user.name) != user:
             warn(f"the user {user.name} of this cluster differs from that in the backup, and stays as it is")
+
+
+async def change_settings(db: "nokv.AsyncClient", plan: SetupPlan) -> None:
+    """Store the settings, and wait until the client has the new limits. Raises NokvError."""
+    if plan.settings:
+        await db.cluster.change_settings(plan.settings)
+    for _ in range(LIMITS_ATTEMPTS):
+        if db.limits == plan.limits(db.limits):
+            return
+        await asyncio.sleep(LIMITS_PAUSE_S)
+        await db.connect()
 
 
 async def change_policy(db: "nokv.AsyncClient", changes: Sequence[AccessChange]) -> None:

@@ -128,7 +128,7 @@ class Span:
 
     def bases(self) -> dict[Ts, Directory]:
         """The bases up to the position by their timestamps, the oldest first."""
-        first = max(_marks(self._archive.path, self.number), default=0)
+        first = self.mark()
         return {ts: base for ts, base in self.stored_bases().items() if ts >= first and self._is_finished(ts, base)}
 
     def _is_finished(self, ts: Ts, base: Directory) -> bool:
@@ -142,14 +142,14 @@ class Span:
             self._finished.add(ts)
         return True
 
-    def is_marked(self) -> bool:
-        """Whether a pruning has left a mark for this span."""
-        return bool(_marks(self._archive.path, self.number))
+    def mark(self) -> int:
+        """The timestamp below which a pruning has hidden the bases; 0 without a mark."""
+        return max(_marks(self._archive.path, self.number), default=0)
 
     def check_first_base(self) -> None:
         """Raises BackupDamagedError if the base that the last pruning has marked is missing."""
-        if (marks := _marks(self._archive.path, self.number)) and self.first != marks[-1]:
-            raise BackupDamagedError(f"{self.base_path(marks[-1])} is missing")
+        if (mark := self.mark()) and self.first != mark:
+            raise BackupDamagedError(f"{self.base_path(mark)} is missing")
 
     def base_for(self, ts: int) -> Chain:
         """The newest base at or below a timestamp of the span, after the backups that it builds on."""

@@ -20,7 +20,7 @@ from nokv.backup.continuous.archive import Archive, Span
 from nokv.backup.continuous.locks import PRUNE_LOCK
 from nokv.backup.continuous.moments import time_of
 from nokv.backup.continuous.replay import chain_at, verify_span
-from nokv.backup.errors import BackupRefusedError
+from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory, chain, state_in, verify_chain, write_part
 from nokv.backup.index import ALL_KEYS, FORMAT, Part
 from nokv.backup.locations.location import Location
@@ -31,6 +31,7 @@ WORK_NAME: Final = "pruning"
 """The directory for an unfinished base, and for directories that are being removed."""
 FUTURE_MS_MAX: Final = 1_000
 """A moment up to this far in the future means now, because it may come from another clock."""
+_RIVAL: Final = "another `backup --prune` runs"
 
 
 class Cut(NamedTuple):
@@ -125,13 +126,12 @@ def prune(archive: Archive, before: Ts, now_ms: int, approve: Callable[[PrunePla
         approve: is called after all checks. It raises an exception to prevent the removal.
 
     Raises:
-        BackupRefusedError: the timestamp is in the future, another pruner runs, or the user may not remove the files;
-            nothing was changed.
+        BackupRefusedError: the timestamp is in the future, another pruner runs, or the user may not remove the files.
         BackupDamagedError, OSError.
     """
     archive.index()
     _check_rights({archive.path.local})
-    with archive.locks.alone(PRUNE_LOCK, "another `backup --prune` runs") if archive.locks else nullcontext():
+    with archive.locks.alone(PRUNE_LOCK, _RIVAL) if archive.locks else nullcontext():
         plan = plan_pruning(archive, before, now_ms)
         approve(plan)
         work = archive.path / WORK_NAME
@@ -139,6 +139,10 @@ def prune(archive: Archive, before: Ts, now_ms: int, approve: Callable[[PrunePla
         _make_directory(archive, work if archive.locks else archive.path)
         try:
             _carry_out(archive, plan, work)
+        except BackupDamagedError as error:
+            if any(cut.span.mark() > cut.base_ts and cut.span.mark() != cut.first for cut in plan.cuts):
+                raise BackupRefusedError(f"{archive.path} is in use: {_RIVAL}") from error
+            raise
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
@@ -199,7 +203,7 @@ def _write_base(archive: Archive, span: Span, ts: Ts, work: Location) -> None:
 
 def _removing(archive: Archive, span: Span, before: Ts) -> AbstractContextManager[None]:
     """Keep readers away from the files that only the moments before a timestamp need."""
-    if archive.locks is None or span.is_marked():  # a copy of a bucket has marks, too
+    if archive.locks is None or span.mark():  # a copy of a bucket has marks, too
         archive.mark_pruned(span, before)
     return nullcontext() if archive.locks is None else archive.locks.removing()
 

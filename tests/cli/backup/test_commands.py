@@ -6,7 +6,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -19,7 +19,10 @@ from nokv.cli import node as node_cli
 from nokv.cli.common import entry, questions
 from nokv.cli.data import data
 from nokv.client.limits import Limits
+from nokv.recipes import Queue
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
+from nokv.testing.ports import PortLease
+from ops.cluster_tests.s3_server import s3_environment
 from tests.cli.backup.following import following, restored
 
 Run = Callable[..., tuple[int, str]]
@@ -306,3 +309,102 @@ def test_the_owner_can_use_a_backup_that_root_has_pruned(run: Run, live: Archive
     assert run("backup live --prune 7d")[0] == 0
     with as_user(NOBODY):
         assert run("backup live --prune 1d")[0] == 0
+
+
+# ---- storage and encryption -----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected_code", "cause"),
+    [
+        ({"AWS_MAX_ATTEMPTS": "1"}, 4, "does not answer"),
+        ({"AWS_ACCESS_KEY_ID": ""}, 5, "no credentials"),
+        ({"AWS_ENDPOINT_URL": "127.0.0.1:1"}, 5, "AWS_ENDPOINT_URL has the form"),
+    ],
+)
+def test_a_server_that_cannot_be_used_is_explained(
+    run: Run, variables: dict[str, str], expected_code: int, cause: str
+) -> None:
+    with closing(PortLease(1)) as lease, s3_environment(lease.ports[0]):
+        os.environ.update(variables)
+        code, output = run("backup s3://bucket/daily")
+    assert (code, cause in output, os.listdir()) == (expected_code, True, [])
+
+
+def test_a_missing_extra_and_another_scheme_are_explained(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("nokv.backup.locations.s3")
+    monkeypatch.delitem(sys.modules, "nokv.backup.locations.s3")
+    monkeypatch.setitem(sys.modules, "boto3", None)
+    with closing(PortLease(1)) as lease, s3_environment(lease.ports[0]):
+        assert "pip install 'nokv[s3]'" in run("restore s3://bucket/daily")[1]
+        assert "or s3://BUCKET/PATH" in run("backup gs://bucket/daily")[1]
+
+
+def test_an_encrypted_backup_needs_its_key(run: Run, db: MemoryClient) -> None:
+    for name, text in (("key", "1" * 64), ("edited", "1" * 64 + "\r\n"), ("other", "2" * 64), ("short", "secret")):
+        Path(name).write_text(text)
+    assert (run("backup plain")[0], run("backup b --encryption-key-file key")[0]) == (0, 0)
+    assert {file.read_bytes()[:8] for file in Path("b").iterdir()} == {b"NOKVENC1"}
+    db.delete_range(b"")
+    assert "give its key" in run("restore b")[1]
+    assert "another key" in run("restore b --encryption-key-file other")[1]
+    assert "only 6 bytes" in run("restore b --encryption-key-file short")[1]
+    assert "is not encrypted" in run("restore plain --encryption-key-file key")[1]
+    assert (run("restore b --encryption-key-file edited")[0], dict(db.scan())) == (0, KEYS)
+
+
+def test_the_status_fails_without_a_follower_although_the_backup_is_sound(run: Run, live: Archive) -> None:
+    assert (run("backup live --status")[0], run("backup live --verify")[0]) == (3, 0)
+
+
+# ---- another prefix -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("old", [b"user:", b""])
+@pytest.mark.parametrize("new", [b"a/", b"user:old:", b"\xff"])
+def test_keys_are_restored_under_another_prefix_and_all_others_stay(
+    run: Run, db: MemoryClient, old: bytes, new: bytes
+) -> None:
+    run("backup b")
+    db.put_many({b"user:1": b"new", new + b"stale": b"x"})
+    db.store.split(new + b"2")
+    line = f"restore b --to-prefix hex:{new.hex()} {'--prefix user:' if old else ''}"
+    assert (run(line)[0], run(line, "--replace")[0]) == (3, 0)
+    moved = {new + key.removeprefix(old): value for key, value in KEYS.items() if key.startswith(old)}
+    assert dict(db.scan()) == KEYS | {b"user:1": b"new"} | moved
+
+
+def test_a_table_and_a_queue_work_under_their_new_names(run: Run, db: MemoryClient) -> None:
+    def table(name: str) -> "nokv.Table[dict[str, int]]":
+        return nokv.Table(db, name, nokv.Json(dict[str, int]), key="id", indexes={"age": nokv.Index("age")})
+
+    table("users").create()
+    table("users").put({"id": 1, "age": 36})
+    Queue(db, b"jobs/", value=nokv.Raw()).put(b"job")
+    run("backup b")
+    db.delete_range(b"")
+    assert run("restore b --table users --to-table old")[0] == run("restore b --prefix jobs/ --to-prefix q/")[0] == 0
+    assert list(table("old").find("age", 36)) == [{"id": 1, "age": 36}]
+    with Queue(db, b"q/", value=nokv.Raw()).get(timeout=10) as job:
+        assert job.value == b"job"
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        ("--prefix user: --to-prefix user --replace", "includes the old prefix"),
+        ("--prefix user: --to-prefix _table/new/", "no usable table"),
+        ("--prefix _table/users/ --to-prefix _table/new", "no usable table"),
+        ("--prefix _table/users/ --to-prefix old/", "no usable table"),
+        ("--prefix user: --prefix item: --to-prefix old/", "a single --prefix"),
+        ("--to-table old", "exactly one --table"),
+        ("--with-users --overwrite", "has no users"),
+    ],
+)
+def test_a_restore_that_cannot_do_what_is_meant_changes_nothing(
+    run: Run, db: MemoryClient, options: str, cause: str
+) -> None:
+    add_table(db, "users")
+    run("backup b")
+    before = dict(db.scan())
+    assert (cause in run(f"restore b {options}")[1], dict(db.scan())) == (True, before)

@@ -13,7 +13,7 @@ from nokv.backup.continuous.log import Log, LogEnd, SegmentReader, empty_segment
 from nokv.backup.errors import BackupDamagedError, WriteConflictError
 from nokv.backup.locations.location import ABSENT
 from nokv.proto.kv import KeyChange
-from nokv.runtime.files import sync_directory
+from nokv.runtime.files import replace_file
 
 SEGMENT_BYTES_MIN: Final = 32 << 10
 SEGMENT_BYTES_MAX: Final = 64 << 20
@@ -71,10 +71,7 @@ class FileAppender:
             return replace(end, offset=file.tell(), checksum=checksum)
 
     def _begin(self, end: LogEnd) -> None:
-        with open(self._path / end.last.name, "wb") as file:
-            file.write(encode_head(end))
-            _sync(file)
-        sync_directory(self._path)
+        replace_file(self._path / end.last.name, encode_head(end), fresh=self._path / "log.new")
 
     def _opened_at(self, end: LogEnd) -> BinaryIO:
         path = self._path / end.last.name

@@ -173,14 +173,14 @@ class Log:
         path = self.path / segment.name
         file: BinaryIO
         try:
-            if segment == end.last and end.is_empty:
-                file = BytesIO(encode_head(end))
-            elif path.plain is None:
+            if path.plain is None:
                 path.download(file := BytesIO())
             else:
                 file = open(path.plain, "rb")  # noqa: SIM115  # not mapped, because the follower truncates it
         except FileNotFoundError:
-            raise BackupDamagedError(f"{path} is missing") from None
+            if segment != end.last or not end.is_empty:
+                raise BackupDamagedError(f"{path} is missing") from None
+            file = BytesIO(encode_head(end))
         with file:
             yield SegmentReader(str(path), file, segment)
 

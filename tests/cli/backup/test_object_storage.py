@@ -164,8 +164,11 @@ async def test_a_follower_continues_after_commits_that_span_json_lacks(db: Async
     assert_sound(place, moments + await history(db, place, 1))
 
 
+@pytest.mark.parametrize(
+    ("client", "stride"), [("memory", 1), pytest.param("server", 13, marks=REAL.marks)], indirect=["client"]
+)
 async def test_pruning_keeps_all_later_moments_after_a_failure_at_any_step(
-    db: AsyncMemoryClient, client: Intercepted, place: Location
+    db: AsyncMemoryClient, client: Intercepted, place: Location, stride: int
 ) -> None:
     async with AsyncMemoryClient(clock=ManualClock(wall_ms() / 1000 - 1000)) as lost:
         await back_up(lost, place / "whole")
@@ -173,7 +176,7 @@ async def test_pruning_keeps_all_later_moments_after_a_failure_at_any_step(
     async with following(db, place / "whole", wait=False) as follower:
         await follower.until(lambda: follower.metrics.gaps)
     moments = await history(db, place / "whole", 3)
-    for step in count():
+    for step in count(step=stride):
         pruned, is_done = Archive(copy(place / "whole", place / str(step))), False
         network = iter([deliver] * step)
         client.send = lambda request, network=network: next(network, lose)(request)

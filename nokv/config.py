@@ -415,10 +415,10 @@ class GcSection(Struct, frozen=True, forbid_unknown_fields=True):
     interval_ms: int = 30_000
     """Time between two attempts to move the point below which old versions are removed. 0: old versions are kept."""
     turn_ms: int = 100
-    """Time between two steps in which a region removes old versions. Each step is one log entry."""
+    """Time in which a worker collects `keys_per_turn` keys, in four steps."""
     keys_per_turn: int = 256
-    """Keys in one step. Each takes about 5 us, in which other requests wait. A region that falls behind takes up to 8
-    times as many."""
+    """Keys with garbage that a worker collects in one turn, and old versions in one step. A worker collects more while
+    the node is idle, and as much as it takes to keep up with writes."""
     locks_per_turn: int = 1024
     """Locks that one step looks at to find those of clients that have died."""
     hold_ttl_ms_max: int = 3_600_000

@@ -178,6 +178,8 @@ PURE = [
     "workers.compaction.policy",
     "workers.effects",
     "workers.gc.collector",
+    "workers.gc.garbage_map",
+    "workers.gc.steps",
     "workers.gc.lock_age",
     "workers.hibernation.hibernation",
     "workers.hibernation.legacy",

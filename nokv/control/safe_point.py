@@ -2,11 +2,10 @@
 
 Vocabulary
 ----------
-safe point  Regions refuse reads and new transactions below the safe point. A region learns the safe point from an
-            entry of its log.
+safe point  Regions refuse reads and new transactions below the safe point.
 holder      A client that still needs to read old versions, for a long snapshot or a backup. A holder holds a timestamp
             for a limited time, and can renew this hold.
-cleared     A region is cleared up to T if transactions that began below T have no lock in it and can get none.
+cleared     A region is cleared up to T if it has no lock that can commit below T, and can get none.
 collection  Regions delete the versions that are invisible for reads at the collection's timestamp and above.
 
 Why there are two timestamps
@@ -15,12 +14,12 @@ The commit record of a primary key can be the only proof that a lock in another 
 transaction. So commit records may be deleted only when no region has such an old lock any more. Group 0 therefore takes
 two steps, each with an entry of its log:
 
-1. The safe point rises. Each region writes the new safe point to its own log, and from then on accepts no new lock
-   below it. The leader of the region resolves the older locks and then reports the region as cleared.
+1. The safe point rises. The leader of each region adopts it, resolves the older locks and then reports the region as
+   cleared.
 2. When all regions of the directory are cleared, the collection's timestamp rises, and the regions collect.
 
 A report counts only for the epoch that is in the directory: after a merge, the merged region must report again. A
-report stays valid when the leader of the region changes, because it relies on an entry of the region's log.
+report stays valid when the leader of the region changes.
 
 Invariants
 ----------

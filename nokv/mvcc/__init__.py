@@ -20,7 +20,7 @@ Vocabulary
   again.
 - *blind write*: the writer has read nothing. So a newer version does not conflict with a blind write, and the write
   gets a higher commit_ts than that version.
-- *safe point*: no read uses a timestamp below it, and no lock below it exists when garbage collection begins.
+- *safe point*: no read uses a timestamp below it, and no lock can commit below it when garbage collection begins.
 
 Where the records are (bytes in records/encoding.py, keys in nokv.storage.keys)
 -------------------------------------------------------------------------------
@@ -184,4 +184,5 @@ Files
     lookup         reads keys, a page, and the keys that the page names
     one_phase, atomic, sequence, delete_range    writes that are committed by one log entry
     gc             garbage collection, and a region's safe point
+    garbage        from which safe point on a key has garbage
 """

@@ -6,7 +6,7 @@ version and every rollback a record; without collection, scans slow down and dis
 - One call removes a bounded number of records, may stop between the versions of a key, and always makes
   progress.
 
-The caller chooses the safe point (nokv.control). REQUIRES: no lock below the safe point exists in the whole cluster,
+The caller chooses the safe point (nokv.control). REQUIRES: no lock in the whole cluster can commit below it,
 because collection could otherwise remove the only evidence that the lock's transaction has committed.
 
 `GcState` is a region's own safe point and the progress of its collection. Both change only through the region's log, so
@@ -222,6 +222,7 @@ class GcState(Struct, array_like=True, frozen=True):
 
     `safe_point`: reads and new transactions below it are refused. `collected`: the safe point of the latest pass of
     collection, at most `safe_point`. `cursor`: the key at which this pass continues, or None when it is complete.
+    Only leaders of versions up to 0.3 make passes. All replicas keep the cursor, so that their records are equal.
     """
 
     safe_point: Ts = NO_TS

@@ -33,8 +33,8 @@ from nokv.storage.lmdb_engine.engine import DATA_FILE
 from nokv.storage.lmdb_engine.head import restore_head
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from nokv.storage.overlay_engine import OverlayEngine
-from nokv.storage.sizes.buckets import buckets_of
 from nokv.storage.wal.log import Wal
+from nokv.workers.gc.garbage_map import garbage_map_of
 from nokv.workers.process_setup import open_part
 
 
@@ -105,7 +105,7 @@ def write_node(path: Path) -> Iterator[StoppedNode]:
         worker_ids = _worker_ids(path, manifest.engine, identity)
         workers = {id_: opened(worker_directory(id_), DirectoryKind.WORKER) for id_ in worker_ids}
         for worker in workers.values():
-            buckets_of(worker.engine)  # the sizes and the range index follow the changes
+            garbage_map_of(worker.engine)  # the map, the sizes and the range index follow the changes
             index_of(worker.engine)
         yield StoppedNode(path, StoppedStore(manifest, workers), identity, datadir.read_start(path), progress)
 

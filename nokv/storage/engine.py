@@ -194,6 +194,19 @@ class Tally(Protocol):
         ...
 
 
+class Tracker(Protocol):
+    """Receives each record that is added to COUNTED_FAMILIES of an engine with a Tally. A tracker may use the engine
+    only in `before_checkpoint`, and write only to META."""
+
+    def added(self, cf: ColumnFamily, key: bytes, value: bytes, is_first: bool) -> None:
+        """A record was added or replaced. `is_first`: as for Tally."""
+        ...
+
+    def before_checkpoint(self) -> None:
+        """The open transaction is about to be committed."""
+        ...
+
+
 class Engine(Reader, Protocol):
     """A Reader of the newest state that can also be written."""
 
@@ -211,6 +224,14 @@ class Engine(Reader, Protocol):
 
     def tally(self) -> Tally | None:
         """The tally that `count` has set, or None."""
+        ...
+
+    def track(self, tracker: Tracker) -> None:
+        """Report every later record to `tracker`, which replaces an earlier one. REQUIRES: there is a tally."""
+        ...
+
+    def tracker(self) -> Tracker | None:
+        """The tracker that `track` has set, or None."""
         ...
 
     def record_sizes(

@@ -32,6 +32,7 @@ Grammar (column family: key):
               "E" u32(number)           a page of that index
               "B"                       the transaction that the sizes match (nokv.storage.sizes.buckets)
               "B" "p" key               a page of these sizes, from a key of WRITE or its enc(user_key) on
+              "G" key                   a section of the map of garbage (nokv.workers.gc.garbage_map)
 
     u64(n)  = 8 bytes, big-endian
     desc(t) = u64(2**64 - 1 - t), so that later timestamps sort first
@@ -167,6 +168,11 @@ def has_timestamp(key: bytes) -> bool:
     return len(key) % (_GROUP + 1) != 0
 
 
+def next_key(encoded_key: bytes) -> bytes:
+    """Like `after_versions`, but no longer than the key, so that the bound can be stored."""
+    return encoded_key[:-1] + bytes([encoded_key[-1] + 1])
+
+
 def after_versions(encoded_key: bytes) -> bytes:
     """A bound above every version of enc(user_key), and at or below the versions of any greater user key."""
     return encoded_key + b"\xff" * (TS_BYTES + 1)
@@ -186,6 +192,7 @@ MOVE_RECORD_PREFIX: Final = b"V"
 EMPTY_RANGES_KEY: Final = b"E"
 BUCKETS_KEY: Final = b"B"
 BUCKET_PAGE_PREFIX: Final = BUCKETS_KEY + b"p"
+GARBAGE_PREFIX: Final = b"G"
 STAMP_KEYS: Final = (EMPTY_RANGES_KEY, BUCKETS_KEY)
 """The records that contain the number of a transaction. Derived data without its stamp is built again."""
 

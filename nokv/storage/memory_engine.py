@@ -21,6 +21,7 @@ from nokv.storage.engine import (
     OutOfSpaceError,
     StorageError,
     Tally,
+    Tracker,
     Watcher,
 )
 from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, TS_BYTES
@@ -112,6 +113,7 @@ class MemoryEngine(_Tables):
         "_result",
         "_running",
         "_tally",
+        "_tracker",
         "_transaction",
         "_unsynced",
         "_used_bytes",
@@ -141,6 +143,7 @@ class MemoryEngine(_Tables):
         self._transaction = 1
         self._watched: ColumnFamily | None = None
         self._watcher: Watcher | None = None
+        self._tracker: Tracker | None = None
         self._tally: Tally | None = None
         # Derived.
         self._used_bytes = 0
@@ -162,7 +165,10 @@ class MemoryEngine(_Tables):
         if self._tally is not None and cf in COUNTED_FAMILIES:
             if before is not None:
                 self._tally.removed(key, len(key) + len(before), was_last=False, estimated=False)
-            self._tally.added(key, len(key) + len(value), before is None and self._is_only_version(cf, key))
+            is_first = before is None and self._is_only_version(cf, key)
+            self._tally.added(key, len(key) + len(value), is_first)
+            if self._tracker is not None:
+                self._tracker.added(cf, key, value, is_first)
         if cf is self._watched and self._watcher is not None:
             self._watcher.written(key, value)
 
@@ -211,6 +217,14 @@ class MemoryEngine(_Tables):
     def watcher(self, cf: ColumnFamily) -> Watcher | None:
         """The watcher of a column family, or None."""
         return self._watcher if cf is self._watched else None
+
+    def track(self, tracker: Tracker) -> None:
+        """Tell `tracker` of each new record from now on."""
+        self._tracker = tracker
+
+    def tracker(self) -> Tracker | None:
+        """The tracker, or None."""
+        return self._tracker
 
     def transaction(self) -> int:
         """Number of the open transaction."""
@@ -276,6 +290,8 @@ class MemoryEngine(_Tables):
         assert not self._running, "the last checkpoint is still being synced"
         if self._watcher is not None:
             self._watcher.before_checkpoint()
+        if self._tracker is not None:
+            self._tracker.before_checkpoint()
         if self._tally is not None:
             self._tally.before_checkpoint()
         self._running = True
@@ -367,7 +383,7 @@ class MemoryEngine(_Tables):
 
     def _roll_back(self) -> None:
         self._transaction -= bool(self._unsynced)
-        self._watcher = self._tally = None  # they belong to the process that has ended
+        self._watcher = self._tally = self._tracker = None  # they belong to the process that has ended
         for undo in (self._before, self._unsynced):
             for (cf, key), value in undo.items():
                 if value is None:

@@ -63,6 +63,8 @@ class RegionHost(ReplicaHost):
         self.write_timestamps: Final = WriteTimestamps(
             StoreId(config.node.store_id), incarnation, self.replicas, self.touch
         )
+        self.collection_due_ms: int | None = None
+        """Time of the next step of garbage collection, while there is garbage."""
         self._readers: dict[RegionId, Replica] = {}  # hibernating leaders with new reads
 
     def set_limits(self, limits: Limits) -> None:
@@ -230,7 +232,10 @@ class RegionHost(ReplicaHost):
     @property
     def due_ms(self) -> int:
         """See ReplicaHost."""
-        return min(self.changes.moves.due_ms, self.write_timestamps.due_ms(super().due_ms))
+        due_ms = min(self.changes.moves.due_ms, self.write_timestamps.due_ms(super().due_ms))
+        if self.collection_due_ms is None or self.checkpoint.blocks_engine:
+            return due_ms
+        return min(due_ms, self.collection_due_ms)
 
     @property
     def copies_data(self) -> bool:

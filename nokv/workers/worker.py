@@ -277,6 +277,8 @@ class Worker:
             if self._gc_due:
                 self._gc_due = False
                 self.gc.tick(effects, now_ms)
+            if self.gc.collecting:
+                self.gc.collect(now_ms)
         return self._take_effects(), logged
 
     def _take_effects(self) -> Effects:

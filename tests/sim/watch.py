@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import Final
 
+from nokv.mvcc.garbage import survey
 from nokv.mvcc.records import decode_lock
 from nokv.proto.frame import Kind, split
 from nokv.proto.ids import GROUP_ZERO, LogIndex
@@ -23,6 +24,7 @@ from nokv.region.split import FIRST_INDEX
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.sizes.buckets import Buckets
+from nokv.workers.gc.garbage_map import GarbageMap
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
 from tests.server.storage.sizes.true_size import true_size
@@ -186,6 +188,7 @@ class Watch:
                 continue  # its first state is not complete yet
             state = state_of(process, replica.region)
             check_size(process, replica.region)
+            check_garbage(process, replica.region)
             other = seen.setdefault(replica.applied, (store_id, state))
             self.compared += 1
             if other[1] != state:
@@ -305,6 +308,15 @@ def check_size(process: LoopProcess, region: Region) -> None:
     counted = sum(bucket.size_bytes for bucket in inside), sum(bucket.keys for bucket in inside)
     if counted != (found := true_size(process.core.engine, region.start, region.end)):
         raise Broken(f"r{region.id} on {process.name} counts {counted} bytes and keys, but has {found}")
+
+
+def check_garbage(process: LoopProcess, region: Region) -> None:
+    """Check that the map of garbage has each key of a replica by the time at which the key is due."""
+    engine = process.core.engine
+    if isinstance(garbage := engine.tracker(), GarbageMap):
+        for key, due in survey(engine, *keys.encode_bounds(region.start, region.end), 1 << 30)[0].items():
+            if garbage.first_due(key, keys.next_key(key), due) is None:
+                raise Broken(f"r{region.id} on {process.name} would miss the garbage of {keys.decode_key(key)!r}")
 
 
 def state_of(process: LoopProcess, region: Region) -> object:

@@ -25,7 +25,7 @@ from nokv.runtime.fault_sites import site
 from nokv.storage.datadir import GONE, DataDirRefusedError, DirectoryKind, worker_directory
 from nokv.storage.disk import raise_os_error, sync_directory
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
-from nokv.storage.sizes.buckets import buckets_of
+from nokv.workers.gc.garbage_map import garbage_map_of
 from nokv.workers.process_setup import Opened, open_part
 
 PRINT_INTERVAL_S: Final = 0.5
@@ -97,7 +97,7 @@ class _Parts:
         is_new = worker_id >= self._identity.workers
         opened = open_part(self._config, worker_directory(worker_id), DirectoryKind.WORKER, make=is_new)
         opened.directory.claim(self._identity.cluster_id, self._identity.store_id)
-        buckets_of(opened.engine)  # the sizes and the range index are kept up to date during the moves
+        garbage_map_of(opened.engine)  # the map, the sizes and the range index are kept up to date during the moves
         index_of(opened.engine)
         self._opened.append(opened)
         return opened

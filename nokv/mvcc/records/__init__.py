@@ -14,6 +14,7 @@ from nokv.mvcc.records.encoding import (
     is_deletion,
     is_lock,
     is_permanent_put,
+    is_rollback,
     permanent_short_value,
 )
 from nokv.mvcc.records.types import (
@@ -51,5 +52,6 @@ __all__ = [
     "is_deletion",
     "is_lock",
     "is_permanent_put",
+    "is_rollback",
     "permanent_short_value",
 ]

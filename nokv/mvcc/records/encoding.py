@@ -199,6 +199,11 @@ def encode_raised_record(commit_ts: Ts, value: bytes | None) -> bytes:
     return _RAISED_RECORD + _U64.pack(commit_ts) + (value or b"")
 
 
+def is_rollback(raw: bytes) -> bool:
+    """Whether a transaction record shows that its transaction was rolled back or had no effect on the key."""
+    return raw[:1] in (ROLLBACK_RECORD, _REFUSED)
+
+
 def decode_txn_record(raw: bytes) -> TxnRecord:
     """The transaction record in `raw`. A RAISED record of a short value has the value b"", because the commit record
     contains this value.

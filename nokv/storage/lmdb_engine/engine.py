@@ -46,6 +46,7 @@ from nokv.storage.engine import (
     SnapshotExpiredError,
     StorageError,
     Tally,
+    Tracker,
     Watcher,
 )
 from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, STAMP_KEYS, TS_BYTES
@@ -188,6 +189,7 @@ class LmdbEngine(LmdbReads):
         "_synced",
         "_tallies",
         "_thread",
+        "_tracker",
         "_watched",
         "_watcher",
         "_written",
@@ -227,6 +229,7 @@ class LmdbEngine(LmdbReads):
         self._checkpoints = 0
         self._watched: ColumnFamily | None = None
         self._watcher: Watcher | None = None
+        self._tracker: Tracker | None = None
         self._tallies: list[Tally | None] = [None for _ in ColumnFamily]
         self._long_read_bytes = 0
         # Compaction.
@@ -278,6 +281,8 @@ class LmdbEngine(LmdbReads):
                 is_first = cf is _WRITE and not (cursor.set_range(encoded) and cursor.key().startswith(encoded))
                 if cursor.put(key, stored, True, False):
                     tally.added(key, size_bytes, is_first)
+                    if self._tracker is not None:
+                        self._tracker.added(cf, key, value, is_first)
                 else:
                     self._delete_counted(cf, key, tally)
                     self._bound.note(cf, 0)
@@ -339,7 +344,11 @@ class LmdbEngine(LmdbReads):
             return
         sizes = list(map(add, map(len, keys), map(len, values)))
         if (tally := self._tallies[cf]) is not None:
-            tally.added_run(keys, sizes, self._only_versions(cf, keys))
+            are_first = self._only_versions(cf, keys)
+            tally.added_run(keys, sizes, are_first)
+            if self._tracker is not None:
+                for key, value, is_first in zip(keys, values, are_first, strict=True):
+                    self._tracker.added(cf, key, value, is_first)
         self._empty[cf] = False
         pairs = seal_all(cf, keys, values)
         try:
@@ -409,6 +418,14 @@ class LmdbEngine(LmdbReads):
     def watcher(self, cf: ColumnFamily) -> Watcher | None:
         """The watcher of a column family, or None."""
         return self._watcher if cf is self._watched else None
+
+    def track(self, tracker: Tracker) -> None:
+        """Tell `tracker` of each new record from now on."""
+        self._tracker = tracker
+
+    def tracker(self) -> Tracker | None:
+        """The tracker, or None."""
+        return self._tracker
 
     def transaction(self) -> int:
         """Number of the open transaction."""
@@ -485,6 +502,8 @@ class LmdbEngine(LmdbReads):
     def _store_derived_data(self) -> None:
         if self._watcher is not None:
             self._watcher.before_checkpoint()
+        if self._tracker is not None:
+            self._tracker.before_checkpoint()
         if (tally := self.tally()) is not None:
             tally.before_checkpoint()
         self._long_read_bytes = 0

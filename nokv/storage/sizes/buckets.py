@@ -32,6 +32,9 @@ between two checkpoints, so a record for each bucket would double the number of 
 _META: Final = ColumnFamily.META
 _STAMP: Final = b"1 %d"
 """Version of the format, and the transaction whose data the buckets match."""
+_TRACKED_STAMP: Final = b"2 %d"
+"""The stamp if the records of the engine's Tracker match the data too. They cannot have a stamp of their own, because
+version 0.3 would keep it when a compaction numbers the transactions anew."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(list[Bucket]).decode
 
@@ -40,6 +43,15 @@ def buckets_of(engine: Engine) -> "Buckets":
     """The buckets of an engine. The first call opens them, and should come before the first write."""
     tally = engine.tally()
     return tally if isinstance(tally, Buckets) else Buckets(engine)
+
+
+def was_tracked(engine: Engine) -> bool:
+    """Whether a Tracker has stored its records with the last checkpoint, and nothing has changed since."""
+    return _has_stamp(engine, _TRACKED_STAMP)
+
+
+def _has_stamp(engine: Engine, stamp: bytes) -> bool:
+    return engine.get(_META, BUCKETS_KEY) == stamp % (engine.transaction() - 1) and not engine.dirty_bytes()
 
 
 class Buckets:
@@ -171,7 +183,8 @@ class Buckets:
         for number in sorted({bisect_right(pages, start) - 1 for start in self._changed}, reverse=True):
             self._store_page(number)
         self._changed.clear()
-        self._engine.put(_META, BUCKETS_KEY, _STAMP % self._engine.transaction())
+        stamp = _STAMP if self._engine.tracker() is None else _TRACKED_STAMP
+        self._engine.put(_META, BUCKETS_KEY, stamp % self._engine.transaction())
 
     def _store_page(self, number: int) -> None:
         """Write a page. An empty page is deleted, and a full page is divided."""
@@ -192,7 +205,7 @@ class Buckets:
         """The stored buckets if they match the data. Otherwise they are deleted, and the result is empty."""
         engine = self._engine
         records = list(engine.scan(_META, *prefix_bounds(BUCKETS_KEY)))
-        if not records or records[0] != (BUCKETS_KEY, _STAMP % (engine.transaction() - 1)) or engine.dirty_bytes():
+        if not (_has_stamp(engine, _STAMP) or was_tracked(engine)):
             for key, _raw in records:
                 engine.delete(_META, key)
             return []

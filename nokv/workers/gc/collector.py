@@ -1,8 +1,9 @@
-"""Removes old versions in the regions that this worker leads, in small steps and as far as group 0 allows.
+"""Clears the regions that this worker leads, and removes their garbage in small steps, as far as group 0 allows.
 
-- A region takes at most one step each `gc.turn_ms`, and only one region at a time scans its keys. So the load
-  of garbage collection does not grow with the number of regions.
-- A step is a log entry, so all replicas remove the same records. A repeated step has no further effect.
+- Regions with garbage take turns, so the load of collection does not grow with the number of regions.
+- A step is proposed to the log, so all replicas remove the same records. A repeated step has no further effect.
+- While garbage is due, it is removed CATCH_UP_FACTOR times as fast as writes produce new garbage, or faster. A step is
+  larger than the settings say only in proportion to the writes since the last step.
 - No records are read while a checkpoint is written.
 """
 
@@ -10,29 +11,35 @@ from itertools import chain
 from typing import Final
 
 from nokv.config import GcSection
-from nokv.mvcc.gc import GcState
 from nokv.proto.control import SafePoints
 from nokv.proto.frame import Kind
-from nokv.proto.ids import RegionId, StoreId, Ts, physical_ms
+from nokv.proto.ids import RegionId, StoreId, Ts
 from nokv.proto.kv import GcRequest
-from nokv.storage.engine import Reader
+from nokv.proto.region import RegionEpoch
+from nokv.storage.engine import Engine
+from nokv.storage.keys import encode_bounds
 from nokv.workers.change_tracker import Change
 from nokv.workers.effects import Effects
+from nokv.workers.gc.garbage_map import garbage_map_of
 from nokv.workers.gc.lock_cleanup import RETRY_MS, LockCleanup, propose_command
+from nokv.workers.gc.steps import StepLimits, plan_step
+from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
-from nokv.workers.replica_host import ReplicaHost
 
-WAITING_MAX: Final = 8
-"""Lagging regions are queued for collection only while fewer than this many regions wait to scan their keys."""
+CHECKS_MAX: Final = 128
+"""Number of hibernating regions that one tick visits after a decision of group 0."""
+CONFIRMATION_MS: Final = 5000
+"""Time for which an unchanged region waits for group heartbeats to confirm its leader, before it uses its log. The time
+is at most half of `gc.lifetime_ms`."""
 
-LAG_CHECKS_MAX: Final = 32
-"""Number of regions that one tick checks with `_is_lagging`."""
-
-SPEEDUP_MAX: Final = 8
-"""Highest multiple of `gc.keys_per_turn` that one step scans. The multiple rises by one for each `gc.lifetime_ms` by
-which the scan's timestamp is behind the one that group 0 allows. If steps did not grow, versions could become obsolete
-faster than they are removed, and the disk would fill."""
+STEPS_PER_TURN: Final = 4
+"""The `gc.keys_per_turn` of one `gc.turn_ms` are divided into this many steps."""
+IDLE_SPEEDUP: Final = 4
+"""Factor by which steps are more frequent while the node serves no requests."""
+CATCH_UP_FACTOR: Final = 2
+CREDIT_MAX: Final = 16_384
+"""Most records of a step that keeps up with writes. This is about what the writes of two passes can produce."""
 
 FREE_BYTES_PER_KEY: Final = 128 << 10
 FULL_DISK_KEYS_MIN: Final = 256
@@ -45,38 +52,50 @@ collection would free, so the data file would only grow, and writes would wait f
 
 
 class _Progress:
-    """The progress of one region. The progress is not stored, because the replicated state says where the next step
-    begins."""
-
-    __slots__ = ("next_step_ms", "pending_state", "pending_until_ms", "scanned_ms")
+    """The progress of one region. It is not stored, because the next leader has its own map of the garbage."""
 
     def __init__(self) -> None:
-        self.next_step_ms = 0
-        self.scanned_ms = 0  # when the region last scanned keys
-        self.pending_state: GcState | None = None  # the state before the pending proposal
+        self.next_clearing_ms = 0
+        self.wanted = Ts(0)  # the safe point that the region adopts next
+        self.wanted_ms = 0  # when the region began to wait for it
+        self.promised = RegionEpoch(0, 0), Ts(0)  # the safe point that it has adopted without a log entry
+        self.writes = 0  # the number of applied writes when it last adopted a safe point
+        self.cursor = b""
+        self.pending_commands = 0  # the machine's `gc_commands` after the last proposal
         self.pending_until_ms = 0
+
+    def is_pending(self, machine: RegionStateMachine, now_ms: int) -> bool:
+        return machine.gc_commands < self.pending_commands and now_ms < self.pending_until_ms
+
+    def safe_point(self, machine: RegionStateMachine) -> Ts:
+        epoch, promised = self.promised
+        return max(machine.gc_state.safe_point, promised if epoch == machine.region.epoch else Ts(0))
 
 
 class GarbageCollector:
     """Collection in all regions that one worker leads. Times are monotonic milliseconds."""
 
-    def __init__(self, config: GcSection, store_id: StoreId, reader: Reader, host: ReplicaHost) -> None:
+    def __init__(self, config: GcSection, store_id: StoreId, engine: Engine, host: RegionHost) -> None:
         self._config = config
+        self._engine: Final = engine
         self._host: Final = host
         self._replicas: Final = host.replicas
         self._used: Final = host.tracker.subscribe(Change.VISITED, Change.READ)
-        self.lock_cleanup: Final = LockCleanup(config, store_id, reader, host.replicas, host.touch)
+        self._garbage: Final = garbage_map_of(engine)
+        self.lock_cleanup: Final = LockCleanup(config, store_id, engine, host.replicas, host.touch)
 
         self.safe_points = SafePoints()
         """The decisions of group 0 that this node's manifest knows."""
         self._progress: dict[RegionId, _Progress] = {}
-        self._due: dict[RegionId, Replica] = {}
-        """Regions that this worker leads and that need another step."""
-        self._waiting = 0
-        """Number of regions that wait to scan their keys."""
-        self._lag_checks: list[RegionId] = []
-        self._lag_checked_for = Ts(0), Ts(0)
-        self._next_scan_ms = 0
+        self._visiting: Final[dict[RegionId, Replica]] = {}
+        """Regions that this worker leads and that the next tick visits."""
+        self._unchecked: list[RegionId] = []
+        self._checked_for = Ts(0), Ts(0)
+        self.collecting: Final[dict[RegionId, Replica]] = {}
+        """Regions with garbage that is due, in the order of their turns."""
+        self._next_step_ms = 0
+        self._paid = 0
+        """The part of CATCH_UP_FACTOR times the produced garbage for which steps were made."""
         self._sending_since_ms: int | None = None
         self.steps = 0
         """Number of steps that were proposed since the start of the worker."""
@@ -86,82 +105,137 @@ class GarbageCollector:
         self._config = self.lock_cleanup.config = config
 
     def tick(self, effects: Effects, now_ms: int) -> None:
-        """Let regions that this worker leads take their next step, if it is due. REQUIRES: the engine is not blocked.
+        """Clear the regions that this worker leads, and find those with garbage. REQUIRES: the engine is not blocked.
 
-        A hibernating replica is visited only after it was used, while it needs steps, or when it is far behind.
+        A hibernating replica is visited after it was used and after a decision of group 0. A visit does not wake it.
         """
         if len(self._progress) > len(self._replicas):
             self._progress = {
                 region_id: one for region_id, one in self._progress.items() if region_id in self._replicas
             }
             self.lock_cleanup.forget_removed()
-        asleep = [replica for replica in self._used.take().values() if replica.hibernating]
-        self._due.update((one.region_id, one) for one in chain(self._host.awake.values(), asleep) if one.leads)
-        self._add_lagging()
-        waiting: list[tuple[int, RegionId]] = []
-        for region_id, replica in tuple(self._due.items()):
+        if not self.collecting:
+            self._paid, self._sending_since_ms = CATCH_UP_FACTOR * self._garbage.produced, None
+        replicas = chain(self._host.awake.values(), self._used.take().values(), self._next_unchecked())
+        self._visiting.update((one.region_id, one) for one in replicas if one.leads)
+        for region_id, replica in tuple(self._visiting.items()):
             if self._replicas.get(region_id) is not replica or not replica.leads:
-                del self._due[region_id]
-            elif (
-                replica.serves_reads
-                and replica.has_timestamp_floor
-                and not replica.frozen
-                and isinstance(replica.machine, RegionStateMachine)
-            ):
-                progress = self._progress.setdefault(region_id, _Progress())
+                del self._visiting[region_id]
+            elif _is_ready(replica):
                 self.lock_cleanup.scan_expired(replica, effects, now_ms)
-                if now_ms < progress.next_step_ms:
-                    continue
-                if self.safe_points.safe_point and self._step(replica, progress, effects, now_ms):
-                    waiting.append((progress.scanned_ms, region_id))
-                elif not self._needs_steps(replica):
-                    del self._due[region_id]
-        self._waiting = len(waiting)
-        if waiting and now_ms >= self._next_scan_ms and not self._waits_for_snapshots(now_ms):
-            self._next_scan_ms = now_ms + self._config.turn_ms
-            self._collect(self._replicas[min(waiting)[1]], now_ms)
+                if region_id not in self.collecting and self._has_garbage(replica):
+                    self.collecting[region_id] = replica
+                if self._clear(replica, effects, now_ms) and not self.lock_cleanup.may_have_locks(replica):
+                    del self._visiting[region_id]
 
-    def _step(self, replica: Replica, progress: _Progress, effects: Effects, now_ms: int) -> bool:
-        """Take the region's next step. Returns True if the next step is a scan of keys, for which the region must wait
-        for its turn."""
-        machine, wanted = replica.machine, self.safe_points
-        assert isinstance(machine, RegionStateMachine)
-        state, region = machine.gc_state, machine.region
-        if progress.pending_state == state and now_ms < progress.pending_until_ms:
-            return False  # the last proposal is not applied yet
-        if state.safe_point < wanted.safe_point:
-            progress.next_step_ms = now_ms + self._config.turn_ms
-            self._propose(replica, progress, GcRequest(region.epoch, wanted.safe_point, b"", 0), now_ms)
-        elif self.lock_cleanup.cleared_ts(region) < state.safe_point and self.lock_cleanup.is_old_scan_due(
-            replica, now_ms
-        ):
-            progress.next_step_ms = now_ms + self._config.turn_ms
-            self.lock_cleanup.scan_old(replica, state.safe_point, effects, now_ms)
-        else:
-            return state.cursor is not None or state.collected < wanted.collect_ts
-        return False
+    def _next_unchecked(self) -> list[Replica]:
+        """The next few replicas of a round over all of them, which follows each decision of group 0."""
+        decided = self.safe_points.safe_point, self.safe_points.collect_ts
+        if not self._unchecked and decided != self._checked_for:
+            self._checked_for, self._unchecked = decided, list(self._replicas)
+        checked, self._unchecked = self._unchecked[-CHECKS_MAX:], self._unchecked[:-CHECKS_MAX]
+        return [self._replicas[region_id] for region_id in checked if region_id in self._replicas]
 
-    def _collect(self, replica: Replica, now_ms: int) -> None:
-        """Propose to collect the next keys of the region: continue its scan, or begin a new one."""
-        machine, progress = replica.machine, self._progress[replica.region_id]
-        assert isinstance(machine, RegionStateMachine)
-        state = machine.gc_state
-        collect_ts = self.safe_points.collect_ts if state.cursor is None else state.collected
-        lag_ms = physical_ms(self.safe_points.collect_ts) - physical_ms(collect_ts)
-        speedup = min(1 + lag_ms // max(self._config.lifetime_ms, 1), SPEEDUP_MAX)
-        limit = speedup * self._config.keys_per_turn
-        if self._host.checkpoint.divisor > 1:
-            limit = min(limit, max(self._host.meter.free_bytes // FREE_BYTES_PER_KEY, FULL_DISK_KEYS_MIN))
-        request = GcRequest(machine.region.epoch, collect_ts, state.cursor or b"", limit)
-        progress.next_step_ms, progress.scanned_ms = now_ms + self._config.turn_ms, now_ms
-        self._propose(replica, progress, request, now_ms)
+    def _progress_of(self, replica: Replica) -> _Progress:
+        if replica.region_id not in self._progress:
+            self._progress[replica.region_id] = _Progress()
+        return self._progress[replica.region_id]
 
-    def _propose(self, replica: Replica, progress: _Progress, request: GcRequest, now_ms: int) -> None:
-        assert isinstance(replica.machine, RegionStateMachine)
-        progress.pending_state, progress.pending_until_ms = replica.machine.gc_state, now_ms + RETRY_MS
-        if propose_command(replica, Kind.KV_GC, request, now_ms):
+    def _propose(self, replica: Replica, requests: list[GcRequest], now_ms: int) -> None:
+        accepted = sum([propose_command(replica, Kind.KV_GC, request, now_ms) for request in requests])
+        if accepted:
+            progress = self._progress_of(replica)
+            progress.pending_commands = _machine(replica).gc_commands + accepted
+            progress.pending_until_ms = now_ms + RETRY_MS
             self.steps += 1
             self._host.touch(replica)
+
+    # ---- clearing ----------------------------------------------------------------------------------------------------
+
+    def _clear(self, replica: Replica, effects: Effects, now_ms: int) -> bool:
+        """Adopt the safe point and scan for older locks. Returns whether the region is cleared up to the safe point."""
+        machine, progress, locks = _machine(replica), self._progress_of(replica), self.lock_cleanup
+        if locks.cleared_ts(machine.region) >= self.safe_points.safe_point:
+            return True
+        if now_ms < progress.next_clearing_ms:
+            return False
+        progress.next_clearing_ms = now_ms + self._config.turn_ms
+        if progress.safe_point(machine) < self.safe_points.safe_point:
+            self._adopt(replica, progress, now_ms)
+        safe_point = progress.safe_point(machine)
+        if locks.cleared_ts(machine.region) < safe_point and locks.is_old_scan_due(replica, now_ms):
+            locks.scan_old(replica, safe_point, effects, now_ms)
+        return locks.cleared_ts(machine.region) >= self.safe_points.safe_point
+
+    def _adopt(self, replica: Replica, progress: _Progress, now_ms: int) -> None:
+        """Raise the region's safe point: by a promise if the region is idle, and otherwise through its log."""
+        machine = _machine(replica)
+        if progress.wanted <= progress.safe_point(machine):
+            progress.wanted, progress.wanted_ms = self.safe_points.safe_point, now_ms
+        writes = machine.commands - machine.gc_commands
+        is_confirmed = (
+            len(machine.region.peers) == 1 or self._host.hibernation.lease_from_ms(replica) > progress.wanted_ms
+        )
+        is_late = now_ms - progress.wanted_ms >= min(CONFIRMATION_MS, self._config.lifetime_ms // 2)
+        if is_confirmed and replica.promise_safe_point(progress.wanted):
+            progress.promised, progress.writes = (machine.region.epoch, progress.wanted), writes
+            machine.promised_safe_point = progress.wanted
+        elif (is_late or (writes != progress.writes and not replica.hibernating)) and not progress.is_pending(
+            machine, now_ms
+        ):
+            progress.writes = writes
+            self._propose(replica, [GcRequest(machine.region.epoch, self.safe_points.safe_point, b"", 0)], now_ms)
+
+    # ---- collection --------------------------------------------------------------------------------------------------
+
+    def collect(self, now_ms: int) -> None:
+        """Let the next region of `collecting` take a step, if one is due. REQUIRES: the engine is not blocked."""
+        host, earned = self._host, CATCH_UP_FACTOR * self._garbage.produced
+        self._paid = max(self._paid, earned - CREDIT_MAX)
+        credit = earned - self._paid
+        if now_ms >= self._next_step_ms or credit * STEPS_PER_TURN >= self._config.keys_per_turn:
+            serves = host.pacer.serving or host.pacer.node_serving
+            pause_ms = self._config.turn_ms // (STEPS_PER_TURN * (1 if serves else IDLE_SPEEDUP))
+            if host.checkpoint.transaction_full or self._waits_for_snapshots(now_ms):
+                pause_ms = self._config.turn_ms
+            elif (replica := self._next_turn(now_ms)) is not None:
+                records = self._step(replica, credit, now_ms)
+                self._paid = min(self._paid + records, earned + self._config.keys_per_turn)
+            self._next_step_ms = now_ms + max(pause_ms, 1)
+        host.collection_due_ms = self._next_step_ms if self.collecting else None
+
+    def _next_turn(self, now_ms: int) -> Replica | None:
+        """The first region that has garbage and has applied its last step."""
+        for _ in range(len(self.collecting)):
+            replica = self.collecting.pop(next(iter(self.collecting)))
+            if self._replicas.get(replica.region_id) is not replica or not _is_ready(replica):
+                continue  # a replica that becomes ready is visited again
+            is_pending = self._progress_of(replica).is_pending(_machine(replica), now_ms)
+            if is_pending or self._has_garbage(replica):
+                self.collecting[replica.region_id] = replica
+                if not is_pending:
+                    return replica
+        return None
+
+    def _has_garbage(self, replica: Replica) -> bool:
+        low, high = encode_bounds(replica.region.start, replica.region.end)
+        return self._garbage.first_due(low, high, self.safe_points.collect_ts) is not None
+
+    def _step(self, replica: Replica, credit: int, now_ms: int) -> int:
+        """Plan and propose a step. Returns its cost in records."""
+        host, progress, per_turn = self._host, self._progress_of(replica), self._config.keys_per_turn
+        keys = max(per_turn // STEPS_PER_TURN, credit, 1)
+        if host.checkpoint.divisor > 1:
+            keys = min(keys, max(host.meter.free_bytes // FREE_BYTES_PER_KEY, FULL_DISK_KEYS_MIN))
+        limits = StepLimits(keys, max(per_turn, credit), max(host.config.limits.proposals_max // 2, 1))
+        region, safe_points = replica.region, self.safe_points
+        step = plan_step(self._engine, self._garbage, region, progress.cursor, safe_points.collect_ts, limits)
+        progress.cursor = step.cursor
+        if step.requests and progress.safe_point(_machine(replica)) < safe_points.safe_point:
+            # A region that always has a step in flight would not get to propose the safe point by itself.
+            step.requests.append(GcRequest(region.epoch, safe_points.safe_point, b"", 0))
+        self._propose(replica, step.requests, now_ms)
+        return step.records
 
     def _waits_for_snapshots(self, now_ms: int) -> bool:
         if not len(self._host.snapshots.sender):
@@ -171,37 +245,11 @@ class GarbageCollector:
             self._sending_since_ms = now_ms
         return now_ms - self._sending_since_ms < SNAPSHOT_PAUSE_MS_MAX
 
-    # ---- which regions need steps ----------------------------------------------------------------------------------
 
-    def _needs_steps(self, replica: Replica) -> bool:
-        """Whether a region that this worker leads may have locks, is not cleared, or has not finished its scan."""
-        machine = replica.machine
-        assert isinstance(machine, RegionStateMachine)
-        if self.lock_cleanup.may_have_locks(replica) or self._is_lagging(replica):
-            return True
-        cleared_ts, state = self.lock_cleanup.cleared_ts(replica.region), machine.gc_state
-        cleared = not self.safe_points.safe_point or cleared_ts >= state.safe_point
-        return state.cursor is not None or not cleared
+def _is_ready(replica: Replica) -> bool:
+    return replica.serves_reads and replica.has_timestamp_floor and not replica.frozen
 
-    def _is_lagging(self, replica: Replica) -> bool:
-        """Whether a region's safe point or collection is behind group 0 by more than half of `gc.lifetime_ms`. A
-        hibernating region may skip steps until it is this far behind."""
-        wanted, machine = self.safe_points, replica.machine
-        assert isinstance(machine, RegionStateMachine)
-        state, lag_ms_max = machine.gc_state, self._config.lifetime_ms // 2
-        return (
-            physical_ms(wanted.safe_point) - physical_ms(state.safe_point) > lag_ms_max
-            or physical_ms(wanted.collect_ts) - physical_ms(state.collected) > lag_ms_max
-        )
 
-    def _add_lagging(self) -> None:
-        """Check all regions once after each decision of group 0, with a few regions in each tick. A region that is far
-        behind needs steps although its data has not changed."""
-        wanted = self.safe_points.safe_point, self.safe_points.collect_ts
-        if wanted != self._lag_checked_for:
-            self._lag_checked_for, self._lag_checks = wanted, list(self._replicas)
-        if self._lag_checks and self._waiting < WAITING_MAX:
-            checked, self._lag_checks = self._lag_checks[-LAG_CHECKS_MAX:], self._lag_checks[:-LAG_CHECKS_MAX]
-            for replica in map(self._replicas.get, checked):
-                if replica is not None and replica.leads and self._is_lagging(replica):
-                    self._due[replica.region_id] = replica
+def _machine(replica: Replica) -> RegionStateMachine:
+    assert isinstance(replica.machine, RegionStateMachine)
+    return replica.machine

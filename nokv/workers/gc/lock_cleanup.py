@@ -336,11 +336,15 @@ def status_in(frame: Frame, start_ts: Ts, primary: bytes) -> PeerTxnStatusReply 
     If the transaction's lock on the primary key names another key as primary, the transaction counts as rolled back,
     because it has no commit record. Without this rule, two locks that name each other as primary would never be
     resolved. NoKV's own clients never leave such locks.
+
+    A transaction that is too old to have a record counts as rolled back too. Its primary's region refuses it from now
+    on, and a commit record is kept as long as a lock depends on it.
     """
     if frame.kind == Kind.OK:
         reply = _check_reply.decode(frame.body)
         return PeerTxnStatusReply(start_ts, reply.commit_ts, alive=bool(reply.lock_ttl_ms), primary=primary)
     detail = errors.decode_error(frame.body)
-    if isinstance(detail, errors.KeyIsLocked) and detail.start_ts == start_ts:
+    names_other_primary = isinstance(detail, errors.KeyIsLocked) and detail.start_ts == start_ts
+    if names_other_primary or isinstance(detail, errors.SnapshotTooOld):
         return PeerTxnStatusReply(start_ts, Ts(0), primary=primary)
     return None

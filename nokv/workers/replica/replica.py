@@ -20,9 +20,9 @@ from msgspec.structs import replace
 
 from nokv.config import NodeConfig, lease_ms
 from nokv.proto import errors
-from nokv.proto.frame import Kind, encode
+from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
-from nokv.proto.kv import UNISSUED_START_TS, LookupRequest, ReadMode
+from nokv.proto.kv import UNISSUED_START_TS, GcRequest, LookupRequest, ReadMode
 from nokv.proto.raft import Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata
 from nokv.proto.region import PeerRole, Region, RegionState
 from nokv.proto.replication import command
@@ -194,6 +194,7 @@ class Replica:
         self.log_retention: Final = LogRetention(config.raft, log, host.replicas)
         self.split_off: tuple[RegionId, ...] = ()
         """Regions that were split off this one since the process started. EpochNotMatch errors list them."""
+        self._promised_safe_point = Ts(0)
         self.has_backlog = False
         """Whether more entries are committed than one pass may apply."""
 
@@ -340,7 +341,23 @@ class Replica:
         if not self.accepts_requests:
             return PAUSED
         self.traffic.bytes += len(write.frame)
+        if 0 < write.start_ts < self._promised_safe_point:
+            self._keep_promise(write.deadline_ms)
         return self.proposals.add(write)
+
+    def promise_safe_point(self, ts: Ts) -> bool:
+        """Promise that no further write of this leader commits below `ts`. False: writes are in progress."""
+        if not self.is_quiet or not self.accepts_requests or self.applied < self.log.last_index():
+            return False
+        self._promised_safe_point = max(self._promised_safe_point, ts)
+        return True
+
+    def _keep_promise(self, deadline_ms: int) -> None:
+        """Propose the promised safe point ahead of an older write, which it then refuses. If this proposal is lost, the
+        write still cannot commit below the safe point."""
+        self.proposals.note_read(Ts(self._promised_safe_point - 1))
+        body = encode_body(GcRequest(self.region.epoch, self._promised_safe_point, b"", 0))
+        self.proposals.add(PendingWrite(b"", 0, deadline_ms, encode(Kind.KV_GC, 0, self.region_id, body)))
 
     def offer_read(self, read: PendingRead, ts: Ts = LATEST) -> errors.ErrorDetail | None:
         """Queue a read at `ts` whose epoch and range were checked, or return why it is refused.
@@ -830,6 +847,7 @@ class Replica:
         is created again after a crash may have acknowledged a leader, and waits for its election timeout.
         """
         if parent.leads and never_led:
+            self._promised_safe_point = parent._promised_safe_point
             self.timestamp_floor.inherit(parent.proposals if parent.has_timestamp_floor else None)
             self.node.campaign()
 

@@ -51,6 +51,8 @@ from nokv.region.merge import Merging, cancelled
 from nokv.region.split import FIRST_INDEX, FIRST_TERM, split, split_fault, with_fixed_start
 from nokv.runtime.fault_sites import site
 from nokv.storage.engine import Engine
+from nokv.storage.keys import encode_bounds
+from nokv.workers.gc.garbage_map import GarbageMap
 from nokv.workers.metrics.meter import TxnStatistics, ends_primary
 from nokv.workers.region_changes import merge_entries
 from nokv.workers.replica.stored_state import write_applied, write_region
@@ -131,6 +133,10 @@ class RegionStateMachine:
         self.region = region
         self.gc_state = read_gc_state(engine, region.id)
         """The safe point of the region and the progress of its garbage collection, as of the last applied entry."""
+        self.promised_safe_point = Ts(0)
+        """A safe point that this replica has adopted without a log entry. Only reads may depend on it."""
+        self.gc_commands = 0
+        """The number of GcRequests among `commands`."""
         self.split_off: tuple[Region, ...] = ()
         """See StateMachine."""
         self.merged_region = RegionId(0)
@@ -263,12 +269,21 @@ class RegionStateMachine:
             region_end=self.region.end,
         )
         if isinstance(request, GcRequest) and isinstance(outcome, GcReply):
-            self.gc_state = self.gc_state.after(request, outcome)
-            write_gc_state(self._engine, self.region.id, self.gc_state)
-            self._txns.gc_steps += 1
+            self._collected(request, outcome)
         if counted:
             self._txns.note(request, outcome, ends_primary=ends)
         return outcome
+
+    def _collected(self, request: GcRequest, reply: GcReply) -> None:
+        state = self.gc_state.after(request, reply)
+        if state != self.gc_state:
+            self.gc_state = state
+            write_gc_state(self._engine, self.region.id, state)
+        garbage = self._engine.tracker()
+        if request.limit and isinstance(garbage, GarbageMap):
+            garbage.refresh(*encode_bounds(max(request.start, self.region.start), reply.resume or self.region.end))
+        self.gc_commands += 1
+        self._txns.gc_steps += 1
 
     def restored(self, region: Region) -> None:
         """See StateMachine."""
@@ -293,7 +308,7 @@ class RegionStateMachine:
         return evaluate_read(
             self._engine,
             request,
-            safe_point=self.gc_state.safe_point,
+            safe_point=max(self.gc_state.safe_point, self.promised_safe_point),
             region_start=self.region.start,
             region_end=self.region.end,
             limits=self.limits,

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from nokv.config import GcSection, NodeConfig, RaftSection
-from nokv.mvcc.gc import GcState
+from nokv.mvcc.garbage import survey
 from nokv.mvcc.key_state import read_lock
 from nokv.proto import errors, kv
 from nokv.proto.control import PeerTxnStatusReply, PeerTxnStatusRequest
@@ -90,13 +90,13 @@ def wait_cleared(cluster: Cluster, safe_point: Ts) -> None:
     cluster.until(lambda: min(cleared(cluster, 1), cleared(cluster, 2)) == safe_point, within_ms=30_000)
 
 
+def is_collected(cluster: Cluster, collect_ts: Ts) -> bool:
+    engines = [store.core.engine for store in cluster.stores.values() if store.core is not None]
+    return all(due > collect_ts for engine in engines for due in survey(engine, b"", b"", 10_000)[0].values())
+
+
 def wait_collected(cluster: Cluster, collect_ts: Ts) -> None:
-    done = GcState(collect_ts, collect_ts, None)
-    stores = [int(store_id) for store_id, store in cluster.stores.items() if store.core is not None]
-    cluster.until(
-        lambda: all(machine(cluster, store, one).gc_state == done for store in stores for one in (1, 2)),
-        within_ms=60_000,
-    )
+    cluster.until(lambda: is_collected(cluster, collect_ts), within_ms=60_000)
 
 
 def later(cluster: Cluster) -> Ts:
@@ -152,12 +152,11 @@ def test_the_next_leader_continues_the_collection() -> None:
     safe_point = cluster.timestamp()
     cluster.push_safe_points(safe_point, safe_point)
     first = cluster.leader(1)
-    cluster.until(lambda: (machine(cluster, first, 1).gc_state.cursor or b"") > b"k10", within_ms=30_000)
+    cluster.until(lambda: count(cluster, first, ColumnFamily.WRITE) < 50, within_ms=30_000)
     cluster.crash(first)
     others = [store for store in (1, 2, 3) if store != first]
     cluster.until(lambda: any(cluster.core(store).host.replicas[RegionId(1)].serves_reads for store in others))
-    seen = max(machine(cluster, store, 1).gc_state.cursor or b"" for store in others)
-    assert seen > b"k10", "the new leader knows the progress of the old one"
+    assert not is_collected(cluster, safe_point)
     cluster.push_safe_points(safe_point, safe_point)
     wait_collected(cluster, safe_point)
     for store in others:
@@ -178,7 +177,7 @@ def test_collection_survives_a_crash_of_all_stores() -> None:
     for store in (1, 2, 3):
         cluster.restart(store)
     cluster.until(lambda: all(len(cluster.core(store).host.replicas) == 2 for store in (1, 2, 3)))
-    wait_collected(cluster, safe_point)
+    cluster.until(lambda: all(machine(cluster, store, 1).gc_state.collected == safe_point for store in (1, 2, 3)))
     tables = [
         [
             list(cluster.core(store).engine.scan(family, b"", b""))
@@ -467,6 +466,7 @@ def test_collection_waits_for_outgoing_snapshots_for_a_limited_time(monkeypatch:
     monkeypatch.setattr(collector, "SNAPSHOT_PAUSE_MS_MAX", 10_000)
     parts = (region(1, end=b"m", stores=1), region(2, start=b"m", stores=1))
     cluster = Cluster(*parts, stores=1, config=CONFIG)
+    put(cluster, b"a", b"old")
     put(cluster, b"a", b"v")
     safe_point = cluster.timestamp()
     cluster.push_safe_points(safe_point)
@@ -480,49 +480,90 @@ def test_collection_waits_for_outgoing_snapshots_for_a_limited_time(monkeypatch:
     sending[0] = False
     wait_collected(cluster, safe_point)
 
+    put(cluster, b"a", b"new")
     sending[0], later_point = True, cluster.timestamp()
     cluster.push_safe_points(later_point, later_point)
     cluster.run(5000)
     assert machine(cluster, 1, 1).gc_state.collected == safe_point
-    cluster.run(5000)
-    for key in (b"a", b"x"):
-        put(cluster, key, b"wakes its region")
     wait_collected(cluster, later_point)
 
 
-def test_a_collection_that_is_far_behind_takes_larger_steps() -> None:
-    """With small steps, versions would become obsolete faster than they are removed."""
+def test_collection_keeps_up_with_writes_that_are_faster_than_its_settings() -> None:
     cluster = Cluster(region(1, stores=1), stores=1, config=CONFIG)
-    for number in range(40):
-        put(cluster, b"%02d" % number, b"v")
-    safe_point = cluster.timestamp()
-    cluster.push_safe_points(safe_point, safe_point)
-    cluster.until(lambda: cleared(cluster, 1) == safe_point)
-    cluster.until(lambda: machine(cluster, 1, 1).gc_state.cursor is not None)
-    cluster.push_safe_points(safe_point, ts_of(physical_ms(safe_point) + 100 * CONFIG.gc.lifetime_ms))
-    began_ms = cluster.now_ms
-    cluster.until(lambda: machine(cluster, 1, 1).gc_state.cursor is None)
-    assert cluster.now_ms - began_ms < 600, (
-        "the collection must take three steps of 16 keys instead of twenty steps of 2"
-    )
+    mutations = tuple(kv.Mutation(kv.MutationOp.PUT, b"%02d" % number, b"v") for number in range(50))
+    for _ in range(60):
+        safe_point = cluster.timestamp()
+        cluster.push_safe_points(safe_point, safe_point)
+        ask(cluster, Kind.KV_ONE_PHASE, kv.OnePhaseRequest(FIRST_EPOCH, mutations, cluster.timestamp()), b"0")
+        cluster.run(20)
+    assert 50 <= count(cluster, 1, ColumnFamily.WRITE) <= 10 * 50
 
 
-def test_only_one_region_at_a_time_scans_its_keys() -> None:
-    """With this limit, the load of garbage collection does not grow with the number of regions."""
+def test_regions_with_garbage_take_turns() -> None:
+    """So the load of garbage collection does not grow with the number of regions."""
     parts = (region(1, end=b"m", stores=1), region(2, start=b"m", stores=1))
-    cluster = Cluster(*parts, stores=1, config=CONFIG)
-    for key in (b"a", b"b", b"c", b"d", b"x", b"y", b"z"):
+    cluster = Cluster(*parts, stores=1, config=NodeConfig(gc=GcSection(turn_ms=1600, keys_per_turn=4)))
+    for key in (b"a", b"b", b"c", b"x", b"y", b"z") * 2:
         put(cluster, key, b"v")
     safe_point = cluster.timestamp()
-    cluster.push_safe_points(safe_point)
-    wait_cleared(cluster, safe_point)
-    garbage = cluster.core(1).gc
     cluster.push_safe_points(safe_point, safe_point)
-    seen, counts = garbage.steps, []
-    while any(machine(cluster, 1, one).gc_state != GcState(safe_point, safe_point, None) for one in (1, 2)):
-        cluster.run(100)
-        counts.append(garbage.steps - seen)
-        seen = garbage.steps
-    assert max(counts) == 1 and sum(counts) == 4, (
-        "each of the two regions needs two steps, and only one region may take a step at a time"
-    )
+    for steps in range(1, 7):
+        cluster.until(lambda steps=steps: count(cluster, 1, ColumnFamily.WRITE) <= 12 - steps)  # type: ignore[misc]
+        assert sorted(machine(cluster, 1, one).gc_commands for one in (1, 2)) == [steps // 2, (steps + 1) // 2]
+
+
+# ---- idle regions ---------------------------------------------------------------------------------------------------
+
+
+def idle_cluster() -> tuple[Cluster, Ts]:
+    """Hibernating regions, of which region 1 has garbage, and a timestamp from before they were written."""
+    cluster = make_cluster()
+    old = cluster.timestamp()
+    for key in (b"a", b"a", b"x"):
+        put(cluster, key, b"v")
+    cluster.until(lambda: not any(cluster.core(store).host.awake for store in cluster.stores))
+    return cluster, old
+
+
+def test_a_region_without_garbage_proposes_nothing_and_stays_asleep() -> None:
+    cluster, old = idle_cluster()
+    replica = cluster.core(cluster.leader(2)).host.replicas[RegionId(2)]
+    last_index = replica.log.last_index()
+    for _ in range(3):
+        safe_point = cluster.timestamp()
+        cluster.push_safe_points(safe_point, safe_point)
+        wait_cleared(cluster, safe_point)
+        wait_collected(cluster, safe_point)
+        assert replica.hibernating and replica.log.last_index() == last_index
+    assert get(cluster, b"x", old) == errors.SnapshotTooOld(old, safe_point)
+    prewrite = kv.PrewriteRequest(FIRST_EPOCH, (kv.Mutation(kv.MutationOp.PUT, b"y", b"v"),), b"y", old, 3000)
+    assert ask(cluster, Kind.KV_PREWRITE, prewrite, b"y") == errors.SnapshotTooOld(old, safe_point)
+
+
+def test_a_leader_that_is_cut_off_does_not_clear_its_region() -> None:
+    cluster, _old = idle_cluster()
+    leader = cluster.leader(2)
+    cluster.cut(leader)
+    cluster.push_safe_points(cluster.timestamp())
+    cluster.run(6000)
+    assert cluster.core(leader).gc.lock_cleanup.cleared_ts(machine(cluster, leader, 2).region) == 0
+
+
+def test_an_old_lock_that_the_next_leader_accepts_cannot_commit_below_the_safe_point_and_is_resolved() -> None:
+    cluster, old = idle_cluster()
+    safe_point = cluster.timestamp()
+    cluster.push_safe_points(safe_point, safe_point)
+    wait_cleared(cluster, safe_point)
+    wait_collected(cluster, safe_point)
+    for store in (1, 2, 3):
+        cluster.crash(store)
+        cluster.restart(store)  # the workers do not know the safe point now
+    mutations = (kv.Mutation(kv.MutationOp.PUT, b"y", b"v"),)
+    prewrite = kv.PrewriteRequest(FIRST_EPOCH, mutations, b"a", old, 3000, assign_min_commit_ts=True)
+
+    reply = ask(cluster, Kind.KV_PREWRITE, prewrite, b"y")
+
+    assert isinstance(reply, kv.PrewriteReply) and reply.min_commit_ts > safe_point
+    cluster.push_safe_points(safe_point, safe_point)
+    wait_cleared(cluster, safe_point)
+    assert get(cluster, b"y") is None

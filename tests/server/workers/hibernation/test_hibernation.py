@@ -6,11 +6,11 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from nokv.config import GcSection, NodeConfig, RaftSection
+from nokv.config import NodeConfig, RaftSection
 from nokv.proto import errors, kv
 from nokv.proto.control import TransferLeaderRequest
 from nokv.proto.frame import Frame, Kind, encode
-from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term, WorkerId, ts_of
+from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term, WorkerId
 from nokv.proto.raft import Message, MessageType, decode_message, encode_message
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.replication.group_heartbeats import (
@@ -24,7 +24,7 @@ from nokv.proto.replication.group_heartbeats import (
 from nokv.storage.engine import ColumnFamily
 from nokv.workers.hibernation.store_heartbeats import interval_ticks
 from nokv.workers.replica.replica import Replica
-from tests.server.workers.cluster import TICK_MS, WALL_MS, Cluster, region
+from tests.server.workers.cluster import TICK_MS, Cluster, region
 
 ONE = RegionId(1)
 TICKS = 5
@@ -651,27 +651,6 @@ def test_a_voter_that_wakes_up_has_not_counted_too_many_ticks(woken_after_ms: in
     assert not replica.hibernating
     assert replica.node._raft.election_elapsed <= passed_ms // TICK_MS + 1
     assert passed_ms <= TIMEOUT_MS + TICK_MS, "the voter must wake up after one election timeout without a message"
-
-
-# ---- garbage collection ---------------------------------------------------------------------------------------------
-
-
-def test_hibernating_regions_are_garbage_collected_only_when_they_lag() -> None:
-    gc = GcSection(lifetime_ms=10_000)
-    cluster = Cluster(config=NodeConfig(raft=RAFT, gc=gc))
-    leader = cluster.leader()
-    cluster.push_safe_points(ts_of(WALL_MS))
-    cluster.answer(cluster.put(leader, b"k", b"v"))
-    cluster.run(5000)
-    machine = replica_on(cluster, leader).machine
-    assert machine.gc_state.safe_point == ts_of(WALL_MS)  # type: ignore[attr-defined]
-    cluster.push_safe_points(ts_of(WALL_MS + 5_000))
-    cluster.run(3000)
-    assert machine.gc_state.safe_point == ts_of(WALL_MS)  # type: ignore[attr-defined]
-    cluster.push_safe_points(ts_of(WALL_MS + 5_001))
-    cluster.until(lambda: machine.gc_state.safe_point == ts_of(WALL_MS + 5_001))  # type: ignore[attr-defined]
-    cluster.until(lambda: all_hibernate(cluster))
-    assert cluster.core(leader).gc.lock_cleanup.cleared_ts(machine.region) == ts_of(WALL_MS + 5_001)
 
 
 # ---- heartbeats of many groups --------------------------------------------------------------------------------------

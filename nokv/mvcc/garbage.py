@@ -1,0 +1,122 @@
+"""Predicts what garbage collection (gc.py) would remove, so that it runs only where it has an effect. Nothing here
+writes, and no result of a log entry depends on this module.
+
+The *due timestamp* of a key is the lowest safe point at which `gc` removes one of its records. A key that has only a
+value without an expiry is NEVER due. All keys are encoded keys.
+"""
+
+from itertools import islice
+from typing import Final
+
+from nokv.mvcc.records import decode_commit, is_lock, is_permanent_put, is_rollback
+from nokv.proto.ids import LATEST, Ts, ts_of
+from nokv.storage.engine import ColumnFamily, Reader
+from nokv.storage.keys import TS_BYTES, after_versions, decode_ts, encode_ts
+
+NEVER: Final = LATEST
+VERSIONS_READ_MAX: Final = 6
+"""Number of versions of a key that are read one by one before a seek skips to the oldest ones."""
+
+_WRITE: Final = ColumnFamily.WRITE
+_DEFAULT: Final = ColumnFamily.DEFAULT
+_Record = tuple[bytes, bytes]
+_END: Final = (b"", b"")
+
+
+def due_after_write(cf: ColumnFamily, stored: bytes, raw: bytes, is_first: bool) -> Ts:
+    """A new record does not lower the due timestamp of its key below this one, in whichever order records are written.
+    `is_first`: the key had no commit record."""
+    if cf is not _WRITE:
+        return Ts(decode_ts(stored) + 1) if is_rollback(raw) else NEVER
+    return _due_alone(stored, raw) if is_first else decode_ts(stored)
+
+
+def due_of(reader: Reader, key: bytes) -> Ts:
+    """The due timestamp of a key. The work does not grow with the number of its versions."""
+    oldest = list(islice(reader.scan(_WRITE, key, after_versions(key), reverse=True), 2))
+    return _with_rollbacks(reader, key, oldest, _due_of_commits(oldest))
+
+
+def survey(reader: Reader, low: bytes, high: bytes, keys_max: int) -> tuple[dict[bytes, Ts], bytes]:
+    """Read the first keys with low <= key < high (b"": unbounded). Returns the due timestamps other than NEVER, and the
+    end of the range that was read."""
+    found: dict[bytes, Ts] = {}
+    commits = reader.scan(_WRITE, low, high)
+    record, txn_key = next(commits, _END), _next_txn_key(reader, low, high)
+    while record[0] or txn_key:
+        key = record[0][:-TS_BYTES]
+        if txn_key and (not key or txn_key < key):
+            key = txn_key
+        if keys_max <= 0:
+            return found, key
+        keys_max -= 1
+        oldest: list[_Record] = []
+        while record[0].startswith(key) and len(oldest) < VERSIONS_READ_MAX:
+            oldest.insert(0, record)
+            record = next(commits, _END)
+        if len(oldest) == VERSIONS_READ_MAX:
+            due, keys_max = due_of(reader, key), keys_max - VERSIONS_READ_MAX
+            commits = reader.scan(_WRITE, after_versions(key), high)
+            record = next(commits, _END)
+        else:
+            due = _due_of_commits(oldest)
+            if txn_key == key:
+                due = _with_rollbacks(reader, key, oldest, due)
+        if txn_key == key:
+            txn_key = _next_txn_key(reader, after_versions(key), high)
+        if due < NEVER:
+            found[key] = due
+    return found, high
+
+
+def portion(reader: Reader, key: bytes, safe_point: Ts, records_max: int) -> tuple[Ts, int]:
+    """The highest timestamp up to `safe_point` at which `gc` removes about `records_max` records of a key at most, and
+    about how many it removes."""
+    end = after_versions(key)
+    commits = list(islice(reader.scan(_WRITE, key + encode_ts(safe_point), end, reverse=True), records_max + 2))
+    if len(commits) > records_max + 1:
+        commits.pop()
+        safe_point = decode_ts(commits[-1][0])
+    txn_records, stored = 0, reader.seek_key(_DEFAULT, key + encode_ts(safe_point))
+    while stored is not None and stored < end:
+        txn_records += 1
+        if txn_records > len(commits) + records_max:  # most of them are rollback records, so they are short
+            last = next(islice(reader.scan(_DEFAULT, key, end, reverse=True), records_max, None))
+            return decode_ts(last[0]), records_max
+        stored = reader.seek_key(_DEFAULT, stored + b"\0")
+    return safe_point, max(len(commits) - 1, txn_records - 1, 1)
+
+
+def _due_alone(stored: bytes, raw: bytes) -> Ts:
+    """When a commit record is removed although no newer version replaces it."""
+    if is_permanent_put(raw):
+        return NEVER
+    return Ts(min(max(decode_ts(stored) + 1, ts_of(decode_commit(raw).expire_ms)), NEVER))
+
+
+def _due_of_commits(oldest: list[_Record]) -> Ts:
+    """`oldest`: commit records of a key, the oldest first. No record is due before one of the first two."""
+    due = _due_alone(oldest[0][0], oldest[0][1]) if oldest else NEVER
+    if len(oldest) < 2:
+        return due
+    stored, raw = oldest[1]
+    return min(due, Ts(decode_ts(stored) + is_lock(raw)))
+
+
+def _with_rollbacks(reader: Reader, key: bytes, commits: list[_Record], due: Ts) -> Ts:
+    """Lower `due` to the oldest rollback record. The long values of `commits` are not read if the key has none."""
+    low, end = key + encode_ts(Ts(due - 1)), after_versions(key)
+    stored = reader.seek_key(_DEFAULT, low)
+    while stored is not None and stored < end:
+        if decode_ts(stored) not in [decode_commit(raw).start_ts for _stored, raw in commits]:
+            for oldest, raw in reader.scan(_DEFAULT, low, end, reverse=True):
+                if is_rollback(raw):
+                    return Ts(decode_ts(oldest) + 1)
+            break
+        stored = reader.seek_key(_DEFAULT, stored + b"\0")
+    return due
+
+
+def _next_txn_key(reader: Reader, low: bytes, high: bytes) -> bytes:
+    stored = reader.seek_key(_DEFAULT, low)
+    return b"" if stored is None or (high and stored >= high) else stored[:-TS_BYTES]

@@ -1,0 +1,228 @@
+"""Records which keys of an engine have garbage, and from which safe point on it is due (nokv.mvcc.garbage). With this
+map, garbage collection visits only those keys.
+
+The keys are divided into *sections*. A section lists the keys that are due first, and has one timestamp, `rest`, for
+all its other keys. A section whose list is full is narrowed to one size bucket before it uses `rest`. When `rest` is
+due, a *survey* reads the section and lists keys again. So scattered garbage is found without a scan, a scan is made
+only where it finds a full list of garbage, and the map needs a few bytes of memory per stored key at worst.
+
+- No key is due before the timestamp that the map has for it. The timestamp may be too low.
+- The engine reports each new record, so splits, merges, snapshots and moves need no code for the map.
+- The map is in no log, snapshot or hash, and two replicas have different maps.
+- Each checkpoint stores the changed sections, under the stamp of the size buckets. If a program without the map has
+  changed the data, all keys count as due until they are surveyed.
+
+Format in META (keys.py): for each section, the MessagePack array [rest, {encoded key: due timestamp}].
+"""
+
+from bisect import bisect_left, bisect_right
+from typing import Final, NamedTuple
+
+import msgspec
+
+from nokv.mvcc.garbage import NEVER, due_after_write, due_of, survey
+from nokv.proto.ids import Ts
+from nokv.storage.engine import COUNTED_FAMILIES, ColumnFamily, CorruptionError, Engine
+from nokv.storage.keys import GARBAGE_PREFIX, TS_BYTES, has_timestamp, next_key, prefix_bounds
+from nokv.storage.sizes.buckets import buckets_of, was_tracked
+
+
+class MapLimits(NamedTuple):
+    """Granularity of the map."""
+
+    listed_max: int = 32
+    """Keys that a section lists, at about 130 bytes each. A survey lists more if they are due already."""
+    survey_keys: int = 1024
+    """Keys that one survey reads, in 1 to 3 ms."""
+
+
+MAP_LIMITS: Final = MapLimits()
+UNKNOWN: Final = Ts(1)
+"""The `rest` of data that was not tracked."""
+EMPTY_CHECKS: Final = 8
+"""Sections that each checkpoint checks for records. Nobody surveys the range of a replica that has left."""
+
+_META: Final = ColumnFamily.META
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(tuple[Ts, dict[bytes, Ts]]).decode
+
+
+class _Section:
+    __slots__ = ("due", "listed", "rest", "start")
+
+    def __init__(self, start: bytes, rest: Ts, listed: dict[bytes, Ts]) -> None:
+        self.start: Final = start
+        self.rest = rest
+        self.listed: Final = listed
+        self.due = UNKNOWN
+        """At most the lowest timestamp of the section."""
+
+
+class Due(NamedTuple):
+    """The work in one section: a survey from `start` on if `keys` is empty, or else these keys."""
+
+    start: bytes
+    keys: list[bytes]
+
+
+def garbage_map_of(engine: Engine) -> "GarbageMap":
+    """The map of an engine. The first call opens it, and should come before the first write."""
+    tracker = engine.tracker()
+    return tracker if isinstance(tracker, GarbageMap) else GarbageMap(engine)
+
+
+class GarbageMap:
+    """The garbage of one engine, and its Tracker. Keys are encoded; ranges are low <= key < high (b"": unbounded)."""
+
+    def __init__(self, engine: Engine, limits: MapLimits = MAP_LIMITS) -> None:
+        self._engine: Final = engine
+        self._limits: Final = limits
+        self._buckets: Final = buckets_of(engine)
+        self._changed: Final[set[bytes]] = set()
+        """Starts of the sections that were changed, added or removed since they were stored."""
+        self._sections: Final = self._load()
+        self._starts: Final = [section.start for section in self._sections]
+        self._checked = 0
+        self.produced = 0
+        """Number of written records that leave garbage, since the map was opened."""
+        engine.track(self)
+
+    def first_due(self, low: bytes, high: bytes, safe_point: Ts) -> Due | None:
+        """The first work in a range. None: the range has nothing to collect at this safe point."""
+        for at in range(self._index(low), self._index_above(high)):
+            section = self._sections[at]
+            if section.due > safe_point:
+                continue
+            if section.rest <= safe_point:
+                return Due(max(low, section.start), [])
+            listed = section.listed
+            keys = sorted([key for key in _within(listed, low, high) if listed[key] <= safe_point])
+            if keys:
+                return Due(keys[0], keys)
+            section.due = min([section.rest, *listed.values()])
+        return None
+
+    # ---- changes -----------------------------------------------------------------------------------------------------
+
+    def added(self, cf: ColumnFamily, key: bytes, value: bytes, is_first: bool) -> None:
+        """See Tracker."""
+        due = due_after_write(cf, key, value, is_first)
+        if due < NEVER:
+            self.produced += 1
+            self._mark(key[:-TS_BYTES], due)
+
+    def refresh(self, low: bytes, high: bytes) -> None:
+        """Read the due timestamps of the listed keys in a range again, for example after they were collected."""
+        keys: list[bytes] = []
+        for section in self._sections[self._index(low) : self._index_above(high)]:
+            for key in _within(section.listed, low, high):
+                del section.listed[key]
+                self._changed.add(section.start)
+                keys.append(key)
+        for key in sorted(keys):
+            self._mark(key, due_of(self._engine, key))
+
+    def survey(self, low: bytes, high: bytes, safe_point: Ts) -> None:
+        """Read the first keys of a range, and make a section of them that lists all keys that are due."""
+        found, end = survey(self._engine, low, high, self._limits.survey_keys)
+        order = sorted(found, key=lambda key: found[key])
+        count = max(self._limits.listed_max, sum([due <= safe_point for due in found.values()]))
+        rest = found[order[count]] if count < len(order) else NEVER
+        self._cut(low)
+        self._cut(end)
+        section = _Section(low, rest, {key: found[key] for key in order[:count]})
+        self._replace(self._index(low), self._index_above(end), section)
+        self._store(low)  # an idle worker makes a checkpoint only after a write, and a restart must keep the result
+
+    def _mark(self, key: bytes, due: Ts) -> None:
+        """Record that a key may be due from this timestamp on."""
+        section = self._sections[bisect_right(self._starts, key) - 1]
+        if due >= section.rest or due >= section.listed.get(key, NEVER):
+            return
+        if len(section.listed) >= self._limits.listed_max:
+            section = self._narrowed(key)
+        listed = section.listed
+        listed[key], section.due = due, min(section.due, due)
+        if len(listed) > self._limits.listed_max:
+            section.rest = min(section.rest, listed.pop(max(listed, key=lambda one: listed[one])))
+        self._changed.add(section.start)
+
+    # ---- sections ----------------------------------------------------------------------------------------------------
+
+    def _index(self, key: bytes) -> int:
+        return bisect_right(self._starts, key) - 1
+
+    def _index_above(self, high: bytes) -> int:
+        return bisect_left(self._starts, high) if high else len(self._starts)
+
+    def _narrowed(self, key: bytes) -> _Section:
+        """The section of a key, cut at the ends of the key's size bucket."""
+        at = self._buckets.index(key)
+        for bound in (self._buckets.items[at].start, self._buckets.end(at)):
+            self._cut(next_key(bound[:-TS_BYTES]) if has_timestamp(bound) else bound)
+        return self._sections[self._index(key)]
+
+    def _cut(self, start: bytes) -> None:
+        """Let a section begin at `start`."""
+        at = self._index(start)
+        lower = self._sections[at]
+        if lower.start != start:
+            moved = {key: lower.listed.pop(key) for key in _within(lower.listed, start, b"")}
+            self._replace(at, at + 1, lower, _Section(start, lower.rest, moved))
+
+    def _join(self, at: int) -> None:
+        """Join a section with the next one, if no precision is lost and the list stays short."""
+        if not 0 <= at < len(self._sections) - 1:
+            return
+        left, right = self._sections[at], self._sections[at + 1]
+        if left.rest == right.rest and len(left.listed) + len(right.listed) <= self._limits.listed_max // 2:
+            self._replace(at, at + 2, _Section(left.start, left.rest, left.listed | right.listed))
+
+    def _replace(self, first: int, last: int, *sections: _Section) -> None:
+        starts = [section.start for section in sections]
+        self._changed.update(self._starts[first:last], starts)
+        self._sections[first:last], self._starts[first:last] = sections, starts
+
+    def _has_records(self, low: bytes, high: bytes) -> bool:
+        found = [self._engine.seek_key(family, low) for family in COUNTED_FAMILIES]
+        return any(key is not None and (not high or key < high) for key in found)
+
+    # ---- storage -----------------------------------------------------------------------------------------------------
+
+    def before_checkpoint(self) -> None:
+        """Drop sections that are no longer needed, and store the changed ones."""
+        starts = self._starts
+        for _ in range(min(EMPTY_CHECKS, len(starts))):
+            at = self._checked = (self._checked + 1) % len(starts)
+            section, end = self._sections[at], starts[at + 1] if at + 1 < len(starts) else b""
+            if (section.listed or section.rest < NEVER) and not self._has_records(section.start, end):
+                self._replace(at, at + 1, _Section(section.start, NEVER, {}))
+        for start in sorted(self._changed):
+            self._join(self._index(start))
+            self._join(self._index(start) - 1)
+        for start in sorted(self._changed):
+            self._store(start)
+        self._changed.clear()
+
+    def _store(self, start: bytes) -> None:
+        section = self._sections[self._index(start)]
+        if section.start == start:
+            self._engine.put(_META, GARBAGE_PREFIX + start, _encode((section.rest, section.listed)))
+        else:
+            self._engine.delete(_META, GARBAGE_PREFIX + start)
+
+    def _load(self) -> list[_Section]:
+        """The stored sections if they match the data. Otherwise the next checkpoint replaces them."""
+        records = self._engine.scan(_META, *prefix_bounds(GARBAGE_PREFIX))
+        stored = {key.removeprefix(GARBAGE_PREFIX): raw for key, raw in records}
+        if b"" not in stored or not was_tracked(self._engine):
+            self._changed.update(stored, [b""])
+            return [_Section(b"", UNKNOWN if self._has_records(b"", b"") else NEVER, {})]
+        try:
+            return [_Section(start, *_decode(raw)) for start, raw in stored.items()]
+        except msgspec.DecodeError as error:
+            raise CorruptionError(f"stored map of garbage: {error}") from error
+
+
+def _within(listed: dict[bytes, Ts], low: bytes, high: bytes) -> list[bytes]:
+    return [key for key in listed if low <= key and (not high or key < high)]

@@ -26,6 +26,8 @@ _END: Final = (b"", b"")
 def due_after_write(cf: ColumnFamily, stored: bytes, raw: bytes, is_first: bool) -> Ts:
     """A new record does not lower the due timestamp of its key below this one, in whichever order records are written.
     `is_first`: the key had no commit record."""
+    if len(stored) <= TS_BYTES:
+        return NEVER  # an engine stores any key, and only a read reports it as damaged
     if cf is not _WRITE:
         return Ts(decode_ts(stored) + 1) if is_rollback(raw) else NEVER
     return _due_alone(stored, raw) if is_first else decode_ts(stored)

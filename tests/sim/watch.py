@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import Final
 
+from nokv.config import GcSection
 from nokv.mvcc.garbage import survey
 from nokv.mvcc.records import decode_lock
 from nokv.proto.frame import Kind, split
@@ -188,7 +189,8 @@ class Watch:
                 continue  # its first state is not complete yet
             state = state_of(process, replica.region)
             check_size(process, replica.region)
-            check_garbage(process, replica.region)
+            if self._cluster.options.config.gc != GcSection():
+                check_garbage(process, replica.region)
             other = seen.setdefault(replica.applied, (store_id, state))
             self.compared += 1
             if other[1] != state:

@@ -10,7 +10,7 @@ import pytest
 import nokv
 from nokv.proto import control, errors, kv
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import GROUP_ZERO, LATEST, RegionId, Ts, physical_ms, ts_of
+from nokv.proto.ids import GROUP_ZERO, LATEST, RegionId, Ts, physical_ms
 from nokv.proto.region import FIRST_EPOCH as EPOCH
 from nokv.proto.region import Region
 from nokv.proto.stats import GcStats
@@ -21,8 +21,6 @@ from tests.processes.waiting import wait_until
 pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(240), pytest.mark.xdist_group("garbage")]
 
 LIFETIME_MS = 3000
-IDLE_LAG_MS = LIFETIME_MS // 2
-"""How far the collection of an idle region may stay behind (nokv.workers.gc.collector)."""
 SETTINGS = {
     "raft.tick_ms": 50,
     "gc.lifetime_ms": LIFETIME_MS,
@@ -121,8 +119,6 @@ def test_old_versions_are_removed_except_those_of_open_snapshots(cluster: LocalC
                     tx.put(b"kept", b"%d" % version)
 
         write(range(20))
-        # Two lags add up: idle regions delay the cluster's collect_ts, and an idle region stays behind collect_ts.
-        time.sleep((2 * IDLE_LAG_MS + 100) / 1000)
         held = leader.timestamp()
 
         def is_held() -> bool:
@@ -133,7 +129,7 @@ def test_old_versions_are_removed_except_those_of_open_snapshots(cluster: LocalC
         write(range(20, 40))
         region = leader.home(b"kept").id
         wait_until(
-            lambda: is_held() and seen(cluster).collect_ts >= held - ts_of(IDLE_LAG_MS + 1),
+            lambda: is_held() and seen(cluster).collect_ts >= held,
             "collection to reach the open snapshot",
         )
         wait_until(lambda: is_held() and set(records(cluster, region)) == {21}, "unused versions to be removed")

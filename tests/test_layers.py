@@ -179,6 +179,8 @@ PURE = [
     "workers.effects",
     "workers.fairness",
     "workers.gc.collector",
+    "workers.gc.garbage_map",
+    "workers.gc.steps",
     "workers.gc.lock_age",
     "workers.hibernation.hibernation",
     "workers.hibernation.legacy",

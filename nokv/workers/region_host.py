@@ -64,6 +64,8 @@ class RegionHost(ReplicaHost):
         self.write_timestamps: Final = WriteTimestamps(
             StoreId(config.node.store_id), incarnation, self.replicas, self.touch
         )
+        self.collection_due_ms: int | None = None
+        """Time of the next step of garbage collection, while there is garbage."""
         self._readers: dict[RegionId, Replica] = {}  # hibernating leaders with new reads
         self.requests_due_ms = NOTHING_DUE_MS
         """Time at which a queued request of a client gets its turn (nokv.workers.fairness)."""
@@ -233,7 +235,10 @@ class RegionHost(ReplicaHost):
     @property
     def due_ms(self) -> int:
         """See ReplicaHost."""
-        return min(self.requests_due_ms, self.changes.moves.due_ms, self.write_timestamps.due_ms(super().due_ms))
+        due_ms = min(self.requests_due_ms, self.changes.moves.due_ms, self.write_timestamps.due_ms(super().due_ms))
+        if self.collection_due_ms is None or self.checkpoint.blocks_engine:
+            return due_ms
+        return min(due_ms, self.collection_due_ms)
 
     @property
     def copies_data(self) -> bool:

@@ -302,6 +302,8 @@ class Worker:
             if self._gc_due:
                 self._gc_due = False
                 self.gc.tick(effects, now_ms)
+            if self.gc.collecting:
+                self.gc.collect(now_ms)
         return self._take_effects(), logged
 
     def _plan_queued_requests(self, now_ms: int) -> None:

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from nokv.client.errors import NotATimestampError as NotATimestampError
     from nokv.client.errors import PermissionDeniedError as PermissionDeniedError
     from nokv.client.errors import ProtocolError as ProtocolError
+    from nokv.client.errors import QuotaExceededError as QuotaExceededError
     from nokv.client.errors import ServerError as ServerError
     from nokv.client.errors import SnapshotTooOldError as SnapshotTooOldError
     from nokv.client.errors import StoreRefusedError as StoreRefusedError
@@ -143,6 +144,7 @@ _HOMES: Final = {
         "NotATimestampError",
         "PermissionDeniedError",
         "ProtocolError",
+        "QuotaExceededError",
         "ServerError",
         "SnapshotTooOldError",
         "StoreRefusedError",

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from nokv.access.keys import decode_key
 from nokv.access.rights import rights_of
 from nokv.proto.access import (
+    LIMIT_MAX,
     AccessChange,
     AccessPolicy,
     AddRole,
@@ -30,6 +31,7 @@ from nokv.proto.access import (
     ChangeUser,
     GrantRights,
     LastChange,
+    LimitRole,
     RemoveRole,
     RemoveUser,
     RevokeRights,
@@ -40,6 +42,7 @@ from nokv.proto.access import (
 from nokv.proto.frame import encode_body
 from nokv.proto.region import KEY_BYTES_MAX, printable
 from nokv.proto.replication.cluster_records import ClusterRecords
+from nokv.settings.units import size_text
 
 ENABLED_RECORD: Final = "access/enabled"
 LAST_CHANGE_RECORD: Final = "access/last-change"
@@ -104,13 +107,16 @@ def _changed_record(policy: AccessPolicy, change: AccessChange) -> tuple[str, Ro
     match change:
         case AddRole(role=wanted):
             role = _granted(Role(_checked_name("role", wanted.name)), wanted)
+            role = _limited(role, LimitRole(role.name, wanted.max_rate, wanted.max_bytes))
             if policy.role(role.name) not in (None, role):
-                raise PolicyError("role", f"role {role.name} already exists with other rights")
+                raise PolicyError("role", f"role {role.name} already exists with other rights or limits")
             return _ROLES + role.name, role
         case GrantRights(role=wanted):
             return _ROLES + wanted.name, _granted(_existing_role(policy, wanted.name), wanted)
         case RevokeRights(role=wanted):
             return _ROLES + wanted.name, _revoked(_existing_role(policy, wanted.name), wanted)
+        case LimitRole(name=name):
+            return _ROLES + name, _limited(_existing_role(policy, name), change)
         case RemoveRole(name=name):
             _existing_role(policy, name)
             if holder := next((user for user in policy.users if name in user.roles), None):
@@ -146,7 +152,24 @@ def _granted(role: Role, more: Role) -> Role:
     if (longest := max(map(len, more.read + more.write), default=0)) > KEY_BYTES_MAX:
         raise PolicyError("prefix", f"a prefix has {longest} bytes, and keys have at most {KEY_BYTES_MAX}")
     read, write = _edited(role.read, more.read, ()), _edited(role.write, more.write, ())
-    return Role(role.name, read, write, **{flag: getattr(role, flag) or getattr(more, flag) for flag in _FLAGS})
+    if more.admin and role.has_limits:
+        raise PolicyError("role", f"role {role.name} has limits, and administrators have none: remove the limits first")
+    flags = {flag: getattr(role, flag) or getattr(more, flag) for flag in _FLAGS}
+    return replace(role, read=read, write=write, **flags)
+
+
+def _limited(role: Role, change: LimitRole) -> Role:
+    for field, limit in (("max_rate", change.max_rate), ("max_bytes", change.max_bytes)):
+        if limit is None:
+            continue
+        if not 0 <= limit <= LIMIT_MAX:
+            raise PolicyError(field, f"{limit} is outside 0 to {LIMIT_MAX}")
+        if limit and role.admin:
+            raise PolicyError(field, f"role {role.name} has the right admin, and administrators have no limits")
+        role = replace(role, **{field: limit})
+    if change.max_bytes and not role.write:
+        raise PolicyError("max_bytes", f"role {role.name} may write no prefix, so it stores nothing: grant one first")
+    return role
 
 
 def _revoked(role: Role, less: Role) -> Role:
@@ -159,7 +182,8 @@ def _revoked(role: Role, less: Role) -> Role:
     if lacking != Role(role.name):
         raise PolicyError("role", f"role {role.name} does not have {rights_text(lacking)}; it has {rights_text(role)}")
     read, write = _edited(role.read, (), less.read), _edited(role.write, (), less.write)
-    return Role(role.name, read, write, **_flags_without(role, less))
+    max_bytes = role.max_bytes if write else 0
+    return replace(role, read=read, write=write, max_bytes=max_bytes, **_flags_without(role, less))
 
 
 def _flags_without(role: Role, other: Role) -> dict[str, bool]:
@@ -226,7 +250,12 @@ def rights_text(role: Role) -> str:
     parts = [f"read {_prefix_text(prefix)}" for prefix in role.read]
     parts += [f"write {_prefix_text(prefix)}" for prefix in role.write]
     parts += [flag for flag in _FLAGS if getattr(role, flag)]
-    return ", ".join(parts) or "no rights"
+    return ", ".join([*(parts or ["no rights"]), *_limit_texts(role.max_rate or None, role.max_bytes or None)])
+
+
+def _limit_texts(max_rate: int | None, max_bytes: int | None) -> list[str]:
+    rate = [] if max_rate is None else [f"at most {max_rate} requests/s" if max_rate else "any rate"]
+    return rate + ([] if max_bytes is None else [f"at most {size_text(max_bytes)}" if max_bytes else "any size"])
 
 
 def _prefix_text(prefix: bytes) -> str:
@@ -242,6 +271,8 @@ def change_text(change: AccessChange) -> str:
             return f"granted {rights_text(role)} to role {role.name}"
         case RevokeRights(role=role):
             return f"revoked {rights_text(role)} from role {role.name}"
+        case LimitRole():
+            return f"allowed {', '.join(_limit_texts(change.max_rate, change.max_bytes))} for role {change.name}"
         case RemoveRole(name=name):
             return f"removed role {name}"
         case AddUser(user=user):

@@ -20,6 +20,7 @@ from nokv.proto import kv
 from nokv.proto.control import AllocIdsRequest, ChaosRequest, TransferLeaderRequest, TsoRequest
 from nokv.proto.formats import RaiseFormatRequest
 from nokv.proto.frame import Kind
+from nokv.proto.key_text import escaped
 from nokv.proto.placement.compaction import CompactRequest
 from nokv.proto.placement.moves import MoveWorkerRequest
 from nokv.proto.placement.scheduling import PrepareLoadRequest, SchedulersRequest
@@ -33,7 +34,7 @@ from nokv.proto.waiting.reservations import AwaitUnlockRequest, ReserveRequest
 
 TIMESTAMPS_MAX: Final = 2048
 """Timestamps in one request of a user who is no administrator. Clients ask for about half as many at most. Routers
-limit the sum of all requests (nokv.router.timestamps)."""
+limit the sum of a user's requests (nokv.access.quotas)."""
 SHOWN_KEY_BYTES_MAX: Final = 80
 """Longer keys are cut in refusals and logs."""
 
@@ -86,7 +87,10 @@ def _change(body: type) -> Rule:
 
 
 def _shown(key: bytes) -> str:
-    return printable(key[:SHOWN_KEY_BYTES_MAX]) + "..." * (len(key) > SHOWN_KEY_BYTES_MAX)
+    """The keys of a table have binary parts, and in hexadecimal digits they would not show the table's name."""
+    part = key[:SHOWN_KEY_BYTES_MAX]
+    text = '"' + escaped(part).replace('"', "\\x22") + '"' if key.startswith(b"_table/") else printable(part)
+    return text + "..." * (len(key) > SHOWN_KEY_BYTES_MAX)
 
 
 def _keys(verb: str, allowed: KeySet, keys: Sequence[bytes]) -> str:

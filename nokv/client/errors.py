@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol, Self,
 
 from nokv.client.connections.forks import is_forked
 from nokv.proto import errors as wire
-from nokv.proto.access import is_denial
+from nokv.proto.access import QUOTA, is_denial, is_throttling
 from nokv.proto.formats import HOLD_SETTING, RAISE_COMMAND
 from nokv.proto.region import printable
 from nokv.proto.replication.region_changes import ChangeRefusalReason
@@ -357,8 +357,14 @@ class PermissionDeniedError(NokvError):
     default_code = "permission_denied"
 
 
-ACCESS_ERRORS: Final = (AuthError, PermissionDeniedError)
-"""A call with such an error is not repeated. Work in the background continues, because a right or key can return."""
+class QuotaExceededError(NokvError):
+    """A role of the client's user stores more bytes than its limit allows. Reads and deletes still work."""
+
+    default_code = "quota_exceeded"
+
+
+ACCESS_ERRORS: Final = (AuthError, PermissionDeniedError, QuotaExceededError)
+"""A call with such an error is not repeated. Work in the background continues, because the refusal can end."""
 
 
 class SnapshotTooOldError(NokvError):
@@ -507,6 +513,8 @@ def error_of(detail: wire.ErrorDetail) -> NokvError:
         case wire.OutcomeUnknown():
             text = "the write was proposed, but its replica does not know the outcome"
             return TransientError(text, code="unknown", outcome="unknown", region=detail.region_id)
+        case wire.InvalidArgument() if detail.field == QUOTA:
+            return QuotaExceededError(f"{QUOTA}: {detail.reason}")
         case wire.InvalidArgument():
             return (PermissionDeniedError if is_denial(detail) else UsageError)(f"{detail.field}: {detail.reason}")
         case wire.MalformedFrame() | wire.ProtocolMismatch() | wire.UnknownKind() | wire.ClusterMismatch():
@@ -585,6 +593,8 @@ def _transaction_error(detail: TransactionDetail) -> NokvError:
 
 def _busy_error(detail: wire.ServerIsBusy | wire.DiskFull | wire.ShuttingDown) -> BusyError:
     match detail:
+        case wire.ServerIsBusy() if is_throttling(detail):
+            return BusyError(detail.reason, code="throttled", retry_after=detail.retry_after_ms / 1000)
         case wire.ServerIsBusy():
             return BusyError(f"the node is busy: {detail.reason}", retry_after=detail.retry_after_ms / 1000)
         case wire.DiskFull():

@@ -35,6 +35,7 @@ from nokv.manifest.group_zero.settings import SettingsDriver
 from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.manifest.processes import Processes
+from nokv.manifest.role_usage import UsageBoard
 from nokv.manifest.status import GroupZeroStatus, NodeStatusBoard, oracle_stats
 from nokv.manifest.stores.addresses import TRY_MS, Addresses, authenticated
 from nokv.manifest.stores.founders import Founders
@@ -223,6 +224,7 @@ class ManifestCore:
         self._access: Final = AccessDriver(
             state, replica, self.heartbeats, has_curve=bool(config.curve.dir), is_allowed_client=is_allowed_client
         )
+        self._usage: Final = UsageBoard(state, self.heartbeats)
 
         # Attributes that the loop reads
         self.stores = control.Stores(started.stores)
@@ -315,6 +317,7 @@ class ManifestCore:
                 elif origin == FROM_ROUTER and frame.kind == Kind.ROUTER_STATS:
                     report = _router_report.decode(frame.body)
                     self._status.record_router(report, now_ms)
+                    self._usage.record_router(report, now_ms)
                     if not report.routed:
                         self.processes.push_routing(self.host.effects)
         except FrameError as error:
@@ -348,6 +351,8 @@ class ManifestCore:
         if now_ms >= self._next_heartbeat_ms:
             self._next_heartbeat_ms = now_ms + self._config.manifest.heartbeat_ms
             self._send_heartbeat(now_ms)
+            self._usage.update(self._access.policy, now_ms)
+            self.processes.set_usage(self._usage.roles, self.host.effects)
             self._reconcile_due = True
         directory = self.machine.state.directory
         if not self._changes.unchanged("reconcile", directory, directory.description_changes):
@@ -478,9 +483,10 @@ class ManifestCore:
             case control.HoldSafePointRequest():
                 self._propose_or_refuse(address, frame, self._hold(address, request), now_ms)
             case access.AccessRequest():
-                self._answer(address, frame, self._access.answer(address, request))
+                self._answer(address, frame, self._access.answer(address, request, self._usage.roles))
             case access.ChangeAccessRequest():
-                self._change_records(address, frame, self._access.changes(address, request.change), now_ms)
+                changes = self._access.changes(address, request.change)
+                self._change_records(address, frame, changes, now_ms, access.format_of(request.change))
             case stores.JoinRequest() | stores.DecommissionRequest():
                 self._propose_or_refuse(address, frame, self._store_lifecycle.command(request, now_ms), now_ms)
             case stores.ReadmitRequest():
@@ -595,6 +601,8 @@ class ManifestCore:
             self.host.meter.lease_reads += 1
             reply = encode(Kind.OK, frame.request_id, GROUP_ZERO, encode_body(granted))
             self.host.effects.reply(address, frame.request_id, reply)
+            if isinstance(granted, control.TsoReply):
+                self._grants.announce(granted, self.host.effects)
 
     def _alloc_ids(self, address: bytes, frame: Frame, request: control.AllocIdsRequest, now_ms: int) -> None:
         if not self._replica.leads:
@@ -615,7 +623,12 @@ class ManifestCore:
             self._answer(address, frame, command)
 
     def _change_records(
-        self, address: bytes, frame: Frame, changes: "dict[str, bytes | None] | errors.ErrorDetail", now_ms: int
+        self,
+        address: bytes,
+        frame: Frame,
+        changes: "dict[str, bytes | None] | errors.ErrorDetail",
+        now_ms: int,
+        data_format: int = RECORDS_FORMAT,
     ) -> None:
         """Answer a request that changes cluster records. `changes`: the result of checking the request against the
         current records. The data format is raised first if necessary; the client repeats its request meanwhile."""
@@ -628,7 +641,7 @@ class ManifestCore:
             self._answer(address, frame, changes)
         elif state.data_format < RECORDS_FORMAT and all(value is None for value in changes.values()):
             self._answer(address, frame, RecordsChanged(state.records.revision))  # there is no record to remove
-        elif not isinstance(refusal := self._format.request(RECORDS_FORMAT, now_ms), formats.RaiseFormatReply):
+        elif not isinstance(refusal := self._format.request(data_format, now_ms), formats.RaiseFormatReply):
             self._answer(address, frame, refusal)
         else:
             self._propose_for(address, frame, ChangeRecords(state.records.revision, changes), now_ms)
@@ -713,6 +726,7 @@ class ManifestCore:
             labels=labels_of(self._config),
             access_revision=self._access.revision,
             founding=self.founders.report(self.processes.stores, now_ms),
+            role_rates=self._usage.own_rates(now_ms),
         )
         body = encode_body(self._heartbeat_delta.outgoing(heartbeat, now_ms))
         frame = encode(Kind.STORE_HEARTBEAT, 0, GROUP_ZERO, body)
@@ -879,6 +893,7 @@ class ManifestCore:
             oracle_jumps=oracle.jumps,
             missing=self._scheduler.missing,
             may_have_access_rights=self._access.may_be_enabled,
+            roles=self._usage.roles,
         )
 
     def _group_zero_status(self) -> GroupZeroStatus:

@@ -22,7 +22,7 @@ from nokv.manifest.identity import StoreIdentity
 from nokv.manifest.reconciliation import merged_replicas, missing_replicas, place_replicas, removed_replicas
 from nokv.manifest.status import NodeStatusBoard
 from nokv.proto import control
-from nokv.proto.access import Freshness
+from nokv.proto.access import Freshness, RoleUsage
 from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import RegionId, StoreId, WorkerId
@@ -74,6 +74,7 @@ class Processes:
         self._data_format = FIRST_FORMAT
         self._records = records
         self._freshness = Freshness.UNCONFIRMED if self._config.curve.dir else Freshness.CURRENT
+        self._usage: dict[str, RoleUsage] = {}
         self._serving: set[WorkerId] = set()
         self.removed_store_keys: tuple[str, ...] = ()
         self.nonces: tuple[tuple[StoreId, bytes], ...] = ()
@@ -117,6 +118,7 @@ class Processes:
             records=self._records,
             settings=self._overrides,
             freshness=self._freshness,
+            usage=self._usage,
         )
         effects.local.append((TO_ROUTER, encode(Kind.ROUTING, 0, 0, encode_body(routing))))
 
@@ -153,6 +155,12 @@ class Processes:
         """Tell the routers whether the users and roles in the records are current."""
         if freshness is not self._freshness:
             self._freshness = freshness
+            self.push_routing(effects)
+
+    def set_usage(self, usage: dict[str, RoleUsage], effects: Effects) -> None:
+        """Tell the routers what the roles with limits use."""
+        if usage != self._usage:
+            self._usage = usage
             self.push_routing(effects)
 
     def push_stores(self, stores: tuple[control.StoreInfo, ...], effects: Effects) -> None:

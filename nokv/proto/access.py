@@ -1,6 +1,6 @@
 """Users, roles and the requests that manage them. nokv.access has the rules.
 
-`User`, `Role` and `LastChange` are stored in the cluster records, so their fields must not change.
+`User`, `Role` and `LastChange` are stored in the cluster records, so a new field needs a data format.
 """
 
 from enum import IntEnum
@@ -10,12 +10,21 @@ from msgspec import Struct
 
 from nokv.proto.errors import ErrorDetail, InvalidArgument, ServerIsBusy
 from nokv.proto.frame import Kind
+from nokv.proto.replication.cluster_records import RECORDS_FORMAT
 
 PERMISSION: Final = "permission denied"
 """The field in InvalidArgument for a request that the rights of its sender do not allow. Clients of all versions know
 this error type, and do not repeat the request."""
 RIGHTS_UNKNOWN: Final = ServerIsBusy("this node does not know the current access rights yet", 100)
 """The refusal while the `Freshness` of a node is not CURRENT."""
+QUOTA: Final = "quota exceeded"
+"""The field in InvalidArgument for a write beyond the bytes of a role. After LimitExceeded, clients would try again
+with smaller batches."""
+THROTTLED: Final = "throttled: "
+"""The beginning of the reason in ServerIsBusy for a user's request that must wait."""
+LIMITS_FORMAT: Final = 4
+"""The data format that limits of roles need. Older nodes would ignore them, and drop them when they change a role."""
+LIMIT_MAX: Final = (1 << 63) - 1
 
 
 def denial(reason: str) -> InvalidArgument:
@@ -28,12 +37,30 @@ def is_denial(detail: ErrorDetail | None) -> TypeGuard[InvalidArgument]:
     return isinstance(detail, InvalidArgument) and detail.field == PERMISSION
 
 
+def over_quota(reason: str) -> InvalidArgument:
+    """The refusal of a write beyond the bytes of a role."""
+    return InvalidArgument(QUOTA, reason)
+
+
+def throttling(reason: str, wait_ms: int) -> ServerIsBusy:
+    """The refusal of a request that its user may repeat after `wait_ms`."""
+    return ServerIsBusy(THROTTLED + reason, wait_ms)
+
+
+def is_throttling(detail: ErrorDetail | None) -> TypeGuard[ServerIsBusy]:
+    """Whether a request must wait because of a limit for its user."""
+    return isinstance(detail, ServerIsBusy) and detail.reason.startswith(THROTTLED)
+
+
 class Role(Struct, array_like=True, frozen=True):
     """A named set of rights.
 
     `read` and `write` are prefixes of keys; b"" stands for all keys. The right to write includes the right to read.
     `monitor`: see the state of the cluster. `admin`: everything. `gateway`: read all users and roles with the
     hashes of the passwords, as the Redis gateway does.
+
+    `max_rate`: requests per second of all its users together. `max_bytes`: stored bytes under the prefixes in `write`.
+    0: no limit.
     """
 
     name: str
@@ -42,6 +69,30 @@ class Role(Struct, array_like=True, frozen=True):
     monitor: bool = False
     admin: bool = False
     gateway: bool = False
+    max_rate: int = 0
+    max_bytes: int = 0
+
+    @property
+    def has_limits(self) -> bool:
+        """Whether the rate or the bytes are limited."""
+        return bool(self.max_rate or self.max_bytes)
+
+
+class RoleUsage(Struct, array_like=True, frozen=True):
+    """What a role with limits uses in the whole cluster. Only what has a limit is measured.
+
+    `rates`: (store, index of a router, requests per second) for the routers that serve the role.
+    """
+
+    stored_bytes: int = 0
+    rates: tuple[tuple[int, int, float], ...] = ()
+    max_rate: int = 0
+    max_bytes: int = 0
+
+    @property
+    def rate(self) -> float:
+        """The requests per second that count towards the limit."""
+        return sum(rate for _store, _router, rate in self.rates)
 
 
 class User(Struct, array_like=True, frozen=True):
@@ -112,6 +163,8 @@ class AccessReply(Struct, array_like=True, frozen=True):
 
     policy: AccessPolicy
     user: str = ""
+    usage: dict[str, RoleUsage] = {}
+    """By the names of the roles in `policy` that have limits."""
 
 
 # ---- changes --------------------------------------------------------------------------------------------------------
@@ -170,7 +223,23 @@ class SwitchAccess(Struct, array_like=True, frozen=True, tag=8):
     enabled: bool
 
 
-AccessChange = AddRole | GrantRights | RevokeRights | RemoveRole | AddUser | ChangeUser | RemoveUser | SwitchAccess
+class LimitRole(Struct, array_like=True, frozen=True, tag=9):
+    """Change the limits of a role. None: the limit stays. 0: it is removed."""
+
+    name: str
+    max_rate: int | None = None
+    max_bytes: int | None = None
+
+
+AccessChange = (
+    AddRole | LimitRole | GrantRights | RevokeRights | RemoveRole | AddUser | ChangeUser | RemoveUser | SwitchAccess
+)
+
+
+def format_of(change: AccessChange) -> int:
+    """The data format that the cluster needs for a change."""
+    has_limits = isinstance(change, LimitRole) or (isinstance(change, AddRole) and change.role.has_limits)
+    return LIMITS_FORMAT if has_limits else RECORDS_FORMAT
 
 
 class ChangeAccessRequest(Struct, array_like=True, frozen=True):

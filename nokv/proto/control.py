@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
-from nokv.proto.access import Freshness
+from nokv.proto.access import Freshness, RoleUsage
 from nokv.proto.formats import FIRST_FORMAT, RaiseFormat
 from nokv.proto.ids import ClusterId, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts, WorkerId
 from nokv.proto.labels import NO_LABELS, Labels, Layout
@@ -338,6 +338,11 @@ ControlCommand = (
 # ---- between stores, one-way ----------------------------------------------------------------------------------------
 
 
+CONFIRMATION_TERM: Final = Term((1 << 64) - 1)
+"""The term in requests and grants that only tell a worker how far the oracle has come (nokv.workers.issued_timestamps).
+`version` is the number of the request, or 0 in a grant for which the worker has not asked."""
+
+
 class PeerTsoRequest(Struct, array_like=True, frozen=True):
     """A region leader requests `count` new timestamps from group 0. Group 0's leader sends them with the region's id to
     `store_id`. Older versions ignore `count`, and grant one timestamp.
@@ -426,6 +431,8 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
     """The revision of the last change of users or roles that the sender has applied."""
     founding: FoundingReport | None = None
     """None: the sender runs an older version."""
+    role_rates: tuple[tuple[str, int, float], ...] = ()
+    """(role, index of a router, requests per second) for the roles whose rate is limited."""
 
 
 STATUS_PAGE_PATH: Final = "/api/v1/self"
@@ -543,6 +550,8 @@ class Routing(Struct, array_like=True, frozen=True):
 
     freshness: Freshness = Freshness.CURRENT
     """Whether the users and roles in `records` are current."""
+    usage: dict[str, RoleUsage] = {}
+    """By the names of the roles that have limits."""
 
 
 class SafePoints(Struct, array_like=True, frozen=True):
@@ -583,6 +592,8 @@ class RouterReport(Struct, array_like=True, frozen=True):
     """Whether the router has a routing table. A router that has just started has none, and serves no client."""
     index: int = 0
     """The index of the router in its node."""
+    role_rates: dict[str, float] = {}
+    """Requests per second of the roles whose rate is limited."""
 
 
 class Drain(Struct, array_like=True, frozen=True):

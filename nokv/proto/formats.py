@@ -4,7 +4,7 @@ entry skips it, so new entries are used only when no older node can ever apply t
 1   version 0.1.0 and later
 2   version 0.3.0 and later: the requests of kv.FORMAT_2_KINDS, and the locks of updates
 3   version 0.3.0 and later: cluster records (nokv.proto.replication.cluster_records)
-4   version 0.4.0 and later: conditional writes and sequences (kv.FORMAT_OF)
+4   version 0.4.0 and later: conditional writes and sequences (kv.FORMAT_OF), and limits of roles
 
 nokv.control.data_format has the rules for raising the format.
 """

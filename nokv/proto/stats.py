@@ -130,6 +130,35 @@ def total_router_stats(stats: Iterable[RouterStats]) -> RouterStats:
     return RouterStats(*map(sum, zip(*map(astuple, stats), strict=True)))
 
 
+class UserLoad(Struct, array_like=True, gc=False):
+    """The requests of one user. A router counts in this object, and a summary has the counts per second.
+
+    `reads`, `writes`: each key of a request counts, and a range counts once. `throttled`: requests that had to wait for
+    a limit. `refused`: requests without the right, or beyond a limit of bytes.
+    """
+
+    user: str
+    reads: int = 0
+    writes: int = 0
+    received_bytes: int = 0
+    sent_bytes: int = 0
+    throttled: int = 0
+    refused: int = 0
+
+    @property
+    def counts(self) -> tuple[int, ...]:
+        """All fields except the name."""
+        return astuple(self)[1:]
+
+
+def total_user_loads(loads: Iterable[UserLoad]) -> tuple[UserLoad, ...]:
+    """The sum for each user, ordered by name."""
+    counts: dict[str, list[tuple[int, ...]]] = {}
+    for load in loads:
+        counts.setdefault(load.user, []).append(load.counts)
+    return tuple(UserLoad(user, *map(sum, zip(*own, strict=True))) for user, own in sorted(counts.items()))
+
+
 class WorkerStatus(Struct, array_like=True, frozen=True):
     """The status of a worker, according to its manifest.
 
@@ -410,3 +439,5 @@ class NodeSummary(Struct, array_like=True, frozen=True):
     """Size of the file system with the node's data, 0 = unknown."""
     skewed: tuple[tuple[RegionId, Skew], ...] = ()
     """Busy regions whose requests no split can divide, with the reason."""
+    users: tuple[UserLoad, ...] = ()
+    """The busiest users."""

@@ -43,7 +43,7 @@ from nokv.proto.frame import (
     encode_body,
     split,
 )
-from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId
+from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId, Ts
 from nokv.proto.replication.group_heartbeats import EVERY_WORKER
 from nokv.proto.replication.link import (
     CLIENT_PREFIX_BYTES,
@@ -148,7 +148,7 @@ class Dispatcher:
     def __init__(self, config: NodeConfig, version: str, incarnation: Incarnation, index: int = 0) -> None:
         """A router without a routing knows only its manifest. `version` is the version of the program, which clients
         get. `incarnation` is a random number that identifies this process. `index`: see nokv.proto.replication.link."""
-        self._index: Final = index
+        self.index: Final = index
         self._routers: Final = router_count(config)
         self._client_prefix: Final = client_prefix(index)
         self._combiner_address: Final = combiner_address(index)
@@ -347,10 +347,15 @@ class Dispatcher:
             tuple(LinkMetrics(process_name(link.identity), link.forwarded, link.waiting_frames) for link in links),
         )
 
-    def report(self, pid: int) -> None:
+    def report(self, pid: int, role_rates: dict[str, float] | None = None) -> None:
         """Queue the router's report for the manifest."""
-        body = encode_body(RouterReport(pid, self.statistics(), self.routing is not None, self._index))
+        body = encode_body(RouterReport(pid, self.statistics(), self.routing is not None, self.index, role_rates or {}))
         self._add_local(self._manifest, TO_ROUTER, encode(Kind.ROUTER_STATS, 0, GROUP_ZERO, body))
+
+    @property
+    def last_ts(self) -> Ts:
+        """See TimestampCombiner."""
+        return self._timestamps.last_ts
 
     @property
     def report_ms(self) -> int:

@@ -1,8 +1,8 @@
-"""Checks the rights of every request of a client, and removes the keys of others from the replies of workers. The guard
+"""Checks the rights and limits of every request, and removes the keys of others from the replies of workers. The guard
 stands between the client plane and the dispatcher, which is the only way from a client to the processes of a node.
 
 - Each message is checked against the key of its connection, so a withdrawal also applies to open connections.
-- The guard keeps nothing about connections or requests. The dispatcher gets each identity with the sender's key in
+- The guard keeps nothing about connections. The dispatcher gets each identity with the sender's key in
   front of it (proto.replication.link.caller_tag), so replies and the manifest name the sender too.
 - Until the manifest has confirmed the users and roles, only nodes are served. Monitors get a status without keys.
 - A refused request reaches no other process.
@@ -19,6 +19,7 @@ import msgspec
 
 from nokv.access.hiding import may_resolve, shown_lock, shown_region
 from nokv.access.policy import policy_of
+from nokv.access.quotas import Account, Quotas
 from nokv.access.requests import ADMIN, ADMIN_READ, JOINING, RULES, Rule, reservable_part
 from nokv.access.rights import MONITORING, NO_RIGHTS, Caller, Callers, Rights
 from nokv.config import RouterSection
@@ -60,6 +61,8 @@ _MARKS: Final = {
 """The results of these requests can contain locks. A reply does not name the kind of its request, so the guard writes a
 mark into the upper bits of the request id, which the reply repeats."""
 _MARKED_FROM: Final = _PREWRITE_MARK << _MARK_SHIFT
+_REQUEST_FIELDS: Final = Struct(">3sBII4xQQ").unpack_from
+"""The fields of frames.FIELDS, with the trace id after the kind."""
 _REPLY_FIELDS: Final = Struct(">3xB4xI4xQ").unpack_from
 """Kind, length of the body and request id."""
 
@@ -71,9 +74,12 @@ class _Sender:
     """A key with its rights. `joins`: the key is that of a node which is no member yet. `monitors`: the node's
     records allow the key to monitor, whether they are confirmed or not."""
 
-    __slots__ = ("is_unchecked", "joins", "monitors", "rights", "tag", "title")
+    __slots__ = ("account", "is_unchecked", "joins", "monitors", "rights", "tag", "title")
 
-    def __init__(self, caller: Caller, tag: bytes, *, joins: bool, monitors: bool, is_enabled: bool) -> None:
+    def __init__(
+        self, caller: Caller, account: Account, tag: bytes, *, joins: bool, monitors: bool, is_enabled: bool
+    ) -> None:
+        self.account: Final = account
         self.title: Final = caller.title
         self.rights: Final = caller.rights
         self.tag: Final = tag
@@ -91,6 +97,7 @@ class Guard:
         self._gate: Final = gate
         self._tag_bytes: Final = CALLER_TAG_BYTES if gate.names_senders else 0
         self._refusals: Final = RefusalLog(limits.auth_log_ms)
+        self.quotas: Final = Quotas()
 
         self._callers = Callers(AccessPolicy())
         self._freshness = Freshness.UNCONFIRMED if gate.names_senders else Freshness.CURRENT
@@ -104,7 +111,11 @@ class Guard:
         gate.set_users((), is_complete=self._freshness is Freshness.CURRENT)
 
     def follow(self, routing: Routing) -> None:
-        """Use the users and roles in a new routing."""
+        """Use the users, roles and their usage in a new routing."""
+        self._follow_policy(routing)
+        self.quotas.set_usage(routing.usage, (routing.store_id, self._dispatcher.index))
+
+    def _follow_policy(self, routing: Routing) -> None:
         self._has_records = True
         if routing.freshness is Freshness.UNCONFIRMED and self._freshness is not Freshness.UNCONFIRMED:
             return  # the manifest has restarted, and may begin with older records than it has sent before
@@ -112,6 +123,7 @@ class Guard:
             return
         policy = policy_of(routing.records)
         self._callers, self._freshness = Callers(policy), routing.freshness
+        self.quotas.set_policy(policy)
         self.is_active = self._gate.names_senders or policy.enabled
         if policy.enabled and not self._gate.names_senders:
             log.error("access rights are enabled, but this node has no CURVE keys: it refuses all requests for keys")
@@ -136,7 +148,8 @@ class Guard:
         elif standing is Standing.JOINING and caller.rights.is_empty:
             caller = Caller(f"node key {key} (no member)", MONITORING)
         tag, is_enabled = caller_tag(key, is_node=is_node), self._callers.policy.enabled
-        sender = _Sender(caller, tag, joins=standing is Standing.JOINING, monitors=monitors, is_enabled=is_enabled)
+        account, joins = self.quotas.account(caller), standing is Standing.JOINING
+        sender = _Sender(caller, account, tag, joins=joins, monitors=monitors, is_enabled=is_enabled)
         self._by_key[key] = self._by_tag[sender.tag] = sender
         return sender
 
@@ -154,8 +167,9 @@ class Guard:
         passed: list[bytes] = []
         at = kept_from = frames = 0
         size = len(message)
+        sender.account.load.received_bytes += size
         while size - at >= HEADER_BYTES:
-            prefix, kind, body_bytes, request_id, region_id = FIELDS.unpack_from(message, at)
+            prefix, kind, trace, body_bytes, request_id, region_id = _REQUEST_FIELDS(message, at)
             end = at + HEADER_BYTES + body_bytes
             if prefix != PREFIX or end > size:
                 break  # the dispatcher stops here too, and names the fault
@@ -164,7 +178,8 @@ class Guard:
             if frames > self._limits.message_frames_max:
                 refusal, end = errors.LimitExceeded("message_frames_max", frames - 1, frames), size
             else:
-                refusal = self._refusal(sender, kind, request_id, region_id, message[at + HEADER_BYTES : end], now_ms)
+                body = message[at + HEADER_BYTES : end]
+                refusal = self._refusal(sender, kind, trace, request_id, region_id, body, now_ms)
             if refusal is not None:
                 self._dispatcher.answer(client, encode(_ERROR, request_id, region_id, encode_body(refusal)))
                 passed.append(message[kept_from:at])
@@ -185,7 +200,7 @@ class Guard:
         self._dispatcher.from_client_in_parts((self._by_key.get(key) or self._sender(key)).tag + identity)
 
     def _refusal(
-        self, sender: _Sender, kind: int, request_id: int, region_id: int, body: bytes, now_ms: int
+        self, sender: _Sender, kind: int, trace: int, request_id: int, region_id: int, body: bytes, now_ms: int
     ) -> errors.ErrorDetail | None:
         """The reply to a request that must not pass, or None."""
         rule = RULES.get(kind)
@@ -206,7 +221,14 @@ class Guard:
                 return errors.InvalidArgument("request_id", f"{request_id} has more than {_MARK_SHIFT} bits")
             if sender.rights.admin:
                 self._log_change(sender, kind, region_id, request, now_ms)
-            return None
+            refusal = sender.account.admit(kind, request, len(body), trace, now_ms)
+            if refusal is None:
+                return None
+            if isinstance(refusal, errors.InvalidArgument):
+                self._note_refusal(sender, kind, f"{sender.title}: {refusal.reason}", now_ms)
+            else:
+                sender.account.load.throttled += 1
+            return refusal
         if self._freshness is not Freshness.CURRENT:
             return None if sender.monitors and is_diagnosis(kind, self._freshness) else RIGHTS_UNKNOWN
         if rule is JOINING and sender.joins:
@@ -230,11 +252,15 @@ class Guard:
         if isinstance(request, CheckTxnStatusRequest) and readable.has(request.primary):
             return errors.TxnNotFound(request.primary, request.lock_ts, withheld=True)
         self._dispatcher.counters.denied += 1
+        self._note_refusal(sender, kind, reason, now_ms)
+        return denial(reason)
+
+    def _note_refusal(self, sender: _Sender, kind: int, reason: str, now_ms: int) -> None:
+        sender.account.load.refused += 1
         passed_over = self._refusals.note(f"{sender.title} {kind}", now_ms)
         if passed_over is not None:
             more = f" ({passed_over} more since the last line)" if passed_over else ""
             log.warning("refused %s: %s%s", _NAMES[kind], reason, more)
-        return denial(reason)
 
     def _log_change(self, sender: _Sender, kind: int, region_id: int, request: object, now_ms: int) -> None:
         """Log an allowed request if only administrators may send it."""
@@ -260,6 +286,7 @@ class Guard:
         shown: list[bytes] = []
         at = kept_from = 0
         size = len(message)
+        sender.account.load.sent_bytes += size
         while at < size:
             kind, body_bytes, request_id = _REPLY_FIELDS(message, at)
             end = at + HEADER_BYTES + body_bytes

@@ -24,13 +24,17 @@ from functools import partial
 from typing import Final
 
 import zmq
+from msgspec.structs import replace
 
 from nokv.config import NodeConfig
-from nokv.proto.control import Routing
+from nokv.proto.control import CONFIRMATION_TERM, PeerTsoGrant, Routing
+from nokv.proto.frame import Kind, encode, encode_body
+from nokv.proto.replication.link import TO_ROUTER
 from nokv.router.allow_lists import AllowLists
 from nokv.router.auth import Gate
 from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW
 from nokv.router.dispatch import Dispatcher
+from nokv.router.frames import MANIFEST
 from nokv.router.guard import Guard
 from nokv.router.link import LinkClosedError
 from nokv.router.refusals import RefusalLog
@@ -92,6 +96,7 @@ class Loop:
         self._busy_ns = 0
         self._next_report_ms = 0
         self._connections = 0
+        self._told_ts: Final[dict[bytes, int]] = {}
         self._routing: Routing | None = None
         """The routing that the gate and the guard know."""
 
@@ -252,13 +257,21 @@ class Loop:
         for name, batches in dispatcher.take_links(now_ms):
             for at, batch in enumerate(batches):
                 try:
-                    taken = send(name, batch.parts)
+                    taken = send(name, self._with_last_ts(name, batch.parts))
                 except LinkClosedError:
                     dispatcher.link_gone(name, batches[at:])
                     break
                 if not taken:
                     dispatcher.link_full(name, batches[at:], now_ms)
                     break
+
+    def _with_last_ts(self, name: bytes, parts: list[bytes]) -> list[bytes]:
+        """Tell a worker the newest timestamp before the requests that may use it (nokv.workers.issued_timestamps)."""
+        ts = self._dispatcher.last_ts
+        if ts == self._told_ts.get(name, 0) or name == MANIFEST:
+            return parts
+        self._told_ts[name] = ts
+        return [TO_ROUTER, encode(Kind.PEER_TSO_GRANT, 0, 0, encode_body(PeerTsoGrant(ts, CONFIRMATION_TERM))), *parts]
 
     def _flush_replies(self, now_ms: int) -> None:
         dispatcher, guard, send = self._dispatcher, self._guard, self._send_to_client
@@ -284,7 +297,7 @@ class Loop:
         self._write_status()
         self._sockets.link.reserve()
         self._miss_descriptors(now_ms)
-        self._dispatcher.report(os.getpid())
+        self._dispatcher.report(os.getpid(), self._guard.quotas.take_rates(now_ms))
         self._read_allow_files()
 
     def _miss_descriptors(self, now_ms: int) -> None:
@@ -307,7 +320,7 @@ class Loop:
                 int((used.ru_utime + used.ru_stime) * 1e6),
                 rss_bytes,
                 self._busy_ns // 1000,
-                self._dispatcher.report_metrics(),
+                replace(self._dispatcher.report_metrics(), users=self._guard.quotas.loads()),
             )
         )
 

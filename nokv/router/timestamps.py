@@ -129,6 +129,8 @@ class TimestampCombiner:
         """Request id -> unanswered combined request, oldest first."""
         self.requests = 0
         """Number of clients' requests that have no reply yet."""
+        self.last_ts = Ts(0)
+        """The last timestamp that a client of this router has got."""
 
     @property
     def full(self) -> bool:
@@ -202,6 +204,7 @@ class TimestampCombiner:
             return
         granted = _decode_reply(frame.body)
         first, left, step, origin = granted.first, granted.count, granted.step, granted.origin
+        self.last_ts = Ts(first + (left - 1) * step)
         for identity, request_id, wanted in self._finish(frame.request_id):
             count = min(wanted, left)
             if count > 0:

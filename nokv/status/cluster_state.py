@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from nokv.proto.access import RoleUsage
 from nokv.proto.control import RegionRoute, StatusReply, StoreHeartbeat, StoreInfo
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.placement.scheduling import MissingReplicas, RegionLoad
@@ -52,6 +53,8 @@ class ClusterState(Struct, frozen=True):
     """Why regions lack replicas. Only the control plane's leader knows this."""
     may_have_access_rights: bool = False
     """Whether users and roles apply, or the node does not know that yet. Keys must not be shown to everybody then."""
+    roles: dict[str, RoleUsage] = {}
+    """The roles that have limits."""
 
 
 class StatusExchange:

@@ -94,7 +94,16 @@ class NodeCollector(Collector):
 
     def collect(self) -> list[Metric]:
         """All metrics, ordered by name."""
-        parts = self._registered, self._requests, self._router, self._peers, self._regions, self._txns, self._processes
+        parts = (
+            self._registered,
+            self._requests,
+            self._router,
+            self._users,
+            self._peers,
+            self._regions,
+            self._txns,
+            self._processes,
+        )
         return sorted((family for part in parts for family in part()), key=lambda family: family.name)
 
     def _registered(self) -> Iterable[Metric]:
@@ -157,6 +166,29 @@ class NodeCollector(Collector):
         yield _gauge(
             "nokv_router_clients", "Open connections of clients.", "", [(one.stats.clients,) for one in routers]
         )
+
+    def _users(self) -> Iterator[Metric]:
+        total = self._monitor.routers()
+        users = () if total is None else total.users
+
+        def by_user(**fields: str) -> Rows:
+            return [(one.user, label, getattr(one, field)) for one in users for label, field in fields.items()]
+
+        rows = by_user(read="reads", write="writes")
+        yield _counter("nokv_user_requests", "Reads and writes of a user. Each key counts.", "user op", rows)
+        rows = by_user(received="received_bytes", sent="sent_bytes")
+        yield _counter("nokv_user_bytes", "Bytes received from a user, and sent to it.", "user direction", rows)
+        rows = [(one.user, one.throttled) for one in users]
+        yield _counter("nokv_user_throttled", "Requests of a user that had to wait for a limit.", "user", rows)
+        rows = [(one.user, one.refused) for one in users]
+        yield _counter("nokv_user_refused", "Requests without the right, or beyond a limit of bytes.", "user", rows)
+        roles = () if self._cluster is None else self._cluster.roles.items()
+        rows = [(name, one.stored_bytes) for name, one in roles if one.max_bytes]
+        yield _gauge("nokv_role_stored_bytes", "Bytes of a limited role in the whole cluster.", "role", rows)
+        rows = [(name, one.max_bytes) for name, one in roles if one.max_bytes]
+        yield _gauge("nokv_role_max_bytes", "Limit for the bytes of a role.", "role", rows)
+        rows = [(name, one.max_rate) for name, one in roles if one.max_rate]
+        yield _gauge("nokv_role_max_rate", "Limit for the requests per second of a role.", "role", rows)
 
     def _peers(self) -> Iterator[Metric]:
         dials = [(worker, one.dials) for worker, one in self._workers]

@@ -26,8 +26,10 @@ from nokv.proto.stats import (
     Histogram,
     NodeSummary,
     RegionTraffic,
+    UserLoad,
     WorkerSummary,
     total_router_stats,
+    total_user_loads,
 )
 from nokv.status.buckets import difference, mean_us, merge, percentile_us
 from nokv.status.process_status import (
@@ -53,6 +55,7 @@ SUMMARY_REGIONS_MAX: Final = 512
 many rows."""
 SUMMARY_EVENTS_MAX: Final = 32
 SUMMARY_HOT_MAX: Final = 8
+SUMMARY_USERS_MAX: Final = 128
 
 RUNNING: Final = "running"
 UP: Final = "up"
@@ -234,6 +237,7 @@ class NodeMonitor:
             hot=tuple(hot),
             skewed=tuple(one for worker in metrics for one in worker.skewed),
             disk_total_bytes=disk_total_bytes,
+            users=_busiest_users(load for interval in routers for load in _user_rates(interval)),
         )
 
     # ---- helpers ----------------------------------------------------------------------------------------------------
@@ -384,6 +388,20 @@ def _busiest(traffic: Iterable[RegionTraffic]) -> tuple[RegionTraffic, ...]:
     return tuple(found[:SUMMARY_REGIONS_MAX])
 
 
+def _user_rates(interval: StatusInterval) -> Iterable[UserLoad]:
+    new, old = interval.new.metrics, interval.old.metrics
+    if isinstance(new, RouterMetrics) and isinstance(old, RouterMetrics):
+        before = {load.user: load for load in old.users}
+        for load in new.users:
+            pairs = zip(load.counts, before.get(load.user, UserLoad(load.user)).counts, strict=True)
+            yield UserLoad(load.user, *(round(interval.rate(now - was)) for now, was in pairs))
+
+
+def _busiest_users(loads: Iterable[UserLoad]) -> tuple[UserLoad, ...]:
+    totals = total_user_loads(loads)
+    return tuple(nlargest(SUMMARY_USERS_MAX, totals, key=lambda one: one.reads + one.writes + one.throttled))
+
+
 def _forwarded(status: ProcessStatus) -> int:
     metrics = status.metrics
     return sum(link.forwarded for link in metrics.links) if isinstance(metrics, RouterMetrics) else 0
@@ -394,13 +412,14 @@ def _total(routers: list[RouterMetrics]) -> RouterMetrics:
     for link in (link for router in routers for link in router.links):
         known = links.get(link.name, LinkMetrics(link.name, 0, 0))
         links[link.name] = LinkMetrics(link.name, known.forwarded + link.forwarded, known.waiting + link.waiting)
-    return RouterMetrics(total_router_stats(router.stats for router in routers), tuple(links.values()))
+    users = total_user_loads(load for router in routers for load in router.users)
+    return RouterMetrics(total_router_stats(router.stats for router in routers), tuple(links.values()), users)
 
 
 def _without_gauges(router: RouterMetrics) -> RouterMetrics:
     """The metrics of a router that has ended: it has no connections and no queues."""
     links = tuple(replace(link, waiting=0) for link in router.links)
-    return RouterMetrics(replace(router.stats, clients=0, queued_frames=0), links)
+    return RouterMetrics(replace(router.stats, clients=0, queued_frames=0), links, router.users)
 
 
 def _file_of(child_name: str) -> str:

@@ -17,7 +17,17 @@ from msgspec.structs import asdict
 
 from nokv.proto.errors import ErrorDetail, tag_of
 from nokv.proto.ids import RegionId, StoreId, WorkerId
-from nokv.proto.stats import ChildStatus, Event, Histogram, HotKey, RegionTraffic, RouterStats, Skew, WorkerStats
+from nokv.proto.stats import (
+    ChildStatus,
+    Event,
+    Histogram,
+    HotKey,
+    RegionTraffic,
+    RouterStats,
+    Skew,
+    UserLoad,
+    WorkerStats,
+)
 
 TRAFFIC_REGIONS_MAX: Final = 2048
 """Maximum number of regions in the status of a worker; those with the most traffic are chosen. Each takes about 40
@@ -161,6 +171,7 @@ class LinkMetrics(Struct, array_like=True, frozen=True, gc=False):
 class RouterMetrics(Struct, array_like=True, frozen=True, tag=2):
     stats: RouterStats
     links: tuple[LinkMetrics, ...]
+    users: tuple[UserLoad, ...] = ()
 
 
 class ManifestMetrics(Struct, array_like=True, frozen=True, tag=3):

@@ -25,6 +25,7 @@ from typing import Final
 
 import msgspec
 
+from nokv.access.shares import LimitedUsers
 from nokv.config import NodeConfig
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
 from nokv.mvcc.limits import LIMITS, Limits
@@ -63,6 +64,7 @@ from nokv.proto.kv import (
 from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.region.structures import defines_table
 from nokv.workers.effects import Effects
+from nokv.workers.issued_timestamps import IssuedTimestamps
 from nokv.workers.metrics.meter import Meter
 from nokv.workers.metrics.watchers import Watchers
 from nokv.workers.oracle_clock import OracleClock
@@ -71,6 +73,7 @@ from nokv.workers.replica.reads import PendingRead, StaleRead
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.wait_queues import WaitQueues
+from nokv.workers.user_locks import LOCK_LIFE_MS_MAX, UserLocks, above_earlier_reads
 from nokv.workers.write_timestamps import WriteTimestamps
 
 ORACLE_WAIT_MS: Final = 50
@@ -92,10 +95,6 @@ microsecond each."""
 
 REFRESHED_RANGE_KEYS: Final = 256
 """The ranges that a commit refreshes count as this many keys (ApplyLimits.refresh_visited_max, at 1 µs each)."""
-
-LOCK_LIFE_MS_MAX: Final = 25_000
-"""Longest time from a prewrite or heartbeat to the expiry of its lock while access rights are enabled. Clients ask for
-at most 20 s."""
 
 BLIND_OPS: Final = frozenset({MutationOp.PUT, MutationOp.DELETE})
 
@@ -135,6 +134,8 @@ class Admission:
         meter: Meter,
         wait_queues: WaitQueues,
         timestamps: WriteTimestamps,
+        issued: IssuedTimestamps,
+        users: LimitedUsers,
         not_here: Callable[[RegionId], errors.ErrorDetail],
         clock_ms: Callable[[], int],
     ) -> None:
@@ -146,6 +147,9 @@ class Admission:
         self.meter: Final = meter
         self._wait_queues: Final = wait_queues
         self._timestamps: Final = timestamps
+        self._issued: Final = issued
+        self._users: Final = users
+        self._user_locks: Final = UserLocks()
         self._not_here: Final = not_here
         self._clock_ms: Final = clock_ms
 
@@ -211,6 +215,9 @@ class Admission:
             detail = errors.EpochNotMatch(region_id, (region,))
         elif kind in self._lacking_formats:
             detail = errors.FormatTooLow(FORMAT_OF[kind]) if replica.leads else replica.not_leader()
+        elif not prefetched and replica.leads and (ts := self._unconfirmed_ts(address, kind, request)):
+            self._issued.wait(address, self._users.at(address), frame, region, Ts(ts), effects, now_ms)
+            return None
         elif type(request) is LookupRequest and request.ts in (0, LATEST):
             if request.ts and self._answer_at_once(address, frame, request, replica, effects):
                 return None
@@ -309,6 +316,9 @@ class Admission:
             return detail
         if self.oracle_clock is not None and (detail := self._lives_too_long(request, replica, effects, now_ms)):
             return detail
+        user_clock = self.oracle_clock if self._users.at(address) else None
+        if user_clock and replica.leads and (too_long := self._user_locks.refusal(request, user_clock.time_ms(now_ms))):
+            return too_long
         if prefetched and (silent := self._timestamps.refusal(replica, effects, now_ms)):
             return silent
         queues = self._wait_queues
@@ -334,6 +344,10 @@ class Admission:
                 prefetched = next(overwritten_by(request, earlier), None) is not None
         if write.assign_ts and not prefetched and replica.proposals.must_stamp:
             prefetched = not isinstance(request, PrewriteRequest) and not self._timestamps.is_silent
+        if user_clock and isinstance(request, PrewriteRequest):
+            write.frame = above_earlier_reads(frame, request, self._issued.limit_ts, user_clock.time_ms(now_ms))
+        elif user_clock and start_ts > self._issued.limit_ts:
+            prefetched = True
         if prefetched:
             write.prefetched, write.keys = (
                 True,
@@ -350,6 +364,20 @@ class Admission:
         if overtaken:
             replica.refuse_writes(overtaken, ServerIsBusy(OVERTAKEN), effects)
         return None
+
+    def _unconfirmed_ts(self, address: bytes, kind: int, request: KvRequest) -> int:
+        """The timestamp for which a request must wait (issued_timestamps.py), or 0.
+
+        Writes read at their start_ts, so those of users are checked too. If possible, such a write waits for a new
+        timestamp instead, which proves the same and keeps the order of writes. With `gc.by_clients`, a test chooses
+        safe points in the future, and must read above them.
+        """
+        ts = observed_ts(request)
+        if ts <= self._issued.limit_ts:
+            return 0
+        if not self._users.at(address):
+            return ts if kind in READ_KINDS and not self._config.gc.by_clients else 0
+        return ts if kind in READ_KINDS or isinstance(request, PrewriteRequest) or self._timestamps.is_silent else 0
 
     def _unissued(
         self, field: str, ts: Ts, replica: Replica, effects: Effects, now_ms: int

@@ -1,7 +1,5 @@
-"""A worker's estimate of the oracle's time. With access rights, a request must not name a later time.
-
-After a read at a future timestamp, all writes of the region commit in the future, where snapshots do not see them. So
-one user could hide and block the writes of another user whose keys are in the same region.
+"""A worker's estimate of the oracle's time. With access rights, it limits commit timestamps and the lives of locks.
+Timestamps of reads are checked exactly (issued_timestamps.py).
 
 The estimate never depends on timestamps of clients, which could raise it step by step. An estimate that is too low only
 delays a request.
@@ -35,7 +33,9 @@ class OracleClock:
 
     def is_ahead(self, ts: Ts, now_ms: int) -> bool:
         """Whether the oracle cannot have issued the timestamp yet, as far as this worker knows."""
-        least_ms = physical_ms(ts) - TOLERANCE_MS
-        if least_ms <= now_ms + self._wall_offset_ms:
-            return False
-        return least_ms > self._granted_ms + min(now_ms - self._granted_at_ms, EXTRAPOLATED_MS_MAX)
+        return physical_ms(ts) - TOLERANCE_MS > self.time_ms(now_ms)
+
+    def time_ms(self, now_ms: int) -> int:
+        """The estimate, in milliseconds since 1970."""
+        granted_ms = self._granted_ms + min(now_ms - self._granted_at_ms, EXTRAPOLATED_MS_MAX)
+        return max(now_ms + self._wall_offset_ms, granted_ms)

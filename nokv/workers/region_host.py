@@ -24,6 +24,7 @@ from nokv.storage.wal.log import Wal
 from nokv.workers.change_tracker import Change
 from nokv.workers.effects import Effects
 from nokv.workers.hibernation.legacy import CompatibleHibernation
+from nokv.workers.issued_timestamps import IssuedTimestamps
 from nokv.workers.oracle_clock import OracleClock
 from nokv.workers.region_changes.coordinator import Operation, RegionChanges
 from nokv.workers.replica.replica import Replica
@@ -60,6 +61,7 @@ class RegionHost(ReplicaHost):
             config, worker_id, incarnation, self.replicas, obstacle, self.touch
         )
         self.oracle_clock: Final = OracleClock()
+        self.issued: Final = IssuedTimestamps(StoreId(config.node.store_id), incarnation)
         self.write_timestamps: Final = WriteTimestamps(
             StoreId(config.node.store_id), incarnation, self.replicas, self.touch
         )
@@ -136,10 +138,16 @@ class RegionHost(ReplicaHost):
 
     # ---- input -------------------------------------------------------------------------------------------------------
 
+    def note_grant(self, frame: Frame, now_ms: int) -> PeerTsoGrant:
+        """Decode a grant of the oracle, and learn its time."""
+        grant = _grant_decoder.decode(frame.body)
+        self.oracle_clock.granted(grant.ts, now_ms)
+        self.issued.receive(grant, self.effects, now_ms)
+        return grant
+
     def _handle_other(self, replica: Replica, frame: Frame, now_ms: int) -> bool:
         if frame.kind == Kind.PEER_TSO_GRANT:
-            grant = _grant_decoder.decode(frame.body)
-            self.oracle_clock.granted(grant.ts, now_ms)
+            grant = self.note_grant(frame, now_ms)
             if grant.term == NO_TERM:
                 self.write_timestamps.receive(grant, self.effects, now_ms)
             else:
@@ -178,6 +186,7 @@ class RegionHost(ReplicaHost):
         super().tick(now_ms, ticks)
         self.changes.tick(now_ms)
         self.write_timestamps.tick(self.effects, now_ms)
+        self.issued.tick(self.effects, now_ms)
 
     def synced(self, position: int) -> None:
         """See ReplicaHost."""

@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from nokv.access.policy import is_enabled
+from nokv.access.shares import LimitedUsers
 from nokv.config import NodeConfig
 from nokv.mvcc.limits import Limits
 from nokv.proto.control import (
@@ -105,8 +106,9 @@ class Worker:
         host = RegionHost(config, limits, worker_id, incarnation, engine, wal, clock_ms, rng)
         self.host: Final = host
         self._changes: Final = host.changes
-        self.wait_queues: Final = WaitQueues(engine, host.replicas)
-        self.change_waits: Final = ChangeWaits(engine, host.replicas, incarnation)
+        self.users: Final = LimitedUsers()
+        self.wait_queues: Final = WaitQueues(engine, host.replicas, self.users)
+        self.change_waits: Final = ChangeWaits(engine, host.replicas, incarnation, self.users)
         self.admission: Final = Admission(
             config,
             limits,
@@ -115,6 +117,8 @@ class Worker:
             host.meter,
             self.wait_queues,
             host.write_timestamps,
+            host.issued,
+            self.users,
             host.changes.refusal_for_missing,
             clock_ms,
         )
@@ -191,6 +195,8 @@ class Worker:
     @property
     def idle_ticks(self) -> int:
         """See Core."""
+        if self.host.issued.waiting:
+            return 1
         if not self.assigned or self._drain_until_ms or self._changes.moves.under_way or self.sizes.counting:
             return 1
         return 1 if self.wait_queues.regions else self.host.hibernation.idle_ticks
@@ -226,11 +232,21 @@ class Worker:
                     self._changes.moves.receive(address, frame, now_ms)
             elif origin == FROM_ROUTER:
                 for frame in split(message):
-                    self.gc.lock_cleanup.hurry(RegionId(frame.region_id))  # LOCK_MET is the only kind
+                    self._router_frame(frame, now_ms)
         except FrameError as error:
             self.host.meter.bad_input += 1
             if origin == FROM_CLIENT:
                 self.host.effects.refuse(address, encode(Kind.ERROR, 0, 0, encode_error(frame_refusal(error))))
+        if self.host.issued.confirmed:
+            confirmed, self.host.issued.confirmed = self.host.issued.confirmed, []
+            for client, request in confirmed:
+                self.receive(client, request, now_ms)
+
+    def _router_frame(self, frame: Frame, now_ms: int) -> None:
+        if frame.kind == Kind.PEER_TSO_GRANT:
+            self.host.note_grant(frame, now_ms)
+        else:
+            self.gc.lock_cleanup.hurry(RegionId(frame.region_id))  # LOCK_MET
 
     # ---- ticks, passes and checkpoints -------------------------------------------------------------------------------
 
@@ -387,6 +403,8 @@ class Worker:
             self._changes.moves.receive(address, frame, now_ms)
 
     def _follow_access(self) -> None:
+        self.users.follow(self.stores.records)
+        self.sizes.set_roles(self.users.policy.roles)
         self.admission.oracle_clock = self.host.oracle_clock if is_enabled(self.stores.records) else None
 
     def _register(self, now_ms: int) -> None:

@@ -2,6 +2,7 @@
 neither read, change nor block the keys of the other."""
 
 import asyncio
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.error import HTTPError
@@ -19,10 +20,12 @@ from nokv.backup.setup import SETUP_NAME
 from nokv.cli import data
 from nokv.cli import node as node_cli
 from nokv.cli.common import entry
+from nokv.cli.common.reach import Reach
+from nokv.cli.top.poll import take_sample
+from nokv.cli.top.rows import compare
 from nokv.proto import kv
 from nokv.proto.access import is_denial
 from nokv.proto.control import HoldSafePointRequest, RoutesRequest, StatusRequest
-from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, Ts, ts_of
 from nokv.proto.placement.scheduling import OperationsRequest
@@ -287,7 +290,7 @@ def test_a_read_in_the_future_does_not_hide_the_writes_of_others(users: Users) -
     region = region_at(users.cluster, b"a/z")
     with raw(users, "reader") as client:
         request = kv.GetRequest(region.epoch, b"a/z", Ts(client.timestamp() + ts_of(50_000)))
-        assert isinstance(client.refusal(Kind.KV_GET, region.id, encode_body(request)), ServerIsBusy)
+        assert "is in the future" in str(client.refusal(Kind.KV_GET, region.id, encode_body(request)))
 
 
 def test_a_user_cannot_release_the_hold_of_another(users: Users) -> None:
@@ -334,3 +337,38 @@ def test_a_user_sees_only_itself(users: Users) -> None:
     with nokv.Client(users.url("b")) as db:
         policy = db.access.policy()
     assert ([user.name for user in policy.users], [role.name for role in policy.roles]) == (["b"], ["b"])
+
+
+def test_a_user_beyond_its_bytes_can_read_and_delete_and_leaves_no_locks(users: Users) -> None:
+    access = users.admin.access
+    with nokv.Client(users.add("full", write=[b"a/full/", b"d/"]), timeout=30) as db:
+        users.admin.put(b"e/neighbour", bytes(500_000))
+        db.put_many({b"a/full/1": bytes(40_000), b"d/1": bytes(40_000)})
+        access.limit("full", max_bytes=64 << 10)
+        wait_until(lambda: any(one.stored_bytes >= 80_000 for one in db.access.usage().values()), "the sizes")
+        assert access.usage()["full"].stored_bytes < 82_000
+        for put, deleted in ((b"a/full/1", b"d/1"), (b"d/1", b"a/full/1")):
+            with pytest.raises(nokv.QuotaExceededError, match="role full may store 64KiB"), db.begin() as txn:
+                txn.put(put, b"new")
+                txn.delete(deleted)
+            assert db.locks.status(b"a/full/1", txn.start_ts).state == "rolled_back"
+        assert db.get(b"d/1") == bytes(40_000)
+        db.delete(b"d/1")
+        access.limit("full", max_bytes=0)
+        db.put(b"d/2", b"1")
+
+
+def test_a_user_beyond_its_rate_slows_down_and_appears_in_top(users: Users) -> None:
+    url = users.add("slow", write=[b"f/"])
+    users.admin.access.limit("slow", max_rate=20)
+    with nokv.Client(url, timeout=30) as db:
+        began = time.monotonic()
+        assert [db.add(b"f/n", 1) for _ in range(35)][-1] == 35
+        assert time.monotonic() - began >= 0.65
+    with Reach(users.cluster.url, "") as reach:
+
+        def listed() -> bool:
+            sample = take_sample(reach, timeout_ms=5000)
+            return "slow" in [row.user for row in compare(sample, sample).users]
+
+        wait_until(listed, "the user's row")

@@ -9,6 +9,7 @@ import re
 import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,10 +20,11 @@ from nokv.cli.common.doubts import warn_of_prefix
 from nokv.cli.common.entry import CommandError, client_failure
 from nokv.cli.common.options import Command, json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, in_json, key_from_argument, table
+from nokv.cli.common.quantities import Size
 from nokv.cli.common.questions import ask_to_continue, warn, yes_option
 from nokv.client.config import config_of
 from nokv.gateway.security.passwords import PASSWORD_BYTES_MAX, hash_password
-from nokv.proto.access import Role, User
+from nokv.proto.access import Role, RoleUsage, User
 from nokv.router.curve import read_key_file
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_USAGE
 
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from nokv.client._sync.admin.access import Access
 
 TIMEOUT_S = 10.0
+NO_LIMIT = "none"
 
 
 def cluster_options(command: Command) -> Command:
@@ -79,14 +82,19 @@ def access() -> None:
 def show(as_json: bool, **place: Any) -> None:
     """List roles and users, and say whether they apply. Only administrators see other users."""
     with connected(**place) as cluster:
-        policy = cluster.policy()
+        reply = cluster.read()
+    policy = reply.policy
+    usage = {one.name: reply.usage.get(one.name, RoleUsage()) for one in policy.roles}
     if as_json:
-        users, roles = [_user_row(one) for one in policy.users], [_role_row(one) for one in policy.roles]
+        users = [_user_row(one) for one in policy.users]
+        roles = [_role_row(one, usage[one.name]) for one in policy.roles]
         emit_json("nokv.access.v1", {"enabled": policy.enabled, "roles": roles, "users": users})
         return
     click.echo("access rights are enabled" if policy.enabled else "access rights are disabled: allowed keys may do all")
     if policy.roles:
         click.echo("\n" + table(("ROLE", "RIGHTS"), [(one.name, rights_text(one)) for one in policy.roles]))
+    if limited := [_usage_cells(one, usage[one.name]) for one in policy.roles if one.has_limits]:
+        click.echo("\n" + table(("ROLE", "REQUESTS/S", "STORED BYTES"), limited))
     if policy.users:
         click.echo("\n" + table(("USER", "ROLES", "PASSWORD", "KEYS"), [_user_cells(one) for one in policy.users]))
 
@@ -179,16 +187,61 @@ def _take_rights(given: dict[str, Any], *, required: bool) -> dict[str, Any]:
     return rights
 
 
+def _rate(_ctx: click.Context, _param: click.Parameter, text: str | None) -> int | None:
+    if text is None or text == NO_LIMIT:
+        return None if text is None else 0
+    found = re.fullmatch(r"([0-9]{1,12}(?:\.[0-9]{1,6})?)([kK]?)(?:/(s|min|h))?", text)
+    if found is None:
+        raise click.BadParameter(f"{text!r:.80} is not a rate: write 500, 2k/s, 600/min or {NO_LIMIT}")
+    per_s = Fraction(found[1]) * (1000 if found[2] else 1) / {"min": 60, "h": 3600}.get(found[3], 1)
+    if per_s < 1:
+        raise click.BadParameter(f"{text} is less than one request per second; {NO_LIMIT} removes the limit")
+    if per_s != int(per_s):
+        warn(f"{text} is rounded down to {int(per_s)} requests per second")
+    return int(per_s)
+
+
+def _size(ctx: click.Context, param: click.Parameter, text: str | None) -> int | None:
+    if text is None or text == NO_LIMIT:
+        return None if text is None else 0
+    size_bytes = Size().convert(text, param, ctx)
+    if size_bytes < 1024:
+        raise click.BadParameter(f"{text} is less than 1KiB: give a unit, as in 10GiB; {NO_LIMIT} removes the limit")
+    return size_bytes
+
+
+def _limit_options(command: Command) -> Command:
+    rate = f"Requests of all users of the role together, such as 500/s, 2k/s or {NO_LIMIT}."
+    size = f"Stored bytes under the prefixes that the role may write, such as 10GiB or {NO_LIMIT}."
+    command = click.option("--max-bytes", metavar="SIZE", callback=_size, help=size)(command)
+    return click.option("--max-rate", metavar="RATE", callback=_rate, help=rate)(command)
+
+
 @role.command("add")
 @click.argument("name")
 @_rights_options
+@_limit_options
 @cluster_options
-def add_role(name: str, **given: Any) -> None:
-    """Create the role NAME with these rights."""
+def add_role(name: str, max_rate: int | None, max_bytes: int | None, **given: Any) -> None:
+    """Create the role NAME with these rights and limits."""
     rights = _take_rights(given, required=False)
     with connected(**given) as cluster:
-        cluster.add_role(name, **rights)
+        cluster.add_role(name, **rights, max_rate=max_rate or 0, max_bytes=max_bytes or 0)
     click.echo(f"added role {name}")
+
+
+@role.command("limit")
+@click.argument("name")
+@_limit_options
+@cluster_options
+def limit_role(name: str, max_rate: int | None, max_bytes: int | None, **place: Any) -> None:
+    """Change the limits of the role NAME. Beyond the rate, calls wait. Beyond the bytes, writes are refused."""
+    if max_rate is None and max_bytes is None:
+        raise click.UsageError("no limit was given: use --max-rate or --max-bytes")
+    with connected(**place) as cluster:
+        cluster.limit(name, max_rate=max_rate, max_bytes=max_bytes)
+        enabled = cluster.policy().enabled
+    click.echo(f"changed role {name}" + ("" if enabled else "; limits apply after `nokv-node access enable`"))
 
 
 @role.command("grant")
@@ -329,10 +382,17 @@ def remove_user(name: str, yes: bool, **place: Any) -> None:
     click.echo(f"removed user {name}")
 
 
-def _role_row(one: Role) -> dict[str, object]:
+def _role_row(one: Role, usage: RoleUsage) -> dict[str, object]:
     read, write = ([in_json(prefix, as_hex=False) for prefix in prefixes] for prefixes in (one.read, one.write))
     flags = {"monitor": one.monitor, "admin": one.admin, "gateway": one.gateway}
-    return {"name": one.name, "read": read, "write": write, **flags}
+    rate = {"max_rate": one.max_rate, "rate": round(usage.rate, 1)} if one.max_rate else {}
+    size = {"max_bytes": one.max_bytes, "stored_bytes": usage.stored_bytes} if one.max_bytes else {}
+    return {"name": one.name, "read": read, "write": write, **flags, **rate, **size}
+
+
+def _usage_cells(one: Role, usage: RoleUsage) -> tuple[str, ...]:
+    pairs = (usage.rate, one.max_rate), (usage.stored_bytes, one.max_bytes)
+    return one.name, *(f"{used:,.0f} ({used / limit:.0%})" if limit else "-" for used, limit in pairs)
 
 
 def _user_row(one: User) -> dict[str, object]:

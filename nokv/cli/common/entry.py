@@ -173,7 +173,7 @@ def client_failure(error: "NokvError") -> CommandError:
     code = EXIT_UNEXPECTED
     if isinstance(error, nokv.ConnectError | nokv.TimeoutError | nokv.UnavailableError):
         code = EXIT_UNREACHABLE
-    elif isinstance(error, nokv.UsageError | nokv.LimitError):
+    elif isinstance(error, nokv.UsageError | nokv.LimitError | nokv.QuotaExceededError):
         code = EXIT_USAGE
     return CommandError(f"{error}{unknown}", code)
 

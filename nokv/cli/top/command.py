@@ -1,4 +1,4 @@
-"""`nokv-node top`: workers, regions, requests, nodes and events of a cluster as they change.
+"""`nokv-node top`: workers, regions, requests, nodes, events and users of a cluster as they change.
 
 On a terminal the command shows an interactive screen. With -b, --once, --csv or --json, or on a pipe, it prints one
 table after the other. All metrics come from the manifest processes, so a busy worker is shown, too.

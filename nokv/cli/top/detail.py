@@ -3,12 +3,12 @@
 from typing import Final
 
 from nokv.cli.top.events import Event
-from nokv.cli.top.rows import Board, NodeRow, RegionRow, TxnRow, WorkerRow
+from nokv.cli.top.rows import Board, NodeRow, RegionRow, TxnRow, UserRow, WorkerRow
 
 HOT_REGIONS: Final = 3
 
 
-def describe(row: WorkerRow | RegionRow | TxnRow | NodeRow | Event, board: Board) -> str:
+def describe(row: WorkerRow | RegionRow | TxnRow | NodeRow | UserRow | Event, board: Board) -> str:
     """Describe a row of `board` in a few lines."""
     match row:
         case WorkerRow():
@@ -19,6 +19,8 @@ def describe(row: WorkerRow | RegionRow | TxnRow | NodeRow | Event, board: Board
             return _region(row)
         case NodeRow():
             return _node(row, board)
+        case UserRow():
+            return f"user {row.user}: `nokv-node access show` lists its roles, their limits and their stored bytes"
         case Event():
             return row.text
 

@@ -16,7 +16,16 @@ from nokv.cli.common.reach import reported_sizes
 from nokv.proto.control import RegionRoute, RegionStatus, StatusReply, StoreInfo
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region, printable
-from nokv.proto.stats import NodeStatus, NodeSummary, RegionTraffic, Skew, WorkerStats, WorkerStatus, WorkerSummary
+from nokv.proto.stats import (
+    NodeStatus,
+    NodeSummary,
+    RegionTraffic,
+    Skew,
+    WorkerStats,
+    WorkerStatus,
+    WorkerSummary,
+    total_user_loads,
+)
 from nokv.status.answers import Unasked, reply_of
 from nokv.status.buckets import percentile_us
 from nokv.status.health import DOWN, UNKNOWN, ClusterHealth, assess_health, has_quorum, liveness_of, routers_down
@@ -209,6 +218,18 @@ class NodeRow(Struct, frozen=True):
     note: str
 
 
+class UserRow(Struct, frozen=True):
+    """The load of one user on all nodes in the last second (see UserLoad)."""
+
+    user: str
+    reads_per_s: float
+    writes_per_s: float
+    received_bytes_per_s: float
+    sent_bytes_per_s: float
+    throttled_per_s: float
+    refused_per_s: float
+
+
 class Board(Struct, frozen=True):
     """The rows of all views for one update."""
 
@@ -218,6 +239,7 @@ class Board(Struct, frozen=True):
     regions: tuple[RegionRow, ...]
     txns: tuple[TxnRow, ...]
     nodes: tuple[NodeRow, ...]
+    users: tuple[UserRow, ...] = ()
 
 
 def compare(before: ClusterSample, after: ClusterSample, last: Board | None = None) -> Board:
@@ -229,6 +251,7 @@ def compare(before: ClusterSample, after: ClusterSample, last: Board | None = No
     """
     seconds = max(after.at_s - before.at_s, 1e-3)
     workers = worker_rows(before, after, last)
+    users = total_user_loads(load for summary in after.summaries().values() for load in summary.users)
     return Board(
         at_s=after.at_s,
         seconds=seconds,
@@ -236,6 +259,7 @@ def compare(before: ClusterSample, after: ClusterSample, last: Board | None = No
         regions=region_rows(before, after, seconds),
         txns=txn_rows(before, after, workers, seconds),
         nodes=node_rows(before, after, workers, seconds),
+        users=tuple(UserRow(load.user, *load.counts) for load in users),
     )
 
 

@@ -23,7 +23,7 @@ from nokv.cli.top.causes import causes
 from nokv.cli.top.detail import describe
 from nokv.cli.top.events import Event, events
 from nokv.cli.top.history import History
-from nokv.cli.top.rows import Board, ClusterSample, NodeRow, RegionRow, TxnRow, WorkerRow, compare, with_causes
+from nokv.cli.top.rows import Board, ClusterSample, NodeRow, RegionRow, TxnRow, UserRow, WorkerRow, compare, with_causes
 from nokv.cli.top.views import VIEWS, Column, FilterError, Row, View, arrange, as_csv, brief
 from nokv.status.health import ClusterHealth, HealthState, problem_lines
 
@@ -36,7 +36,7 @@ CLOCK_S: Final = 0.5
 """Time between two updates of the displayed age of the metrics."""
 
 HELP: Final = """\
-[b]1-5[/b]      workers, regions, requests, nodes, events
+[b]1-6[/b]      workers, regions, requests, nodes, events, users
 [b]< >[/b]      sort by the column to the left or right       [b]r[/b]  reverse
 [b]/[/b]        filter: cpu>80, state!=up, or any text        [b]f[/b]  columns: node,wrk,cpu,ops
 [b]Enter[/b]    explain the chosen row                        [b]b[/b]  raw numbers
@@ -295,6 +295,8 @@ class Top(App[None]):
                 return ("region", row.id)
             case TxnRow():
                 return ("txns", row.store_id)
+            case UserRow():
+                return ("user", row.user)
             case NodeRow():
                 return ("node", row.address)
 

@@ -19,11 +19,11 @@ from msgspec import Struct
 from nokv.cli.common.output import duration
 from nokv.cli.tables.cells import line_of
 from nokv.cli.top.events import Event
-from nokv.cli.top.rows import Board, NodeRow, RegionRow, TxnRow, WorkerRow
+from nokv.cli.top.rows import Board, NodeRow, RegionRow, TxnRow, UserRow, WorkerRow
 
 MIB: Final = 1 << 20
 Value = float | str
-Row = WorkerRow | RegionRow | TxnRow | NodeRow | Event
+Row = WorkerRow | RegionRow | TxnRow | NodeRow | UserRow | Event
 SomeRow = TypeVar("SomeRow", bound=Row)
 
 
@@ -209,7 +209,22 @@ EVENTS: Final = View(
     "",
     lambda board: (),
 )
-VIEWS: Final = {view.name: view for view in (WORKERS, REGIONS, TXNS, NODES, EVENTS)}
+USERS: Final = View(
+    "users",
+    (
+        Column("user", "USER", lambda row: row.user, None),
+        Column("ops", "OPS/S", lambda row: row.reads_per_s + row.writes_per_s, 0, big=True),
+        Column("read", "READ/S", lambda row: row.reads_per_s, 0, big=True),
+        Column("write", "WRITE/S", lambda row: row.writes_per_s, 0, big=True),
+        Column("in", "INMiB/S", lambda row: row.received_bytes_per_s / MIB, 2),
+        Column("out", "OUTMiB/S", lambda row: row.sent_bytes_per_s / MIB, 2),
+        Column("throttled", "THROTTLED/S", lambda row: row.throttled_per_s, 0, big=True),
+        Column("refused", "REFUSED/S", lambda row: row.refused_per_s, 0, big=True),
+    ),
+    "-ops",
+    lambda board: board.users,
+)
+VIEWS: Final = {view.name: view for view in (WORKERS, REGIONS, TXNS, NODES, EVENTS, USERS)}
 
 
 # ---- order and choice -----------------------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ from nokv.client.errors import ConnectError, NokvError, ProtocolError, error_of
 from nokv.client.routing.backoff import BACKOFF_S_MAX
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.transactions.contention import note_refusal
+from nokv.proto.access import is_throttling
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import (
     REMEDY,
@@ -192,6 +193,8 @@ def _after_refusal(
                 tried.reserved_answers += 1
                 delay_s = ctx.backoff(at_most_s=RESERVED_PAUSE_S) if tried.reserved_answers > 1 else 0.0
                 return RetryDecision(NextStep.RETRY, delay_s, reserved=key)
+            if is_throttling(detail):
+                return RetryDecision(NextStep.RETRY, (detail.retry_after_ms + 1) / 1000)
             if isinstance(detail, ServerIsBusy):
                 _count_busy_answer(cache, route, store_id, tried)
             return RetryDecision(NextStep.RETRY, ctx.backoff(getattr(cause, "retry_after", 0.0)))

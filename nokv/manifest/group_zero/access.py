@@ -5,7 +5,7 @@ The routers have checked each request before it arrives here (nokv.router.guard)
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from hashlib import sha256
 from itertools import islice
 from typing import Final
@@ -29,6 +29,7 @@ from nokv.proto.access import (
     ChangeUser,
     Freshness,
     LastChange,
+    RoleUsage,
     SwitchAccess,
     denial,
     is_diagnosis,
@@ -46,7 +47,7 @@ log = logging.getLogger("nokv.access")
 BEHIND_MS: Final = 2000
 """How long a replica may lack a change that another store has applied, before its node stops serving users."""
 HOLDS_MAX: Final = HOLDERS_MAX // 4
-"""Holds of the safe point by one user, so that it cannot take all of them."""
+"""Holds of the safe point by one user, which also gets no more than are free (nokv.access.shares)."""
 HOLD_AGE_MS_MAX: Final = 24 * 3_600_000
 """Age of the oldest timestamp that a user may hold. A hold stops garbage collection for the keys of all users."""
 
@@ -81,6 +82,11 @@ class AccessDriver:
     def may_be_enabled(self) -> bool:
         """Whether users and roles apply, or this replica may lack the change that has enabled them."""
         return self._callers.policy.enabled or self.freshness is not Freshness.CURRENT
+
+    @property
+    def policy(self) -> AccessPolicy:
+        """The users and roles that this replica has applied."""
+        return self._callers.policy
 
     @property
     def revision(self) -> int:
@@ -134,8 +140,10 @@ class AccessDriver:
     def _knows_rights(self, address: bytes) -> bool:
         return self.freshness is Freshness.CURRENT or self._key(address)[1]
 
-    def answer(self, address: bytes, request: AccessRequest) -> AccessReply | errors.ErrorDetail:
-        """The policy, as far as the client may see it."""
+    def answer(
+        self, address: bytes, request: AccessRequest, usage: Mapping[str, RoleUsage]
+    ) -> AccessReply | errors.ErrorDetail:
+        """The policy and the usage of its roles, as far as the client may see them."""
         if not request.any_store and not self._replica.serves_reads:
             is_new = self._replica.leads
             return errors.ServerIsBusy("the control plane has a new leader") if is_new else self._replica.not_leader()
@@ -144,7 +152,9 @@ class AccessDriver:
             users = tuple(replace(user, password_hash="") for user in policy.users if user.name == caller.user)
             roles = tuple(role for role in policy.roles if any(role.name in user.roles for user in users))
             policy = AccessPolicy(policy.enabled, users, roles, policy.revision)
-        return AccessReply(policy, caller.user)
+        return AccessReply(
+            policy, caller.user, {one.name: usage[one.name] for one in policy.roles if one.name in usage}
+        )
 
     def changes(self, address: bytes, change: AccessChange) -> dict[str, bytes | None] | errors.ErrorDetail:
         """The changes of the cluster records for a client's request, or its refusal."""
@@ -195,10 +205,10 @@ class AccessDriver:
             )
             raise PolicyError("change", reason)
 
-    def limited_user(self, address: bytes) -> str:
-        """The user of a client, or "" if the limits for users do not apply to it."""
+    def limited_user(self, address: bytes) -> Caller | None:
+        """The user of a client, or None if the limits for users do not apply to it."""
         caller = self._caller(address)
-        return "" if caller.rights.admin else caller.user
+        return None if caller.rights.admin else caller
 
     def own_hold(self, address: bytes, request: HoldSafePointRequest) -> HoldSafePointRequest | errors.ErrorDetail:
         """A request to hold the safe point, with a name that no other user can renew or release."""
@@ -207,9 +217,11 @@ class AccessDriver:
             return request
         prefix = _digest(caller.user) + "/"
         name = prefix + _digest(request.name)
-        others = sum(one.name.startswith(prefix) and one.name != name for one in self._state.safe_point.holders)
-        if request.ts and others >= HOLDS_MAX:
-            return errors.LimitExceeded("holds_of_user_max", HOLDS_MAX, others + 1)
+        holders = self._state.safe_point.holders
+        own = [one.name for one in holders if one.name.startswith(prefix)]
+        holds_max = min(HOLDS_MAX, HOLDERS_MAX - len(holders))
+        if request.ts and name not in own and len(own) >= holds_max:
+            return errors.LimitExceeded("holds_of_user_max", holds_max, len(own) + 1)
         age_ms = physical_ms(self._state.tso_ahead) - physical_ms(request.ts)
         if request.ts >= self._state.safe_point.ts and request.ts and age_ms > HOLD_AGE_MS_MAX:
             return errors.LimitExceeded("hold_age_ms_max", HOLD_AGE_MS_MAX, age_ms)

@@ -5,14 +5,16 @@ A client waits for its regions, so they are prepared at short intervals between 
 leader learns the keys again.
 """
 
+from collections.abc import Collection
 from typing import Final
 
 import msgspec
 
+from nokv.access.rights import Caller
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView
 from nokv.control.operations import OperationPlan
-from nokv.control.schedulers.bulk_loads import filled_bytes, filled_keys, prepare_loads
+from nokv.control.schedulers.bulk_loads import EMPTY_SHARE, filled_bytes, filled_keys, prepare_loads
 from nokv.proto import errors
 from nokv.proto.placement.scheduling import (
     LOAD_HOLD_MS,
@@ -26,7 +28,8 @@ from nokv.proto.region import KEY_BYTES_MAX
 ANNOUNCED_MAX: Final = 4 * LOAD_STARTS_MAX
 """Maximum number of keys of all loads together, which limits the memory and the time of a pass."""
 OF_USER_MAX: Final = 128
-"""Keys of one user who is no administrator. Further keys are ignored, and their regions are split by size later."""
+"""Announced keys of one user who is no administrator, together with the nearly empty regions under its prefixes. So a
+user gets further regions only by filling them. Further keys are ignored, and their regions are split by size later."""
 OF_USERS_MAX: Final = ANNOUNCED_MAX - LOAD_STARTS_MAX
 """Keys beyond this number are left to administrators."""
 INTERVAL_MS: Final = 100
@@ -41,6 +44,8 @@ class BulkLoads:
         self._users: dict[bytes, str] = {}
         """Who has announced a key, except for administrators."""
         self._pending: set[bytes] = set()
+        self._regions: Collection[RegionView] = ()
+        """The regions of the last view."""
         self._next_pass_ms = 0
 
     @property
@@ -55,9 +60,9 @@ class BulkLoads:
         self._pending.clear()
 
     def announce(
-        self, request: PrepareLoadRequest, settings: ScheduleSection, now_ms: int, user: str = ""
+        self, request: PrepareLoadRequest, settings: ScheduleSection, now_ms: int, user: Caller | None = None
     ) -> PrepareLoadReply | errors.ErrorDetail:
-        """Record or renew the keys of a request, and say how many of their regions are not ready. `user` is empty for
+        """Record or renew the keys of a request, and say how many of their regions are not ready. `user` is None for
         an administrator."""
         if len(request.starts) > LOAD_STARTS_MAX:
             return errors.LimitExceeded("load_starts_max", LOAD_STARTS_MAX, len(request.starts))
@@ -65,11 +70,11 @@ class BulkLoads:
             return errors.LimitExceeded("key_bytes_max", KEY_BYTES_MAX, key_bytes)
         new = set(request.starts).difference(self._until_ms)
         if user and new:
-            own = sum(other == user for other in self._users.values())
+            own = self._unfilled(user, settings)
             free = max(0, min(OF_USER_MAX - own, OF_USERS_MAX - len(self._until_ms), len(new)))
             ordered = sorted(new)
             new = {ordered[at * len(ordered) // free] for at in range(free)}
-            self._users.update(dict.fromkeys(new, user))
+            self._users.update(dict.fromkeys(new, user.user))
         if (count := len(self._until_ms) + len(new)) > ANNOUNCED_MAX:
             return errors.LimitExceeded("announced_regions_max", ANNOUNCED_MAX, count)
         self._pending |= new
@@ -78,8 +83,16 @@ class BulkLoads:
         pending = len(self._pending.intersection(request.starts))
         return PrepareLoadReply(filled_bytes(settings), filled_keys(settings), pending)
 
+    def _unfilled(self, user: Caller, settings: ScheduleSection) -> int:
+        """The number that OF_USER_MAX limits. Regions that an administrator has split off do not count."""
+        bytes_max, keys_max = settings.split_bytes * EMPTY_SHARE, settings.split_keys * EMPTY_SHARE
+        empty = (one for one in self._regions if one.size_bytes <= bytes_max and one.keys <= keys_max)
+        starts = filter(user.rights.write.has, (one.description.start for one in empty if one.automatic_start))
+        return len({*starts, *(key for key, name in self._users.items() if name == user.user)})
+
     def annotate(self, view: ClusterView, settings: ScheduleSection) -> ClusterView:
         """Mark the announced regions in a view."""
+        self._regions = view.regions.values()
         if not self._until_ms:
             return view
         regions = {id_: self._annotated(region, settings) for id_, region in view.regions.items()}

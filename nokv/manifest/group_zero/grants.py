@@ -48,6 +48,10 @@ TIMESTAMP: Final = b"L"
 IDS: Final = b"I"
 GRANT_TIMEOUT_MS: Final = 2000
 """How long a request waits here. The region leader repeats it every few ticks."""
+ANNOUNCEMENTS: Final = 32
+LISTENERS_MAX: Final = 4
+"""A worker of another node that has asked to confirm a timestamp is told this many further timestamps of clients, so
+that their reads need not wait. Only the last workers that have asked are told, which bounds the oracle's work."""
 
 _peer_tso: Final = msgspec.msgpack.Decoder(control.PeerTsoRequest)
 _tso_grant: Final = msgspec.msgpack.Decoder(control.PeerTsoGrant)
@@ -75,6 +79,8 @@ class Grants:
         self._clock_ms: Final = clock_ms
         self.placement: Final = OraclePlacement(store_id)
         self._next_id = 0
+        self._listeners: Final[dict[tuple[StoreId, RegionId], int]] = {}
+        """The number of announcements that are left for the worker of a region."""
 
     def request(self, frame: Frame, effects: Effects, now_ms: int) -> None:
         """Handle a PEER_TSO or PEER_IDS frame: answer it if this replica leads, else forward it.
@@ -100,6 +106,10 @@ class Grants:
         if isinstance(request, control.PeerTsoRequest):
             if request.term == NO_TERM:
                 self.placement.note_request(request.store_id, now_ms)
+            elif request.term == control.CONFIRMATION_TERM and request.store_id != self._store_id:
+                self._listeners[request.store_id, request.region_id] = ANNOUNCEMENTS
+                if len(self._listeners) > LISTENERS_MAX:
+                    del self._listeners[next(iter(self._listeners))]
             wanted = control.TsoRequest(max(1, request.count))
             reply = replica.read_at_once(wanted, self._clock_ms)
             if isinstance(reply, control.TsoReply):
@@ -115,6 +125,15 @@ class Grants:
             accepted = replica.propose_control(encode_body(command), Waiter(address, self._next_id, until_ms))
         if accepted:
             self._touch(replica)
+
+    def announce(self, reply: control.TsoReply, effects: Effects) -> None:
+        """Tell the listening workers the timestamps that clients get (nokv.workers.issued_timestamps)."""
+        for (store_id, region_id), left in tuple(self._listeners.items()):
+            effects.to_store(store_id, self._tso_grant(reply, region_id, control.CONFIRMATION_TERM, 0))
+            if left > 1:
+                self._listeners[store_id, region_id] = left - 1
+            else:
+                del self._listeners[store_id, region_id]
 
     def send(self, effects: Effects) -> None:
         """Turn the replies for region leaders into frames to their regions."""

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from nokv import __version__
+from nokv.access.rights import Caller
 from nokv.config import NodeConfig, ScheduleSection
 from nokv.control.added_learners import AddedLearners
 from nokv.control.change_detector import ChangeDetector
@@ -421,7 +422,10 @@ class SchedulerDriver:
     # ---- administrators ---------------------------------------------------------------------------------------------
 
     def answer(
-        self, request: OperationsRequest | SchedulersRequest | PrepareLoadRequest, now_ms: int, user: str = ""
+        self,
+        request: OperationsRequest | SchedulersRequest | PrepareLoadRequest,
+        now_ms: int,
+        user: Caller | None = None,
     ) -> OperationsReply | SchedulersReply | PrepareLoadReply | errors.ErrorDetail:
         """Answer a client: list the operations, list and switch the schedulers, or prepare a bulk load. `user`: see
         BulkLoads.announce."""

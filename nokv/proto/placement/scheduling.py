@@ -39,6 +39,8 @@ class RegionLoad(Struct, array_like=True, frozen=True):
     load_key: bytes = b""
     """About half of the requests are for keys below this one; b"": there are too few requests, or nearly all are for
     one key."""
+    role_bytes: tuple[tuple[str, int], ...] = ()
+    """(role, the part of `size_bytes` under its prefixes) for the roles with a limit of bytes."""
 
 
 class OperationKind(IntEnum):

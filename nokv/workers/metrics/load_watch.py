@@ -308,6 +308,7 @@ class LoadWatch:
             keys=size.keys,
             middle_key=size.middle_key,
             load_key=load_key,
+            role_bytes=self._sizes.roles.of(replica.region),
         )
 
 

@@ -9,9 +9,10 @@ work, short scans, a limited share of the worker's time:
 - The middle key avoids the inside of a table, a queue or a lock (nokv.region.structures).
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
+from nokv.proto.access import Role
 from nokv.proto.ids import LogIndex, RegionId
 from nokv.proto.region import Region
 from nokv.region.structures import most_even, structure_cut_by
@@ -19,6 +20,7 @@ from nokv.storage.engine import Engine
 from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX
 from nokv.storage.sizes.size_map import PART_MIN, SCAN_COST_MAX, Budget, RangeSize, SizeMap
 from nokv.workers.change_tracker import Change
+from nokv.workers.metrics.role_sizes import RoleSizes
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
 
@@ -57,6 +59,7 @@ class SizeWatch:
         self._meter: Final = host.meter
         self._clock_ms: Final = clock_ms
         self._map: Final = SizeMap(engine)
+        self.roles: Final = RoleSizes(self._map)
         self._used: Final = host.tracker.subscribe(Change.VISITED)
         self._visits: Final[dict[RegionId, _Visit]] = {}
         self._waiting: Final[dict[RegionId, Replica]] = {}
@@ -71,7 +74,7 @@ class SizeWatch:
     @property
     def counting(self) -> bool:
         """Whether work is left, so that the next step should come soon."""
-        return bool(self._waiting) or self._map.has_large
+        return bool(self._waiting or self.roles.waiting) or self._map.has_large
 
     def size_of(self, replica: Replica) -> RangeSize:
         """The current size of a replica. It is unknown only while a new border waits for a scan."""
@@ -81,6 +84,12 @@ class SizeWatch:
         if budget.spent and size.size_bytes and not size.middle_key:
             self._waiting[region.id] = self._changed[region.id] = replica  # the next report gets a better answer
         return size
+
+    def set_roles(self, roles: Iterable[Role]) -> None:
+        """Measure the prefixes of those roles that have a limit of bytes."""
+        if self.roles.set_roles(roles):
+            self._waiting.update(self._replicas)
+            self._changed.update(self._replicas)
 
     def take_changed(self) -> dict[RegionId, Replica]:
         """The replicas whose size has changed since the last call, although they may have applied no entry."""
@@ -103,6 +112,9 @@ class SizeWatch:
             replica = self._waiting.pop(next(iter(self._waiting)))
             if self._replicas.get(replica.region_id) is replica:
                 self._visit(replica, budget)
+        for region_id in self.roles.step(Budget(REPORT_COST)):
+            if region_id in self._replicas:
+                self._changed[region_id] = self._replicas[region_id]
         pause_ms = PAUSE_FACTOR * (self._clock_ms() - began_ms)
         self.due_ms = began_ms + min(max(pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
 
@@ -114,6 +126,7 @@ class SizeWatch:
         if len(self._visits) > len(self._replicas):
             for region_id in [region_id for region_id in self._visits if region_id not in self._replicas]:
                 self._forget(region_id)
+                self.roles.forget(region_id)
 
     def _visit(self, replica: Replica, budget: Budget) -> None:
         """Maintain the buckets of a replica. If the budget does not suffice, the replica waits for another turn."""
@@ -123,6 +136,7 @@ class SizeWatch:
         if budget.spent:
             self._waiting[region.id] = replica
         budget.cost -= VISIT_COST
+        self.roles.note_change(region)
         if last is None or last.size != size:
             self._changed[region.id] = replica
         self._forget(region.id)

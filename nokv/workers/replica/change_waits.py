@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from heapq import heapify, heappop, heappush
 from typing import Final
 
+from nokv.access.shares import LimitedUsers, Shares
 from nokv.mvcc.validate import bounds_fault
 from nokv.mvcc.watch.recent_changes import RecentChanges
 from nokv.proto import errors
@@ -72,14 +73,19 @@ class _WatchedRegion:
 class ChangeWaits:
     """The waiting requests of one worker. Times are monotonic milliseconds."""
 
-    def __init__(self, engine: Engine, replicas: Mapping[RegionId, Replica], incarnation: Incarnation) -> None:
+    def __init__(
+        self, engine: Engine, replicas: Mapping[RegionId, Replica], incarnation: Incarnation, users: LimitedUsers
+    ) -> None:
+        self._users: Final = users
         self._engine: Final = engine
         self._replicas: Final = replicas
         self._last_id: int = incarnation
         """Id of the newest record. The first id is random, so that a leader never mistakes another leader's record for
         its own."""
         self._regions: Final[dict[RegionId, _WatchedRegion]] = {}
-        self._waiting: Final[set[Waiting]] = set()
+        self._waiting: Final[dict[Waiting, str]] = {}
+        """The requests with their users."""
+        self._shares: Final = Shares(WAITING_MAX)
         self._deadlines: list[tuple[int, int, Waiting]] = []
         """A heap by deadline and number of arrival. It may still contain requests that were answered."""
         self._arrivals = 0
@@ -96,7 +102,8 @@ class ChangeWaits:
             refuse(address, frame, errors.MalformedFrame(str(error)), effects)
             return
         replica = self._replicas.get(RegionId(frame.region_id))
-        refusal = arrival_fault(address, frame, effects) or self._refusal(frame, request, replica)
+        user = self._users.at(address)
+        refusal = arrival_fault(address, frame, effects) or self._refusal(frame, request, replica, user)
         if refusal is not None:
             refuse(address, frame, refusal, effects)
             return
@@ -110,14 +117,17 @@ class ChangeWaits:
             _answer(region, waiting, effects, changed=True)
             return
         region.waiting.add(waiting)
-        self._waiting.add(waiting)
+        self._waiting[waiting] = user
+        self._shares.add(user, 1)
         self._arrivals += 1
         heappush(self._deadlines, (due_ms, self._arrivals, waiting))
         if len(self._deadlines) > 2 * len(self._waiting) + 64:
             self._deadlines = [entry for entry in self._deadlines if entry[2] in self._waiting]
             heapify(self._deadlines)
 
-    def _refusal(self, frame: Frame, request: AwaitChangeRequest, replica: Replica | None) -> errors.ErrorDetail | None:
+    def _refusal(
+        self, frame: Frame, request: AwaitChangeRequest, replica: Replica | None, user: str
+    ) -> errors.ErrorDetail | None:
         if replica is None:
             return errors.EpochNotMatch(RegionId(frame.region_id))
         region, start, end = replica.region, request.start, request.end
@@ -128,8 +138,8 @@ class ChangeWaits:
             return replica.not_leader()
         if not replica.accepts_requests:
             return PAUSED
-        if len(self._waiting) >= WAITING_MAX:
-            return errors.ServerIsBusy(f"{WAITING_MAX} requests already wait for changes", 1000)
+        if not self._shares.allows(user):
+            return errors.ServerIsBusy(f"{len(self._waiting)} requests already wait for changes", 1000)
         return bounds_fault(start, end)
 
     def _watched(self, replica: Replica, effects: Effects) -> _WatchedRegion:
@@ -180,7 +190,7 @@ class ChangeWaits:
 
     def _end_wait(self, region: _WatchedRegion, waiting: Waiting, effects: Effects, *, changed: bool) -> None:
         region.waiting.remove(waiting)
-        self._waiting.remove(waiting)
+        self._shares.add(self._waiting.pop(waiting), -1)
         _answer(region, waiting, effects, changed=changed)
 
     def _end(self, region: _WatchedRegion, effects: Effects) -> None:

@@ -28,6 +28,7 @@ from typing import Final
 
 import msgspec
 
+from nokv.access.shares import LimitedUsers, Shares
 from nokv.mvcc.key_state import read_lock
 from nokv.mvcc.validate import keys_of
 from nokv.proto import errors
@@ -81,9 +82,10 @@ _Place = tuple[Ts, str]
 class _Request:
     """A request that waits for its reply until `due_ms`."""
 
-    __slots__ = ("address", "due_ms", "request_id")
+    __slots__ = ("address", "due_ms", "request_id", "user")
 
-    def __init__(self, address: bytes, frame: Frame, wait_ms: int, now_ms: int) -> None:
+    def __init__(self, address: bytes, user: str, frame: Frame, wait_ms: int, now_ms: int) -> None:
+        self.user: Final = user
         self.address: Final = address
         self.request_id: Final = frame.request_id
         self.due_ms: Final = now_ms + min(wait_ms, frame.deadline_ms)
@@ -107,9 +109,11 @@ class _Reservation:
         "request",
         "strict",
         "trace",
+        "user",
     )
 
-    def __init__(self, place: _Place, keys: tuple[bytes, ...], trace: int) -> None:
+    def __init__(self, place: _Place, keys: tuple[bytes, ...], trace: int, user: str) -> None:
+        self.user: Final = user
         self.place: Final = place
         self.priority: Final = place[0]
         self.keys: Final = keys
@@ -161,7 +165,8 @@ class _RegionQueues:
         self._exempt_until_ms: Final[dict[bytes, int]] = {}
         self._queuing: Final[set[bytes]] = set()  # connections that have sent a reservation
 
-        self.reserved_keys = 0
+        self.places: Final = Shares(WAITING_MAX)
+        self.reserved_keys: Final = Shares(KEYS_MAX)
         self._applied = replica.applied
         self._has_requests = False
         self._check_ms = 0
@@ -199,7 +204,7 @@ class _RegionQueues:
         if not keys:
             self._reply(request, ReserveReply(False), effects)
             return
-        reservation = reservation or self._add(place, keys, trace)
+        reservation = reservation or self._add(place, keys, trace, request.user)
         reservation.request, reservation.expires_ms = request, request.due_ms
         reservation.hold_ms, reservation.strict, reservation.lock = body.hold_ms, body.strict, None
         reservation.ranges = body.ranges
@@ -208,8 +213,8 @@ class _RegionQueues:
         reservation.earlier = [write for write, (kind, *_) in pending if kind in _PREWRITES]
         reservation.earlier_until_ms = now_ms + LOCK_REPORT_MS
 
-    def _add(self, place: _Place, keys: tuple[bytes, ...], trace: int) -> _Reservation:
-        reservation = self._reservations[place] = _Reservation(place, keys, trace)
+    def _add(self, place: _Place, keys: tuple[bytes, ...], trace: int, user: str) -> _Reservation:
+        reservation = self._reservations[place] = _Reservation(place, keys, trace, user)
         contended: list[bytes] = []
         for key in keys:
             queue = self._queues.setdefault(key, [])
@@ -218,12 +223,14 @@ class _RegionQueues:
                 self._reservations[max(place, queue[0])].behind += 1
             insort(queue, place)
         reservation.contended = tuple(contended[:CONTENDED_KEYS_MAX])
-        self.reserved_keys += len(keys)
+        self.places.add(user, 1)
+        self.reserved_keys.add(user, len(keys))
         return reservation
 
     def await_unlock(self, request: _Request, body: AwaitUnlockRequest) -> None:
         """Add a request that waits for the end of a lock."""
         self._has_requests = True
+        self.places.add(request.user, 1)
         self._lock_waits.append((request, body))
 
     def priority_of(self, address: bytes, frame: Frame) -> Ts:
@@ -327,6 +334,7 @@ class _RegionQueues:
             lock = locks[body.key]
             unlocked = lock is None or lock.start_ts != body.lock_ts
             if unlocked or request.due_ms <= now_ms:
+                self.places.add(request.user, -1)
                 self._reply(request, AwaitUnlockReply(unlocked), effects)
             else:
                 left.append((request, body))
@@ -365,7 +373,8 @@ class _RegionQueues:
             return  # it has expired or was replaced while its write was in progress
         del self._reservations[reservation.place]
         self._readers.pop(reservation.place, None)
-        self.reserved_keys -= len(reservation.keys)
+        self.places.add(reservation.user, -1)
+        self.reserved_keys.add(reservation.user, -len(reservation.keys))
         for key in reservation.keys:
             queue = self._queues[key]
             if len(queue) == 1:
@@ -383,7 +392,8 @@ class _RegionQueues:
 class WaitQueues:
     """The queues of all regions that one worker leads. Times are monotonic milliseconds."""
 
-    def __init__(self, engine: Engine, replicas: Mapping[RegionId, Replica]) -> None:
+    def __init__(self, engine: Engine, replicas: Mapping[RegionId, Replica], users: LimitedUsers) -> None:
+        self._users: Final = users
         self._engine: Final = engine
         self._replicas: Final = replicas
         self.regions: Final[dict[RegionId, _RegionQueues]] = {}
@@ -399,7 +409,8 @@ class WaitQueues:
             return
         region_id = RegionId(frame.region_id)
         replica = self._replicas.get(region_id)
-        refusal = arrival_fault(address, frame, effects) or self._refusal(region_id, body, replica)
+        user = self._users.at(address)
+        refusal = arrival_fault(address, frame, effects) or self._refusal(region_id, body, replica, user)
         if refusal is not None:
             refuse(address, frame, refusal, effects)
             return
@@ -409,14 +420,14 @@ class WaitQueues:
             if queues is not None:
                 queues.end(effects)
             queues = self.regions[region_id] = _RegionQueues(replica, self._engine)
-        request = _Request(address, frame, body.wait_ms, now_ms)
+        request = _Request(address, user, frame, body.wait_ms, now_ms)
         if isinstance(body, ReserveRequest):
             queues.reserve(request, body, frame.trace, effects, now_ms)
         else:
             queues.await_unlock(request, body)
 
     def _refusal(
-        self, region_id: RegionId, body: ReserveRequest | AwaitUnlockRequest, replica: Replica | None
+        self, region_id: RegionId, body: ReserveRequest | AwaitUnlockRequest, replica: Replica | None, user: str
     ) -> errors.ErrorDetail | None:
         if replica is None:
             return errors.EpochNotMatch(region_id)
@@ -426,7 +437,7 @@ class WaitQueues:
         if not replica.leads:
             return replica.not_leader()
         queues = self.regions.get(region_id)
-        if keys and queues is not None and (len(queues) >= WAITING_MAX or queues.reserved_keys >= KEYS_MAX):
+        if keys and queues is not None and not (queues.places.allows(user) and queues.reserved_keys.allows(user)):
             return errors.ServerIsBusy("too many requests already wait for keys")
         return None
 

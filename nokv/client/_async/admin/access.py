@@ -7,15 +7,17 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
-from nokv.client._async.admin.data_format import call_with_format
+from nokv.client._async.admin.data_format import call_with_format, raise_format
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.call_context import CallContext
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.net import Request
-from nokv.client.errors import ProtocolError, UsageError
+from nokv.client.errors import ProtocolError, UsageError, error_of
 from nokv.client.limits import BytesLike, as_bytes
 from nokv.proto.access import (
+    LIMIT_MAX,
     AccessChange,
     AccessPolicy,
     AccessReply,
@@ -25,13 +27,17 @@ from nokv.proto.access import (
     ChangeAccessRequest,
     ChangeUser,
     GrantRights,
+    LimitRole,
     RemoveRole,
     RemoveUser,
     RevokeRights,
     Role,
+    RoleUsage,
     SwitchAccess,
     User,
+    format_of,
 )
+from nokv.proto.errors import FormatTooLow
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO
 from nokv.proto.public_keys import NOT_PUBLIC, is_secret_or_mistyped
@@ -115,8 +121,10 @@ class AsyncAccess:
         monitor: bool = False,
         admin: bool = False,
         gateway: bool = False,
+        max_rate: int = 0,
+        max_bytes: int = 0,
     ) -> None:
-        """Create a role. It is no error if the role exists with the same rights.
+        """Create a role. It is no error if the role exists with the same rights and limits.
 
         Args:
             read: prefixes of the keys that the role may read; b"": all keys.
@@ -124,8 +132,28 @@ class AsyncAccess:
             monitor: the role may see the state of the cluster, without keys that it may not read.
             admin: the role may do everything.
             gateway: the role may read all users with the hashes of their passwords, as the Redis gateway does.
+            max_rate: requests per second of all users of the role together; 0: no limit.
+            max_bytes: stored bytes under the prefixes in `write`; 0: no limit.
         """
-        await self._change("add_role", AddRole(_role(name, read, write, monitor=monitor, admin=admin, gateway=gateway)))
+        role = _role(name, read, write, monitor=monitor, admin=admin, gateway=gateway)
+        role = replace(role, max_rate=_limit("max_rate", max_rate), max_bytes=_limit("max_bytes", max_bytes))
+        await self._change("add_role", AddRole(role))
+
+    async def limit(self, role: str, *, max_rate: int | None = None, max_bytes: int | None = None) -> None:
+        """Change the limits of a role (see `add_role`). None keeps a limit, and 0 removes it."""
+        if max_rate is None and max_bytes is None:
+            raise UsageError("no limit was given: pass max_rate or max_bytes; 0 removes a limit")
+        rate = None if max_rate is None else _limit("max_rate", max_rate)
+        size = None if max_bytes is None else _limit("max_bytes", max_bytes)
+        await self._change("limit", LimitRole(_text("the role", role), rate, size))
+
+    async def usage(self) -> dict[str, RoleUsage]:
+        """The `rate` and the `stored_bytes` of the roles in `policy` that have limits. They are a few seconds old.
+
+        Raises:
+            NokvError: as for a write.
+        """
+        return (await self.read()).usage
 
     async def grant(
         self,
@@ -197,6 +225,10 @@ class AsyncAccess:
     async def _change(self, operation: str, change: AccessChange) -> None:
         body = encode_body(ChangeAccessRequest(change))
         with self._begin(operation) as ctx:
+            if (needed := format_of(change)) > RECORDS_FORMAT:  # an older leader would ignore the limits
+                outcome = await raise_format(self._sender, ctx, needed)
+                if isinstance(outcome, FormatTooLow):
+                    raise ctx.failed(error_of(outcome))
             kind = Kind.CHANGE_ACCESS
             changed = await call_with_format(self._sender, ctx, RECORDS_FORMAT, kind, body, _decode_changed)
             await self._wait_until_applied(ctx, changed.revision)
@@ -225,6 +257,14 @@ def _role(
 ) -> Role:
     flags = bool(monitor), bool(admin), bool(gateway)
     return Role(_text("the role", name), _prefixes("read", read), _prefixes("write", write), *flags)
+
+
+def _limit(argument: str, limit: int) -> int:
+    if not isinstance(limit, int) or isinstance(limit, bool):
+        raise TypeError(f"{argument} must be an int, not {type(limit).__name__}")
+    if not 0 <= limit <= LIMIT_MAX:
+        raise UsageError(f"{argument} is {limit}: pass a positive number of at most 63 bits, or 0 for no limit")
+    return limit
 
 
 def _prefixes(argument: str, prefixes: Iterable[BytesLike]) -> tuple[bytes, ...]:

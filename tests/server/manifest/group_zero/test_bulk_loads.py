@@ -6,13 +6,15 @@ from collections.abc import Sequence
 import msgspec
 import pytest
 
+from nokv.access.rights import Caller, Rights
 from nokv.config import MIB, ScheduleSection
-from nokv.control.cluster_view import StoreView
+from nokv.control.cluster_view import ClusterView, RegionView, StoreView
 from nokv.control.operations import Operation, OperationQueue
 from nokv.control.schedulers import SCHEDULERS
 from nokv.manifest.group_zero.bulk_loads import ANNOUNCED_MAX, INTERVAL_MS, OF_USER_MAX, BulkLoads
 from nokv.proto import errors
-from nokv.proto.ids import RegionId, StoreId
+from nokv.proto.access import Role
+from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import (
     LOAD_HOLD_MS,
     LOAD_STARTS_MAX,
@@ -20,8 +22,9 @@ from nokv.proto.placement.scheduling import (
     OperationState,
     PrepareLoadReply,
     PrepareLoadRequest,
+    RegionLoad,
 )
-from nokv.proto.region import KEY_BYTES_MAX
+from nokv.proto.region import FIRST_EPOCH, KEY_BYTES_MAX, Region
 from tests.server.control.model import Model, key_at
 
 SETTINGS = ScheduleSection()
@@ -148,12 +151,28 @@ def test_too_many_or_too_long_keys_are_refused() -> None:
     assert not is_refused(keys[0])
 
 
+def caller(user: str) -> Caller:
+    return Caller(user, Rights([Role(user, write=(user.encode() + b"/",))]), user)
+
+
+@pytest.mark.parametrize("filled", [0, 5])
+def test_a_user_gets_further_regions_only_for_those_that_it_has_filled(filled: int) -> None:
+    regions, loads = {}, BulkLoads()
+    for id_ in map(RegionId, range(OF_USER_MAX)):
+        region = Region(id_, b"shop/%03d" % id_, b"shop/%03d" % (id_ + 1), FIRST_EPOCH, (), automatic_start=True)
+        load = RegionLoad(id_, WorkerId(0), leads=True, size_bytes=SETTINGS.split_bytes // 2 if id_ < filled else 0)
+        regions[id_] = RegionView(region, StoreId(1), load=load)
+    loads.annotate(ClusterView({}, regions), SETTINGS)
+    more = PrepareLoadRequest(tuple(b"shop/new%d" % number for number in range(50)))
+    assert loads.announce(more, SETTINGS, 0, caller("shop")).pending == filled
+
+
 def test_users_cannot_take_all_announcements() -> None:
     loads = BulkLoads()
 
     def pending(user: str) -> int:
         starts = tuple(b"%s/%04d" % (user.encode(), number) for number in range(1024))
-        return loads.announce(PrepareLoadRequest(starts), SETTINGS, 0, user).pending
+        return loads.announce(PrepareLoadRequest(starts), SETTINGS, 0, caller(user) if user else None).pending
 
     assert [pending(user) for user in ("shop", "shop", "crm")] == [OF_USER_MAX] * 3
     assert [pending(f"user{number}") for number in range(30)][-1] == 0

@@ -1,0 +1,247 @@
+"""Applies the limits of roles to the requests of one router, and counts the load of each user.
+
+Limits hold for the whole cluster. Each second, a router reports the rates that it has allowed, and learns the rates of
+the other routers and the stored bytes (`RoleUsage`).
+
+- All users of a role share its limits. A user with several roles is subject to the limits of each.
+- Administrators have no limits.
+- A request that ends a transaction is never refused for bytes, and does not wait for the role's other requests.
+"""
+
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from nokv.access.rates import RateLimit, TokenBucket
+from nokv.access.rights import Caller, KeySet
+from nokv.proto import kv
+from nokv.proto.access import AccessPolicy, Role, RoleUsage, over_quota, throttling
+from nokv.proto.control import TsoRequest
+from nokv.proto.errors import ErrorDetail
+from nokv.proto.frame import Kind
+from nokv.proto.stats import UserLoad
+from nokv.region.structures import defines_table
+from nokv.settings.units import size_text
+
+TIMESTAMPS_PER_S: Final = 128_000
+TIMESTAMPS_BURST_MS: Final = 250
+TIMESTAMPS_COST_MIN: Final = 4
+"""Timestamps of one user: half of a router's budget (nokv.router.timestamps). With the least cost of a request, a burst
+takes less than half of the places for waiting requests."""
+CONTROL_PER_S: Final = 500
+"""Other requests of one user to the manifest process, which also runs the oracle."""
+AUXILIARY_FACTOR: Final = 8
+AUXILIARY_PER_S_MIN: Final = 1000
+"""Requests that end transactions or wait have their own rate: this multiple of the role's rate, and this minimum."""
+
+UNMEASURED_REPORTS: Final = 3
+"""Reports of a router after which the stored bytes usually include a write."""
+UNMEASURED_BYTES_MIN: Final = 1 << 20
+"""Writes wait for the next measurement if they may have exceeded a limit by a tenth and by this much."""
+UNMEASURED_WAIT_MS: Final = 200
+CLEANUP_BYTES_MAX: Final = 16 << 20
+"""Bytes beyond a limit for writes that precede deletions: claims of jobs, and changes of the definitions of tables."""
+
+COUNTED_USERS_MAX: Final = 512
+"""Users with their own counters, which must fit into the router's status file."""
+OTHER_USERS: Final = "(others)"
+
+_READS: Final = frozenset(map(int, kv.READ_KINDS - {Kind.KV_REFRESH}))
+_PREWRITES: Final = frozenset({int(Kind.KV_PREWRITE), int(Kind.KV_PREWRITE_UPDATES)})
+_WRITES: Final = frozenset(map(int, (*kv.COMMIT_KINDS, *kv.STAMPED_KINDS, *_PREWRITES, Kind.KV_DELETE_RANGE)))
+_FIRST_CONTROL_KIND: Final = int(Kind.TSO)
+_STORING_OPS: Final = frozenset({kv.MutationOp.PUT, kv.MutationOp.INSERT, kv.MutationOp.UPDATE})
+
+
+class _RoleRate:
+    """The limit for the requests of a role."""
+
+    def __init__(self, role: Role) -> None:
+        self.limit: Final = RateLimit(role.max_rate)
+        self.auxiliary: Final = TokenBucket(max(AUXILIARY_PER_S_MIN, AUXILIARY_FACTOR * role.max_rate))
+        self.text: Final = f"role {role.name} may send {role.max_rate} requests per second"
+
+
+class _RoleBytes:
+    """The limit for the bytes under the prefixes that a role may write."""
+
+    def __init__(self, role: Role) -> None:
+        self.role: Final = role
+        self.stored_bytes = 0
+        self._keys: Final = KeySet(role.write)
+        self._written_bytes = self._cleanup_bytes = 0
+        self._bases: Final[deque[int]] = deque(maxlen=UNMEASURED_REPORTS)
+        """Stored minus written bytes at the last reports. The oldest one plus the written bytes is an estimate."""
+
+    def end_period(self) -> None:
+        """Begin the time of the next report."""
+        self._bases.append(self.stored_bytes - self._written_bytes)
+        if self.stored_bytes < self.role.max_bytes:
+            self._cleanup_bytes = 0
+
+    def refusal(self, request: object, size_bytes: int) -> ErrorDetail | None:
+        """Count a write, or return its refusal."""
+        role, keys = self.role, [key for key in _stored_keys(request) if self._keys.has(key)]
+        if not keys:
+            return None
+        if self.stored_bytes < role.max_bytes:
+            estimate = self._written_bytes + (self._bases[0] if self._bases else self.stored_bytes)
+            if estimate > role.max_bytes + max(role.max_bytes // 10, UNMEASURED_BYTES_MIN):
+                return throttling(f"role {role.name} is near its limit of bytes", UNMEASURED_WAIT_MS)
+            self._written_bytes += size_bytes
+            return None
+        claim = request.claim if isinstance(request, kv.SequenceRequest) else None
+        cleanup_bytes = self._cleanup_bytes + size_bytes * (1 if claim is None else claim.limit)
+        if cleanup_bytes <= CLEANUP_BYTES_MAX and (claim is not None or all(map(defines_table, keys))):
+            self._cleanup_bytes = cleanup_bytes
+            return None
+        return over_quota(
+            f"role {role.name} may store {size_text(role.max_bytes)}, and its prefixes have {self.stored_bytes:,} "
+            "bytes: raise the limit, or delete keys and wait for garbage collection (gc.lifetime_ms)"
+        )
+
+
+class Account:
+    """The limits and counters of one user in one router. Times are monotonic milliseconds."""
+
+    __slots__ = ("_control", "_timestamps", "is_limited", "load", "rates", "sizes", "user")
+
+    def __init__(self, user: str, load: UserLoad) -> None:
+        self.user: Final = user
+        self.load: Final = load
+        self.is_limited = False
+        self.rates: Sequence[_RoleRate] = ()
+        self.sizes: Sequence[_RoleBytes] = ()
+        self._timestamps: Final = TokenBucket(TIMESTAMPS_PER_S, TIMESTAMPS_BURST_MS)
+        self._control: Final = TokenBucket(CONTROL_PER_S)
+
+    def admit(self, kind: int, request: object, size_bytes: int, trace: int, now_ms: int) -> ErrorDetail | None:
+        """Count a request that the user's rights allow, or return its refusal. `trace` identifies its call."""
+        is_read = kind in _READS
+        if not is_read and kind not in _WRITES:
+            return self._auxiliary_refusal(kind, request, now_ms) if self.is_limited else None
+        keys = 1 if type(request) is kv.GetRequest else _key_count(request)
+        if self.rates:
+            call_id = self.user, trace
+            wait_ms, text = max((rate.limit.reserve(call_id, keys, now_ms), rate.text) for rate in self.rates)
+            if wait_ms:
+                return throttling(text, wait_ms)
+            for rate in self.rates:
+                rate.limit.use(call_id, locks=kind in _PREWRITES)
+        if is_read:
+            self.load.reads += keys
+            return None
+        for size in self.sizes:
+            if refusal := size.refusal(request, size_bytes):
+                return refusal
+        self.load.writes += keys
+        return None
+
+    def _auxiliary_refusal(self, kind: int, request: object, now_ms: int) -> ErrorDetail | None:
+        if isinstance(request, TsoRequest):
+            if wait_ms := self._timestamps.take(max(request.count, TIMESTAMPS_COST_MIN), now_ms):
+                return throttling(f"a user may take {TIMESTAMPS_PER_S} timestamps per second", wait_ms)
+        elif kind >= _FIRST_CONTROL_KIND:
+            if wait_ms := self._control.take(1, now_ms):
+                return throttling(f"a user may send {CONTROL_PER_S} requests per second to the control plane", wait_ms)
+        else:
+            for rate in self.rates:
+                if wait_ms := rate.auxiliary.take(1, now_ms):
+                    return throttling(rate.text, wait_ms)
+        return None
+
+
+class Quotas:
+    """The accounts of all users of one router."""
+
+    def __init__(self) -> None:
+        self._roles: dict[str, Role] = {}
+        self._roles_of: dict[str, tuple[str, ...]] = {}
+        self._gateway_roles: set[str] = set()
+        self._rates: dict[str, _RoleRate] = {}
+        self._sizes: dict[str, _RoleBytes] = {}
+        self._accounts: dict[str, Account] = {}
+        self._loads: dict[str, UserLoad] = {}
+        self._reported_ms = 0
+
+    def set_policy(self, policy: AccessPolicy) -> None:
+        """Use other users and roles. Unchanged roles keep their state. Afterwards, look up all accounts again."""
+        roles = {role.name: role for role in policy.roles}
+        kept = {name for name, role in roles.items() if self._roles.get(name) == role}
+        self._rates = {
+            name: self._rates[name] if name in kept else _RoleRate(role)
+            for name, role in roles.items()
+            if role.max_rate
+        }
+        self._sizes = {
+            name: self._sizes[name] if name in kept else _RoleBytes(role)
+            for name, role in roles.items()
+            if role.max_bytes
+        }
+        self._roles, self._roles_of = roles, {user.name: user.roles for user in policy.users}
+        self._gateway_roles = {name for user in policy.users if user.password_hash for name in user.roles}
+        self._accounts = {name: one for name, one in self._accounts.items() if name in self._roles_of}
+        self._loads = {name: one for name, one in self._loads.items() if name in self._roles_of or name == OTHER_USERS}
+
+    def set_usage(self, usage: Mapping[str, RoleUsage], own: tuple[int, int]) -> None:
+        """Use the newest usage of the roles. `own`: the store and the index of this router."""
+        for name, used in usage.items():
+            if name in self._sizes:
+                self._sizes[name].stored_bytes = used.stored_bytes
+            if name in self._rates:
+                self._rates[name].limit.share_with([rate for store, at, rate in used.rates if (store, at) != own])
+
+    def account(self, caller: Caller) -> Account:
+        """The account of a caller. A gateway writes for all users with a password, so their limits of bytes apply."""
+        account = self._accounts.get(caller.user)
+        if account is None:
+            name = caller.user if caller.user and len(self._loads) < COUNTED_USERS_MAX else OTHER_USERS
+            account = Account(caller.user, self._loads.setdefault(name, UserLoad(name)))
+        if caller.user:
+            self._accounts[caller.user] = account
+            account.is_limited = not caller.rights.admin
+            own = self._roles_of[caller.user] if account.is_limited else ()
+            served = self._gateway_roles if account.is_limited and caller.rights.gateway else ()
+            account.rates = [self._rates[name] for name in own if name in self._rates]
+            account.sizes = [self._sizes[name] for name in sorted({*own, *served}) if name in self._sizes]
+        return account
+
+    def take_rates(self, now_ms: int) -> dict[str, float]:
+        """The requests per second of each limited role since the last call, for the router's report."""
+        passed_ms, self._reported_ms = max(1, now_ms - self._reported_ms), now_ms
+        rates = {name: rate.limit.used * 1000 / passed_ms for name, rate in self._rates.items() if rate.limit.used}
+        for rate in self._rates.values():
+            rate.limit.used = 0
+        for size in self._sizes.values():
+            size.end_period()
+        return rates
+
+    def loads(self) -> tuple[UserLoad, ...]:
+        """The counters of the users that have sent requests."""
+        return tuple(replace(load) for load in self._loads.values() if load.received_bytes)
+
+
+def _key_count(request: object) -> int:
+    if isinstance(request, kv.OnePhaseRequest | kv.PrewriteRequest):
+        return len(request.mutations)
+    if isinstance(request, kv.BatchGetRequest | kv.LookupRequest):
+        return len(request.keys) or 1
+    return len(request.appended) or 1 if isinstance(request, kv.SequenceRequest) else 1
+
+
+def _stored_keys(request: object) -> Iterable[bytes]:
+    """The keys, or their prefixes, under which a write stores values."""
+    match request:
+        case kv.OnePhaseRequest() | kv.PrewriteRequest():
+            return (one.key for one in request.mutations if one.op in _STORING_OPS)
+        case kv.AtomicRequest():
+            deletes = request.op is kv.AtomicOp.COMPARE_AND_SET and request.operand is None
+            return () if deletes else (request.key,)
+        case kv.SequenceRequest(claim=kv.Claim(marks=marks)):
+            return (mark.prefix for mark in marks if mark.op in _STORING_OPS)
+        case kv.SequenceRequest():
+            return (request.prefix,)
+        case _:
+            return ()

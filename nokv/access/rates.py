@@ -1,0 +1,105 @@
+"""Limits the rate of requests. Routers use it for the limits of roles, and for the work that users cause in the
+control plane. Times are monotonic milliseconds.
+
+A request beyond the rate of a role is refused, but gets a turn: the refusal names the time at which its repetition
+passes. So calls are served in the order of their arrival, and the router stores no request. With random delays instead,
+new calls would overtake the waiting ones until these time out.
+"""
+
+from collections.abc import Hashable, Sequence
+from math import ceil
+from typing import Final
+
+BURST_MS: Final = 1000
+"""After a pause, the requests of this much time pass at once."""
+TURN_MS_MAX: Final = 3000
+"""No later turn is given out. Calls time out after 5 s by default, and the turn of such a call would be wasted."""
+NO_TURN_MS: Final = 250
+"""Time after which a request without a turn should be repeated."""
+REMEMBERED_MS: Final = 2 * TURN_MS_MAX
+"""A call is remembered for at least this long after its last request, and for at most twice as long."""
+
+
+class TokenBucket:
+    """Allows `per_s` units in a second, which may be changed at any time. The last request may overdraw the bucket."""
+
+    __slots__ = ("_burst_ms", "_full_ms", "per_s")
+
+    def __init__(self, per_s: float, burst_ms: int = BURST_MS) -> None:
+        self.per_s = per_s
+        self._burst_ms: Final = burst_ms
+        self._full_ms = 0.0
+
+    def wait_ms(self, now_ms: int) -> int:
+        """The time until the bucket has tokens again, or 0."""
+        return max(0, ceil(self._full_ms + 1 - self._burst_ms - now_ms))
+
+    def charge(self, cost: float, now_ms: int) -> None:
+        """Remove tokens, even if there are none."""
+        self._full_ms = max(self._full_ms, now_ms) + cost * 1000 / self.per_s
+
+    def take(self, cost: float, now_ms: int) -> int:
+        """Remove tokens and return 0, or return the time until there are some."""
+        wait_ms = self.wait_ms(now_ms)
+        if not wait_ms:
+            self.charge(cost, now_ms)
+        return wait_ms
+
+
+class _Call:
+    """What a rate limit knows about a call that waits or has several keys."""
+
+    __slots__ = ("extra", "has_locks", "turn_ms")
+
+    def __init__(self) -> None:
+        self.turn_ms = 0
+        """From this time on, one request passes that is already counted. 0: there is none."""
+        self.extra = 0
+        """The keys that were counted in addition to one for each request."""
+        self.has_locks = False
+
+
+class RateLimit:
+    """The part of a role's rate that one process may use.
+
+    Each key counts as a request, because clients combine concurrent calls. But the keys of one call count for at most
+    one second, so that a large call neither times out nor makes the next call time out.
+    """
+
+    def __init__(self, per_s: int) -> None:
+        self.per_s: Final = per_s
+        self.used = 0
+        """Requests that were counted. The caller may reset the number."""
+        self._bucket: Final = TokenBucket(per_s)
+        self._calls: dict[Hashable, _Call] = {}
+        self._older_calls: dict[Hashable, _Call] = {}
+        self._forget_ms = 0
+
+    def share_with(self, others_per_s: Sequence[float]) -> None:
+        """Use the rate that the other processes leave, but at least an equal share."""
+        self._bucket.per_s = max(self.per_s - sum(others_per_s), self.per_s / (1 + len(others_per_s)))
+
+    def reserve(self, call_id: Hashable, keys: int, now_ms: int) -> int:
+        """Give a request a turn, unless it has one, and return the time until then. After 0, call `use`."""
+        if now_ms >= self._forget_ms:
+            self._calls, self._older_calls, self._forget_ms = {}, self._calls, now_ms + REMEMBERED_MS
+        call = self._calls.get(call_id) or self._older_calls.get(call_id) or _Call()
+        if not call.turn_ms:
+            wait_ms = self._bucket.wait_ms(now_ms)
+            if wait_ms > TURN_MS_MAX:
+                return NO_TURN_MS
+            extra = max(0, min(keys, int(self._bucket.per_s) - call.extra) - 1)
+            self._bucket.charge(1 + extra, now_ms)
+            self.used += 1 + extra
+            call.extra += extra
+            call.turn_ms = now_ms if call.has_locks else now_ms + wait_ms  # other calls may wait for its locks
+        self._calls[call_id] = call
+        return max(0, call.turn_ms - now_ms)
+
+    def use(self, call_id: Hashable, *, locks: bool = False) -> None:
+        """End the turn of a request that passes. `locks`: it locks keys."""
+        call = self._calls[call_id]
+        call.turn_ms = 0
+        call.has_locks |= locks
+        if not call.extra and not call.has_locks:
+            del self._calls[call_id]

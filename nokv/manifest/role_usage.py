@@ -1,0 +1,65 @@
+"""Adds up what each role with a limit uses in the whole cluster, for the routers of this node.
+
+Every manifest gets the heartbeats of all stores, so it needs no leader for this. Leaders of regions report the stored
+bytes, and routers report the rates. A region without a leader keeps its last size.
+"""
+
+from collections import Counter
+from operator import attrgetter
+from typing import Final
+
+from nokv.control.heartbeats import Heartbeats
+from nokv.control.state import ControlState
+from nokv.proto.access import AccessPolicy, RoleUsage
+from nokv.proto.control import RouterReport
+from nokv.proto.ids import RegionId
+
+RATE_AGE_MS_MAX: Final = 3000
+"""After this time without a report, the rate of a router or store is left to the others."""
+
+
+class UsageBoard:
+    """The usage of the roles, as far as this node knows it. Times are monotonic milliseconds."""
+
+    def __init__(self, state: ControlState, heartbeats: Heartbeats) -> None:
+        self._state: Final = state
+        self._heartbeats: Final = heartbeats
+        self._routers: Final[dict[int, tuple[int, dict[str, float]]]] = {}
+        self._regions: dict[RegionId, tuple[tuple[str, int], ...]] = {}
+        self.roles: dict[str, RoleUsage] = {}
+        """The result of the last update. It is never changed in place."""
+
+    def record_router(self, report: RouterReport, now_ms: int) -> None:
+        """Record the rates of a router of this node."""
+        self._routers[report.index] = now_ms, report.role_rates
+
+    def own_rates(self, now_ms: int) -> tuple[tuple[str, int, float], ...]:
+        """See StoreHeartbeat.role_rates."""
+        return tuple(
+            (role, index, rate)
+            for index, (seen_ms, rates) in self._routers.items()
+            if now_ms - seen_ms <= RATE_AGE_MS_MAX
+            for role, rate in rates.items()
+        )
+
+    def update(self, policy: AccessPolicy, now_ms: int) -> None:
+        """Compute `roles` from the last heartbeats. Of two leaders of a region, the newer heartbeat counts."""
+        limited = [role for role in policy.roles if role.has_limits]
+        if not limited:
+            self.roles, self._regions = {}, {}
+            return
+        rates: dict[str, list[tuple[int, int, float]]] = {}
+        stores = filter(None, (self._heartbeats.store(store.id) for store in self._state.stores()))
+        for seen in sorted(stores, key=attrgetter("seen_ms")):
+            heartbeat, is_recent = seen.heartbeat, now_ms - seen.seen_ms <= RATE_AGE_MS_MAX
+            self._regions.update((load.region_id, load.role_bytes) for load in heartbeat.loads if load.leads)
+            for name, index, rate in heartbeat.role_rates if is_recent else ():
+                rates.setdefault(name, []).append((heartbeat.store.id, index, rate))
+        self._regions = {id_: sizes for id_, sizes in self._regions.items() if sizes and id_ in self._state.directory}
+        stored = Counter[str]()
+        for sizes in self._regions.values():
+            stored.update(dict(sizes))
+        self.roles = {
+            role.name: RoleUsage(stored[role.name], tuple(rates.get(role.name, ())), role.max_rate, role.max_bytes)
+            for role in limited
+        }

@@ -1,0 +1,120 @@
+"""Knows up to which timestamp the oracle has come, and refuses requests that read at a later one. After a read in the
+future, all writes of the region would commit in the future, where no snapshot sees them.
+
+No clock and no timestamp of a client is part of the check. A worker usually knows a timestamp before a client names it:
+
+- from the oracle's grants to this worker, which include the timestamps of transactions that began here,
+- from its router, which sends the last timestamp of its clients along with their requests,
+- from the oracle, which announces its next timestamps to a worker of another node that has had to ask.
+
+Otherwise the request waits while the worker asks the oracle. It is refused only if its timestamp is above the answer to
+a question that was first sent after the request had arrived.
+"""
+
+from typing import Final, NamedTuple
+
+from nokv.access.shares import Shares
+from nokv.proto.control import CONFIRMATION_TERM, PeerTsoGrant, PeerTsoRequest
+from nokv.proto.errors import ErrorDetail, InvalidArgument, ServerIsBusy
+from nokv.proto.frame import Frame, Kind, encode, encode_body
+from nokv.proto.ids import GROUP_ZERO, TS_STEP, Incarnation, StoreId, Ts, end_of_step
+from nokv.proto.kv import READ_KINDS
+from nokv.proto.region import Region
+from nokv.workers.effects import Effects, ask_control_plane
+from nokv.workers.region_changes.requests import refuse
+from nokv.workers.write_timestamps import REPEAT_MS, SILENCE_MS
+
+WAITING_BYTES_MAX: Final = 64 << 20
+REQUEST_BYTES: Final = 4096
+"""Bytes of all waiting requests. Each counts for this much besides its frame, so that there are at most 16,384."""
+UNCONFIRMED: Final = ServerIsBusy("the oracle has not confirmed the timestamp of the request yet")
+
+
+class _Waiting(NamedTuple):
+    """A request. `question`: the number of the first question that can refute its timestamp."""
+
+    address: bytes
+    user: str
+    frame: Frame
+    region: Region
+    ts: Ts
+    question: int
+    until_ms: int
+
+    @property
+    def cost_bytes(self) -> int:
+        return REQUEST_BYTES + self.frame.end - self.frame.start
+
+
+class IssuedTimestamps:
+    """The knowledge of one worker, and the requests that wait for it. Times are monotonic milliseconds."""
+
+    def __init__(self, store_id: StoreId, incarnation: Incarnation) -> None:
+        self._store_id: Final = store_id
+        self.limit_ts = Ts(0)
+        """The oracle will issue only higher timestamps."""
+        self.waiting: list[_Waiting] = []
+        self.confirmed: list[tuple[bytes, bytes]] = []
+        """(address, frame) of the requests that the worker must handle again."""
+        self._shares: Final = Shares(WAITING_BYTES_MAX)
+        self._question = int(incarnation)
+        self._sent_ms = self._unanswered = 0
+
+    def wait(
+        self, address: bytes, user: str, frame: Frame, region: Region, ts: Ts, effects: Effects, now_ms: int
+    ) -> None:
+        """Keep a request whose timestamp is above `limit_ts`."""
+        if not self._shares.allows(user):
+            refuse(address, frame, UNCONFIRMED, effects)
+            return
+        until_ms = now_ms + min(frame.deadline_ms, SILENCE_MS)
+        request = _Waiting(address, user, frame, region, ts, self._question + 1, until_ms)
+        self._shares.add(user, request.cost_bytes)
+        self.waiting.append(request)
+        if len(self.waiting) == 1:
+            self._ask(effects, now_ms)
+
+    def receive(self, grant: PeerTsoGrant, effects: Effects, now_ms: int) -> None:
+        """Learn from any grant or announcement of the oracle."""
+        self.limit_ts = max(self.limit_ts, end_of_step(Ts(grant.ts + (max(1, grant.count) - 1) * TS_STEP)))
+        if not self.waiting:
+            return
+        is_answer = grant.term == CONFIRMATION_TERM and grant.version == self._question
+        waiting, self.waiting = self.waiting, []
+        for request in waiting:
+            if request.ts <= self.limit_ts:
+                self._shares.add(request.user, -request.cost_bytes)
+                self.confirmed.append((request.address, request.frame.whole))
+            elif is_answer and request.question <= self._question:
+                field = "ts" if request.frame.kind in READ_KINDS else "start_ts"
+                reason = f"timestamp {request.ts} is in the future: the store's time is {grant.ts}"
+                self._refuse(request, InvalidArgument(field, reason), effects)
+            else:
+                self.waiting.append(request)
+        if is_answer and self.waiting:
+            self._ask(effects, now_ms)
+
+    def tick(self, effects: Effects, now_ms: int) -> None:
+        """Refuse the requests that have waited too long, and repeat the question through another store."""
+        waiting, self.waiting = self.waiting, []
+        for request in waiting:
+            if request.until_ms <= now_ms:
+                self._refuse(request, UNCONFIRMED, effects)
+            else:
+                self.waiting.append(request)
+        if self.waiting and now_ms - self._sent_ms >= REPEAT_MS:
+            self._send(effects, now_ms)
+
+    def _refuse(self, request: _Waiting, detail: ErrorDetail, effects: Effects) -> None:
+        self._shares.add(request.user, -request.cost_bytes)
+        refuse(request.address, request.frame, detail, effects)
+
+    def _ask(self, effects: Effects, now_ms: int) -> None:
+        self._question, self._unanswered = self._question + 1, 0
+        self._send(effects, now_ms)
+
+    def _send(self, effects: Effects, now_ms: int) -> None:
+        region = self.waiting[-1].region
+        body = encode_body(PeerTsoRequest(self._store_id, region.id, CONFIRMATION_TERM, self._question))
+        ask_control_plane(encode(Kind.PEER_TSO, 0, GROUP_ZERO, body), region, self._store_id, self._unanswered, effects)
+        self._sent_ms, self._unanswered = now_ms, self._unanswered + 1

@@ -1,0 +1,58 @@
+"""Limits how long the locks of a user who is no administrator delay the backups and the garbage collection of others.
+
+- Heartbeats keep a lock only until LOCK_LIFE_MS_MAX after the transaction's first prewrite in this worker. Then the
+  lock expires, and the transaction is rolled back unless it commits first. A new leader begins to count again.
+- The lock of an old transaction gets a min_commit_ts above all reads so far, so that it blocks none of them. Otherwise
+  ever new locks with old start timestamps would block one snapshot without end. A client takes its commit timestamp
+  after the prewrite, so it is high enough.
+
+Neither rule affects isolation. Times are milliseconds on the oracle's clock.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from nokv.proto.errors import LimitExceeded
+from nokv.proto.frame import Frame, encode, encode_body
+from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.kv import KvRequest, PrewriteRequest, TxnHeartbeatRequest
+
+LOCK_LIFE_MS_MAX: Final = 25_000
+"""Longest time from a prewrite to the expiry of its lock while access rights are enabled. Clients ask for at most 20 s,
+and a backup waits 30 s."""
+OLD_MS: Final = 10_000
+"""Age from which a transaction is old: its default timeout. Readers can push the min_commit_ts of a lock, after which a
+serializable transaction must check its reads again. So younger transactions keep their choice."""
+
+
+class UserLocks:
+    """The times at which the recent transactions of users began to lock keys in one worker."""
+
+    def __init__(self) -> None:
+        self._since_ms: dict[tuple[Ts, bytes], int] = {}
+        self._older_since_ms: dict[tuple[Ts, bytes], int] = {}
+        self._forget_ms = 0
+
+    def refusal(self, request: KvRequest, oracle_ms: int) -> LimitExceeded | None:
+        """Record a prewrite, or refuse a heartbeat that asks for too much time."""
+        if not isinstance(request, PrewriteRequest | TxnHeartbeatRequest):
+            return None
+        if oracle_ms >= self._forget_ms:
+            self._since_ms, self._older_since_ms = {}, self._since_ms
+            self._forget_ms = oracle_ms + 2 * LOCK_LIFE_MS_MAX
+        txn, began_ms = (request.start_ts, request.primary), physical_ms(request.start_ts)
+        since_ms = self._since_ms.setdefault(txn, self._older_since_ms.get(txn, oracle_ms))
+        if isinstance(request, PrewriteRequest):
+            return None
+        life_ms = began_ms + request.advise_ttl_ms - since_ms
+        return LimitExceeded("lock_life_ms_max", LOCK_LIFE_MS_MAX, life_ms) if life_ms > LOCK_LIFE_MS_MAX else None
+
+
+def above_earlier_reads(frame: Frame, request: PrewriteRequest, limit_ts: Ts, oracle_ms: int) -> bytes:
+    """The frame for the log of a user's prewrite. `limit_ts`: see IssuedTimestamps."""
+    is_assigned = type(request) is PrewriteRequest and request.assign_min_commit_ts
+    if is_assigned or oracle_ms - physical_ms(request.start_ts) < OLD_MS:
+        return frame.whole
+    raised = replace(request, min_commit_ts=max(request.min_commit_ts, Ts(limit_ts + 1)))
+    return encode(frame.kind, frame.request_id, frame.region_id, encode_body(raised))

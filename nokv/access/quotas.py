@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from nokv.access.rates import RateLimit, TokenBucket
 from nokv.access.rights import Caller, KeySet
 from nokv.proto import kv
-from nokv.proto.access import AccessPolicy, Role, RoleUsage, over_quota, throttling
+from nokv.proto.access import BUSY_SHARE, AccessPolicy, Role, RoleUsage, over_quota, throttling
 from nokv.proto.control import TsoRequest
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import Kind
@@ -35,6 +35,8 @@ CONTROL_PER_S: Final = 500
 AUXILIARY_FACTOR: Final = 8
 AUXILIARY_PER_S_MIN: Final = 1000
 """Requests that end transactions or wait have their own rate: this multiple of the role's rate, and this minimum."""
+EARLY_REPORT_MS: Final = 20
+"""Shortest time between two additional reports."""
 
 UNMEASURED_REPORTS: Final = 3
 """Reports of a router after which the stored bytes usually include a write."""
@@ -164,7 +166,10 @@ class Quotas:
         self._sizes: dict[str, _RoleBytes] = {}
         self._accounts: dict[str, Account] = {}
         self._loads: dict[str, UserLoad] = {}
-        self._reported_ms = 0
+        self._reported_ms = self._checked_ms = 0
+        self._reported: dict[str, float] = {}
+        self._claimed: dict[str, float] = {}
+        """The whole rates of the roles that have become busy since the last report."""
 
     def set_policy(self, policy: AccessPolicy) -> None:
         """Use other users and roles. Unchanged roles keep their state. Afterwards, look up all accounts again."""
@@ -216,7 +221,23 @@ class Quotas:
             rate.limit.used = 0
         for size in self._sizes.values():
             size.end_period()
-        return rates
+        self._reported, self._claimed = rates | self._claimed, {}
+        return self._reported
+
+    def early_rates(self, now_ms: int) -> dict[str, float]:
+        """The rates for an additional report if a role has become busy (BUSY_SHARE); else none."""
+        if not self._rates or now_ms < self._checked_ms + EARLY_REPORT_MS:
+            return {}
+        self._checked_ms = now_ms
+        busy = {
+            name: float(rate.limit.per_s)
+            for name, rate in self._rates.items()
+            if self._reported.get(name, 0) < BUSY_SHARE * rate.limit.per_s <= rate.limit.used
+        }
+        if not busy:
+            return {}
+        self._claimed, self._reported = self._claimed | busy, self._reported | busy
+        return self._reported
 
     def loads(self) -> tuple[UserLoad, ...]:
         """The counters of the users that have sent requests."""

@@ -241,7 +241,7 @@ class ManifestCore:
         self._reconcile_due = False
         self._has_news = False
         """Whether a region of this node has changed its range or its worker, or has got its first leader, or the
-        founding has advanced, since the last store heartbeat."""
+        founding has advanced, or a role has become busy, since the last store heartbeat."""
         self._heartbeat_ms = self._next_heartbeat_ms = self._next_state_ms = self._next_gone_ms = 0
 
     # ---- interface of the loop -------------------------------------------------------------------------------------
@@ -318,6 +318,7 @@ class ManifestCore:
                     report = _router_report.decode(frame.body)
                     self._status.record_router(report, now_ms)
                     self._usage.record_router(report, now_ms)
+                    self._has_news |= self._usage.has_news(self.store_id, self._usage.own_rates(now_ms))
                     if not report.routed:
                         self.processes.push_routing(self.host.effects)
         except FrameError as error:
@@ -351,8 +352,7 @@ class ManifestCore:
         if now_ms >= self._next_heartbeat_ms:
             self._next_heartbeat_ms = now_ms + self._config.manifest.heartbeat_ms
             self._send_heartbeat(now_ms)
-            self._usage.update(self._access.policy, now_ms)
-            self.processes.set_usage(self._usage.roles, self.host.effects)
+            self._update_usage(now_ms)
             self._reconcile_due = True
         directory = self.machine.state.directory
         if not self._changes.unchanged("reconcile", directory, directory.description_changes):
@@ -361,6 +361,10 @@ class ManifestCore:
         self._scheduler.tick(self.host.effects, now_ms)
         if self.processes.draining and self.processes.is_drained(now_ms):
             self.stopped = self._oracle_driver.finish(now_ms)
+
+    def _update_usage(self, now_ms: int) -> None:
+        self._usage.update(self._access.policy, now_ms)
+        self.processes.set_usage(self._usage.roles, self.host.effects)
 
     def _tick_format(self, now_ms: int) -> None:
         """Follow the data format of the cluster. As the leader, also raise it."""
@@ -432,8 +436,11 @@ class ManifestCore:
         logged = self.host.apply(now_ms)
         if self._settings.follow_cluster():
             self._use_settings()
+        revision = self._access.revision
         self._access.follow()
         self.processes.set_records(self.machine.state.records, self.host.effects)
+        if revision != self._access.revision:
+            self._update_usage(now_ms)
         directory, replica = self.machine.state.directory, self._replica
         if not self._changes.unchanged("publish", directory, directory.description_changes) and replica.leads:
             # send appends at once, not only in the next tick
@@ -798,6 +805,8 @@ class ManifestCore:
     def _record_heartbeat(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> None:
         """Record a complete heartbeat. The leader of group 0 also proposes the new information in the heartbeat."""
         self.heartbeats.record(heartbeat, now_ms)
+        if self._usage.has_news(heartbeat.store.id, heartbeat.role_rates):
+            self._update_usage(now_ms)
         degraded_disks = self.heartbeats.degraded_disks()
         self.processes.set_degraded_disks(degraded_disks, self.host.effects)
         # A store that leaves would give the leadership back at once (nokv.control.voters.successor).

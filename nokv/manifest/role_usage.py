@@ -5,12 +5,13 @@ bytes, and routers report the rates. A region without a leader keeps its last si
 """
 
 from collections import Counter
+from collections.abc import Iterable
 from operator import attrgetter
 from typing import Final
 
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.state import ControlState
-from nokv.proto.access import AccessPolicy, RoleUsage
+from nokv.proto.access import BUSY_SHARE, AccessPolicy, RoleUsage
 from nokv.proto.control import RouterReport
 from nokv.proto.ids import RegionId
 
@@ -41,6 +42,15 @@ class UsageBoard:
             if now_ms - seen_ms <= RATE_AGE_MS_MAX
             for role, rate in rates.items()
         )
+
+    def has_news(self, store_id: int, rates: Iterable[tuple[str, int, float]]) -> bool:
+        """Whether a router of a store has become busy with a role since the last update."""
+        for name, index, rate in rates:
+            usage = self.roles.get(name, RoleUsage())
+            known = sum(was for store, router, was in usage.rates if (store, router) == (store_id, index))
+            if known < BUSY_SHARE * usage.max_rate <= rate:
+                return True
+        return False
 
     def update(self, policy: AccessPolicy, now_ms: int) -> None:
         """Compute `roles` from the last heartbeats. Of two leaders of a region, the newer heartbeat counts."""

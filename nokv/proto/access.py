@@ -24,6 +24,9 @@ THROTTLED: Final = "throttled: "
 """The beginning of the reason in ServerIsBusy for a user's request that must wait."""
 LIMITS_FORMAT: Final = 4
 """The data format that limits of roles need. Older nodes would ignore them, and drop them when they change a role."""
+BUSY_SHARE: Final = 0.125
+"""When a router begins to use this share of a role's rate, the other routers learn it at once. Otherwise each of them
+would allow the whole rate for some seconds."""
 LIMIT_MAX: Final = (1 << 63) - 1
 
 

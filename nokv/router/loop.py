@@ -144,6 +144,8 @@ class Loop:
                     unread.add(descriptor)
                 else:
                     unread.discard(descriptor)
+        if self._guard.is_active and (rates := self._guard.quotas.early_rates(now_ms)):
+            self._dispatcher.report(os.getpid(), rates)
         self._flush_links(now_ms)
         self._flush_replies(now_ms)
         self._busy_ns += time.monotonic_ns() - began_ns

@@ -172,3 +172,12 @@ def test_a_limit_that_could_not_apply_is_refused(change: AccessChange) -> None:
 def test_a_refusal_shows_the_name_of_a_table() -> None:
     request = kv.GetRequest(EPOCH, b'_table/orders/r\x01\n"', TS)
     assert RULES[Kind.KV_GET].check(NO_RIGHTS, request) == r'read the key "_table/orders/r\x01\x0a\x22"'
+
+
+def test_a_router_claims_its_share_as_soon_as_a_role_becomes_busy() -> None:
+    router = Router(max_rate=100)
+    reports = []
+    for step in range(3):
+        router.passed("ann", Kind.KV_GET, GET, 10)
+        reports.append(router.quotas.early_rates(NOW_MS + 100 * step))
+    assert reports == [{}, {"app": 100}, {}]

@@ -19,14 +19,14 @@ from nokv.cli.top.detail import describe
 from nokv.cli.top.events import events
 from nokv.cli.top.history import History, spark
 from nokv.cli.top.poll import take_sample as real_sample
-from nokv.cli.top.rows import ClusterSample, compare
+from nokv.cli.top.rows import Board, ClusterSample, compare
 from nokv.cli.top.views import NODES, VIEWS, WORKERS, FilterError, arrange, as_csv, brief
 from nokv.cli.top.views import REGIONS as REGION_VIEW
 from nokv.proto.control import RegionRoute
 from nokv.proto.ids import PeerId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Peer, PeerRole, RegionEpoch
-from nokv.proto.stats import Event, Histogram, HotKey, NodeSummary, RegionTraffic, Skew, WorkerSummary
+from nokv.proto.stats import Event, Histogram, HotKey, NodeSummary, RegionTraffic, Skew, UserLoad, WorkerSummary
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.lost_writes.writers import key_of
 from tests.cli.top.sample_maker import REGIONS, node, replica, sample, worker
@@ -334,9 +334,20 @@ def test_large_numbers_are_abbreviated() -> None:
     assert [brief(value) for value in (0, 940, 1400, 12_300, 3_100_000)] == ["0", "940", "1.4k", "12k", "3.1M"]
 
 
+def users_board() -> Board:
+    summary = NodeSummary(0, users=(UserLoad("shop", reads=10, throttled=1),))
+    both = sample(0.0, node(1, summary=summary), node(2, summary=summary))
+    return compare(both, both)
+
+
+def test_the_load_of_a_user_is_the_sum_of_all_nodes() -> None:
+    assert [(row.user, row.reads_per_s, row.throttled_per_s) for row in users_board().users] == [("shop", 20, 2)]
+
+
 def test_every_view_shows_every_column_of_its_rows() -> None:
     """A column that raises an error for a real row would end the program."""
     board = compare(region_sample(0.0, commit=1, applied=1), region_sample(1.0, commit=2, applied=2))
+    board = msgspec.structs.replace(board, users=users_board().users)
     for view in VIEWS.values():
         rows = events(sample(0.0, node(1)), sample(1.0, "x")) if view.name == "events" else view.rows(board)
         assert rows, view.name

@@ -5,11 +5,12 @@ import pytest
 
 from nokv.config import LimitsSection, NodeConfig
 from nokv.proto import errors, kv
-from nokv.proto.control import PeerTsoGrant, PeerTsoRequest
+from nokv.proto.control import CONFIRMATION_TERM, PeerTsoGrant, PeerTsoRequest
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, TS_STEP, RegionId, StoreId, Ts, ts_of
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.replication import command
+from nokv.proto.replication.link import TO_ROUTER
 from nokv.workers.write_timestamps import FORGET_MS, HOLD_MS, NO_TERM, REPEAT_MS, SILENCE_MS, SILENT
 from tests.server.workers.cluster import Cluster, Store, region
 
@@ -177,6 +178,8 @@ def test_a_snapshot_read_does_not_wait_for_the_write_and_stays_valid() -> None:
     scene = Scene()
     write = scene.add()
     read_ts = ts_of(scene.cluster.oracle_ms + 1000)  # above the grant that is still on its way
+    seen = encode(Kind.PEER_TSO_GRANT, 0, 0, encode_body(PeerTsoGrant(read_ts, CONFIRMATION_TERM)))
+    scene.cluster.stores[StoreId(1)].inbox.append((TO_ROUTER, seen))
 
     assert scene.cluster.value(scene.cluster.answer(scene.cluster.get(1, b"k", ts=read_ts))) is None
 

@@ -44,8 +44,6 @@ class LimitedUsers:
 
     def follow(self, records: ClusterRecords) -> None:
         """Use the users in these records."""
-        if records.revision == self.policy.revision:
-            return
         policy = self.policy = policy_of(records)
         limited = (user for user in policy.users if policy.enabled and not rights_of(policy, user).admin)
         self._by_tag = {caller_tag(key, is_node=False): user.name for user in limited for key in user.keys}

@@ -35,6 +35,7 @@ from nokv.manifest.group_zero.settings import SettingsDriver
 from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.manifest.processes import Processes
+from nokv.manifest.role_usage import UsageBoard
 from nokv.manifest.status import GroupZeroStatus, NodeStatusBoard, oracle_stats
 from nokv.manifest.stores.addresses import TRY_MS, Addresses, authenticated
 from nokv.manifest.stores.founders import Founders
@@ -223,6 +224,7 @@ class ManifestCore:
         self._access: Final = AccessDriver(
             state, replica, self.heartbeats, has_curve=bool(config.curve.dir), is_allowed_client=is_allowed_client
         )
+        self._usage: Final = UsageBoard(state, self.heartbeats)
 
         # Attributes that the loop reads
         self.stores = control.Stores(started.stores)
@@ -239,7 +241,7 @@ class ManifestCore:
         self._reconcile_due = False
         self._has_news = False
         """Whether a region of this node has changed its range or its worker, or has got its first leader, or the
-        founding has advanced, since the last store heartbeat."""
+        founding has advanced, or a role has become busy, since the last store heartbeat."""
         self._heartbeat_ms = self._next_heartbeat_ms = self._next_state_ms = self._next_gone_ms = 0
 
     # ---- interface of the loop -------------------------------------------------------------------------------------
@@ -315,6 +317,8 @@ class ManifestCore:
                 elif origin == FROM_ROUTER and frame.kind == Kind.ROUTER_STATS:
                     report = _router_report.decode(frame.body)
                     self._status.record_router(report, now_ms)
+                    self._usage.record_router(report, now_ms)
+                    self._has_news |= self._usage.has_news(self.store_id, self._usage.own_rates(now_ms))
                     if not report.routed:
                         self.processes.push_routing(self.host.effects)
         except FrameError as error:
@@ -348,6 +352,7 @@ class ManifestCore:
         if now_ms >= self._next_heartbeat_ms:
             self._next_heartbeat_ms = now_ms + self._config.manifest.heartbeat_ms
             self._send_heartbeat(now_ms)
+            self._update_usage(now_ms)
             self._reconcile_due = True
         directory = self.machine.state.directory
         if not self._changes.unchanged("reconcile", directory, directory.description_changes):
@@ -356,6 +361,10 @@ class ManifestCore:
         self._scheduler.tick(self.host.effects, now_ms)
         if self.processes.draining and self.processes.is_drained(now_ms):
             self.stopped = self._oracle_driver.finish(now_ms)
+
+    def _update_usage(self, now_ms: int) -> None:
+        self._usage.update(self._access.policy, now_ms)
+        self.processes.set_usage(self._usage.roles, self.host.effects)
 
     def _tick_format(self, now_ms: int) -> None:
         """Follow the data format of the cluster. As the leader, also raise it."""
@@ -427,8 +436,11 @@ class ManifestCore:
         logged = self.host.apply(now_ms)
         if self._settings.follow_cluster():
             self._use_settings()
+        revision = self._access.revision
         self._access.follow()
         self.processes.set_records(self.machine.state.records, self.host.effects)
+        if revision != self._access.revision:
+            self._update_usage(now_ms)
         directory, replica = self.machine.state.directory, self._replica
         if not self._changes.unchanged("publish", directory, directory.description_changes) and replica.leads:
             # send appends at once, not only in the next tick
@@ -478,9 +490,10 @@ class ManifestCore:
             case control.HoldSafePointRequest():
                 self._propose_or_refuse(address, frame, self._hold(address, request), now_ms)
             case access.AccessRequest():
-                self._answer(address, frame, self._access.answer(address, request))
+                self._answer(address, frame, self._access.answer(address, request, self._usage.roles))
             case access.ChangeAccessRequest():
-                self._change_records(address, frame, self._access.changes(address, request.change), now_ms)
+                changes = self._access.changes(address, request.change)
+                self._change_records(address, frame, changes, now_ms, access.format_of(request.change))
             case stores.JoinRequest() | stores.DecommissionRequest():
                 self._propose_or_refuse(address, frame, self._store_lifecycle.command(request, now_ms), now_ms)
             case stores.ReadmitRequest():
@@ -595,6 +608,8 @@ class ManifestCore:
             self.host.meter.lease_reads += 1
             reply = encode(Kind.OK, frame.request_id, GROUP_ZERO, encode_body(granted))
             self.host.effects.reply(address, frame.request_id, reply)
+            if isinstance(granted, control.TsoReply):
+                self._grants.announce(granted, self.host.effects)
 
     def _alloc_ids(self, address: bytes, frame: Frame, request: control.AllocIdsRequest, now_ms: int) -> None:
         if not self._replica.leads:
@@ -615,7 +630,12 @@ class ManifestCore:
             self._answer(address, frame, command)
 
     def _change_records(
-        self, address: bytes, frame: Frame, changes: "dict[str, bytes | None] | errors.ErrorDetail", now_ms: int
+        self,
+        address: bytes,
+        frame: Frame,
+        changes: "dict[str, bytes | None] | errors.ErrorDetail",
+        now_ms: int,
+        data_format: int = RECORDS_FORMAT,
     ) -> None:
         """Answer a request that changes cluster records. `changes`: the result of checking the request against the
         current records. The data format is raised first if necessary; the client repeats its request meanwhile."""
@@ -628,7 +648,7 @@ class ManifestCore:
             self._answer(address, frame, changes)
         elif state.data_format < RECORDS_FORMAT and all(value is None for value in changes.values()):
             self._answer(address, frame, RecordsChanged(state.records.revision))  # there is no record to remove
-        elif not isinstance(refusal := self._format.request(RECORDS_FORMAT, now_ms), formats.RaiseFormatReply):
+        elif not isinstance(refusal := self._format.request(data_format, now_ms), formats.RaiseFormatReply):
             self._answer(address, frame, refusal)
         else:
             self._propose_for(address, frame, ChangeRecords(state.records.revision, changes), now_ms)
@@ -713,6 +733,7 @@ class ManifestCore:
             labels=labels_of(self._config),
             access_revision=self._access.revision,
             founding=self.founders.report(self.processes.stores, now_ms),
+            role_rates=self._usage.own_rates(now_ms),
         )
         body = encode_body(self._heartbeat_delta.outgoing(heartbeat, now_ms))
         frame = encode(Kind.STORE_HEARTBEAT, 0, GROUP_ZERO, body)
@@ -784,6 +805,8 @@ class ManifestCore:
     def _record_heartbeat(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> None:
         """Record a complete heartbeat. The leader of group 0 also proposes the new information in the heartbeat."""
         self.heartbeats.record(heartbeat, now_ms)
+        if self._usage.has_news(heartbeat.store.id, heartbeat.role_rates):
+            self._update_usage(now_ms)
         degraded_disks = self.heartbeats.degraded_disks()
         self.processes.set_degraded_disks(degraded_disks, self.host.effects)
         # A store that leaves would give the leadership back at once (nokv.control.voters.successor).
@@ -879,6 +902,7 @@ class ManifestCore:
             oracle_jumps=oracle.jumps,
             missing=self._scheduler.missing,
             may_have_access_rights=self._access.may_be_enabled,
+            roles=self._usage.roles,
         )
 
     def _group_zero_status(self) -> GroupZeroStatus:

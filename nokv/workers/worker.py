@@ -15,7 +15,8 @@ from typing import Any, Final
 
 import msgspec
 
-from nokv.access.policy import is_enabled, policy_of
+from nokv.access.policy import is_enabled
+from nokv.access.shares import LimitedUsers
 from nokv.config import NodeConfig
 from nokv.mvcc.limits import Limits
 from nokv.proto.control import (
@@ -117,8 +118,9 @@ class Worker:
         host = RegionHost(config, limits, worker_id, incarnation, engine, wal, clock_ms, rng)
         self.host: Final = host
         self._changes: Final = host.changes
-        self.wait_queues: Final = WaitQueues(engine, host.replicas)
-        self.change_waits: Final = ChangeWaits(engine, host.replicas, incarnation)
+        self.users: Final = LimitedUsers()
+        self.wait_queues: Final = WaitQueues(engine, host.replicas, self.users)
+        self.change_waits: Final = ChangeWaits(engine, host.replicas, incarnation, self.users)
         self.admission: Final = Admission(
             config,
             limits,
@@ -127,12 +129,13 @@ class Worker:
             host.meter,
             self.wait_queues,
             host.write_timestamps,
+            host.issued,
+            self.users,
             host.changes.refusal_for_missing,
             clock_ms,
         )
         self._users: dict[str, bytes] = {}
         """CURVE key -> identity of its user."""
-        self._users_revision = 0
         self._arrivals: Final = Arrivals(self._client_frame, self._user_of, self._refuse)
         self._large: Final = LargeRequests(self._admit, self._user_of, self._refuse, clock_ms)
         self.gc: Final = GarbageCollector(config.gc, self.store_id, engine, host)
@@ -208,6 +211,8 @@ class Worker:
     @property
     def idle_ticks(self) -> int:
         """See Core."""
+        if self.host.issued.waiting:
+            return 1
         if not self.assigned or self._drain_until_ms or self._changes.moves.under_way or self.sizes.counting:
             return 1
         return 1 if self.wait_queues.regions or self.host.meter.queued else self.host.hibernation.idle_ticks
@@ -244,11 +249,21 @@ class Worker:
                     self._changes.moves.receive(address, frame, now_ms)
             elif origin == FROM_ROUTER:
                 for frame in split(message):
-                    self.gc.lock_cleanup.hurry(RegionId(frame.region_id))  # LOCK_MET is the only kind
+                    self._router_frame(frame, now_ms)
         except FrameError as error:
             self.host.meter.bad_input += 1
             if origin == FROM_CLIENT:
                 self.host.effects.refuse(address, encode(Kind.ERROR, 0, 0, encode_error(frame_refusal(error))))
+        if self.host.issued.confirmed:
+            confirmed, self.host.issued.confirmed = self.host.issued.confirmed, []
+            for client, request in confirmed:
+                self.receive(client, request, now_ms)
+
+    def _router_frame(self, frame: Frame, now_ms: int) -> None:
+        if frame.kind == Kind.PEER_TSO_GRANT:
+            self.host.note_grant(frame, now_ms)
+        else:
+            self.gc.lock_cleanup.hurry(RegionId(frame.region_id))  # LOCK_MET
 
     # ---- ticks, passes and checkpoints -------------------------------------------------------------------------------
 
@@ -453,10 +468,11 @@ class Worker:
             self._changes.moves.receive(address, frame, now_ms)
 
     def _follow_access(self) -> None:
-        if self.stores.records.revision != self._users_revision:
-            policy = policy_of(self.stores.records)
+        if self.stores.records.revision != self.users.policy.revision:
+            self.users.follow(self.stores.records)
+            policy = self.users.policy
             self._users = {key: b"user " + user.name.encode() for user in policy.users for key in user.keys}
-            self._users_revision = policy.revision
+            self.sizes.set_roles(policy.roles)
         self.admission.oracle_clock = self.host.oracle_clock if is_enabled(self.stores.records) else None
 
     def _register(self, now_ms: int) -> None:

@@ -115,7 +115,8 @@ async def back_up(
 
         async with asyncio.TaskGroup() as group:
             for _ in range(min(jobs, len(queue))):
-                group.create_task(work())
+                with nokv.low_priority():  # the task inherits it
+                    group.create_task(work())
     assert index.complete
     return index
 

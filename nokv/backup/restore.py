@@ -122,8 +122,9 @@ async def carry_out(
             expires = any(expire_ms for _key, _value, expire_ms in batch)
             async with turns[bisect_right(borders, batch[0][0])]:  # other batches only wait here
                 written, late = await _write_expiring(db, batch, shift_ms) if expires else (len(batch), 0)
-            if not expires:
-                await db.put_many({key: value for key, value, _expire_ms in batch})
+            if not expires:  # a longer wait would move expiry times
+                with nokv.low_priority():
+                    await db.put_many({key: value for key, value, _expire_ms in batch})
             delayed += late
             keys += written
             expired_meanwhile += len(batch) - written
@@ -140,7 +141,8 @@ async def carry_out(
             for _ in range(jobs):
                 group.create_task(work(source, borders))
     expired = live.expired + expired_meanwhile
-    deleted = await _delete_lacking(db, cluster_keys(db, live)) if plan.expected.deleted else 0
+    with nokv.low_priority():
+        deleted = await _delete_lacking(db, cluster_keys(db, live)) if plan.expected.deleted else 0
     await change_policy(db, plan.setup.after)
     return structs.replace(
         plan.expected,

@@ -120,7 +120,7 @@ def export_pairs(db: "Client", selection: Selection, form: str, target: IO[str],
     count = 0
     if form == "csv":
         target.write(line_of(HEADER, separator))
-    with db.snapshot() as snapshot:
+    with nokv.low_priority(), db.snapshot() as snapshot:
         scans = (snapshot.scan(start, end) for start, end in selection.keys.parts_of(b"", None))
         for key, value in chain.from_iterable(scans):
             if unread():
@@ -393,7 +393,8 @@ class _Import:
         waiting = False
         while True:
             try:
-                self._db.put_many(pairs, ttl=self._ttl)
+                with nokv.low_priority():
+                    self._db.put_many(pairs, ttl=self._ttl)
                 return
             except _ROW_ERRORS:
                 raise

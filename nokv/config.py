@@ -297,7 +297,7 @@ class LimitsSection(Struct, frozen=True, forbid_unknown_fields=True):
     lock_ttl_ms_max: int = 3_600_000
     """Longest duration of a transaction that writes, counted from its begin."""
     ts_ahead_ms_max: int = 60_000
-    """Requests with a timestamp that is further ahead of all known clocks are refused: a read at such a timestamp would
+    """Writes with a timestamp that is further ahead of all known clocks are refused: such a timestamp would
     move all later commits of its region into the future, or delay them until that time."""
     routes_page_max: int = 1024
     """Regions in one answer to a client that asks for the directory."""
@@ -426,7 +426,7 @@ class GcSection(Struct, frozen=True, forbid_unknown_fields=True):
     costs."""
     by_clients: bool = False
     """Obey clients that ask for the removal of old versions at any timestamp. For tests: open snapshots may lose what
-    they read."""
+    they read, and clients may read in the future."""
     compact_free_share: float = 0.5
     """Share of a worker's data file that must be free before the worker compacts the file by itself, from 0.2 to 0.99.
     0: only `nokv-node compact` compacts files."""

@@ -120,7 +120,7 @@ async def change_policy(db: "nokv.AsyncClient", changes: Sequence[AccessChange])
     """Send whole records, so that all their fields are restored. Raises BackupRefusedError and NokvError."""
     for change in changes:
         try:
-            await db.access._change("restore", change)
+            await db.access.change("restore", change)
         except nokv.UsageError as error:
             step = "enabling the access rights" if isinstance(change, SwitchAccess) else "adding a user or role"
             raise BackupRefusedError(f"{step} has failed: {error}; correct this, or omit --with-users") from error

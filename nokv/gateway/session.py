@@ -7,6 +7,7 @@ Every request is checked against the user's rights just before it is executed, a
 arrives.
 """
 
+import asyncio
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -128,6 +129,10 @@ class Session(SessionState):
         """See `Resources.run`. `execute` must check the rights and the timer, which may change during the wait."""
         began_s = time.perf_counter()
         try:
+            if self.login.users.login_required and (
+                wait_s := self.login.reserve_rate(len(demand.keys), int(began_s * 1000), self.timer.left_s())
+            ):
+                await asyncio.sleep(wait_s)
             return await self.share.resources.run(self.share.user, demand, self.timer.left_s(), execute)
         finally:
             self._time_slice.extend(time.perf_counter() - began_s)

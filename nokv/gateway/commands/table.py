@@ -538,6 +538,8 @@ def error_reply(error: nokv.NokvError, *, can_repeat: bool = False) -> ErrorRepl
     text = f"{error}{MAY_BE_APPLIED if unknown else ''}"
     if isinstance(error, nokv.PermissionDeniedError) and not unknown:  # the gateway has just lost a right
         return ErrorReply("NOPERM the gateway's own user has no permissions for this command")
+    if isinstance(error, nokv.QuotaExceededError) and not unknown:
+        return ErrorReply(f"OOM {text}")
     if not error.retryable:
         return ErrorReply(f"ERR {text}")
     cause = error if error.__cause__ is None else error.__cause__

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from nokv.access.rights import ALL_RIGHTS, NO_RIGHTS, Rights
+from nokv.client.errors import BusyError
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.databases import Database
 from nokv.gateway.metrics import GatewayMetrics
@@ -96,6 +97,22 @@ class Login:
                 self._shared.refusals.add(f"login refused: wrong password for user {name}", self._address, user=name)
             raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
         self._name, self._password_hash = name, password_hash
+
+    def reserve_rate(self, keys: int, now_ms: int, left_s: float) -> float:
+        """Count commands on this many keys towards the rates of the user's roles. Returns the seconds until their turn.
+
+        Raises:
+            BusyError: the turn would leave less than half of `left_s`.
+        """
+        account = self._account()
+        if account is None or not account.rates:
+            return 0.0
+        wait_s = max(rate.wait_ms(now_ms) for rate in account.rates) / 1000
+        if wait_s > left_s / 2:
+            raise BusyError("the user exceeds the max_rate of a role: the command was not executed")
+        for rate in account.rates:
+            rate.charge(min(max(1, keys), rate.per_s), now_ms)
+        return wait_s
 
     def log_out(self) -> None:
         """Become a connection that has not logged in."""

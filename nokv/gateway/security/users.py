@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, NamedTuple, NoReturn
 
 import nokv
+from nokv.access.rates import TokenBucket
 from nokv.access.rights import Rights, rights_of
 from nokv.proto.access import AccessPolicy, AccessReply, Role, User
 
@@ -32,6 +33,8 @@ class Account(NamedTuple):
     name: str
     password_hash: str
     rights: Rights
+    rates: tuple[TokenBucket, ...] = ()
+    """The limits of its roles. Nodes cannot apply them, because they see only the gateway's user."""
 
 
 class Users:
@@ -92,8 +95,14 @@ class Users:
         policy = reply.policy
         own = policy.user(reply.user) if policy.enabled else None  # the key of a node has no user and all rights
         limit = _ALL if own is None else _joined_role(policy, own)
+        rates = {role.name: TokenBucket(role.max_rate) for role in policy.roles if role.max_rate}
         self.accounts = {
-            user.name: Account(user.name, user.password_hash, _limited(_joined_role(policy, user), limit))
+            user.name: Account(
+                user.name,
+                user.password_hash,
+                _limited(_joined_role(policy, user), limit),
+                () if rights_of(policy, user).admin else tuple(rates[name] for name in user.roles if name in rates),
+            )
             for user in policy.users
             if user.password_hash
         }

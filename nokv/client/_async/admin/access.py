@@ -101,14 +101,14 @@ class AsyncAccess:
 
     async def enable(self) -> None:
         """Apply users and roles from now on. The client's key must belong to an administrator or to a node."""
-        await self._change("enable_access", SwitchAccess(True))
+        await self.change("enable_access", SwitchAccess(True))
 
     async def disable(self) -> None:
         """Give all rights to the keys in `clients.allow` again, and none to other keys. Users and roles stay stored.
 
         The list must have the key of an administrator, unless the client's key is that of a node.
         """
-        await self._change("disable_access", SwitchAccess(False))
+        await self.change("disable_access", SwitchAccess(False))
 
     # ---- roles ------------------------------------------------------------------------------------------------------
 
@@ -137,7 +137,7 @@ class AsyncAccess:
         """
         role = _role(name, read, write, monitor=monitor, admin=admin, gateway=gateway)
         role = replace(role, max_rate=_limit("max_rate", max_rate), max_bytes=_limit("max_bytes", max_bytes))
-        await self._change("add_role", AddRole(role))
+        await self.change("add_role", AddRole(role))
 
     async def limit(self, role: str, *, max_rate: int | None = None, max_bytes: int | None = None) -> None:
         """Change the limits of a role (see `add_role`). None keeps a limit, and 0 removes it."""
@@ -145,7 +145,7 @@ class AsyncAccess:
             raise UsageError("no limit was given: pass max_rate or max_bytes; 0 removes a limit")
         rate = None if max_rate is None else _limit("max_rate", max_rate)
         size = None if max_bytes is None else _limit("max_bytes", max_bytes)
-        await self._change("limit", LimitRole(_text("the role", role), rate, size))
+        await self.change("limit", LimitRole(_text("the role", role), rate, size))
 
     async def usage(self) -> dict[str, RoleUsage]:
         """The `rate` and the `stored_bytes` of the roles in `policy` that have limits. They are a few seconds old.
@@ -166,9 +166,7 @@ class AsyncAccess:
         gateway: bool = False,
     ) -> None:
         """Add rights to a role. See `add_role`."""
-        await self._change(
-            "grant", GrantRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
-        )
+        await self.change("grant", GrantRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway)))
 
     async def revoke(
         self,
@@ -181,20 +179,20 @@ class AsyncAccess:
         gateway: bool = False,
     ) -> None:
         """Take rights from a role. Prefixes must be given exactly as they were granted."""
-        await self._change(
+        await self.change(
             "revoke", RevokeRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
         )
 
     async def remove_role(self, name: str) -> None:
         """Delete a role that no user has."""
-        await self._change("remove_role", RemoveRole(_text("name", name)))
+        await self.change("remove_role", RemoveRole(_text("name", name)))
 
     # ---- users ------------------------------------------------------------------------------------------------------
 
     async def add_user(self, name: str, *, keys: Iterable[str] = (), roles: Iterable[str] = ()) -> None:
         """Create a user with public CURVE keys and existing roles. It is no error if the same user exists."""
         user = User(_text("name", name), _public_keys("keys", keys), _texts("roles", roles))
-        await self._change("add_user", AddUser(user))
+        await self.change("add_user", AddUser(user))
 
     async def change_user(
         self,
@@ -208,21 +206,21 @@ class AsyncAccess:
         """Change the keys and roles of a user in one step."""
         keys = _public_keys("add_keys", add_keys), _texts("remove_keys", remove_keys)
         roles = _texts("add_roles", add_roles), _texts("remove_roles", remove_roles)
-        await self._change("change_user", ChangeUser(_text("name", name), *keys, *roles))
+        await self.change("change_user", ChangeUser(_text("name", name), *keys, *roles))
 
     async def set_password_hash(self, name: str, password_hash: str) -> None:
         """Set a user's password for the Redis gateway to the result of
         `nokv.gateway.security.passwords.hash_password`. "" removes the password."""
         change = ChangeUser(_text("name", name), password_hash=_text("password_hash", password_hash))
-        await self._change("set_password_hash", change)
+        await self.change("set_password_hash", change)
 
     async def remove_user(self, name: str) -> None:
         """Delete a user. Its open connections lose their access."""
-        await self._change("remove_user", RemoveUser(_text("name", name)))
+        await self.change("remove_user", RemoveUser(_text("name", name)))
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
-    async def _change(self, operation: str, change: AccessChange) -> None:
+    async def change(self, operation: str, change: AccessChange) -> None:
         body = encode_body(ChangeAccessRequest(change))
         with self._begin(operation) as ctx:
             if (needed := format_of(change)) > RECORDS_FORMAT:  # an older leader would ignore the limits

@@ -104,14 +104,14 @@ class Access:
 
     def enable(self) -> None:
         """Apply users and roles from now on. The client's key must belong to an administrator or to a node."""
-        self._change("enable_access", SwitchAccess(True))
+        self.change("enable_access", SwitchAccess(True))
 
     def disable(self) -> None:
         """Give all rights to the keys in `clients.allow` again, and none to other keys. Users and roles stay stored.
 
         The list must have the key of an administrator, unless the client's key is that of a node.
         """
-        self._change("disable_access", SwitchAccess(False))
+        self.change("disable_access", SwitchAccess(False))
 
     # ---- roles ------------------------------------------------------------------------------------------------------
 
@@ -140,7 +140,7 @@ class Access:
         """
         role = _role(name, read, write, monitor=monitor, admin=admin, gateway=gateway)
         role = replace(role, max_rate=_limit("max_rate", max_rate), max_bytes=_limit("max_bytes", max_bytes))
-        self._change("add_role", AddRole(role))
+        self.change("add_role", AddRole(role))
 
     def limit(self, role: str, *, max_rate: int | None = None, max_bytes: int | None = None) -> None:
         """Change the limits of a role (see `add_role`). None keeps a limit, and 0 removes it."""
@@ -148,7 +148,7 @@ class Access:
             raise UsageError("no limit was given: pass max_rate or max_bytes; 0 removes a limit")
         rate = None if max_rate is None else _limit("max_rate", max_rate)
         size = None if max_bytes is None else _limit("max_bytes", max_bytes)
-        self._change("limit", LimitRole(_text("the role", role), rate, size))
+        self.change("limit", LimitRole(_text("the role", role), rate, size))
 
     def usage(self) -> dict[str, RoleUsage]:
         """The `rate` and the `stored_bytes` of the roles in `policy` that have limits. They are a few seconds old.
@@ -169,9 +169,7 @@ class Access:
         gateway: bool = False,
     ) -> None:
         """Add rights to a role. See `add_role`."""
-        self._change(
-            "grant", GrantRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
-        )
+        self.change("grant", GrantRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway)))
 
     def revoke(
         self,
@@ -184,20 +182,20 @@ class Access:
         gateway: bool = False,
     ) -> None:
         """Take rights from a role. Prefixes must be given exactly as they were granted."""
-        self._change(
+        self.change(
             "revoke", RevokeRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
         )
 
     def remove_role(self, name: str) -> None:
         """Delete a role that no user has."""
-        self._change("remove_role", RemoveRole(_text("name", name)))
+        self.change("remove_role", RemoveRole(_text("name", name)))
 
     # ---- users ------------------------------------------------------------------------------------------------------
 
     def add_user(self, name: str, *, keys: Iterable[str] = (), roles: Iterable[str] = ()) -> None:
         """Create a user with public CURVE keys and existing roles. It is no error if the same user exists."""
         user = User(_text("name", name), _public_keys("keys", keys), _texts("roles", roles))
-        self._change("add_user", AddUser(user))
+        self.change("add_user", AddUser(user))
 
     def change_user(
         self,
@@ -211,21 +209,21 @@ class Access:
         """Change the keys and roles of a user in one step."""
         keys = _public_keys("add_keys", add_keys), _texts("remove_keys", remove_keys)
         roles = _texts("add_roles", add_roles), _texts("remove_roles", remove_roles)
-        self._change("change_user", ChangeUser(_text("name", name), *keys, *roles))
+        self.change("change_user", ChangeUser(_text("name", name), *keys, *roles))
 
     def set_password_hash(self, name: str, password_hash: str) -> None:
         """Set a user's password for the Redis gateway to the result of
         `nokv.gateway.security.passwords.hash_password`. "" removes the password."""
         change = ChangeUser(_text("name", name), password_hash=_text("password_hash", password_hash))
-        self._change("set_password_hash", change)
+        self.change("set_password_hash", change)
 
     def remove_user(self, name: str) -> None:
         """Delete a user. Its open connections lose their access."""
-        self._change("remove_user", RemoveUser(_text("name", name)))
+        self.change("remove_user", RemoveUser(_text("name", name)))
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
-    def _change(self, operation: str, change: AccessChange) -> None:
+    def change(self, operation: str, change: AccessChange) -> None:
         body = encode_body(ChangeAccessRequest(change))
         with self._begin(operation) as ctx:
             if (needed := format_of(change)) > RECORDS_FORMAT:  # an older leader would ignore the limits

@@ -28,6 +28,7 @@ UPLOAD_CHUNKS_MAX: Final = 10_000
 PAGE_KEYS: Final = 1_000
 """Both are limits of Amazon S3."""
 
+_FIRST_KEYS: Final = 10
 _CONFIG: Final = Config(connect_timeout=5, read_timeout=30, retries={"mode": "standard"}, max_pool_connections=64)
 _CREDENTIALS: Final = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
 _BROKEN_TRANSFER: Final = (
@@ -85,22 +86,38 @@ class S3Location(Location):
                 raise StorageConfigError(f"{self}: the server ignores conditional writes: upgrade it")
 
     def entries(self, prefix: str = "", after: str = "") -> Listing:
-        files, directories, skipped = dict[str, int](), set[str](), len(self._prefix)
-        query: dict[str, Any] = {"Bucket": self._bucket, "Prefix": self._prefix + prefix, "Delimiter": "/"}
+        listing = Listing({}, [])
+        for name, size in self._listed(max(prefix[:-1], after), PAGE_KEYS):
+            if name[: len(prefix)] > prefix:
+                break
+            if not name.startswith(prefix):
+                continue
+            if size is not None:
+                listing.files[name] = size
+            elif (self / name)._has_objects():
+                listing.directories.append(name)
+        return listing
+
+    def _listed(self, after: str, page_keys: int) -> Iterator[tuple[str, int | None]]:
+        """The names and sizes in this directory, in order. None: a directory.
+
+        It always lists a whole directory with a delimiter. In other listings, SeaweedFS 4.18 ends too early: after the
+        first page of directories if the prefix ends inside a name, and after empty directories without a delimiter.
+        """
+        query: dict[str, Any] = {"Bucket": self._bucket, "Prefix": self._prefix, "Delimiter": "/"}
         if after:
             query["StartAfter"] = self._prefix + after
         with self._translated():
             pages = self._client.get_paginator("list_objects_v2")
-            for page in pages.paginate(**query, PaginationConfig={"PageSize": PAGE_KEYS}):
-                files |= {found["Key"][skipped:]: found["Size"] for found in page.get("Contents", ())}
-                directories |= {found["Prefix"][skipped:-1] for found in page.get("CommonPrefixes", ())}
-            files.pop("", None)  # consoles create a directory as an empty object
-            return Listing(files, [name for name in directories if name and (self / name)._has_objects()])
+            for page in pages.paginate(**query, PaginationConfig={"PageSize": page_keys}):
+                sizes = {found["Key"]: found["Size"] for found in page.get("Contents", ())}
+                for key in sorted([*sizes, *(found["Prefix"] for found in page.get("CommonPrefixes", ()))]):
+                    if name := key.removeprefix(self._prefix).rstrip("/"):  # consoles store a directory as an object
+                        yield name, None if key.endswith("/") else sizes[key]
 
     def _has_objects(self) -> bool:
         """Servers that keep objects in a file system also list directories without objects."""
-        page = self._client.list_objects_v2(Bucket=self._bucket, Prefix=self._prefix, MaxKeys=2)
-        return page["IsTruncated"] or any(not found["Key"].endswith("/") for found in page.get("Contents", ()))
+        return any(size is not None or (self / name)._has_objects() for name, size in self._listed("", _FIRST_KEYS))
 
     def remove(self) -> None:
         with suppress(FileNotFoundError), self._translated():

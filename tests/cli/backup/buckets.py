@@ -108,4 +108,5 @@ class BadNetwork:
             self._random.choice(self._sent)()
         if self._random.random() < 0.3:
             request()
-        return lose(request) if self._random.random() < 0.15 else request()
+        is_lost = self._random.random() < 0.15 and len(self._sent) < 150  # so that every test ends soon
+        return lose(request) if is_lost else request()

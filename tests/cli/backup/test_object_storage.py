@@ -241,6 +241,18 @@ async def test_the_status_names_a_dead_follower_and_each_missing_file(
         assert len(files) >= 6
 
 
+def test_a_listing_has_all_pages_and_no_emptied_directory(place: Location) -> None:
+    bases, logs = [f"base-{number}" for number in range(8)], [f"log-{number}" for number in range(5)]
+    for name in ("a", "base", *(f"{base}/part" for base in bases), *logs, "z"):
+        (place / "span" / name).write(b"x", ABSENT)
+    for name in bases[:5]:
+        (place / "span" / name).remove_tree()
+    assert place.entries() == ({}, ["span"])
+    assert (place / "span").entries("base-") == ({}, bases[5:])
+    assert list((place / "span").entries("log-", "log-0").files) == logs[1:]
+    assert list((place / "span").entries("z").files) == ["z"]
+
+
 def test_a_server_that_ignores_conditions_is_refused(client: Intercepted, place: Location) -> None:
     client.send = lambda _request: {"ETag": "any"}
     with pytest.raises(StorageConfigError, match="ignores conditional writes"):

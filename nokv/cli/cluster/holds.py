@@ -40,6 +40,7 @@ def holds(url: str, topology: str, released: str | None, yes: bool, timeout: flo
                 if any(hold.name == released for hold in found):
                     text = "is still there: its owner has renewed it, or this user lacks the right admin"
                     raise CommandError(f"the hold {released!r} {text}", EXIT_DEGRADED)
+                click.echo(f"released {released!r}", err=True)
     except nokv.UnreachableError as error:
         raise CommandError(f"cannot reach the holds: {error}", EXIT_UNREACHABLE) from error
     if as_json:

@@ -224,6 +224,7 @@ class Access:
     # ---- requests ---------------------------------------------------------------------------------------------------
 
     def change(self, operation: str, change: AccessChange) -> None:
+        """Make any change, for programs that copy users and roles. `operation` names the call in errors and hooks."""
         body = encode_body(ChangeAccessRequest(change))
         with self._begin(operation) as ctx:
             if (needed := format_of(change)) > RECORDS_FORMAT:  # an older leader would ignore the limits

@@ -158,7 +158,7 @@ def locks_of_the_dead_stay() -> Patches:
     return [patch.object(LockCleanup, "scan_expired", lambda *_given: None)]
 
 
-@mutant(faults="", workload="registers", seed=11, seconds=9)
+@mutant(faults="", workload="registers", seed=2, seconds=9)
 def old_snapshots_are_not_refused() -> Patches:
     """A read below the safe point is not refused, although garbage collection has removed some of its versions."""
     read = vars(evaluate)["evaluate_read"]

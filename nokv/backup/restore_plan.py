@@ -31,6 +31,7 @@ from nokv.client.routing.key_range import EVERYTHING, KeyRange
 from nokv.client.watching.tail import history_of
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.key_text import escaped
+from nokv.proto.region import KEY_BYTES_MAX
 from nokv.settings.units import duration_text
 
 JUMP_MS_MAX: Final = 3_000
@@ -265,6 +266,9 @@ def _check_pairs(pairs: Iterator[Pair], writable: KeySet, limits: Limits) -> tup
     for key, value, _expire_ms in pairs:
         if not writable.has(key):
             raise _denied("write", key)
+        if len(key) > KEY_BYTES_MAX:
+            text = f"the key {escaped(key):.80} would have {len(key)} bytes, and no key can exceed {KEY_BYTES_MAX}"
+            raise BackupRefusedError(f"{text}: restore under a shorter prefix")
         count += 1
         size_bytes += len(key) + len(value)
         key_bytes_max, value_bytes_max = max(key_bytes_max, len(key)), max(value_bytes_max, len(value))

@@ -599,6 +599,7 @@ def _busy_error(detail: wire.ServerIsBusy | wire.DiskFull | wire.ShuttingDown) -
             return BusyError(f"the node is busy: {detail.reason}", retry_after=detail.retry_after_ms / 1000)
         case wire.DiskFull():
             text = f"store {detail.store_id} has {detail.free_bytes} bytes free and needs {detail.needed_bytes}"
+            text = f"the disk is full: {text}"
             return BusyError(
                 f"{text}; deleted data frees space after garbage collection", code="disk_full", retry_after=1.0
             )

@@ -6,6 +6,8 @@ answer. Exit code 5: the bucket, the credentials or an extra is missing or wrong
 """
 
 import asyncio
+import errno
+import os
 import re
 import signal
 import sys
@@ -38,7 +40,7 @@ from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import NODES, json_option, prefix_option, table_option, timeout_option
 from nokv.cli.common.output import duration, emit_json, key_from_argument, range_text
-from nokv.cli.common.paths import LocalPath
+from nokv.cli.common.paths import LocalPath, SecretFile
 from nokv.cli.common.questions import ask_to_continue, warn, yes_option
 from nokv.client.routing.key_range import KeyRange
 from nokv.proto.ids import Ts
@@ -59,7 +61,7 @@ TIME = "an ISO 8601 time (local time without a zone), an age such as 15min or 7d
 key_option = click.option(
     "--encryption-key-file",
     "key_file",
-    type=LocalPath(exists=True, dir_okay=False, path_type=Path),
+    type=SecretFile(exists=True, dir_okay=False, path_type=Path),
     help="The backup is encrypted with the key in this file.",
 )
 
@@ -579,7 +581,10 @@ def explained_failures() -> Iterator[None]:
     except nokv.NokvError as error:
         raise CommandError(str(error), EXIT_DEGRADED) from error
     except OSError as error:
-        raise CommandError(str(error), EXIT_UNEXPECTED) from error
+        text = str(error)
+        if error.errno in (errno.ENOSPC, errno.EDQUOT) and error.filename is None:
+            text += f": in a local directory of the backup, or in {os.environ.get('TMPDIR', '/tmp')} ($TMPDIR)"
+        raise CommandError(text, EXIT_UNEXPECTED) from error
 
 
 def first_of(group: ExceptionGroup[Exception]) -> Exception:

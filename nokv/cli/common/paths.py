@@ -34,6 +34,8 @@ class LocalPath(click.Path):
         return super().convert(value, param, ctx)
 
     def _fault(self, text: str) -> str:
+        if text.lower().startswith(("s3//", "s3:")):
+            return "looks like a mistyped URL: write s3://BUCKET/PATH"
         if _REMOTE.match(text):
             return "looks like a path on another machine: give a local path, or mount the storage"
         if text == "~" or text.startswith("~/"):
@@ -41,6 +43,16 @@ class LocalPath(click.Path):
         if text == "-" and not self.file_okay:
             return "looks like a standard stream, but the command needs a directory"
         return ""
+
+
+class SecretFile(LocalPath):
+    """A file with a secret. The error for a missing file does not repeat the text, which may be the secret itself."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """See LocalPath."""
+        if not os.path.exists(value):
+            self.fail("the file does not exist; give its path, not its content", param, ctx)
+        return super().convert(value, param, ctx)
 
 
 def _instead_of(scheme: str) -> str:

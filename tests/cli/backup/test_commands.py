@@ -87,7 +87,13 @@ def add_table(db: MemoryClient, name: str) -> "nokv.Table[dict[str, int]]":
 )
 @pytest.mark.parametrize(
     ("path", "cause"),
-    [("s3://key:secret@b/x", "is a URL"), ("me@host:/x", "another machine"), ("~/x", "not expanded"), ("", "empty")],
+    [
+        ("s3://key:secret@b/x", "is a URL"),
+        ("me@host:/x", "another machine"),
+        ("~/x", "not expanded"),
+        ("", "empty"),
+        ("s3//b/x", "mistyped URL"),
+    ],
 )
 def test_a_path_that_is_not_local_is_refused(run: Run, line: str, path: str, cause: str) -> None:
     code, output = run(line.removesuffix("{}"), path)
@@ -133,6 +139,18 @@ def test_an_increment_needs_the_same_prefixes_and_has_the_format_that_may_lack_r
     assert run("backup more --since full --prefix user: --prefix order: --prefix item:")[0] == 0
     assert json.loads(Path("more/backup.json").read_text())["format"] == PARTIAL_FORMAT
     assert asyncio.run(restored(Path("more"))) == dict(db.scan())
+
+
+def test_a_new_prefix_that_makes_a_key_too_long_is_refused(run: Run, db: MemoryClient) -> None:
+    db.put(b"user:" + b"x" * 395, b"")
+    run("backup b")
+    code, output = run("restore b --prefix user: --to-prefix former-user:")
+    assert (code, "shorter prefix" in output) == (3, True), output
+
+
+def test_a_key_that_is_given_instead_of_its_file_is_not_printed(run: Run) -> None:
+    code, output = run("backup b --encryption-key-file 5ec2e7")
+    assert (code, "5ec2e7" in output) == (2, False)
 
 
 def test_an_export_has_every_prefix(run: Run) -> None:

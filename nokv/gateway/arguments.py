@@ -4,6 +4,7 @@ Errors have the same texts as in Redis, because some clients compare them.
 """
 
 from collections.abc import Iterator, Sequence
+from math import isnan, nan
 from typing import Final
 
 from msgspec import Struct
@@ -41,7 +42,7 @@ class ScanOptions(Struct, frozen=True):
 
     pattern: bytes = b"*"
     count: int = 10
-    type: bytes = b"string"
+    type: bytes | None = None
 
 
 def number_in(text: bytes) -> int:
@@ -54,6 +55,23 @@ def number_in(text: bytes) -> int:
     if number is None:
         raise CommandError("ERR value is not an integer or out of range")
     return number
+
+
+def timeout_in(text: bytes) -> float:
+    """Parse the timeout of a blocking command, in seconds. 0 means no timeout.
+
+    Raises:
+        CommandError: the text is no such number.
+    """
+    try:
+        seconds = float.fromhex(text.decode()) if b"x" in text else float(text)
+    except (ValueError, OverflowError):
+        seconds = nan
+    if isnan(seconds) or text != text.strip() or b"_" in text:
+        raise CommandError("ERR timeout is not a float or out of range")
+    if not 0 <= seconds * 1000 < -INTEGER_MIN:
+        raise CommandError("ERR timeout is negative" if seconds < 0 else "ERR timeout is out of range")
+    return seconds
 
 
 def ttl_ms_of(number: int, unit_ms: int, command: str, *, since_ms: int = 0) -> int:
@@ -135,15 +153,16 @@ def scan_options(arguments: Sequence[bytes]) -> ScanOptions:
     Raises:
         CommandError: an option is unknown, incomplete or invalid.
     """
-    options = {b"MATCH": b"*", b"COUNT": b"10", b"TYPE": b"string"}
+    options = {b"MATCH": b"*", b"COUNT": b"10"}
     words = iter(arguments)
     for word in words:
-        if word.upper() not in options:
+        if word.upper() not in (b"MATCH", b"COUNT", b"TYPE"):
             raise CommandError(SYNTAX_ERROR)
         options[word.upper()] = _next(words)
         if number_in(options[b"COUNT"]) < 1:
             raise CommandError(SYNTAX_ERROR)
-    return ScanOptions(options[b"MATCH"], int(options[b"COUNT"]), options[b"TYPE"].lower())
+    kind = options[b"TYPE"].lower() if b"TYPE" in options else None
+    return ScanOptions(options[b"MATCH"], int(options[b"COUNT"]), kind)
 
 
 def _next(words: Iterator[bytes]) -> bytes:

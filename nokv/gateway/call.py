@@ -1,16 +1,20 @@
-"""The arguments of a command's function: the request, the state of its connection, and the client or transaction with
+"""The arguments of a command's function: the request, the state of its connection, and the transaction with
 which the function executes it."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
 from typing import Final, NamedTuple, TypeAlias
 
 from nokv import AsyncClient
+from nokv.gateway.data.collection import Collection
+from nokv.gateway.data.keyspace import Keyspace, KeyState
 from nokv.gateway.databases import DEFAULT, Cursors, Database
-from nokv.gateway.fairness.share import PAGE_KEYS, Buffer, Share
+from nokv.gateway.fairness.share import Share
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
+from nokv.gateway.resp import NoList, Reply
 from nokv.gateway.security.login import Login
-from nokv.gateway.transaction import KeyState, RedisTransaction, read_keys
 
 Request: TypeAlias = Sequence[bytes]
 """A request: the name of the command and its arguments."""
@@ -98,33 +102,63 @@ class SessionState:
         return " ".join(f"{name}={value}" for name, value in fields.items()).encode() + b"\n"
 
 
+@dataclass(frozen=True)
+class Services:
+    """What the commands of all connections share."""
+
+    db: AsyncClient
+    cursors: Cursors
+    run: "Callable[[Call, Request], Awaitable[Reply]]"
+    """Loads the keys of a checked request, and runs it as a part of the call's transaction."""
+    execute: Callable[[SessionState, Request], Awaitable[Reply]]
+    """Executes a checked request in a transaction of its own."""
+
+
 class Call(NamedTuple):
-    """The execution of one command.
+    """The execution of one command. It may be repeated after a conflict."""
 
-    `store` is the client, or the transaction of which the command is a part. Commands that need a transaction
-    (`Command.needs_transaction`) always get one.
-    """
-
-    store: AsyncClient | RedisTransaction
+    keyspace: Keyspace | None
+    """None outside a transaction, which only commands with another scope than Scope.KEYS can be."""
     session: SessionState
     database: Database
-    cursors: Cursors
+    services: Services
     now_ms: int
     """The current time, for commands that take or return a time since 1970."""
+    may_block: bool = False
+    """False between MULTI and EXEC, and in scripts."""
 
     @property
-    def transaction(self) -> RedisTransaction:
-        """The transaction, for commands that need one."""
-        assert isinstance(self.store, RedisTransaction), "the command needs a transaction"
-        return self.store
+    def store(self) -> Keyspace:
+        """The transaction, which has loaded the keys of the request."""
+        assert self.keyspace is not None, "the command needs a transaction"
+        return self.keyspace
 
-    async def values_of(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
-        """The values of the keys that exist, from one snapshot. See `read_keys` for the errors."""
-        distinct = dict.fromkeys(keys)
-        if isinstance(self.store, RedisTransaction):
-            return await self.store.get_many(distinct)
-        if len(distinct) > PAGE_KEYS:
-            return await (await read_keys(self.store, self.session.share, distinct, ())).get_many(distinct)
-        found = await self.store.get_many(distinct)
-        self.session.share.hold(Buffer.VALUES, sum(map(len, found.values())))
-        return found
+
+class Blocked(NoList):
+    """The result of a blocking command that has found nothing. The session waits until one of the keys changes, and
+    then executes `request`. After `timeout_s` (0: never), this object is the reply."""
+
+    def __init__(self, call: Call, keys: Sequence[bytes], timeout_s: float, request: Request) -> None:
+        self.keys: Final = keys
+        self.timeout_s: Final = timeout_s
+        self.request: Final = request
+        self.read_ts: Final = call.store.tx.start_ts
+
+
+class Scope(Enum):
+    """What a command works on, which decides how it is executed."""
+
+    LOCAL = "it does not use the cluster"
+    KEYS = "it runs in a transaction, which it may share with other commands"
+    CLUSTER = "it makes its own calls, such as one for each page of all keys"
+
+
+class Command(NamedTuple):
+    """How to execute a command. COMMAND_INFO has the number of its words and the positions of its keys."""
+
+    run: Callable[[Call, Request], Awaitable[Reply]]
+    """Raises CommandError before its first change, if at all."""
+    prefetch: Callable[[Collection, Sequence[Request]], Iterable[bytes]] | None = None
+    """Returns the subkeys that these requests will probably read from a collection that they name. All of a batch are
+    read in one round trip. The collection may have any type, and the arguments may be invalid."""
+    scope: Scope = Scope.KEYS

@@ -1,5 +1,4 @@
-"""Finds out whether a write was applied if the cluster has not answered it in time, for example because a leader has
-died.
+"""Turns failures of the cluster into replies, and finds out whether a write without an answer was applied.
 
 Client libraries repeat a command only after errors that promise that it was not executed. So the gateway asks for the
 outcome before it replies. This query also settles the write: a write that was not applied by then will never be
@@ -7,36 +6,16 @@ applied.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
 from contextvars import Context
 from typing import Final
 
 import nokv
 from nokv import AsyncClient
-from nokv.gateway.call import Request
-from nokv.gateway.resp import OK, ErrorReply, Reply
+from nokv.gateway.resp import MAY_BE_APPLIED, ClusterError, ErrorReply
 
 OUTCOME_S: Final = 1.5
 """Timeout of the query for the outcome, in addition to the deadline of the request. Most clients wait 5 s for a
 reply."""
-LOST: Final = ErrorReply("ERR the command was executed, but its reply is lost: the cluster did not answer in time")
-
-
-def _one(_value: bytes) -> Reply:
-    return 1
-
-
-def _ok(_value: bytes) -> Reply:
-    return OK
-
-
-_REPLIES: Final[Mapping[bytes, Callable[[bytes], Reply]]] = {
-    **dict.fromkeys((b"INCR", b"DECR", b"INCRBY", b"DECRBY"), int),
-    b"APPEND": len,
-    b"SET": _ok,
-    **dict.fromkeys((b"SETNX", b"EXPIRE", b"PEXPIRE", b"PERSIST"), _one),
-}
-"""The replies to applied writes of one key, computed from the value that the write has left."""
 
 
 async def commit_ts_of(db: AsyncClient, error: nokv.NokvError) -> int:
@@ -60,24 +39,27 @@ async def commit_ts_of(db: AsyncClient, error: nokv.NokvError) -> int:
     return commit_ts
 
 
-async def reply_to_write(db: AsyncClient, request: Request, error: nokv.NokvError) -> Reply:
-    """The reply to a single write that raised `error`.
+def error_reply(error: nokv.NokvError, *, can_repeat: bool = False) -> ErrorReply:
+    """The reply for an error of the NoKV client, with an error code that client libraries know.
 
-    Raises:
-        NokvError: as for `commit_ts_of`.
+    Client libraries may repeat a command after TRYAGAIN and CLUSTERDOWN. So a command that may have been applied gets
+    ERR, unless repeating it has the same result (`can_repeat`).
     """
-    commit_ts = await commit_ts_of(db, error)
-    reply_of = _REPLIES.get(request[0].upper())
-    if reply_of is None:
-        return LOST
-
-    async def read() -> bytes | None:
-        async with db.snapshot(at=commit_ts) as snapshot:
-            with nokv.deadline(OUTCOME_S):
-                return await snapshot.get(request[1])
-
-    try:
-        value = await asyncio.create_task(read(), context=Context())
-    except nokv.NokvError:
-        return LOST
-    return LOST if value is None else reply_of(value)
+    unknown = error.outcome == "unknown"
+    text = f"{error}{MAY_BE_APPLIED if unknown else ''}"
+    if isinstance(error, nokv.PermissionDeniedError) and not unknown:  # the gateway has just lost a right
+        return ErrorReply("NOPERM the gateway's own user has no permissions for this command")
+    if isinstance(error, nokv.QuotaExceededError) and not unknown:
+        return ErrorReply(f"OOM {text}")
+    if not error.retryable:
+        return ErrorReply(f"ERR {text}")
+    cause = error if error.__cause__ is None else error.__cause__
+    if getattr(cause, "code", "") == "disk_full":
+        code = "OOM"
+    elif unknown and not can_repeat:
+        code = "ERR"
+    elif isinstance(cause, nokv.ConnectError | nokv.UnavailableError):
+        code = "CLUSTERDOWN"
+    else:
+        code = "TRYAGAIN"
+    return ClusterError(f"{code} {text}")

@@ -209,10 +209,18 @@ class Text(bytes):
 
 
 class NoList:
-    """The reply of EXEC if a watched key has changed."""
+    """A missing array, such as the reply of EXEC if a watched key has changed."""
 
 
-Reply = Status | ErrorReply | NoList | int | bytes | None | Sequence["Reply"] | Mapping[bytes, "Reply"]
+class Members(list["Reply"]):
+    """A reply that is a set in protocol version 3."""
+
+
+class Push(list["Reply"]):
+    """A message that the client has not requested, or the confirmation of a subscription."""
+
+
+Reply = Status | ErrorReply | NoList | int | float | bytes | None | Sequence["Reply"] | Mapping[bytes, "Reply"]
 
 OK: Final = Status("OK")
 NO_LIST: Final = NoList()
@@ -244,6 +252,12 @@ def encode_parts(replies: Iterable[Reply], protocol: int) -> Iterator[bytes]:
                 yield b"-%b\r\n" % " ".join(reply.split()).encode()
             case int():
                 yield b":%d\r\n" % reply
+            case float():
+                text = b"%.17g" % reply
+                yield b"$%d\r\n%b\r\n" % (len(text), text) if protocol == 2 else b",%b\r\n" % text
+            case Members() | Push() if protocol == 3:
+                yield b"%b%d\r\n" % (b">" if isinstance(reply, Push) else b"~", len(reply))
+                yield from encode_parts(reply, protocol)
             case Mapping():
                 yield b"*%d\r\n" % (2 * len(reply)) if protocol == 2 else b"%%%d\r\n" % len(reply)
                 yield from encode_parts(chain.from_iterable(reply.items()), protocol)
@@ -256,4 +270,6 @@ def size_of(reply: Reply) -> int:
     """About the memory that a reply takes, in bytes."""
     if isinstance(reply, bytes):
         return len(reply) + OBJECT_BYTES
+    if isinstance(reply, dict):
+        return sum(map(size_of, chain(reply, reply.values())))
     return sum(map(size_of, reply)) if isinstance(reply, list) else OBJECT_BYTES

@@ -19,7 +19,7 @@ from typing import Final, cast
 
 from nokv import LimitError
 from nokv.gateway.call import Request
-from nokv.gateway.commands.table import Commands
+from nokv.gateway.execution import Commands
 from nokv.gateway.fairness.pools import EVERYBODY
 from nokv.gateway.fairness.share import Buffer, Resources, Share
 from nokv.gateway.listener import Listener

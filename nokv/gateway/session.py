@@ -10,36 +10,30 @@ arrives.
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from math import inf
-from typing import Final, TypeVar
+from itertools import repeat
+from typing import Final
 
 import nokv
 from nokv.client.transactions.contention import tenant
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
-from nokv.gateway.call import Request, SessionState
+from nokv.gateway.call import Request, Scope, SessionState
 from nokv.gateway.commands.connection import checked_name
-from nokv.gateway.commands.table import (
-    COMMANDS,
-    Batching,
-    Commands,
-    batching_of,
-    check_words,
-    demand_of,
-    error_reply,
-    with_prefix,
-)
+from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.databases import DEFAULT, Database, database_of
-from nokv.gateway.fairness.share import TOO_MANY_CONNECTIONS, Demand, Resources, Share
+from nokv.gateway.execution import Commands
+from nokv.gateway.fairness.share import ALL_KEYS, TOO_MANY_CONNECTIONS, Resources, Share
 from nokv.gateway.metrics import GatewayMetrics
+from nokv.gateway.outcomes import error_reply
 from nokv.gateway.request_timer import RequestTimer
+from nokv.gateway.requests import check_words, with_prefix
 from nokv.gateway.resp import OBJECT_BYTES, OK, REQUEST_BYTES_MAX, ClusterError, ErrorReply, Reply, Status
 from nokv.gateway.security.commands import PermissionRefusedError, check_keys
 from nokv.gateway.security.login import DEFAULT_USER, OUTDATED, Login, Logins
 from nokv.gateway.security.users import Users
-from nokv.gateway.transaction import KeyState
 
 QUEUE_BYTES_MAX: Final = REQUEST_BYTES_MAX
 QUEUED: Final = Status("QUEUED")
@@ -54,7 +48,12 @@ HELLO_WITHOUT_LOGIN: Final = (
     "option can be used to authenticate the client and select the RESP protocol version at the same time"
 )
 
-T = TypeVar("T")
+_JOINED: Final = {
+    name: COMMAND_INFO[name]
+    for name, command in COMMANDS.items()
+    if command.scope is Scope.KEYS and "blocking" not in COMMAND_INFO[name].flags and not name.startswith(b"EVAL")
+}
+"""Commands whose consecutive requests in a pipeline are executed together."""
 
 
 class Session(SessionState):
@@ -103,10 +102,10 @@ class Session(SessionState):
             elif self._queue is not None:
                 yield [self._enqueue(requests[at])]
             else:
-                batching = batching_of(requests[at]) if at >= alone_until else Batching.NONE
-                while batching is not Batching.NONE and end < len(requests) and batching_of(requests[end]) is batching:
-                    end += 1
-                replies = await self._execute_group(name, requests[at:end], batching)
+                if at >= alone_until and end < len(requests) and _can_join(requests[at]):
+                    while end < len(requests) and _can_join(requests[end]):
+                        end += 1
+                replies = await self._execute_group(name, requests[at:end])
                 if replies is None:
                     alone_until = end
                     continue
@@ -114,53 +113,69 @@ class Session(SessionState):
                 yield replies
             at = end
 
-    async def _execute_group(self, name: bytes, group: Sequence[Request], batching: Batching) -> Sequence[Reply] | None:
+    async def _execute_group(self, name: bytes, requests: Sequence[Request]) -> Sequence[Reply] | None:
         """Execute requests within the time that is left; see `Commands.execute`. `name` is the first command."""
-        requests = [with_prefix(request, self.database) for request in group]
-        execute = partial(self._check_and_execute, name, requests, batching)
-        if batching is Batching.LOCAL or name not in COMMANDS or self.login.is_missing:
-            return await self.share.resources.turns.run_small(execute)
+        if self.database.prefix or any(len(request) > 4 for request in requests):  # COPY may name a database
+            requests = [with_prefix(request, self.database) for request in requests]
+        is_valid = name in COMMANDS and COMMAND_INFO[name].accepts(requests[0])
+        scope, began_s = COMMANDS[name].scope if is_valid else Scope.LOCAL, time.perf_counter()
+        check = partial(self._check_start, requests, repeat(self.database))
         try:
-            return await self._in_turn(demand_of(requests), execute)
-        except nokv.BusyError as error:
-            return self.commands.counted(requests, [error_reply(error)] * len(requests))
-
-    async def _in_turn(self, demand: Demand, execute: Callable[[], Awaitable[T]]) -> T:
-        """See `Resources.run`. `execute` must check the rights and the timer, which may change during the wait."""
-        began_s = time.perf_counter()
-        try:
-            if self.login.users.login_required and (
-                wait_s := self.login.reserve_rate(len(demand.keys), int(began_s * 1000), self.timer.left_s())
-            ):
-                await asyncio.sleep(wait_s)
-            return await self.share.resources.run(self.share.user, demand, self.timer.left_s(), execute)
-        finally:
-            self._time_slice.extend(time.perf_counter() - began_s)
-
-    async def _check_and_execute(
-        self, name: bytes, requests: Sequence[Request], batching: Batching
-    ) -> Sequence[Reply] | None:
-        self.timer.check()
-        if self.login.users.login_required:
-            try:
+            if self.login.users.login_required:
                 for request in requests:
                     self._check(request, self.database)
-            except CommandError as error:
-                if len(requests) > 1:
-                    return None
-                self.commands.count(name)
-                return [self._refused(name, error)]
-            if self.login.users.is_outdated and batching is not Batching.LOCAL:
-                return [OUTDATED] * len(requests)
-        left_s = self.timer.left_s()
-        if not left_s and batching is not Batching.LOCAL:
-            return [TOO_LATE] * len(requests)
-        has_pages = name in COMMANDS and COMMANDS[name].has_pages
-        with nokv.deadline(inf if has_pages else left_s):
-            replies = await self.commands.execute(self, requests)
+            if scope is Scope.LOCAL:
+                return [await self.commands.execute_directly(self, requests[0])]
+            if (refusal := await self._wait_for_rate(requests)) is not None:
+                return [refusal] * len(requests)
+            if scope is Scope.KEYS:
+                replies = await self.commands.execute(self, requests, check)
+            else:
+                replies = [await self._execute_on_cluster(requests[0], check)]
+        except CommandError as error:
+            if len(requests) > 1:
+                return None
+            self.commands.count(name)
+            return [self._refused(name, error)]
+        self._time_slice.extend(time.perf_counter() - began_s)
         if replies is None or not self.login.users.login_required:
             return replies
         return list(map(self.login.shown, replies))
+
+    async def _execute_on_cluster(self, request: Request, check: Callable[[], None]) -> Reply:
+        async def execute() -> Reply:
+            check()
+            return await self.commands.execute_directly(self, request)
+
+        try:
+            return await self.share.resources.run(self.share.user, ALL_KEYS, self.timer.left_s(), execute)
+        except nokv.BusyError as error:
+            return self.commands.counted([request], [error_reply(error)])[0]
+
+    async def _wait_for_rate(self, requests: Sequence[Request]) -> ErrorReply | None:
+        """Wait until the rates of the user's roles allow requests. Returns their reply if they cannot start."""
+        if self.login.users.login_required:
+            if self.login.users.is_outdated:
+                return OUTDATED
+            keys = sum(len(COMMAND_INFO[request[0].upper()].keys_of(request)) for request in requests)
+            try:
+                if wait_s := self.login.reserve_rate(keys, int(time.monotonic() * 1000), self.timer.left_s()):
+                    await asyncio.sleep(wait_s)
+            except nokv.BusyError as error:
+                return error_reply(error)
+        return None if self.timer.left_s() else TOO_LATE
+
+    def _check_start(
+        self, requests: Sequence[Request], databases: Iterable[Database], watched: Iterable[bytes] = ()
+    ) -> None:
+        """Check what may have changed while requests have waited: the connection and the rights. See Job."""
+        self.timer.check()
+        if self.login.users.login_required:
+            check_keys(self.login.rights.read, watched)
+            for request, database in zip(requests, databases, strict=False):
+                self.login.check(request, database)
+            if self.login.users.is_outdated:
+                raise CommandError(OUTDATED)
 
     async def _execute(self, name: bytes, request: Request) -> Reply:
         """Execute a command that concerns the state of the connection."""
@@ -234,28 +249,13 @@ class Session(SessionState):
         self._queue, self._watched = None, {}
         if self._is_aborted:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
-        demand = demand_of([request for request, _database in queue], watched)
-        try:
-            return await self._in_turn(demand, partial(self._check_and_commit, queue, watched))
-        except nokv.BusyError as error:
-            self.metrics.errors += 1
-            return error_reply(error)
-
-    async def _check_and_commit(
-        self, queue: Sequence[tuple[Request, Database]], watched: Mapping[bytes, KeyState]
-    ) -> Reply:
-        self.timer.check()
-        if self.login.users.login_required:  # the rights or the user may have changed since WATCH or MULTI
-            check_keys(self.login.rights.read, watched)
-            for request, database in queue:
-                self.login.check(request, database)
-            if self.login.users.is_outdated:
-                return OUTDATED
-        reply: Reply = TOO_LATE
-        if left_s := self.timer.left_s():
+        requests = [request for request, _database in queue]
+        check = partial(self._check_start, requests, [database for _request, database in queue], watched)
+        check()
+        reply: Reply = await self._wait_for_rate(requests)
+        if reply is None:
             database = self.database
-            with nokv.deadline(left_s):
-                reply = await self.commands.transaction(self, queue, watched)
+            reply = await self.commands.transaction(self, queue, watched, check)
             if not isinstance(reply, list):  # a SELECT in a failed transaction has no effect
                 self.database = database
             reply = list(map(self.login.shown, reply)) if isinstance(reply, list) else self.login.shown(reply)
@@ -272,12 +272,11 @@ class Session(SessionState):
         """Remember the values of keys, which EXEC compares with the current ones."""
         if self._queue is not None:
             raise CommandError("ERR WATCH inside MULTI is not allowed")
-        if self.login.users.is_outdated:
-            return OUTDATED
+        if (refusal := await self._wait_for_rate([request])) is not None:
+            return refusal
         keys = [self.database.prefix + key for key in request[1:]]
         try:
-            with nokv.deadline(self.timer.left_s()):
-                found = await self._in_turn(Demand(set(keys), True), partial(self.commands.read_state, self, keys))
+            found = await self.commands.read_state(self, keys)
         except nokv.NokvError as error:
             self.metrics.errors += 1
             return self.login.shown(error_reply(error))
@@ -355,6 +354,11 @@ class Session(SessionState):
     async def _quit(self, _request: Request) -> Reply:
         self.is_closing = True
         return OK
+
+
+def _can_join(request: Request) -> bool:
+    info = _JOINED.get(request[0].upper())
+    return info is not None and info.accepts(request)
 
 
 _SESSION_COMMANDS: Final[Mapping[bytes, Callable[[Session, Request], Awaitable[Reply]]]] = {

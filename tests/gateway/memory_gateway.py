@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 from random import Random
 
 from nokv.client.hooks import Hooks
-from nokv.gateway.commands.table import Commands
+from nokv.gateway.execution import Commands
 from nokv.gateway.fairness.share import Resources, Share
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer

@@ -6,7 +6,7 @@ import pytest
 
 import nokv
 from nokv.client.hooks import Hooks
-from nokv.gateway.commands.table import Commands
+from nokv.gateway.execution import Commands
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.outcomes import OUTCOME_S
 from nokv.gateway.request_timer import REQUEST_S, RequestTimer

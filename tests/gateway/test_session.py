@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
+from nokv.gateway.fairness.key_queues import KeyQueues
 
 from nokv import NokvError
 from nokv.client.hooks import Hooks
-from nokv.gateway.fairness.key_queues import KeyQueues
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.resp import NO_LIST, OK
 from nokv.gateway.session import QUEUE_BYTES_MAX, QUEUED, TOO_LATE, Session

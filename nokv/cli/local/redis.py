@@ -16,7 +16,7 @@ from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import reach_options
 from nokv.config import PORT_MAX, LogSection, is_loopback
-from nokv.gateway.commands.table import Commands
+from nokv.gateway.execution import Commands
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.security.tls import Tls, TlsFileError, TlsFiles
 from nokv.gateway.security.users import Users

@@ -7,7 +7,7 @@ from typing import Final
 
 import nokv
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
-from nokv.gateway.call import Call, Request, SessionState
+from nokv.gateway.call import Call, Command, Request, Scope, SessionState
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.databases import DATABASES, database_of
 from nokv.gateway.fairness.share import Buffer
@@ -31,7 +31,7 @@ SETTINGS: Final = {
 }
 """Settings of Redis that describe the gateway, for CONFIG GET."""
 _NAME_BYTES_MAX: Final = max(map(len, (*SETTINGS, *COMMAND_INFO)))
-_COMMAND_REPLIES: Final = {name: entry.reply(name) for name, entry in COMMAND_INFO.items()}
+_COMMAND_REPLIES: Final = {name: entry.reply() for name, entry in COMMAND_INFO.items()}
 _NAME: Final = re.compile(rb"[!-~]*")
 
 
@@ -202,7 +202,7 @@ async def command(_call: Call, request: Request) -> Reply:
                 raise CommandError("ERR Invalid command specified")
             if not entry.accepts(request[2:]):
                 raise CommandError("ERR Invalid number of arguments specified for command")
-            if not (found := request[2:][entry.key_words(request[2:])]) and "movablekeys" not in entry.flags:
+            if not (found := entry.keys_of(request[2:])) and "movablekeys" not in entry.flags:
                 raise CommandError("ERR The command has no key arguments")
             return list(found)
         case b"COUNT" | b"GETKEYS" | b"HELP", _:
@@ -216,7 +216,7 @@ def _filtered(kind: bytes, word: bytes) -> Iterable[bytes]:
         return filter(pattern_of(word, _NAME_BYTES_MAX).fullmatch, COMMAND_INFO)
     if kind == b"ACLCAT":
         category = word.decode("latin-1").lower()
-        return (name for name, entry in COMMAND_INFO.items() if category in entry.categories.split())
+        return (name for name, entry in COMMAND_INFO.items() if category in entry.categories)
     if kind != b"MODULE":
         raise CommandError(SYNTAX_ERROR)
     return ()
@@ -285,3 +285,17 @@ def _wrong_number(request: Request) -> CommandError:
 def _unknown_subcommand(request: Request) -> CommandError:
     name, subcommand = request[0].decode("latin-1").upper(), request[1].decode("utf-8", "replace")
     return CommandError(f"ERR unknown subcommand '{subcommand[:128]}'. Try {name} HELP.")
+
+
+COMMANDS: Final = {
+    b"UNWATCH": Command(unwatch, scope=Scope.LOCAL),
+    b"PING": Command(ping, scope=Scope.LOCAL),
+    b"ECHO": Command(echo, scope=Scope.LOCAL),
+    b"SELECT": Command(select, scope=Scope.LOCAL),
+    b"CLIENT": Command(client, scope=Scope.LOCAL),
+    b"ACL": Command(acl, scope=Scope.LOCAL),
+    b"INFO": Command(info, scope=Scope.LOCAL),
+    b"COMMAND": Command(command, scope=Scope.LOCAL),
+    b"CONFIG": Command(config, scope=Scope.LOCAL),
+    b"TIME": Command(time, scope=Scope.LOCAL),
+}

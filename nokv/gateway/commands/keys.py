@@ -1,22 +1,26 @@
 """Commands on keys: deletion, renaming, expiry and listing."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import AsyncExitStack, aclosing
 from typing import Final
 
-from nokv import AsyncTxn
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, expire_conditions, number_in, scan_options, ttl_ms_of
-from nokv.gateway.call import Call, Request
-from nokv.gateway.databases import copy_options
+from nokv.gateway.call import Call, Command, Request, Scope
+from nokv.gateway.data.keyspace import Keyspace
+from nokv.gateway.data.layout import Kind
+from nokv.gateway.data.listing import PAGE_KEYS, Listed, current_names, stored_names
+from nokv.gateway.databases import DATABASES, Database, copy_options
 from nokv.gateway.fairness.share import Buffer
-from nokv.gateway.fairness.window import WINDOW_KEYS
 from nokv.gateway.patterns import literal_prefix, pattern_of
 from nokv.gateway.resp import OBJECT_BYTES, OK, Reply, Status
-from nokv.gateway.transaction import RedisTransaction
+from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.region import KEY_BYTES_MAX
 
 SCAN_KEYS_MIN: Final = 1000
 """Minimum number of keys that one SCAN with MATCH examines, because most of them may not match."""
 SCAN_KEYS_MAX: Final = 10_000
+FLUSHED_KEYS: Final = 1000
+"""Number of keys that FLUSHDB deletes together."""
 SAMPLE_KEYS: Final = 1000
 """Number of keys from which RANDOMKEY chooses."""
 
@@ -25,25 +29,16 @@ SAMPLE_KEYS: Final = 1000
 
 async def exists(call: Call, request: Request) -> Reply:
     """EXISTS and TOUCH: a key that is named twice counts twice."""
-    found = await call.values_of(request[1:])
-    return sum(key in found for key in request[1:])
+    return sum(call.store.kind(key) is not None for key in request[1:])
 
 
 async def type_(call: Call, request: Request) -> Reply:
-    return Status("none" if await call.store.get(request[1]) is None else "string")
+    return Status(call.store.kind(request[1]) or "none")
 
 
 async def delete(call: Call, request: Request) -> Reply:
     """DEL and UNLINK."""
-    if isinstance(call.store, RedisTransaction):
-        return await _delete_found(call.store, request[1:])
-    return await call.store.run(_delete_found, request[1:])
-
-
-async def _delete_found(tx: AsyncTxn | RedisTransaction, keys: Request) -> int:
-    found = await tx.get_many(dict.fromkeys(keys))
-    await tx.delete_many(found)
-    return len(found)
+    return sum(map(call.store.delete, request[1:]))
 
 
 # ---- renaming and copying -------------------------------------------------------------------------------------------
@@ -53,14 +48,14 @@ async def rename(call: Call, request: Request) -> Reply:
     """RENAME and RENAMENX. The value keeps its expiry."""
     name, source, destination = request
     if_absent = name.upper() == b"RENAMENX"
-    tx = call.transaction
-    if await tx.get(source) is None:
+    tx = call.store
+    if tx.kind(source) is None:
         raise CommandError("ERR no such key")
-    if if_absent and await tx.get(destination) is not None:
+    if if_absent and tx.kind(destination) is not None:
         return 0
     if source != destination:
-        tx.copy(source, destination)
-        await tx.delete_many([source])
+        await tx.copy(source, destination)
+        tx.delete(source)
     return 1 if if_absent else OK
 
 
@@ -70,10 +65,10 @@ async def copy(call: Call, request: Request) -> Reply:
     _database, replace = copy_options(options, call.database)
     if source == destination:
         raise CommandError("ERR source and destination objects are the same")
-    tx = call.transaction
-    if await tx.get(source) is None or (not replace and await tx.get(destination) is not None):
+    tx = call.store
+    if tx.kind(source) is None or (not replace and tx.kind(destination) is not None):
         return 0
-    tx.copy(source, destination)
+    await tx.copy(source, destination)
     return 1
 
 
@@ -82,22 +77,21 @@ async def copy(call: Call, request: Request) -> Reply:
 
 async def ttl(call: Call, request: Request) -> Reply:
     """TTL returns seconds, and PTTL milliseconds. -1: the key does not expire. -2: there is no such key."""
-    left_s = await call.store.ttl(request[1])
-    if not left_s:
-        return -1 if left_s is None else -2
-    left_ms = max(0, round(left_s * 1000))
+    if not (expire_ms := call.store.expire_ms(request[1])):
+        return -2 if call.store.kind(request[1]) is None else -1
+    left_ms = max(0, expire_ms - call.store.now_ms)
     return left_ms if request[0][:1].upper() == b"P" else (left_ms + 500) // 1000
 
 
 async def expiretime(call: Call, request: Request) -> Reply:
     """EXPIRETIME returns seconds since 1970, and PEXPIRETIME milliseconds. -1: the key does not expire. -2: there is
     no such key."""
-    if await call.transaction.get(request[1]) is None:
+    if call.store.kind(request[1]) is None:
         return -2
-    expire_ms = call.transaction.expire_ms(request[1])
+    expire_ms = call.store.expire_ms(request[1])
     if not expire_ms:
         return -1
-    expire_ms += call.now_ms - call.transaction.now_ms
+    expire_ms += call.now_ms - call.store.now_ms
     return expire_ms if request[0][:1].upper() == b"P" else (expire_ms + 500) // 1000
 
 
@@ -109,20 +103,13 @@ async def expire(call: Call, request: Request) -> Reply:
     is_time = command.endswith("at")
     since_ms = call.now_ms if is_time else 0
     ttl_ms = ttl_ms_of(number_in(number), 1 if command.startswith("p") else 1000, command, since_ms=since_ms)
-    if not isinstance(call.store, RedisTransaction):
-        return int(await call.store.touch(key, ttl_ms / 1000))
-    if await call.store.get(key) is None or not _may_expire(call.store, key, ttl_ms, conditions):
+    if call.store.kind(key) is None or not _may_expire(call.store, key, ttl_ms, conditions):
         return 0
     call.store.set_expiry(key, ttl_ms, is_time=is_time)
     return 1
 
 
-def expire_needs_transaction(request: Request) -> bool:
-    """Whether an EXPIRE may depend on the old expiry, or delete the key."""
-    return len(request) > 3 or request[2][:1] in b"-0" or request[0].upper().endswith(b"AT")
-
-
-def _may_expire(tx: RedisTransaction, key: bytes, ttl_ms: int, conditions: frozenset[bytes]) -> bool:
+def _may_expire(tx: Keyspace, key: bytes, ttl_ms: int, conditions: frozenset[bytes]) -> bool:
     """Whether the conditions of EXPIRE hold. A key without an expiry counts as a key that expires after all others."""
     current_ms, new_ms = tx.expire_ms(key), tx.now_ms + ttl_ms
     return not (
@@ -135,9 +122,10 @@ def _may_expire(tx: RedisTransaction, key: bytes, ttl_ms: int, conditions: froze
 
 async def persist(call: Call, request: Request) -> Reply:
     """PERSIST: 1 if an expiry was removed."""
-    if not await call.store.ttl(request[1]):
+    if not call.store.expire_ms(request[1]):
         return 0
-    return int(await call.store.touch(request[1], None))
+    call.store.set_expiry(request[1], None)
+    return 1
 
 
 # ---- all keys of a database -----------------------------------------------------------------------------------------
@@ -154,8 +142,8 @@ async def dbsize(call: Call, _request: Request) -> Reply:
 async def keys(call: Call, request: Request) -> Reply:
     pattern = pattern_of(request[1])
     names, size_bytes = [], 0
-    async for key in _keys_of(call, literal_prefix(request[1])):
-        if pattern.fullmatch(name := call.database.name_of(key)):
+    async for found in _keys_of(call, literal_prefix(request[1])):
+        if pattern.fullmatch(name := call.database.name_of(found.name)):
             names.append(name)
             size_bytes += len(name) + OBJECT_BYTES
             if len(names) % SCAN_KEYS_MIN == 0:
@@ -164,63 +152,115 @@ async def keys(call: Call, request: Request) -> Reply:
 
 
 async def randomkey(call: Call, _request: Request) -> Reply:
-    found = [key async for key in _keys_of(call, limit=SAMPLE_KEYS)]
-    return call.database.name_of(call.cursors.random.choice(found)) if found else None
+    found = [one.name async for one in _keys_of(call, limit=SAMPLE_KEYS)]
+    return call.database.name_of(call.services.cursors.random.choice(found)) if found else None
 
 
 async def scan(call: Call, request: Request) -> Reply:
     """SCAN returns keys in their order. A key that exists during the whole iteration is returned exactly once."""
-    next_key = call.cursors.next_key(request[1])
+    next_key = call.services.cursors.next_key(request[1])
     options = scan_options(request[2:])
     pattern = pattern_of(options.pattern)
     limit = min(SCAN_KEYS_MAX, options.count if options.pattern == b"*" else max(options.count, SCAN_KEYS_MIN))
     cursor, count, names = 0, 0, []
-    async for key in _keys_of(call, literal_prefix(options.pattern), start=next_key, limit=limit + 1):
+    async for key, stored_name, kind in _keys_of(
+        call, literal_prefix(options.pattern), start=next_key, limit=limit + 1
+    ):
         count += 1
         if count > limit:
-            cursor = call.cursors.add(key, call.session.share.user)
-        elif pattern.fullmatch(name := call.database.name_of(key)):
+            cursor = call.services.cursors.add(key, call.session.share.user)
+        elif pattern.fullmatch(name := call.database.name_of(stored_name)) and options.type in (
+            None,
+            str(kind).encode(),
+        ):
             names.append(name)
     call.session.share.hold(Buffer.REPLIES, sum(map(len, names)) + OBJECT_BYTES * len(names))
-    return [b"%d" % cursor, names if options.type == b"string" else []]
+    return [b"%d" % cursor, names]
 
 
 async def flushdb(call: Call, request: Request) -> Reply:
     """FLUSHDB and FLUSHALL. Both wait for the deletion, even with ASYNC."""
     if len(request) > 2 or (len(request) == 2 and request[1].upper() not in (b"SYNC", b"ASYNC")):
         raise CommandError(SYNTAX_ERROR)
-    everything = request[0].upper() == b"FLUSHALL"
-    for start, end in [(b"", None)] if everything else call.database.ranges():
-        if isinstance(call.store, RedisTransaction):
-            await call.store.delete_many([key async for key in call.store.scan(start, end)])
-        else:
-            await call.store.delete_range(start, end)
+    databases = map(Database, range(DATABASES)) if request[0].upper() == b"FLUSHALL" else [call.database]
+    page: list[Listed] = []
+    for database in databases:
+        for start, end in database.ranges():
+            async for found in _listed(call, start, end):
+                page.append(found)
+                if len(page) == FLUSHED_KEYS:
+                    await _delete_page(call, page)
+                    page = []
+    await _delete_page(call, page)
     return OK
+
+
+async def _delete_page(call: Call, page: list[Listed]) -> None:
+    """Deleting a range of stored keys instead would tear a collection apart that is written meanwhile."""
+    if call.keyspace is not None:
+        await call.services.run(call, [b"DEL", *(one.name for one in page)])
+        return
+    call.session.timer.resumed()
+    if collections := [one.name for one in page if one.kind is not Kind.STRING]:
+        await call.services.execute(call.session, [b"DEL", *collections])
+    await call.services.db.delete_many(one.name for one in page if one.kind is Kind.STRING)
 
 
 async def _keys_of(
     call: Call, prefix: bytes = b"", *, start: bytes = b"", limit: int | None = None
-) -> AsyncIterator[bytes]:
-    """The keys of the database with this prefix that the user may read, from `start` on. Other connections run in
-    between."""
+) -> AsyncIterator[Listed]:
+    """The keys of the database with this prefix that the user may read, from the stored key `start` on."""
     if len(call.database.prefix + prefix) > KEY_BYTES_MAX:
         return
-    count = 0
-    time_slice = call.session.share.time_slice()
-    readable = call.session.login.rights.read
+    count, readable = 0, call.session.login.rights.read
     for first, end in (part for whole in call.database.ranges(prefix) for part in readable.parts_of(*whole)):
-        first = max(first, start)
-        if count == limit or (end is not None and first >= end):
-            continue
-        left = None if limit is None else limit - count
-        if isinstance(call.store, RedisTransaction):
-            found = call.store.scan(first, end, limit=left)
+        async with aclosing(_listed(call, max(first, start), end, limit or PAGE_KEYS)) as listed:
+            async for found in listed:
+                if found.kind is not None and found.name >= first:
+                    yield found
+                    if (count := count + 1) == limit:
+                        return
+
+
+async def _listed(call: Call, start: bytes, end: bytes | None, expected: int = PAGE_KEYS) -> AsyncGenerator[Listed]:
+    """The names of a range, from one snapshot. Other connections run in between."""
+    time_slice = call.session.share.time_slice()
+    async with AsyncExitStack() as stack:
+        if call.keyspace is not None:
+            names = current_names(call.keyspace, start, end)
         else:
-            pairs = call.store.scan(first, end, limit=left, keys_only=True, page=WINDOW_KEYS)
-            found = (pair.key async for pair in pairs)
-        async for key in found:
-            count += 1
+            snapshot = await stack.enter_async_context(call.services.db.snapshot())
+            names = stored_names(snapshot, start, end, physical_ms(Ts(snapshot.ts)), expected)
+        async for found in names:
             if time_slice.is_over:
                 await time_slice.pause()
-                call.session.timer.check()
-            yield key
+                if call.keyspace is None:
+                    call.session.timer.check()
+            yield found
+
+
+COMMANDS: Final = {
+    b"EXISTS": Command(exists),
+    b"TOUCH": Command(exists),
+    b"TYPE": Command(type_),
+    b"DEL": Command(delete),
+    b"UNLINK": Command(delete),
+    b"RENAME": Command(rename),
+    b"RENAMENX": Command(rename),
+    b"COPY": Command(copy),
+    b"TTL": Command(ttl),
+    b"PTTL": Command(ttl),
+    b"EXPIRETIME": Command(expiretime),
+    b"PEXPIRETIME": Command(expiretime),
+    b"EXPIRE": Command(expire),
+    b"PEXPIRE": Command(expire),
+    b"EXPIREAT": Command(expire),
+    b"PEXPIREAT": Command(expire),
+    b"PERSIST": Command(persist),
+    b"DBSIZE": Command(dbsize, scope=Scope.CLUSTER),
+    b"KEYS": Command(keys, scope=Scope.CLUSTER),
+    b"SCAN": Command(scan, scope=Scope.CLUSTER),
+    b"RANDOMKEY": Command(randomkey, scope=Scope.CLUSTER),
+    b"FLUSHDB": Command(flushdb, scope=Scope.CLUSTER),
+    b"FLUSHALL": Command(flushdb, scope=Scope.CLUSTER),
+}

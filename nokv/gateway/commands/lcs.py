@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in
-from nokv.gateway.call import Call, Request
+from nokv.gateway.call import Call, Command, Request
 from nokv.gateway.resp import Reply
 
 LCS_BYTES_MAX: Final = 16 * 1024
@@ -27,8 +27,9 @@ class Match(NamedTuple):
 
 async def lcs(call: Call, request: Request) -> Reply:
     """LCS: the subsequence itself, its length (LEN), or the positions of its parts (IDX)."""
-    found = await call.store.get_many(dict.fromkeys(request[1:3]))
-    first, second = (found.get(key, b"") for key in request[1:3])
+    first, second = (call.store.value(key) or b"" for key in request[1:3])
+    if not isinstance(first, bytes) or not isinstance(second, bytes):
+        raise CommandError("ERR The specified keys must contain string values")
     flags: set[bytes] = set()
     length_min = 0
     words = iter(request[3:])
@@ -94,3 +95,8 @@ def _growth(first: bytes, second: bytes) -> list[bytes]:
         row = ((row + common) | (row - common)) & mask
         rows.append(row.to_bytes(size, "little"))
     return rows
+
+
+COMMANDS: Final = {
+    b"LCS": Command(lcs),
+}

@@ -11,7 +11,7 @@ from hashlib import sha1
 from typing import Final, NamedTuple
 
 from nokv.gateway.arguments import CommandError, number_in
-from nokv.gateway.call import Call, Request
+from nokv.gateway.call import Call, Command, Request, Scope
 from nokv.gateway.resp import Reply
 
 SUPPORTED: Final = "the gateway executes only the scripts of redis-py's Lock and of django-redis"
@@ -23,7 +23,6 @@ class Script(NamedTuple):
 
     run: Callable[[Call, bytes, Request], Awaitable[Reply]]
     arguments: int = 1
-    needs_transaction: bool = True
 
 
 # ---- redis-py: Lock -------------------------------------------------------------------------------------------------
@@ -32,20 +31,20 @@ class Script(NamedTuple):
 
 
 async def _release(call: Call, key: bytes, arguments: Request) -> Reply:
-    return int((await call.store.cas(key, arguments[0], None)).swapped)
+    return int(call.store.get(key) == arguments[0] and call.store.delete(key))
 
 
 async def _extend(call: Call, key: bytes, arguments: Request, *, can_delete: bool) -> Reply:
     """Extend the remaining time of a lock, or replace it if the third argument is not 0."""
-    tx = call.transaction
-    if await tx.get(key) != arguments[0] or not tx.expire_ms(key):
+    tx = call.store
+    if tx.get(key) != arguments[0] or not tx.expire_ms(key):
         return 0
     left_ms = tx.expire_ms(key) - tx.now_ms if arguments[2] == b"0" else 0
     return await _expire(call, key, left_ms + number_in(arguments[1]), can_delete=can_delete)
 
 
 async def _reacquire(call: Call, key: bytes, arguments: Request, *, can_delete: bool) -> Reply:
-    if await call.transaction.get(key) != arguments[0]:
+    if call.store.get(key) != arguments[0]:
         return 0
     return await _expire(call, key, number_in(arguments[1]), can_delete=can_delete)
 
@@ -53,9 +52,9 @@ async def _reacquire(call: Call, key: bytes, arguments: Request, *, can_delete: 
 async def _expire(call: Call, key: bytes, ttl_ms: int, *, can_delete: bool) -> Reply:
     """Set the TTL of a lock. The scripts of redis-py up to version 7 delete the lock if the TTL is not positive."""
     if ttl_ms > 0:
-        await call.transaction.touch(key, ttl_ms / 1000)
+        call.store.set_expiry(key, ttl_ms)
     elif can_delete:
-        await call.transaction.delete_many([key])
+        call.store.delete(key)
     return 1
 
 
@@ -63,32 +62,26 @@ async def _expire(call: Call, key: bytes, ttl_ms: int, *, can_delete: bool) -> R
 
 
 async def _increment(call: Call, key: bytes, arguments: Request) -> Reply:
-    return await call.store.add(key, number_in(arguments[0]))
+    return await call.services.run(call, (b"INCRBY", key, arguments[0]))
 
 
 async def _increment_existing(call: Call, key: bytes, arguments: Request) -> Reply:
-    if await call.transaction.get(key) is None:
+    if call.store.get(key) is None:
         return None
-    return await call.transaction.add(key, number_in(arguments[0]))
+    return await call.services.run(call, (b"INCRBY", key, arguments[0]))
 
 
 SCRIPTS: Final[Mapping[str, Script]] = {
-    "c3f8721cbb97f72bc19e972846bd7aaf91901658": Script(_release, needs_transaction=False),
+    "c3f8721cbb97f72bc19e972846bd7aaf91901658": Script(_release),
     "a4e8783852e6b949f9ef3a97212805108459a890": Script(partial(_extend, can_delete=True), 3),
     "f335028e570b0f7f958d558097d9857b8dd9b09b": Script(partial(_extend, can_delete=False), 3),
     "1cac51482acf5858da00f6d685d68f886cd6b6b2": Script(partial(_reacquire, can_delete=True), 2),
     "86adac77e1e4eac7090cbbe12386ad98a2b4124c": Script(partial(_reacquire, can_delete=False), 2),
-    "4d15273b16b10c15e1d9202cbe93c959ab7d250b": Script(_increment, needs_transaction=False),
+    "4d15273b16b10c15e1d9202cbe93c959ab7d250b": Script(_increment),
     "f4a7da3e5d8ea3b46642af08427151cae0190400": Script(_increment_existing),
 }
 
 # ---- commands -------------------------------------------------------------------------------------------------------
-
-
-def eval_needs_transaction(request: Request) -> bool:
-    """Whether the script of EVAL or EVALSHA reads its key and then writes it."""
-    found = SCRIPTS.get(_sha1_of(request))
-    return found is not None and found.needs_transaction
 
 
 async def evaluate(call: Call, request: Request) -> Reply:
@@ -115,3 +108,10 @@ async def script(_call: Call, request: Request) -> Reply:
 
 def _sha1_of(request: Request) -> str:
     return sha1(request[1]).hexdigest() if request[0].upper() == b"EVAL" else request[1].decode("latin-1").lower()
+
+
+COMMANDS: Final = {
+    b"EVAL": Command(evaluate),
+    b"EVALSHA": Command(evaluate),
+    b"SCRIPT": Command(script, scope=Scope.CLUSTER),
+}

@@ -2,7 +2,6 @@
 
 share          what one connection uses, and when its commands may start
 turns          the time of the one thread: small commands go first, and bulk work takes turns
-key_queues     commands that wait for one key wait here, at no cost, instead of in the cluster
 window         limits a user's bulk work in the cluster while others are active
 pools          connections, memory and requests in flight, of which no user can take all
 """

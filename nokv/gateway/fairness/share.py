@@ -7,7 +7,7 @@ that runs out of time here was not sent.
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from math import inf
@@ -15,7 +15,6 @@ from time import monotonic
 from typing import Final, NamedTuple, TypeVar
 
 import nokv
-from nokv.gateway.fairness.key_queues import PATIENCE_S, KeyQueues, Lane
 from nokv.gateway.fairness.pools import EVERYBODY, Holding, Pool
 from nokv.gateway.fairness.turns import START_S, TimeSlice, Turns
 from nokv.gateway.fairness.window import WINDOW_KEYS, Window, too_many_commands
@@ -34,13 +33,8 @@ PAGE_KEYS: Final = 256
 """Number of keys that are read together. Other connections wait while the gateway handles a page."""
 ACTIVE_S: Final = 1.0
 """A user or a key counts as active for this long after a command."""
-KEY_CROWD: Final = 8
 USER_CROWD: Final = 32
-"""A key or a user with more commands in progress is crowded."""
-ONLY_KEY_CROWD: Final = 256
-"""Replaces KEY_CROWD while no other key is active. Commands that start together can share a request."""
-KEY_COMMANDS_MAX: Final = 16
-"""Commands that the queue of a crowded key lets run together. More would wait in the node, ahead of other keys."""
+"""A user with more transactions in progress is crowded."""
 EXECUTION_S: Final = 0.25
 """A command leaves a queue this long before its deadline. A write that starts later risks an unknown outcome."""
 TOO_MANY_CONNECTIONS: Final = "ERR max number of clients reached"
@@ -61,21 +55,21 @@ class Buffer(StrEnum):
 class Demand(NamedTuple):
     """What commands that are executed together need from the cluster."""
 
-    keys: Collection[bytes]
+    keys: Sequence[bytes]
     only_reads: bool
-    has_pages: bool = False
-
-    @property
-    def is_large(self) -> bool:
-        """Whether the commands are bulk work by their size."""
-        return self.has_pages or len(self.keys) > SMALL_KEYS_MAX
+    is_large: bool = False
+    is_crowd: bool = False
+    """Whether many connections have waited for the keys."""
 
     @property
     def weight(self) -> int:
         """How much of a window the commands take. Reads have one page in the cluster at a time."""
-        if self.has_pages:
+        if self.is_large and not self.keys:
             return WINDOW_KEYS
         return WINDOW_KEYS // USER_CROWD + (min(PAGE_KEYS, len(self.keys)) if self.only_reads else len(self.keys))
+
+
+ALL_KEYS: Final = Demand((), False, is_large=True)
 
 
 class Resources:
@@ -88,15 +82,12 @@ class Resources:
         self._requests: Final = Pool(REQUESTS_MAX)
         self._request_queues: Final[defaultdict[str, asyncio.Lock]] = defaultdict(asyncio.Lock)
         self._request_ended: Final = asyncio.Event()
-        self._key_commands: Final[dict[Lane, int]] = {}
-        """The commands that use a key or wait for it."""
-        self._key_queues: Final[KeyQueues[Lane]] = KeyQueues(KEY_COMMANDS_MAX)
         self._user_commands: Final[defaultdict[str, int]] = defaultdict(int)
         """The commands of each user, except those that wait for a key."""
         self._windows: Final[defaultdict[str, Window]] = defaultdict(Window)
         self._last_user = EVERYBODY
-        self._last_lanes: list[Lane] = []
-        self._lanes_changed_s = self._user_changed_s = self._small_command_s = -inf
+        self._last_keys: Sequence[bytes] = ()
+        self._keys_changed_s = self._user_changed_s = self._small_command_s = -inf
 
     async def run(self, user: str, demand: Demand, left_s: float, execute: Callable[[], Awaitable[T]]) -> T:
         """Call `execute` when the commands may start.
@@ -108,39 +99,16 @@ class Resources:
         if user != self._last_user:
             self._last_user, self._user_changed_s = user, now_s
         due_s = now_s + left_s - EXECUTION_S
-        lanes: list[Lane] = []
-        if not (is_large := demand.is_large):
-            # Commands share a queue only if the same causes delay them. A lock, for example, does not delay reads.
-            lanes = [(user, demand.only_reads, len(demand.keys) == 1, key) for key in demand.keys]
+        if demand.keys != self._last_keys:
+            self._last_keys, self._keys_changed_s = demand.keys, now_s
+        if not demand.is_large:
             self._small_command_s = now_s
-        crowded = self._enter_lanes(lanes, now_s)
-        try:
-            if crowded is None:
-                return await self._run_for_user(user, demand, due_s, execute, is_bulk=is_large)
-            wait_s = min(due_s - now_s, inf if len(lanes) == 1 else PATIENCE_S)
-            async with self._key_queues.at([crowded], wait_s) as is_reserved:
-                if len(lanes) == 1 and not is_reserved:
-                    raise nokv.BusyError("too many commands wait for this key: this one was not executed")
-                return await self._run_for_user(user, demand, due_s, execute, is_bulk=True)
-        except nokv.BusyError:
-            # Commands that arrived together also fail together. Their errors must not delay commands that can succeed.
-            await self.turns.wait(f"errors of {user}", START_S)
-            raise
-        finally:
-            for lane in lanes:
-                if left := self._key_commands.pop(lane) - 1:
-                    self._key_commands[lane] = left
+        return await self._run_for_user(user, demand, due_s, execute, is_bulk=demand.is_large or demand.is_crowd)
 
-    def _enter_lanes(self, lanes: list[Lane], now_s: float) -> Lane | None:
-        """Count a command in its lanes. Returns the fullest lane if it is crowded."""
-        if lanes != self._last_lanes:
-            self._last_lanes, self._lanes_changed_s = lanes, now_s
-        crowded, most = None, KEY_CROWD if now_s - self._lanes_changed_s < ACTIVE_S else ONLY_KEY_CROWD
-        for lane in lanes:
-            self._key_commands[lane] = count = self._key_commands.get(lane, 0) + 1
-            if count > most:
-                crowded, most = lane, count
-        return crowded
+    @property
+    def has_several_keys(self) -> bool:
+        """Whether recent commands had different keys. Otherwise a crowded key delays nobody."""
+        return monotonic() - self._keys_changed_s < ACTIVE_S
 
     async def _run_for_user(
         self, user: str, demand: Demand, due_s: float, execute: Callable[[], Awaitable[T]], *, is_bulk: bool

@@ -14,9 +14,9 @@ from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.databases import Database
 from nokv.proto.region import printable
 
-_WITHOUT_LOGIN: Final = frozenset(name for name, entry in COMMAND_INFO.items() if "no_auth" in entry.flags.split())
+_WITHOUT_LOGIN: Final = frozenset(name for name, entry in COMMAND_INFO.items() if "no_auth" in entry.flags)
 _WRITES_ALL: Final = frozenset(
-    name for name, entry in COMMAND_INFO.items() if "write" in entry.flags.split() and not entry.keys[0]
+    name for name, entry in COMMAND_INFO.items() if "write" in entry.flags and not entry.specs
 )
 
 
@@ -43,11 +43,10 @@ def check_rights(rights: Rights, request: Sequence[bytes], database: Database) -
     """
     name = request[0].upper()
     entry = COMMAND_INFO[name]
-    if keys := request[entry.key_words(request)]:
-        check_keys(rights.read if entry.key_flags.startswith("RO") else rights.write, keys)
-        if entry.destination_flags:
-            check_keys(rights.write, keys[-1:])
-    elif name in _WRITES_ALL:
+    for spec in entry.specs:  # XREADGROUP writes, although Redis marks its keys as read-only
+        is_read = "RO" in spec.flags and name != b"XREADGROUP"
+        check_keys(rights.read if is_read else rights.write, request[spec.positions(request)])
+    if name in _WRITES_ALL:
         ranges = database.ranges() if name == b"FLUSHDB" else [(b"", None)]
         if not all(rights.write.has_range(start, end or b"") for start, end in ranges):
             command = name.decode().lower()

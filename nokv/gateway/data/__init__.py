@@ -1,0 +1,8 @@
+"""The keys of Redis as keys of the store.
+
+layout       which stored keys a string or a collection has
+keyspace     the strings and collections that the commands of one transaction see
+collection   the elements of one collection, as an ordered map
+listing      the names of all keys of a range
+sweeper      removes the elements of deleted and expired collections
+"""

@@ -1,0 +1,387 @@
+"""The strings and collections that the commands of one transaction see. All reads are of one snapshot, and changes are
+written after the last command.
+
+The transaction is serializable, although its commit checks only the names that it has read and not written. Two
+writers of a name always conflict: a new collection locks the key of the string, and a string that replaces a collection
+deletes its metadata.
+"""
+
+import os
+from collections.abc import Callable, Iterable, Sequence
+from enum import Enum
+from typing import Final, NamedTuple
+
+from nokv import AsyncTxn
+from nokv.client.errors import LimitError, UsageError
+from nokv.client.limits import Limits, checked_key
+from nokv.client.lookup import Found, Query
+from nokv.client.results import KV
+from nokv.client.routing.key_range import KeyRange
+from nokv.gateway.arguments import CommandError
+from nokv.gateway.data import layout
+from nokv.gateway.data.collection import Collection
+from nokv.gateway.data.layout import END, MARK, Kind, Metadata, Sweep, stored_keys
+from nokv.gateway.fairness.share import PAGE_KEYS, Buffer, Share
+from nokv.gateway.resp import OBJECT_BYTES
+from nokv.proto.ids import Ts, physical_ms
+
+WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
+MANY_KEYS: Final = 10_000
+"""This many keys are read in larger pages, because all round trips must fit into one deadline."""
+SMALL_LENGTH_MAX: Final = 32
+SMALL_DROPS_MAX: Final = 4
+"""A transaction deletes the elements of this many short collections itself, with one read for each. A sweep would take
+a second region and three more requests."""
+
+
+class KeyState(NamedTuple):
+    """The state of a key that WATCH compares: a string, or the generation and version of a collection."""
+
+    value: bytes | tuple[bytes, int] | None
+    expire_ms: int
+
+
+class _Expiry(Enum):
+    """Where the expiry of a changed string comes from."""
+
+    TTL = "a duration, which counts from the commit"
+    TIME = "a time since 1970"
+    KEPT = "the expiry of the stored value"
+
+
+class _Slot:
+    """All that is known about one name."""
+
+    __slots__ = ("change", "expire_ms", "had_string", "metadata", "value")
+
+    def __init__(self, string: bytes | None, expire_ms: int, metadata: Metadata | None) -> None:
+        self.had_string: Final = string is not None
+        self.metadata: Final = metadata
+        """The stored metadata, even if it is hidden or has expired."""
+        self.value: bytes | Collection | None = string
+        self.expire_ms = expire_ms
+        self.change: _Expiry | None = None
+        """None unless the value was set or deleted as a whole."""
+
+    @property
+    def live(self) -> bytes | Collection | None:
+        """The value, unless it is a collection that has become empty."""
+        value = self.value
+        if isinstance(value, Collection) and not value.length and not (value.kind is Kind.STREAM and value.state):
+            return None
+        return value
+
+
+class Keyspace:
+    """One attempt of a transaction. A name must be loaded before it is used. Changes raise LimitError at once, because
+    short commands can build large values.
+
+    Args:
+        now_ms: the time until the first read tells the time of the snapshot, by the oracle's clock.
+        share: holds the memory for all that is read.
+    """
+
+    def __init__(self, tx: AsyncTxn, limits: Limits, now_ms: int, share: Share) -> None:
+        self.tx: Final = tx
+        self.limits: Final = limits
+        self.now_ms = now_ms
+        self._share: Final = share
+        self.read_bytes = 0
+        self.after_commit: Final[list[Callable[[], object]]] = []
+        """Functions that are called if this attempt succeeds."""
+        self._slots: Final[dict[bytes, _Slot]] = {}
+        self._records: Final[dict[bytes, tuple[bytes | None, float | None]]] = {}
+        self._written_bytes = self._written_keys = self._small_drops = 0
+
+    # ---- reading from the store -------------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Take the snapshot, unless a read has taken it."""
+        await self.tx.start()
+        self.now_ms = physical_ms(Ts(self.tx.start_ts))
+
+    async def load(self, names: Iterable[bytes]) -> None:
+        """Read the strings and the metadata of names, unless they are loaded.
+
+        Raises:
+            NokvError: a name is invalid, the cluster does not answer, or the user may not hold that much memory.
+        """
+        if missing := [_checked_name(name) for name in dict.fromkeys(names) if name not in self._slots]:
+            found = await self._read([key for name in missing for key in stored_keys(name)])
+            for name in missing:
+                expire_ms = found.expiries.get(name, 0)
+                if expire_ms is None:  # older nodes send it only in scans
+                    expire_ms = sum(pair.expire_ms for pair in await self.read_page(name, name + b"\0", 1))
+                self._add(name, found.values[name], expire_ms, found.values.get(name + MARK))
+
+    async def load_to_overwrite(self, names: Sequence[bytes]) -> None:
+        """Like `load`, for a transaction that only calls `put`. It usually needs no round trip."""
+        keys = [key for name in names for key in stored_keys(_checked_name(name))[1:]]
+        found = await self._read(keys, guess=True)
+        for name in names:
+            self._add(name, None, 0, found.values.get(name + MARK))
+
+    def _add(self, name: bytes, string: bytes | None, expire_ms: int, record: bytes | None) -> None:
+        metadata = None if record is None else layout.decode_metadata(record)
+        slot = self._slots[name] = _Slot(string, expire_ms, metadata)
+        if string is None and metadata is not None and not metadata.has_expired(self.now_ms):
+            slot.value = Collection(self, name, metadata)
+
+    async def prefetch(self, wanted: Iterable[tuple[Collection, Iterable[bytes]]]) -> None:
+        """Read elements of several collections together."""
+        unread = [(collection, collection.unread(subkeys)) for collection, subkeys in wanted]
+        if keys := list({key: None for _collection, keys in unread for key in keys}):
+            values = await self.read_elements(keys)
+            for collection, own in unread:
+                collection.learn(own, values)
+
+    async def read_elements(self, keys: Sequence[bytes]) -> dict[bytes, bytes | None]:
+        """The stored values of distinct keys."""
+        return (await self._read(keys)).values
+
+    async def read_page(self, start: bytes, end: bytes, limit: int, *, reverse: bool = False) -> list[KV]:
+        """The first stored pairs of a range."""
+        found = await self.tx.lookup(Query((), KeyRange(start, end), limit, reverse), isolation="snapshot")
+        await self._count_read([pair.value for pair in found.pairs])
+        return found.pairs
+
+    async def _read(self, keys: Sequence[bytes], *, guess: bool = False) -> Found:
+        page_keys = PAGE_KEYS if len(keys) < MANY_KEYS else 4 * PAGE_KEYS
+        expected = dict.fromkeys(keys) if guess and len(keys) <= page_keys else None
+        found = await self.tx.lookup(Query(keys[:page_keys]), expected=expected, isolation="snapshot")
+        self.now_ms = physical_ms(found.ts) or self.now_ms
+        await self._count_read(list(found.values.values()))
+        for at in range(page_keys, len(keys), page_keys):
+            page = await self.tx.lookup(Query(keys[at : at + page_keys]), isolation="snapshot")
+            await self._count_read(list(page.values.values()))
+            found.values.update(page.values)
+            found.expiries.update(page.expiries)
+        return found
+
+    async def _count_read(self, values: list[bytes | None]) -> None:
+        self.read_bytes += sum([len(value) + 2 * OBJECT_BYTES for value in values if value is not None])
+        self._share.hold(Buffer.VALUES, self.read_bytes)
+        if len(values) >= PAGE_KEYS:
+            await self._share.time_slice().pause()
+
+    # ---- values of all types ----------------------------------------------------------------------------------------
+
+    def value(self, name: bytes) -> bytes | Collection | None:
+        """The value of a name, of whatever type."""
+        return self._slots[name].live
+
+    def kind(self, name: bytes) -> Kind | None:
+        """The type of a name. None: it has no value."""
+        value = self._slots[name].live
+        return None if value is None else Kind.STRING if isinstance(value, bytes) else value.kind
+
+    def loaded(self) -> Iterable[bytes]:
+        """The names that commands have used."""
+        return self._slots
+
+    def state(self, name: bytes) -> KeyState:
+        """The state of a name, for a comparison with its later state."""
+        value = self._slots[name].live
+        if isinstance(value, Collection):
+            return KeyState((value.stored.generation, value.stored.version + value.is_changed), value.expire_ms)
+        return KeyState(value, self.expire_ms(name))
+
+    def expire_ms(self, name: bytes) -> int:
+        """When the value expires, on the clock of `now_ms`. 0: never, or there is no value."""
+        slot = self._slots[name]
+        value = slot.live
+        return 0 if value is None else slot.expire_ms if isinstance(value, bytes) else value.expire_ms
+
+    def set_expiry(self, name: bytes, ttl_ms: int | None, *, is_time: bool = False) -> None:
+        """Let an existing value expire `ttl_ms` after `now_ms` (`is_time`) or the commit. None: never. 0 or less
+        deletes the value."""
+        value, expire_ms = self._slots[name].live, 0 if ttl_ms is None else self.now_ms + ttl_ms
+        if ttl_ms is not None and ttl_ms <= 0:
+            self.delete(name)
+        elif isinstance(value, Collection):
+            value.expire_ms = expire_ms
+        else:
+            self._set(name, value, expire_ms, _Expiry.TIME if is_time else _Expiry.TTL)
+
+    def delete(self, name: bytes) -> bool:
+        """Delete a value. Returns whether there was one."""
+        slot = self._slots[name]
+        exists = slot.live is not None
+        if exists or (slot.metadata is not None and slot.value is None):
+            self._set(name, None, 0, _Expiry.TTL)
+        return exists
+
+    async def copy(self, source: bytes, destination: bytes) -> None:
+        """Give `destination` the value and the expiry of another name that exists."""
+        slot = self._slots[source]
+        if not isinstance(value := slot.live, Collection):
+            self._set(destination, value, slot.expire_ms, slot.change or _Expiry.TIME)
+            return
+        copy = self.create(destination, value.kind)
+        copy.length, copy.state, copy.expire_ms = value.length, value.state, value.expire_ms
+        async for page in value.pages():
+            for subkey, element in page:
+                copy.put(subkey, element)
+
+    # ---- strings ----------------------------------------------------------------------------------------------------
+
+    def get(self, name: bytes) -> bytes | None:
+        """The value of a string. Raises CommandError if the name has another type."""
+        value = self._slots[name].live
+        if isinstance(value, Collection):
+            raise CommandError(WRONG_TYPE)
+        return value
+
+    def put(self, name: bytes, value: bytes, ttl_ms: int | None = None) -> None:
+        """Replace a value of any type by a string."""
+        self._set(name, value, 0 if ttl_ms is None else self.now_ms + ttl_ms, _Expiry.TTL)
+
+    def replace(self, name: bytes, value: bytes) -> None:
+        """Set a string and keep its expiry."""
+        self._set(name, value, self.expire_ms(name), self._slots[name].change or _Expiry.KEPT)
+
+    def _set(self, name: bytes, value: bytes | None, expire_ms: int, origin: _Expiry) -> None:
+        slot, size_bytes = self._slots[name], len(value or b"")
+        old = slot.value
+        if isinstance(old, Collection):
+            self.count_write(0, -sum(len(one or b"") for one in old.changes.values()), -len(old.changes))
+        old_bytes = len(old) if slot.change is not None and isinstance(old, bytes) else 0
+        self.count_write(size_bytes, size_bytes - old_bytes, 0)
+        slot.value, slot.expire_ms, slot.change = value, expire_ms, origin
+
+    # ---- collections ------------------------------------------------------------------------------------------------
+
+    def find(self, name: bytes, kind: Kind) -> Collection | None:
+        """An existing collection. Raises CommandError if the name has another type."""
+        value = self._slots[name].live
+        if isinstance(value, bytes) or (value is not None and value.kind is not kind):
+            raise CommandError(WRONG_TYPE)
+        return value
+
+    def open(self, name: bytes, kind: Kind) -> Collection:
+        """An existing collection, or an empty one that exists as soon as it has a length. Raises as `find`."""
+        if (found := self.find(name, kind)) is not None:
+            return found
+        slot = self._slots[name]
+        if isinstance(slot.value, Collection) and slot.value.kind is kind and not slot.value.discarded:
+            slot.value.state, slot.value.expire_ms = b"", 0  # a busy queue often becomes empty within a batch
+        else:
+            if len(name) > layout.NAME_BYTES_MAX:
+                raise LimitError("collection_name_bytes_max", layout.NAME_BYTES_MAX, len(name))
+            if slot.value is not None and slot.metadata is not None:
+                self._set(name, None, 0, _Expiry.TTL)
+            generation = b"\1" + os.urandom(layout.GENERATION_BYTES - 1)
+            slot.value = Collection(self, name, Metadata(kind, generation))
+        return slot.value
+
+    def create(self, name: bytes, kind: Kind) -> Collection:
+        """Replace a value of any type and size by an empty collection. The former collection can still be read."""
+        self.delete(name)
+        return self.open(name, kind)
+
+    # ---- the commit -------------------------------------------------------------------------------------------------
+
+    def count_write(self, value_bytes: int, added_bytes: int = 0, added_keys: int = 0) -> None:
+        """Check the size of a value, and that of the transaction after a change. Raises LimitError."""
+        limits = self.limits
+        if value_bytes > limits.value_bytes_max:
+            raise LimitError("value_bytes_max", limits.value_bytes_max, value_bytes)
+        self._written_bytes += added_bytes
+        self._written_keys += added_keys
+        if self._written_bytes > limits.txn_bytes_max:
+            raise LimitError("txn_bytes_max", limits.txn_bytes_max, self._written_bytes)
+        if self._written_keys > limits.txn_keys_max:
+            raise LimitError("txn_keys_max", limits.txn_keys_max, self._written_keys)
+
+    def write_record(self, key: bytes, value: bytes | None, ttl_s: float | None = None) -> None:
+        """Set or delete a record under layout.RECORDS with the commit."""
+        self.count_write(len(value or b""), len(value or b""), 1)
+        self._records[key] = value, ttl_s
+
+    async def write(self, delay_ms: int) -> None:
+        """Pass the changes to the client's transaction.
+
+        `delay_ms`: the expected `expiry_delay_ms`. It is subtracted from expiry times that are kept, so that the delays
+        of many transactions on one key do not add up.
+        """
+        tx, only_read, time_slice = self.tx, list[bytes](), self._share.time_slice()
+        for at, (name, slot) in enumerate(self._slots.items()):
+            if at > PAGE_KEYS and time_slice.is_over:
+                await time_slice.pause()
+            value, size_bytes = slot.live, tx.size_bytes
+            if isinstance(value, Collection) and value.stored.version:
+                await self._write_collection(value)
+            elif isinstance(value, Collection):
+                await self._drop_stored(name, slot)
+                await (tx.delete(name) if slot.had_string else tx.lock(name))
+                await self._write_collection(value)
+            elif slot.change is not None or (isinstance(slot.value, Collection) and slot.value.is_changed):
+                await self._drop_stored(name, slot)
+                await self._write_string(name, slot, value, delay_ms)
+            if tx.size_bytes == size_bytes:
+                only_read += (name,) if slot.had_string else stored_keys(name)
+        for key, (record, ttl_s) in self._records.items():
+            await (tx.delete(key) if record is None else tx.put(key, record, ttl=ttl_s))
+        if only_read and tx.size_bytes:
+            await tx.lookup(Query(only_read), isolation="serializable")
+
+    async def _write_string(self, name: bytes, slot: _Slot, value: bytes | None, delay_ms: int) -> None:
+        if value is None:
+            if slot.had_string:
+                await self.tx.delete(name)
+        elif not slot.expire_ms:
+            await self.tx.put(name, value)
+        elif slot.change is _Expiry.TTL:
+            await self.tx.put(name, value, ttl=(slot.expire_ms - self.now_ms - 0.5) / 1000)  # put rounds up
+        else:
+            await self.tx.put_until(name, value, slot.expire_ms - (delay_ms if slot.change is _Expiry.KEPT else 0))
+
+    async def _write_collection(self, collection: Collection) -> None:
+        stored, expire_ms, sweep_ms = collection.stored, collection.expire_ms, collection.sweep_ms
+        if not collection.is_changed and sweep_ms == stored.sweep_ms:
+            return
+        sweep = Sweep(collection.name, stored.generation)
+        if expire_ms and not 0 < sweep_ms <= expire_ms:  # an earlier sweep finds a prolonged life by itself
+            if sweep_ms:
+                self.write_record(sweep.key(sweep_ms), None)
+            self._plan(sweep, sweep_ms := expire_ms)
+        version = stored.version + collection.is_changed
+        metadata = Metadata(
+            stored.kind, stored.generation, version, collection.length, collection.state, expire_ms, sweep_ms
+        )
+        await self.tx.put(collection.name + MARK, layout.encode(metadata))
+        await self._write_elements(collection)
+
+    async def _write_elements(self, collection: Collection) -> None:
+        await self.tx.write_many({collection.prefix + subkey: value for subkey, value in collection.changes.items()})
+        for start, end in collection.discarded:
+            self._plan(Sweep(collection.name, collection.stored.generation, start, end), self.now_ms)
+
+    async def _drop_stored(self, name: bytes, slot: _Slot) -> None:
+        """Delete the collection that the name has in the store, if any."""
+        if (metadata := slot.metadata) is None:
+            return
+        sweep = Sweep(name, metadata.generation)
+        await self.tx.delete(name + MARK)
+        if metadata.sweep_ms:
+            self.write_record(sweep.key(metadata.sweep_ms), None)
+        if isinstance(slot.value, Collection) and slot.value.stored is metadata:  # commands have removed all elements
+            await self._write_elements(slot.value)
+            return
+        if metadata.length <= SMALL_LENGTH_MAX and self._small_drops < SMALL_DROPS_MAX:
+            self._small_drops += 1
+            prefix, limit = name + MARK + metadata.generation, 4 * SMALL_LENGTH_MAX
+            elements = self.tx.scan(prefix, prefix + END, limit=limit, keys_only=True, isolation="snapshot")
+            if len(keys := [pair.key async for pair in elements]) < limit:
+                await self.tx.delete_many(keys)
+                return
+        self._plan(sweep, self.now_ms)
+
+    def _plan(self, sweep: Sweep, due_ms: int) -> None:
+        self.write_record(sweep.key(due_ms), layout.encode(sweep))
+
+
+def _checked_name(name: bytes) -> bytes:
+    if MARK in name or name.startswith(layout.RECORDS):
+        raise UsageError(f"the key contains {MARK!r} or begins with {layout.RECORDS!r}, which the gateway reserves")
+    return checked_key(name)

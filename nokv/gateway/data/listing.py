@@ -1,0 +1,57 @@
+"""Lists the names in a range of stored keys. The elements of a large collection are skipped, not read."""
+
+from collections.abc import AsyncIterator
+from typing import Final, NamedTuple
+
+from nokv import AsyncSnapshot, AsyncTxn
+from nokv.gateway.data.keyspace import Keyspace
+from nokv.gateway.data.layout import END, MARK, Kind, decode_metadata
+
+PAGE_KEYS: Final = 512
+
+
+class Listed(NamedTuple):
+    """A name with its stored key, by which names are ordered. `kind` None: a collection has expired or is hidden."""
+
+    key: bytes
+    name: bytes
+    kind: Kind | None
+
+
+async def stored_names(
+    source: AsyncSnapshot | AsyncTxn, start: bytes, end: bytes | None, now_ms: int, expected: int = PAGE_KEYS
+) -> AsyncIterator[Listed]:
+    """The names whose stored keys lie in a range. `expected`: how many of them the caller probably takes."""
+    limit = min(expected, PAGE_KEYS)
+    while end is None or start < end:
+        keys = [pair.key async for pair in source.scan(start, end, limit=limit, keys_only=True)]
+        parts = [key.partition(MARK) for key in keys]
+        names = [name for name, mark, rest in parts if name and mark and not rest]
+        found = await source.get_many([name + MARK for name in names]) if names else {}
+        strings = {*keys, *await source.get_many([name for name in names if name < start])} if names else set()
+        for key, (name, mark, _rest) in zip(keys, parts, strict=True):
+            if not mark:
+                yield Listed(key, name, Kind.STRING)
+            elif key in found:
+                metadata = decode_metadata(found[key])
+                yield Listed(key, name, None if name in strings or metadata.has_expired(now_ms) else metadata.kind)
+        if len(keys) < limit:
+            return
+        name, mark, _rest = parts[-1]
+        start, limit = name + (MARK + END if mark else b"\0"), min(4 * limit, PAGE_KEYS)
+
+
+async def current_names(store: Keyspace, start: bytes, end: bytes | None) -> AsyncIterator[Listed]:
+    """Like `stored_names`, with the changes of a transaction, whose commit then depends on the range."""
+    store.tx.make_serializable()
+    await store.start()
+    kinds = {name: store.kind(name) for name in store.loaded()}
+    own = [Listed(name if kind is Kind.STRING else name + MARK, name, kind) for name, kind in kinds.items() if kind]
+    own = sorted((one for one in own if start <= one.key and (end is None or one.key < end)), reverse=True)
+    async for stored in stored_names(store.tx, start, end, store.now_ms):
+        while own and own[-1].key <= stored.key:
+            yield own.pop()
+        if stored.name not in kinds:
+            yield stored
+    while own:
+        yield own.pop()

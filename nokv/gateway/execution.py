@@ -1,0 +1,228 @@
+"""Executes requests: those on keys as jobs of a batch (batches.py), and all others at once."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from random import Random
+from typing import Final
+
+import nokv
+from nokv import AsyncClient
+from nokv.gateway.arguments import CommandError
+from nokv.gateway.batches import Access, Batches, Job
+from nokv.gateway.call import Call, Request, Scope, Services, SessionState
+from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.commands.strings import overwrites
+from nokv.gateway.commands.table import COMMANDS
+from nokv.gateway.data.collection import Collection
+from nokv.gateway.data.keyspace import Keyspace, KeyState
+from nokv.gateway.databases import Cursors, Database
+from nokv.gateway.fairness.share import Buffer
+from nokv.gateway.metrics import OTHER, GatewayMetrics
+from nokv.gateway.outcomes import error_reply
+from nokv.gateway.requests import can_repeat, check_words
+from nokv.gateway.resp import NO_LIST, ErrorReply, Reply, size_of
+
+CLOCK_SKEW_MS_MAX: Final = 5000
+"""Times since 1970 refer to the oracle's clock, by which values expire. If it differs from the wall clock by more than
+it jumps after a crash, they refer to the wall clock."""
+REPLY_BYTES_MAX: Final = 128 << 20
+"""Maximum size of the replies of one job, in addition to the values that it has read."""
+
+_METRIC_NAMES: Final = {name: name.decode().lower() for name in COMMAND_INFO}
+_READS: Final = frozenset(
+    name for name, command in COMMANDS.items() if command.scope is Scope.LOCAL or "readonly" in COMMAND_INFO[name].flags
+)
+_SCRIPTS: Final = frozenset(name for name in COMMANDS if name.startswith(b"EVAL"))
+
+Check = Callable[[], None]
+"""See Job."""
+
+
+class Commands:
+    """Executes the commands of all connections. Their keys already have the prefix of their database.
+
+    Args:
+        now_ms: the wall clock.
+        bulk_db: a second client for large transactions and for commands on all keys.
+    """
+
+    def __init__(
+        self,
+        db: AsyncClient,
+        metrics: GatewayMetrics,
+        now_ms: Callable[[], int],
+        random: Random | None = None,
+        *,
+        bulk_db: AsyncClient | None = None,
+    ) -> None:
+        random, bulk_db = random or Random(), bulk_db or db
+        self.db: Final = db
+        self._metrics: Final = metrics
+        self.now_ms: Final = now_ms
+        self.started_ms: Final = now_ms()
+        self._batches: Final = Batches(db, bulk_db, now_ms, random, _prefetch)
+        self.services: Final = Services(
+            db=bulk_db,
+            cursors=Cursors(random),
+            run=_load_and_run,
+            execute=self._execute_one,
+        )
+
+    async def execute(self, session: SessionState, requests: Sequence[Request], check: Check) -> list[Reply] | None:
+        """Execute valid requests of Scope.KEYS together. Returns their replies.
+
+        None: several requests had no effect, and must be executed one by one, so that each gets its own error.
+        """
+        run = partial(self._run_all, session, requests, None)
+        try:
+            replies = await self._batches.submit(Job(session, requests, *_needs(requests), check, run))
+        except nokv.NokvError as error:
+            if len(requests) > 1 and error.outcome == "not_applied" and not error.retryable:
+                return None
+            replies = [error_reply(error, can_repeat=all(map(can_repeat, requests)))] * len(requests)
+        return self.counted(requests, replies)
+
+    async def _execute_one(self, session: SessionState, request: Request) -> Reply:
+        run = partial(self._run_all, session, [request], None)
+        return (await self._batches.submit(Job(session, [request], *_needs([request]), session.timer.check, run)))[0]
+
+    async def execute_directly(self, session: SessionState, request: Request) -> Reply:
+        """Execute a request of another scope, or refuse an invalid one."""
+        try:
+            check_words(request)
+            call = Call(None, session, session.database, self.services, self.now_ms())
+            reply = await COMMANDS[request[0].upper()].run(call, request)
+        except CommandError as error:
+            reply = ErrorReply(error)
+        except nokv.NokvError as error:
+            reply = error_reply(error, can_repeat=can_repeat(request))
+        return self.counted([request], [reply])[0]
+
+    async def transaction(
+        self,
+        session: SessionState,
+        queue: Sequence[tuple[Request, Database]],
+        watched: Mapping[bytes, KeyState],
+        check: Check,
+    ) -> Reply:
+        """Execute a MULTI block. Returns its replies, or the error if no request had an effect.
+
+        `watched`: key -> the state that it must still have. If a key has changed, the reply is NO_LIST.
+        """
+        requests, databases = [request for request, _ in queue], [database for _, database in queue]
+        if not watched and len(queue) < 2 and all(COMMANDS[one[0].upper()].scope is not Scope.KEYS for one in requests):
+            return [await self.execute_directly(session, request) for request in requests]
+
+        async def run(store: Keyspace) -> list[Reply]:
+            if any(store.state(key) != state for key, state in watched.items()):
+                return [NO_LIST]
+            return [await self._run_all(session, requests, databases, store)]
+
+        try:
+            [reply] = await self._batches.submit(Job(session, requests, *_needs(requests, watched), check, run))
+        except nokv.NokvError as error:
+            self._metrics.errors += 1
+            return error_reply(error)
+        return self.counted(requests, reply) if isinstance(reply, list) else reply
+
+    async def read_state(self, session: SessionState, keys: Sequence[bytes]) -> dict[bytes, KeyState]:
+        """The state of keys, for `transaction`.
+
+        Raises:
+            NokvError: the cluster does not answer.
+        """
+        states: dict[bytes, KeyState] = {}
+
+        async def run(store: Keyspace) -> list[Reply]:
+            states.update((key, store.state(key)) for key in keys)
+            return []
+
+        await self._batches.submit(Job(session, (), keys, Access.READ, session.timer.check, run))
+        return states
+
+    async def _run_all(
+        self, session: SessionState, requests: Sequence[Request], databases: Sequence[Database] | None, store: Keyspace
+    ) -> list[Reply]:
+        """Run the requests of a job. `databases`: those of the requests of a MULTI block.
+
+        Raises:
+            NokvError: the transaction exceeds a limit or its deadline.
+        """
+        wall_ms = self.now_ms()
+        now_ms = store.now_ms if abs(store.now_ms - wall_ms) <= CLOCK_SKEW_MS_MAX else wall_ms
+        call = Call(store, session, session.database, self.services, now_ms, databases is None)
+        replies: list[Reply] = []
+        reply_bytes, time_slice = 0, session.share.time_slice()
+        for request in requests:
+            if replies and time_slice.is_over:
+                await time_slice.pause()
+                if not session.timer.left_s():
+                    raise nokv.TimeoutError(f"the deadline passed after {len(replies)} of {len(requests)} commands")
+            if databases is not None and databases[len(replies)] is not call.database:
+                call = call._replace(database=databases[len(replies)])
+            name = request[0].upper()
+            try:
+                reply = await COMMANDS[name].run(call, request)
+            except CommandError as error:
+                reply = ErrorReply(error)
+            replies.append(reply)
+            if not isinstance(reply, (int, str)) and name not in (b"GET", b"MGET"):  # these refer to the values
+                reply_bytes += size_of(reply)
+                if reply_bytes > REPLY_BYTES_MAX + store.read_bytes:
+                    raise nokv.LimitError("exec_reply_bytes_max", REPLY_BYTES_MAX + store.read_bytes, reply_bytes)
+                session.share.hold(Buffer.REPLIES, reply_bytes)
+        return replies
+
+    def count(self, name: bytes) -> None:
+        """Count a command."""
+        self._metrics.commands[_METRIC_NAMES.get(name, OTHER)] += 1
+
+    def counted(self, requests: Sequence[Request], replies: list[Reply]) -> list[Reply]:
+        """Count requests that were executed together, and return their replies."""
+        commands = self._metrics.commands
+        for request, reply in zip(requests, replies, strict=True):
+            commands[_METRIC_NAMES.get(request[0].upper(), OTHER)] += 1
+            if isinstance(reply, ErrorReply):
+                self._metrics.errors += 1
+        return replies
+
+
+def _needs(requests: Sequence[Request], watched: Iterable[bytes] = ()) -> tuple[list[bytes], Access]:
+    """The distinct keys of requests, and what the requests do with them."""
+    keys, names = list(watched), set()
+    for request in requests:
+        names.add(name := request[0].upper())
+        keys += COMMAND_INFO[name].keys_of(request)
+    if not names.isdisjoint(_SCRIPTS):
+        access = Access.SCRIPT
+    elif names <= _READS:
+        access = Access.READ
+    else:
+        access = Access.OVERWRITE if not watched and all(map(overwrites, requests)) else Access.UPDATE
+    return list(dict.fromkeys(keys)) if len(keys) > 1 else keys, access
+
+
+async def _prefetch(store: Keyspace, requests: Iterable[Request]) -> None:
+    """Read the elements that requests on loaded keys will probably need."""
+    grouped: dict[tuple[bytes, Collection], list[Request]] = {}
+    for request in requests:
+        if COMMANDS[name := request[0].upper()].prefetch is not None:
+            for key in COMMAND_INFO[name].keys_of(request):
+                if isinstance(collection := store.value(key), Collection):
+                    grouped.setdefault((name, collection), []).append(request)
+    if grouped:
+        await store.prefetch(
+            (collection, prefetch(collection, own))
+            for (name, collection), own in grouped.items()
+            if (prefetch := COMMANDS[name].prefetch) is not None
+        )
+
+
+async def _load_and_run(call: Call, request: Request) -> Reply:
+    """See Services.run."""
+    name = request[0].upper()
+    await call.store.load(COMMAND_INFO[name].keys_of(request))
+    try:
+        return await COMMANDS[name].run(call, request)
+    except CommandError as error:
+        return ErrorReply(error)

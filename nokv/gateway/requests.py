@@ -1,0 +1,59 @@
+"""Checks requests, and puts their keys into their database."""
+
+from contextlib import suppress
+from typing import Final
+
+from nokv.gateway.arguments import CommandError
+from nokv.gateway.call import Request
+from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.databases import Database, copy_options
+
+SHOWN_BYTES_MAX: Final = 128
+"""Number of bytes of an unknown command and its arguments that the error repeats."""
+_REPEATABLE: Final = frozenset({b"SETEX", b"PSETEX", b"MSET", b"FLUSHDB", b"FLUSHALL"})
+
+
+def check_words(request: Request) -> None:
+    """Check that the command exists and has a valid number of arguments.
+
+    Raises:
+        CommandError: the command is unknown, or the number of arguments is wrong.
+    """
+    name = request[0].upper()
+    entry = COMMAND_INFO.get(name)
+    if entry is None:
+        raise CommandError(_unknown(request))
+    if not entry.accepts(request):
+        raise CommandError(f"ERR wrong number of arguments for '{name.decode().lower()}' command")
+
+
+def can_repeat(request: Request) -> bool:
+    """Whether a client that repeats the request gets the same result, even if it was applied before."""
+    name = request[0].upper()
+    if name == b"SET":
+        return all(word.upper() not in (b"NX", b"XX", b"GET") for word in request[3:])
+    return "readonly" in COMMAND_INFO[name].flags or name in _REPEATABLE
+
+
+def with_prefix(request: Request, database: Database) -> Request:
+    """Return the request with the stored names of its keys, which contain the prefix of the database."""
+    entry = COMMAND_INFO.get(request[0].upper())
+    is_copy = len(request) > 3 and request[0].upper() == b"COPY"
+    if entry is None or not (database.prefix or is_copy):
+        return request
+    words = list(request)
+    for spec in entry.specs:
+        keys = spec.positions(request)
+        words[keys] = [database.prefix + key for key in words[keys]]
+    if is_copy:
+        with suppress(CommandError):  # the command reports it
+            words[2] = copy_options(request[3:], database)[0].prefix + request[2]
+    return words
+
+
+def _unknown(request: Request) -> str:
+    """The error for an unknown command. The text of the error is that of Redis, from which clients recognise that a
+    command is not available."""
+    name, *arguments = (word[:SHOWN_BYTES_MAX].decode("utf-8", "replace") for word in request[:SHOWN_BYTES_MAX])
+    shown = "".join(f"'{argument}' " for argument in arguments)[:SHOWN_BYTES_MAX]
+    return f"ERR unknown command '{name}', with args beginning with: {shown}"

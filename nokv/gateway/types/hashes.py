@@ -1,0 +1,3 @@
+from nokv.gateway.call import Command
+
+COMMANDS: dict[bytes, Command] = {}

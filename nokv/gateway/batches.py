@@ -25,7 +25,7 @@ from nokv.client.routing.backoff import Backoff
 from nokv.client.transactions.contention import tenant
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.call import Request, SessionState
-from nokv.gateway.data.keyspace import Keyspace
+from nokv.gateway.data.keyspace import Keyspace, read_strings
 from nokv.gateway.fairness.share import EXECUTION_S, SMALL_KEYS_MAX, Demand
 from nokv.gateway.fairness.turns import START_S
 from nokv.gateway.outcomes import commit_ts_of
@@ -62,9 +62,10 @@ class Job:
     Args:
         check: raises CommandError or ConnectionError if the job must not start any more.
         run: executes the requests on the loaded keys. It may be called again, and then its earlier call had no effect.
+        only_gets: `run` only returns the strings that the requests name.
     """
 
-    __slots__ = ("access", "check", "keys", "lanes", "requests", "result", "run", "session", "user")
+    __slots__ = ("access", "check", "keys", "lanes", "only_gets", "requests", "result", "run", "session", "user")
 
     def __init__(
         self,
@@ -74,7 +75,10 @@ class Job:
         access: Access,
         check: Callable[[], None],
         run: Callable[[Keyspace], Awaitable[list[Reply]]],
+        *,
+        only_gets: bool = False,
     ) -> None:
+        self.only_gets: Final = only_gets
         self.session: Final = session
         self.user: Final = session.share.user
         self.requests: Final = requests
@@ -257,7 +261,8 @@ class Batches:
         """Run jobs in one transaction, and give them their results. After an exception, nothing was written."""
         share = jobs[0].session.share
         keys = list({key: None for job in jobs for key in job.keys})
-        is_crowd = not are_unrelated and len(jobs) > CROWD_JOBS
+        commands = sum([len(job.requests) for job in jobs])
+        is_crowd = not are_unrelated and (len(jobs) > CROWD_JOBS or commands > SMALL_KEYS_MAX)
         is_large = not are_unrelated and len(keys) > SMALL_KEYS_MAX
         demand = Demand(keys, jobs[0].access is Access.READ, is_large=is_large, is_crowd=is_crowd)
         left_s = min(job.session.timer.left_s() for job in jobs)
@@ -272,7 +277,7 @@ class Batches:
                 job.fail(error)
             return
         for at, (job, replies) in enumerate(results):
-            if is_crowd and at % CROWD_JOBS == 0 and share.resources.has_several_keys:
+            if is_crowd and at % CROWD_JOBS == CROWD_JOBS - 1 and share.resources.has_several_keys:
                 await share.resources.turns.wait(share.user, CROWD_JOBS * START_S)
             if not job.result.done():
                 job.result.set_result(replies)
@@ -283,6 +288,11 @@ class Batches:
         session, db = jobs[0].session, self._bulk_db if len(keys) > 2 * BATCH_KEYS_MAX else self._db
         results: list[tuple[Job, list[Reply]]] = []
         store: Keyspace
+        if jobs[0].access is Access.READ and len(keys) <= BATCH_KEYS_MAX and all(job.only_gets for job in jobs):
+            with nokv.deadline(SHARED_READ_S if are_unrelated else inf):
+                values = await read_strings(db, keys, session.share)
+            if values is not None:
+                return [(job, [values[one[1]] for one in job.requests]) for job in jobs if _may_start(job)]
 
         async def attempt(tx: AsyncTxn) -> None:
             nonlocal store

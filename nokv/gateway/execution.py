@@ -74,8 +74,10 @@ class Commands:
         None: several requests had no effect, and must be executed one by one, so that each gets its own error.
         """
         run = partial(self._run_all, session, requests, None)
+        keys, access = _needs(requests)
+        only_gets = access is Access.READ and {request[0] for request in requests} <= {b"GET", b"get"}
         try:
-            replies = await self._batches.submit(Job(session, requests, *_needs(requests), check, run))
+            replies = await self._batches.submit(Job(session, requests, keys, access, check, run, only_gets=only_gets))
         except nokv.NokvError as error:
             if len(requests) > 1 and error.outcome == "not_applied" and not error.retryable:
                 return None

@@ -26,6 +26,11 @@ ARGUMENT_BYTES_BEFORE_LOGIN_MAX: Final = 16 << 10
 """The limits for a connection that has to log in, as in Redis."""
 OBJECT_BYTES: Final = 64
 """Memory that each word of a request or reply needs in addition to its own bytes."""
+SHORT_BYTES_MAX: Final = 4096
+"""Number of bytes that `next_short` parses at once."""
+
+_COUNTS: Final = {b"*%d" % count: count for count in range(1, 65)}
+_LENGTHS: Final = [b"$%d" % length for length in range(SHORT_BYTES_MAX + 1)]
 
 
 class ProtocolError(ValueError):
@@ -69,9 +74,7 @@ class Requests:
         Raises:
             ProtocolError: the bytes are invalid, or exceed a limit. The limits `before_login` are small.
         """
-        if self._at * 2 >= len(self._buffer):  # moving the remaining bytes each time would take quadratic time
-            del self._buffer[: self._at]
-            self._at = 0
+        self._drop_parsed()
         self.is_interrupted = False
         while not self._left:
             if (steps_max := steps_max - 1) < 0:
@@ -100,6 +103,29 @@ class Requests:
             self._left -= 1
         request, self._arguments, self._arguments_bytes = self._arguments, [], 0
         return request
+
+    def next_short(self, count_max: int) -> list[list[bytes]]:
+        """The next requests, as far as they are short arrays without a line break in an argument. It returns the same
+        as `next`, several times faster (ops/bench/compare_redis.py)."""
+        if self._left:
+            return []
+        lines = bytes(self._buffer[self._at : self._at + SHORT_BYTES_MAX]).split(b"\r\n")
+        requests: list[list[bytes]] = []
+        at = 0
+        while (count := _COUNTS.get(lines[at])) and (end := at + 2 * count + 1) < len(lines):
+            request = lines[at + 2 : end : 2]
+            if [_LENGTHS[len(word)] for word in request] != lines[at + 1 : end : 2] or len(requests) == count_max:
+                break
+            requests.append(request)
+            at = end
+        self._at += sum(map(len, lines[:at])) + 2 * at
+        self._drop_parsed()
+        return requests
+
+    def _drop_parsed(self) -> None:
+        if self._at * 2 >= len(self._buffer):  # moving the remaining bytes each time would take quadratic time
+            del self._buffer[: self._at]
+            self._at = 0
 
     def _argument(self, before_login: bool) -> bytes | None:
         if self._length < 0:
@@ -222,6 +248,7 @@ class Push(list["Reply"]):
 
 Reply = Status | ErrorReply | NoList | int | float | bytes | None | Sequence["Reply"] | Mapping[bytes, "Reply"]
 
+SHORT_REPLY_BYTES_MAX: Final = 256
 OK: Final = Status("OK")
 NO_LIST: Final = NoList()
 MAY_BE_APPLIED: Final = " (it may have been applied)"
@@ -231,6 +258,21 @@ MAY_BE_APPLIED: Final = " (it may have been applied)"
 def encode(reply: Reply, protocol: int) -> bytes:
     """Format a reply for protocol version 2 or 3. The versions differ in the format of missing values and maps."""
     return b"".join(encode_parts([reply], protocol))
+
+
+def encode_short(replies: Iterable[Reply]) -> bytes | None:
+    """Format the most frequent replies, which are the same in both versions. None: there is another reply."""
+    parts = []
+    for reply in replies:
+        if type(reply) is int:
+            parts.append(b":%d\r\n" % reply)
+        elif type(reply) is bytes and len(reply) <= SHORT_REPLY_BYTES_MAX:
+            parts.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
+        elif type(reply) is Status:
+            parts.append(b"+%b\r\n" % reply.encode())
+        else:
+            return None
+    return b"".join(parts)
 
 
 def encode_parts(replies: Iterable[Reply], protocol: int) -> Iterator[bytes]:

@@ -146,8 +146,8 @@ async def test_pipelined_sets_with_a_ttl_take_effect_together() -> None:
         assert await gateway("SET a 6 EX 10", "SET b 6 EX 0", "GET a", "GET b") == [OK, invalid, b"6", b"2"]
 
 
-@pytest.mark.parametrize(("keys", "operation"), [("a", "add"), ("amz", "commit")])
-async def test_pipelined_increments_take_one_write_and_keep_the_expiry(keys: str, operation: str) -> None:
+@pytest.mark.parametrize("keys", ["a", "amz"])
+async def test_pipelined_increments_take_one_write_and_keep_the_expiry(keys: str) -> None:
     writes: list[str] = []
 
     class Writes(Hooks):
@@ -158,9 +158,10 @@ async def test_pipelined_increments_take_one_write_and_keep_the_expiry(keys: str
     gateway = MemoryGateway(Writes())
     async with gateway.db:
         await gateway("SET a 0 PX 5000")
+        writes.clear()
         replies = await gateway(*(f"INCRBY {key} 2" for _ in range(30) for key in keys))
         assert replies == [number for number in range(2, 62, 2) for _key in keys]
-        assert (writes, gateway.metrics.commands["incrby"]) == ([operation], len(replies))
+        assert (writes, gateway.metrics.commands["incrby"]) == (["commit"], len(replies))
         assert await gateway("GET a", "PTTL a") == [b"60", 5000]
 
 
@@ -366,15 +367,16 @@ def test_a_command_can_be_repeated_if_the_reply_does_not_depend_on_the_first_tim
 
 async def test_an_error_says_whether_the_command_may_have_been_applied() -> None:
     class Broken:
-        async def add(self, *_arguments: object) -> None:
-            raise failure(nokv.TimeoutError("add: no answer within 3 s"), outcome="unknown")
+        async def run(self, *_arguments: object) -> None:
+            raise errors.pop(0)
 
         async def resolve(self, *_arguments: object, **_options: object) -> None:
             raise nokv.TimeoutError("txn_outcome: no answer within 1.5 s")
 
-        def snapshot(self, _at: None) -> None:
-            raise nokv.TimeoutError("snapshot: no answer within 3 s")
-
+    errors = [
+        nokv.CommitUnknownError("add: no answer within 3 s", start_ts=1, primary=b"a"),
+        nokv.TimeoutError("snapshot: no answer within 3 s"),
+    ]
     metrics = GatewayMetrics()
     session = Session(Commands(Broken(), metrics, lambda: 0), metrics, RequestTimer(lambda: 0.0))  # type: ignore[arg-type]
     assert await answers(session, [[b"INCR", b"a"]]) == ["ERR add: no answer within 3 s (it may have been applied)"]

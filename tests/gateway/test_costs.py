@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from nokv.gateway.commands import table
+from nokv.gateway import execution
 from nokv.gateway.fairness import turns as turns_module
 from nokv.gateway.patterns import PATTERN_BYTES_MAX, pattern_of
 from nokv.gateway.resp import OK
@@ -60,7 +60,7 @@ async def test_a_value_that_is_too_large_is_refused_before_it_is_built() -> None
 async def test_a_transaction_is_refused_as_soon_as_it_is_too_large(
     command: str, limit: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table, "REPLY_BYTES_MAX", 16 << 20)
+    monkeypatch.setattr(execution, "REPLY_BYTES_MAX", 16 << 20)
     gateway = MemoryGateway()
     async with gateway.db:
         await gateway("SETRANGE k 1000000 x")

@@ -16,13 +16,13 @@ from nokv.gateway import databases, server
 from nokv.gateway.databases import Cursors
 from nokv.gateway.fairness import share, turns, window
 from nokv.gateway.fairness.pools import Holding, Pool
-from nokv.gateway.fairness.share import KEY_COMMANDS_MAX, KEY_CROWD, Demand, Resources
+from nokv.gateway.fairness.share import Demand, Resources
 from nokv.gateway.fairness.turns import SLICE_S, Turns
 from nokv.gateway.resp import Requests
 from nokv.gateway.security.users import Users
 from nokv.proto.access import Role
 from tests.gateway.memory_gateway import MemoryGateway, serving
-from tests.gateway.security.policies import apply, codes, logged_in
+from tests.gateway.security.policies import apply
 
 ROLES = Role("batch", write=(b"",)), Role("web", write=(b"",))
 HOT = Demand([b"hot"], only_reads=False)
@@ -74,30 +74,14 @@ async def hanging(resources: Resources, demands: list[Demand], running: int) -> 
         released.set()
 
 
-async def test_commands_that_wait_for_a_key_delay_no_other_key_user_or_read() -> None:
-    resources = Resources(1)
-    async with hanging(resources, [HOT] * 1500, KEY_CROWD + KEY_COMMANDS_MAX):
-        assert await resources.run("batch", Demand([b"other"], only_reads=False), 0, done)
-        assert await resources.run("batch", Demand([b"hot"], only_reads=True), 0, done)
-        assert await resources.run("web", HOT, 0, done)
-        with pytest.raises(nokv.BusyError, match="wait for this key"):
-            await resources.run("batch", HOT, 0, done)
-    assert await resources.run("batch", HOT, 0, done)
-
-
-async def test_the_only_active_key_is_not_slowed_down(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(share, "ACTIVE_S", 0)
-    resources = Resources(1)
-    async with hanging(resources, [HOT] * 200, 200):
-        assert await resources.run("batch", HOT, 0, done)
-
-
 async def test_a_user_cannot_take_all_requests_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(share, "REQUESTS_MAX", 20)
     resources = Resources(1)
     async with hanging(resources, [Demand([b"%d" % at], only_reads=False) for at in range(50)], 16):
         assert await resources.run("web", HOT, 0, done)
-        assert await resources.run("web", Demand([b"%d" % at for at in range(99)], only_reads=True), 0, done)
+        assert await resources.run(
+            "web", Demand([b"%d" % at for at in range(99)], only_reads=True, is_large=True), 0, done
+        )
         with pytest.raises(nokv.BusyError, match="too many commands in progress"):
             await resources.run("batch", HOT, 0, done)
 
@@ -105,32 +89,13 @@ async def test_a_user_cannot_take_all_requests_in_flight(monkeypatch: pytest.Mon
 async def test_large_commands_of_a_user_wait_for_each_other_unless_they_are_stalled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    resources, large = Resources(1), Demand([b"%d" % at for at in range(600)], only_reads=False)
+    resources, large = Resources(1), Demand([b"%d" % at for at in range(600)], only_reads=False, is_large=True)
     await resources.run("web", HOT, 0, done)
     for stalled_s, running in ((600, 1), (0, 3)):
         monkeypatch.setattr(window, "STALLED_S", stalled_s)
         async with hanging(resources, [large] * 3, running):
             assert await resources.run("batch", HOT, 0, done)
             assert await resources.run("web", large, 0, done)
-
-
-@pytest.mark.parametrize("lines", [["INCR hot"], ["MULTI", "INCR hot", "EXEC"]])
-async def test_a_waiting_command_is_not_executed_without_its_right_or_its_client(lines: list[str]) -> None:
-    gateway = MemoryGateway()
-    await apply(gateway.users, *ROLES)
-    async with gateway.db:
-        sessions = [await logged_in(gateway, "batch") for _ in range(2)]
-        async with hanging(gateway.resources, [HOT] * 100, KEY_CROWD + KEY_COMMANDS_MAX):
-            for session in sessions:
-                await gateway(*lines[:-1], session=session)
-            refused, lost = (asyncio.create_task(gateway(lines[-1], session=session)) for session in sessions)
-            await iterations()
-            await apply(gateway.users, Role("batch"))
-            sessions[1].timer.lost()
-        assert codes(await refused) == ["NOPERM"]
-        with pytest.raises(ConnectionError):
-            await lost
-        assert await gateway.db.get(b"hot") is None
 
 
 async def test_bulk_work_waits_for_small_commands_and_users_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -184,7 +149,7 @@ async def test_a_user_cannot_take_all_connections(users: Users, monkeypatch: pyt
     [
         b"MGET a b c d\r\n",
         b"WATCH a\r\nWATCH b\r\nWATCH c\r\nWATCH d\r\n",
-        b"GETRANGE a 1 -1\r\n" * 4,
+        b"MULTI\r\n" + b"GETRANGE a 1 -1\r\n" * 4 + b"EXEC\r\n",
         b"MULTI\r\n" + b"GET a\r\n" * 2000,
         b"*9000\r\n" + b"$0\r\n\r\n" * 4000,
     ],

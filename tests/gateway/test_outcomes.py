@@ -46,42 +46,36 @@ class LostAnswers(Hooks):
 
 
 @pytest.mark.parametrize(
-    ("operation", "command", "reply", "value"),
+    ("command", "reply", "value"),
     [
-        ("add", "INCRBY a 4", 9, b"9"),
-        ("append", "APPEND a 0", 2, b"50"),
-        ("touch", "EXPIRE a 100", 1, b"5"),
-        ("cas", "SETNX new 1", 1, b"5"),
-        ("cas", "SET new 1 NX", OK, b"5"),
-        ("commit", "GETSET a 6", b"5", b"6"),
-        ("commit", "INCRBYFLOAT a 0.5", b"5.5", b"5.5"),
+        ("INCRBY a 4", 9, b"9"),
+        ("APPEND a 0", 2, b"50"),
+        ("EXPIRE a 100", 1, b"5"),
+        ("SETNX new 1", 1, b"5"),
+        ("SET new 1 NX", OK, b"5"),
+        ("GETSET a 6", b"5", b"6"),
+        ("INCRBYFLOAT a 0.5", b"5.5", b"5.5"),
     ],
 )
-async def test_a_write_whose_answer_is_lost_gets_its_reply(
-    operation: str, command: str, reply: Reply, value: bytes
-) -> None:
-    lost = LostAnswers(operation)
+async def test_a_write_whose_answer_is_lost_gets_its_reply(command: str, reply: Reply, value: bytes) -> None:
+    lost = LostAnswers("commit")
     gateway = MemoryGateway(lost)
     lost.store = gateway.store
     async with gateway.db:
-        await gateway("SET a 5")
+        await gateway.db.put(b"a", b"5")
         session = session_without_time(gateway.commands, gateway.metrics)
         assert await gateway(command, session=session) == [reply]
         assert await gateway("GET a") == [value]
         assert gateway.metrics.errors == 0
 
 
-@pytest.mark.parametrize(
-    ("operation", "keys", "replies"), [("add", "aaaa", [6, 7, 8, 9]), ("commit", "abab", [6, 1, 7, 2])]
-)
-async def test_pipelined_increments_whose_answer_is_lost_are_applied_once(
-    operation: str, keys: str, replies: list[int]
-) -> None:
-    lost = LostAnswers(operation)
+@pytest.mark.parametrize(("keys", "replies"), [("aaaa", [6, 7, 8, 9]), ("abab", [6, 1, 7, 2])])
+async def test_pipelined_increments_whose_answer_is_lost_are_applied_once(keys: str, replies: list[int]) -> None:
+    lost = LostAnswers("commit")
     gateway = MemoryGateway(lost)
     lost.store = gateway.store
     async with gateway.db:
-        await gateway("SET a 5")
+        await gateway.db.put(b"a", b"5")
         session = session_without_time(gateway.commands, gateway.metrics)
         assert await gateway(*(f"INCR {key}" for key in keys), session=session) == replies
         assert await gateway("GET a") == [b"%d" % max(replies)]
@@ -92,11 +86,6 @@ class Unanswered:
 
     def __init__(self, commit_ts: int | nokv.NokvError | None) -> None:
         self._commit_ts = commit_ts
-
-    async def add(self, *_arguments: object) -> None:
-        error = nokv.TimeoutError("add: no answer")
-        error.outcome = "unknown"
-        raise error
 
     async def run(self, *_arguments: object) -> None:
         raise nokv.CommitUnknownError("commit: no answer", start_ts=1, primary=b"a")

@@ -40,7 +40,7 @@ async def test_pipelines_are_transactions() -> None:
             pipe.mget("ada", "bob")
             assert pipe.execute() == [-10, 10, [b"-10", b"10"]]
             pipe.incr("ada")
-            pipe.hgetall("ada")
+            pipe.pfcount("ada")
             with pytest.raises(redis.ResponseError, match="unknown command"):
                 pipe.execute()
             assert db.get("ada") == b"-10"

@@ -1,5 +1,7 @@
 """The parser finds the same requests wherever the bytes are cut, and reports invalid bytes with the texts of Redis."""
 
+from random import Random
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -110,3 +112,17 @@ def test_an_endless_request_is_refused_at_the_limit(monkeypatch: pytest.MonkeyPa
 )
 def test_replies_have_the_format_of_their_protocol_version(reply: Reply, two: bytes, three: bytes) -> None:
     assert (encode(reply, 2), encode(reply, 3)) == (two, three)
+
+
+@pytest.mark.parametrize("number", range(5))
+def test_both_parsers_return_the_same_requests_however_the_bytes_arrive(number: int) -> None:
+    random, words = Random(number), [b"", b"a", b"*1", b"$1", b"\r", b"\n", b"\r\n", b"a\r\n$1\r\nb", b"x" * 3000]
+    sent = [random.choices(words, k=random.randint(1, 3)) for _ in range(200)]
+    data, requests, found = b"".join(encode(request, 2) for request in sent), Requests(), []
+    while data:
+        size = random.choice((1, 7, 100, 9000))
+        requests.feed(data[:size])
+        data = data[size:]
+        while more := requests.next_short(3) or list(filter(None, [requests.next()])):
+            found += more
+    assert found == sent

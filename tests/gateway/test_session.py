@@ -3,7 +3,6 @@
 import asyncio
 
 import pytest
-from nokv.gateway.fairness.key_queues import KeyQueues
 
 from nokv import NokvError
 from nokv.client.hooks import Hooks
@@ -29,8 +28,8 @@ async def test_queued_commands_are_executed_by_exec() -> None:
 async def test_exec_executes_nothing_after_an_unknown_command() -> None:
     gateway = MemoryGateway()
     async with gateway.db:
-        unknown, queued, reply, value = (await gateway("MULTI", "HGETALL a", "INCR a", "EXEC", "GET a"))[1:]
-        assert str(unknown).startswith("ERR unknown command 'HGETALL'")
+        unknown, queued, reply, value = (await gateway("MULTI", "PFCOUNT a", "INCR a", "EXEC", "GET a"))[1:]
+        assert str(unknown).startswith("ERR unknown command 'PFCOUNT'")
         assert (queued, reply, value) == (QUEUED, ABORTED, None)
 
 
@@ -133,15 +132,6 @@ async def test_transactions_that_read_the_same_key_wait_for_each_other() -> None
     assert not retries
 
 
-async def test_a_transaction_that_hangs_delays_others_only_for_a_limited_time() -> None:
-    queues = KeyQueues[bytes]()
-    async with queues.at([b"a"], 10), asyncio.timeout(10):
-        async with queues.at([b"a", b"b"], 0.01):
-            pass
-        async with queues.at([b"b"], 100):
-            pass
-
-
 async def test_queued_commands_have_a_limit_in_bytes() -> None:
     gateway = MemoryGateway()
     async with gateway.db:
@@ -190,7 +180,7 @@ async def test_a_disconnected_client_has_no_further_requests_executed() -> None:
     gateway, timer = MemoryGateway(), RequestTimer(lambda: 0.0)
     async with gateway.db:
         session = Session(gateway.commands, gateway.metrics, timer)
-        replies = session.answer([[b"INCR", b"n"], [b"DEL", b"n"]])
+        replies = session.answer([[b"INCR", b"n"], [b"FLUSHDB"]])
         assert await anext(replies) == [1]
         timer.lost()
         with pytest.raises(ConnectionError):

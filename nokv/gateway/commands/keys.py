@@ -9,10 +9,11 @@ from nokv.gateway.call import Call, Command, Request, Scope
 from nokv.gateway.data.keyspace import Keyspace
 from nokv.gateway.data.layout import Kind
 from nokv.gateway.data.listing import PAGE_KEYS, Listed, current_names, stored_names
-from nokv.gateway.databases import DATABASES, Database, copy_options
+from nokv.gateway.databases import DATABASES, Database, copy_options, database_of
 from nokv.gateway.fairness.share import Buffer
 from nokv.gateway.patterns import literal_prefix, pattern_of
 from nokv.gateway.resp import OBJECT_BYTES, OK, Reply, Status
+from nokv.gateway.security.commands import check_keys
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.region import KEY_BYTES_MAX
 
@@ -70,6 +71,17 @@ async def copy(call: Call, request: Request) -> Reply:
         return 0
     await tx.copy(source, destination)
     return 1
+
+
+async def move(call: Call, request: Request) -> Reply:
+    """MOVE is RENAMENX into another database."""
+    destination = database_of(request[2]).prefix + call.database.name_of(request[1])
+    if destination == request[1]:
+        raise CommandError("ERR source and destination objects are the same")
+    check_keys(call.session.login.rights.write, [destination])
+    if call.store.kind(request[1]) is None:
+        return 0
+    return await call.services.run(call, (b"RENAMENX", request[1], destination))
 
 
 # ---- expiry ---------------------------------------------------------------------------------------------------------
@@ -247,6 +259,7 @@ COMMANDS: Final = {
     b"UNLINK": Command(delete),
     b"RENAME": Command(rename),
     b"RENAMENX": Command(rename),
+    b"MOVE": Command(move),
     b"COPY": Command(copy),
     b"TTL": Command(ttl),
     b"PTTL": Command(ttl),

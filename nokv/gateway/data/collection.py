@@ -39,7 +39,6 @@ class Collection:
         self.length = metadata.length
         self.state = metadata.state
         self.expire_ms = metadata.expire_ms
-        self.sweep_ms = metadata.sweep_ms
         self.changes: Final[dict[bytes, bytes | None]] = {}
         self.discarded: Final[list[tuple[bytes, bytes]]] = []
 

@@ -6,12 +6,12 @@ writers of a name always conflict: a new collection locks the key of the string,
 deletes its metadata.
 """
 
-import os
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
+from os import urandom
 from typing import Final, NamedTuple
 
-from nokv import AsyncTxn
+from nokv import AsyncClient, AsyncTxn
 from nokv.client.errors import LimitError, UsageError
 from nokv.client.limits import Limits, checked_key
 from nokv.client.lookup import Found, Query
@@ -270,7 +270,7 @@ class Keyspace:
                 raise LimitError("collection_name_bytes_max", layout.NAME_BYTES_MAX, len(name))
             if slot.value is not None and slot.metadata is not None:
                 self._set(name, None, 0, _Expiry.TTL)
-            generation = b"\1" + os.urandom(layout.GENERATION_BYTES - 1)
+            generation = b"\1" + urandom(layout.GENERATION_BYTES - 1)
             slot.value = Collection(self, name, Metadata(kind, generation))
         return slot.value
 
@@ -337,15 +337,15 @@ class Keyspace:
             await self.tx.put_until(name, value, slot.expire_ms - (delay_ms if slot.change is _Expiry.KEPT else 0))
 
     async def _write_collection(self, collection: Collection) -> None:
-        stored, expire_ms, sweep_ms = collection.stored, collection.expire_ms, collection.sweep_ms
-        if not collection.is_changed and sweep_ms == stored.sweep_ms:
+        stored, expire_ms, sweep_ms = collection.stored, collection.expire_ms, collection.stored.sweep_ms
+        if not collection.is_changed:
             return
         sweep = Sweep(collection.name, stored.generation)
         if expire_ms and not 0 < sweep_ms <= expire_ms:  # an earlier sweep finds a prolonged life by itself
             if sweep_ms:
                 self.write_record(sweep.key(sweep_ms), None)
             self._plan(sweep, sweep_ms := expire_ms)
-        version = stored.version + collection.is_changed
+        version = stored.version + 1
         metadata = Metadata(
             stored.kind, stored.generation, version, collection.length, collection.state, expire_ms, sweep_ms
         )
@@ -379,6 +379,14 @@ class Keyspace:
 
     def _plan(self, sweep: Sweep, due_ms: int) -> None:
         self.write_record(sweep.key(due_ms), layout.encode(sweep))
+
+
+async def read_strings(db: AsyncClient, names: Iterable[bytes], share: Share) -> dict[bytes, bytes | None] | None:
+    """Read strings without a transaction, and usually without a timestamp (ops/bench/compare_redis.py, GET). None: one
+    of the names may be a collection. Raises as `Keyspace.load`."""
+    values = (await db.lookup(Query([key for name in names for key in stored_keys(_checked_name(name))]))).values
+    share.hold(Buffer.VALUES, sum([len(value) for value in values.values() if value]))
+    return None if any(value and key.endswith(MARK) for key, value in values.items()) else values
 
 
 def _checked_name(name: bytes) -> bytes:

@@ -20,12 +20,47 @@ APP = Role("app", read=(b"shared/",), write=(b"app/", DB1 + b"app/"))
 OTHER = Role("other", write=(b"other/", b"shared/"))
 ADMIN = Role("root", admin=True)
 
+
+def examples(names: str, *arguments: str) -> dict[str, tuple[str, ...]]:
+    return dict.fromkeys(names.split(), arguments)
+
+
 READS = {
+    **examples("HGETALL HKEYS HVALS HLEN HRANDFIELD LLEN SCARD SMEMBERS SRANDMEMBER ZCARD", "{r}"),
+    **examples("ZRANDMEMBER XLEN BITCOUNT BITFIELD_RO SORT_RO", "{r}"),
+    **examples("HGET HMGET HEXISTS HSTRLEN HSCAN LINDEX LPOS SISMEMBER SMISMEMBER SSCAN", "{r} 0"),
+    **examples("ZSCORE ZMSCORE ZRANK ZREVRANK ZSCAN GETBIT BITPOS XPENDING", "{r} 0"),
+    **examples("LRANGE ZRANGE ZREVRANGE ZCOUNT ZRANGEBYSCORE ZREVRANGEBYSCORE", "{r} 0 1"),
+    **examples("ZLEXCOUNT ZRANGEBYLEX ZREVRANGEBYLEX XRANGE XREVRANGE", "{r} - +"),
+    **examples("SDIFF SINTER SUNION", "app/k {r}"),
+    **examples("ZDIFF ZINTER ZUNION ZINTERCARD SINTERCARD", "2 app/k {r}"),
+    **examples("XREAD", "STREAMS app/k {r} 0 0"),
+    **examples("XINFO", "STREAM {r}"),
+    **examples("EVAL_RO EVALSHA_RO", "text 1 {r}"),
     **dict.fromkeys(("GET", "STRLEN", "TYPE", "TTL", "PTTL", "EXPIRETIME", "PEXPIRETIME"), ("{r}",)),
     **dict.fromkeys(("MGET", "EXISTS", "TOUCH", "LCS", "WATCH"), ("{r} app/k", "app/k {r}")),
     **dict.fromkeys(("GETRANGE", "SUBSTR"), ("{r} 0 -1",)),
 }
 WRITES = {
+    **examples("LPOP RPOP SPOP ZPOPMIN ZPOPMAX BITFIELD", "{w}"),
+    **examples("HDEL LPUSH RPUSH LPUSHX RPUSHX SADD SREM ZREM XDEL XSETID MOVE", "{w} 1"),
+    **examples("HSET HSETNX HMSET HINCRBY HINCRBYFLOAT LSET LREM LTRIM SETBIT XACK", "{w} 1 1"),
+    **examples("ZADD ZINCRBY ZREMRANGEBYRANK ZREMRANGEBYSCORE ZREMRANGEBYLEX XTRIM", "{w} 1 1"),
+    **examples("LINSERT XADD", "{w} 1 1 1"),
+    **examples("XCLAIM XAUTOCLAIM", "{w} g c 0 0"),
+    **examples("BLPOP BRPOP BZPOPMIN BZPOPMAX BRPOPLPUSH SMOVE", "{w} app/k 0.001", "app/k {w} 0.001"),
+    **examples("RPOPLPUSH", "{w} app/k", "app/k {w}"),
+    **examples("LMOVE", "{w} app/k LEFT LEFT", "app/k {w} LEFT LEFT"),
+    **examples("BLMOVE", "{w} app/k LEFT LEFT 0.001", "app/k {w} LEFT LEFT 0.001"),
+    **examples("LMPOP ZMPOP", "2 app/k {w} LEFT"),
+    **examples("BLMPOP BZMPOP", "1 2 app/k {w} LEFT"),
+    **examples("SDIFFSTORE SINTERSTORE SUNIONSTORE", "{w} app/k", "app/k {r}"),
+    **examples("ZDIFFSTORE ZINTERSTORE ZUNIONSTORE", "{w} 1 app/k", "app/k 1 {r}"),
+    **examples("ZRANGESTORE", "{w} app/k 0 1", "app/k {r} 0 1"),
+    **examples("BITOP", "OR {w} app/k", "OR app/k {r}"),
+    **examples("SORT", "{r}"),
+    **examples("XGROUP", "CREATE {w} g 0 MKSTREAM"),
+    **examples("XREADGROUP", "GROUP g c STREAMS {w} >"),
     **dict.fromkeys(("INCR", "DECR", "GETDEL", "PERSIST"), ("{w}",)),
     **dict.fromkeys(("SETNX", "GETSET", "INCRBY", "DECRBY", "INCRBYFLOAT", "APPEND"), ("{w} 5",)),
     **dict.fromkeys(("EXPIRE", "PEXPIRE", "EXPIREAT", "PEXPIREAT"), ("{w} 5", "{w} 0")),
@@ -39,6 +74,10 @@ WRITES = {
     "EVALSHA": tuple(f"{sha} 1 {{w}} 77 5 0" for sha in SCRIPTS),
 }
 WITHOUT_KEYS = {
+    **examples("SUBSCRIBE UNSUBSCRIBE PUNSUBSCRIBE", "other/k"),
+    **examples("PSUBSCRIBE", "other/*"),
+    **examples("PUBLISH", "other/k 1"),
+    **examples("PUBSUB", "CHANNELS", "NUMPAT"),
     **dict.fromkeys(("DBSIZE", "RANDOMKEY", "FLUSHDB", "FLUSHALL", "PING", "TIME", "INFO", "COMMAND"), ("",)),
     **dict.fromkeys(("MULTI", "EXEC", "DISCARD", "UNWATCH", "HELLO", "RESET", "QUIT"), ("",)),
     "KEYS": ("*", "other/*", "o*"),
@@ -100,7 +139,10 @@ async def test_a_command_is_refused_if_one_of_its_keys_lacks_the_right(name: str
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in WITHOUT_KEYS])
-async def test_with_the_rights_for_its_keys_a_command_works_as_for_an_administrator(name: str) -> None:
+async def test_with_the_rights_for_its_keys_a_command_works_as_for_an_administrator(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nokv.gateway.data.keyspace.urandom", bytes)  # so that both get the same generations
     for line in lines(name, "shared/k", "app/new"):
         results = []
         for user in ("app", "root"):
@@ -187,19 +229,22 @@ async def test_a_key_that_may_only_be_read_is_protected_without_a_lock_or_reserv
 ) -> None:
     gateway = await prepared()
     locked: list[bytes] = []
-    lock = nokv.AsyncTxn.lock
+    put = nokv.AsyncTxn.put
 
-    async def lock_after_a_write(tx: nokv.AsyncTxn, *keys: bytes) -> None:
+    async def lock(_tx: nokv.AsyncTxn, *keys: bytes) -> None:
         locked.extend(keys)
+
+    async def put_after_a_write(tx: nokv.AsyncTxn, key: bytes, value: bytes) -> None:
         assert tx.attempt == 1, "only repeated attempts reserve keys"
         if await gateway.db.get(b"shared/k") != b"changed":
             await gateway.db.put(b"shared/k", b"changed")
-        await lock(tx, *keys)
+        await put(tx, key, value)
 
-    monkeypatch.setattr(nokv.AsyncTxn, "lock", lock_after_a_write)
+    monkeypatch.setattr(nokv.AsyncTxn, "lock", lock)
+    monkeypatch.setattr(nokv.AsyncTxn, "put", put_after_a_write)
     app = await logged_in(gateway, "app")
     assert (await gateway("WATCH shared/k", "MULTI", "INCR app/k", "EXEC", session=app))[-1] is NO_LIST
-    assert locked == [b"app/k"]
+    assert locked == []
     assert await gateway("COPY shared/k app/c", "MGET app/k app/c", session=app) == [1, [b"1", b"changed"]]
 
 
@@ -225,10 +270,10 @@ async def test_the_failure_of_a_shared_request_names_no_key(
         raise error
 
     gateway = await prepared()
-    monkeypatch.setattr(gateway.db, "put", fail)
+    monkeypatch.setattr(gateway.db, "run", fail)
     app, root = await logged_in(gateway, "app"), await logged_in(gateway, "root")
     replies: list[Any] = await gateway("SET app/k 2", "MULTI", "SET app/k 2", "EXEC", session=app)
-    assert replies[0].startswith(shown) and replies[3][0].startswith(shown)
+    assert replies[0].startswith(shown) and replies[3].startswith(shown)
     assert "other/k" in str(await gateway("SET app/k 2", session=root))
 
 

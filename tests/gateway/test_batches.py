@@ -1,0 +1,99 @@
+"""Which commands share a transaction, and that they share neither delays nor errors with other keys."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from nokv.client.hooks import Hooks
+from nokv.gateway import batches
+from nokv.gateway.call import Command
+from nokv.gateway.commands.table import COMMANDS
+from nokv.gateway.resp import OK
+from nokv.proto.access import Role
+from tests.gateway.memory_gateway import MemoryGateway
+from tests.gateway.security.policies import apply, codes, logged_in
+
+
+class Commits(Hooks):
+    count = 0
+
+    def start(self, operation):
+        self.count += operation == "commit"
+
+
+def together(gateway, lines):
+    return asyncio.gather(*(gateway(line, session=gateway.connect()) for line in lines))
+
+
+@asynccontextmanager
+async def hanging(gateway, keys, session=None):
+    """A write of these keys hangs during the block."""
+    started, released = asyncio.Event(), asyncio.Event()
+
+    async def hang(_call, _request):
+        started.set()
+        await released.wait()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(COMMANDS, b"UNLINK", Command(hang))
+        task = asyncio.create_task(gateway(f"UNLINK {keys}", session=session or gateway.connect()))
+        await started.wait()
+        yield
+        released.set()
+        await task
+
+
+async def test_commands_that_wait_for_a_key_share_a_commit_and_delay_no_other_key_or_read():
+    gateway = MemoryGateway(commits := Commits())
+    async with gateway.db:
+        async with hanging(gateway, "hot"):
+            waiting = together(gateway, ["INCR hot"] * 100)
+            assert await gateway("INCR other") + await gateway("GET hot") == [1, None]
+        assert await waiting == [[number] for number in range(1, 101)]
+        assert commits.count == 2
+
+
+async def test_a_transaction_that_hangs_delays_others_only_for_a_limited_time(monkeypatch):
+    monkeypatch.setattr(batches, "PATIENCE_S", 0.01)
+    gateway = MemoryGateway()
+    async with gateway.db, hanging(gateway, "a b"):
+        assert await gateway("INCR b") == [1]
+
+
+@pytest.mark.parametrize("key", ["k", "k{}"])
+@pytest.mark.parametrize("bad", ["SETRANGE k 2000000 x", f"MSET k 9 {'x' * 401} 1", 'MSET k 9 "" 1'], ids=len)
+async def test_a_command_beyond_a_limit_fails_alone(key, bad):
+    gateway = MemoryGateway()
+    async with gateway.db:
+        good = [f"INCR {key.format(at)}" for at in range(6)]
+        replies = [reply for [reply] in await together(gateway, [*good[:3], bad, *good[3:]])]
+        assert replies.pop(3).startswith("ERR")
+        assert replies == ([1, 2, 3, 4, 5, 6] if key == "k" else [1] * 6)
+
+
+async def test_a_watch_sees_a_change_by_an_earlier_command_of_its_batch():
+    gateway = MemoryGateway()
+    async with gateway.db:
+        await gateway("HSET h f 1", "WATCH h", "MULTI", "HSET h f 3")
+        await asyncio.gather(gateway("HSET h f 2", session=gateway.connect()), gateway("EXEC"))
+        assert await gateway("HGET h f", "SET h 1") == [b"2", OK]
+
+
+@pytest.mark.parametrize("lines", [["INCR hot"], ["MULTI", "INCR hot", "EXEC"]])
+async def test_a_waiting_command_is_not_executed_without_its_right_or_its_client(lines):
+    gateway = MemoryGateway()
+    await apply(gateway.users, Role("batch", write=(b"",)))
+    async with gateway.db:
+        other, *sessions = [await logged_in(gateway, "batch") for _ in range(3)]
+        async with hanging(gateway, "hot", other):
+            for session in sessions:
+                await gateway(*lines[:-1], session=session)
+            refused, lost = (asyncio.create_task(gateway(lines[-1], session=session)) for session in sessions)
+            await asyncio.sleep(0)
+            await apply(gateway.users, Role("batch"))
+            sessions[1].timer.lost()
+        assert codes(await refused) == ["NOPERM"]
+        with pytest.raises(ConnectionError):
+            await lost
+        assert await gateway.db.get(b"hot") is None

@@ -1,0 +1,56 @@
+"""What collections leave in the store."""
+
+import pytest
+
+from nokv.gateway.data.layout import RECORDS
+from nokv.gateway.data.sweeper import sweep
+from nokv.gateway.resp import OK
+from tests.gateway.memory_gateway import MemoryGateway
+
+
+@pytest.fixture
+async def gateway():
+    gateway = MemoryGateway()
+    async with gateway.db:
+        await gateway("HSET h" + "".join(f" f{at} 1" for at in range(100)))
+        yield gateway
+
+
+async def stored(gateway):
+    return [pair.key async for pair in gateway.db.scan()]
+
+
+async def test_all_keys_of_a_collection_begin_with_its_name_and_only_the_name_is_listed(gateway):
+    await gateway("SET g 1", "SET h2 1", "EXPIRE h 5")
+    assert all(key.startswith((b"g", b"h", RECORDS)) for key in await stored(gateway))
+    assert await gateway("KEYS *", "SCAN 0 TYPE hash", "DBSIZE") == [[b"g", b"h", b"h2"], [b"0", [b"h"]], 3]
+
+
+@pytest.mark.parametrize("line", ["DEL h", "FLUSHDB", "PEXPIRE h 5", "SET h 1 PX 5"])
+async def test_the_elements_of_a_deleted_collection_are_removed_later(gateway, line):
+    await gateway(line)
+    gateway.clock.advance(1)
+    assert await gateway("EXISTS h", "KEYS *") == [0, []]
+    assert len(await stored(gateway)) > 100
+    await sweep(gateway.db)
+    assert await stored(gateway) == []
+
+
+async def test_a_sweep_follows_a_prolonged_life(gateway):
+    await gateway("EXPIRE h 1")
+    await gateway("EXPIRE h 3")
+    for keys in (102, 0):
+        gateway.clock.advance(2)
+        await sweep(gateway.db)
+        assert len(await stored(gateway)) == keys
+
+
+async def test_a_string_of_the_python_client_hides_a_collection_until_both_are_deleted(gateway):
+    await gateway.db.put(b"h", b"text")
+    assert await gateway("GET h", "KEYS *", "DEL h") == [b"text", [b"h"], 1]
+    assert await gateway("EXISTS h", "SET a 1") == [0, OK]
+
+
+async def test_commands_cannot_name_the_keys_of_elements(gateway):
+    for line in (r'SET "h\x00\xffnokv" 1', r'GET "\xff\xffdb.sweep:"'):
+        assert "which the gateway reserves" in (await gateway(line))[0]

@@ -154,16 +154,19 @@ def increment_of(request: Request) -> int:
 
 
 async def incrbyfloat(call: Call, request: Request) -> Reply:
-    """INCRBYFLOAT: decimal arithmetic in the range of the long double of Redis."""
     old = call.store.get(request[1])
-    terms = _float_in(b"0" if old is None else old), _float_in(request[2])
-    with localcontext(prec=FLOAT_BYTES_MAX):
-        if not all(term.is_finite() for term in terms) or abs(result := terms[0] + terms[1]) > FLOAT_MAX:
-            raise CommandError("ERR increment would produce NaN or Infinity")
-        result = round(result, FLOAT_DIGITS)
-    value = f"{result:f}".rstrip("0").rstrip(".").encode() if result else b"0"
+    value = float_sum(float_in(b"0" if old is None else old), float_in(request[2]))
     call.store.replace(request[1], value)
     return value
+
+
+def float_sum(first: Decimal, second: Decimal) -> bytes:
+    """Add with decimal arithmetic in the range of the long double of Redis. Raises CommandError."""
+    with localcontext(prec=FLOAT_BYTES_MAX):
+        if not (first.is_finite() and second.is_finite()) or abs(result := first + second) > FLOAT_MAX:
+            raise CommandError("ERR increment would produce NaN or Infinity")
+        result = round(result, FLOAT_DIGITS)
+    return f"{result:f}".rstrip("0").rstrip(".").encode() if result else b"0"
 
 
 async def append(call: Call, request: Request) -> Reply:
@@ -195,7 +198,7 @@ def _pairs(request: Request) -> list[tuple[bytes, bytes]]:
     return list(zip(request[1::2], request[2::2], strict=True))
 
 
-def _float_in(text: bytes) -> Decimal:
+def float_in(text: bytes) -> Decimal:
     """A number in the forms of C's strtold. It may be infinite."""
     number = Decimal("nan")
     if len(text) <= FLOAT_BYTES_MAX:

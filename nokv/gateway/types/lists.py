@@ -1,3 +1,363 @@
-from nokv.gateway.call import Command
+"""Commands on lists. The elements have consecutive positions, so the metadata tells the subkey of each index.
 
-COMMANDS: dict[bytes, Command] = {}
+    state                   the position of the first element, 8 bytes; empty for ORIGIN
+    position, 8 bytes       the element
+
+- A push reads no element. A pop reads only its own elements, and never scans those that earlier pops have deleted.
+- LREM and LINSERT leave the longest unchanged part in place and move the other elements.
+"""
+
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import pairwise
+from typing import Final
+
+from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in, timeout_in
+from nokv.gateway.call import Blocked, Call, Command, Request
+from nokv.gateway.data.collection import PAGE_PAIRS_MAX, Collection
+from nokv.gateway.data.layout import Kind
+from nokv.gateway.resp import NO_LIST, OK, Reply
+from nokv.gateway.types.counts import NO_KEYS, chunks, count_in, signed_count_in
+
+ORIGIN: Final = 1 << 63
+NEAR_ELEMENTS: Final = 16
+"""Elements that a search reads first."""
+TRIM_DELETES_MAX: Final = 256
+"""If LTRIM removes more elements than this and than it keeps, it copies the kept elements to a new generation."""
+
+# ---- positions ------------------------------------------------------------------------------------------------------
+
+
+def _head(items: Collection) -> int:
+    return int.from_bytes(items.state) or ORIGIN
+
+
+def _subkeys(items: Collection, indexes: Iterable[int]) -> list[bytes]:
+    head = _head(items)
+    return [(head + index).to_bytes(8) for index in indexes]
+
+
+def _set_bounds(items: Collection, start: int, stop: int) -> None:
+    """Let the list consist of these indexes, which may lie beyond its ends."""
+    items.state, items.length = (_head(items) + start).to_bytes(8), stop - start
+
+
+def _from_end(items: Collection, *, left: bool) -> range:
+    return range(items.length) if left else range(items.length - 1, -1, -1)
+
+
+def _between(items: Collection, first: int, last: int) -> range:
+    """The existing indexes from `first` to `last`. Negative numbers count from the end."""
+    return range(items.length)[first : last + 1 or None]
+
+
+async def read(items: Collection, indexes: range) -> list[bytes]:
+    """The elements at consecutive indexes that exist, in either direction."""
+    if len(indexes) <= PAGE_PAIRS_MAX:
+        values = [value for value in await items.get_many(_subkeys(items, indexes)) if value is not None]
+    else:
+        low, high = sorted(_subkeys(items, (indexes[0], indexes[-1])))
+        values = [value for _subkey, value in await items.scan(low, high + b"\0", reverse=indexes.step < 0)]
+    assert len(values) == len(indexes), "the list lacks an element"
+    return values
+
+
+async def _write(call: Call, items: Collection, indexes: range, values: Iterable[bytes]) -> None:
+    remaining = iter(values)
+    async for chunk in chunks(call, indexes):
+        for index, subkey in zip(chunk, _subkeys(items, chunk), strict=True):
+            items.put(subkey, next(remaining), is_new=not 0 <= index < items.length)
+
+
+async def _keep(call: Call, items: Collection, start: int, stop: int) -> None:
+    """Delete the elements before `start` and from `stop` on."""
+    for dropped in filter(None, (range(start), range(stop, items.length))):
+        async for chunk in chunks(call, dropped):
+            for subkey in _subkeys(items, chunk):
+                items.delete(subkey)
+    _set_bounds(items, start, stop)
+
+
+async def extend(call: Call, items: Collection, values: Sequence[bytes], *, left: bool = False) -> None:
+    """Push values one after the other."""
+    count, length = len(values), items.length
+    start, stop = (-count, length) if left else (0, length + count)
+    await _write(call, items, range(-1, start - 1, -1) if left else range(length, stop), values)
+    _set_bounds(items, start, stop)
+
+
+async def _take(call: Call, items: Collection, count: int, *, left: bool) -> list[bytes]:
+    values = await read(items, _from_end(items, left=left)[:count])
+    start, stop = (len(values), items.length) if left else (0, items.length - len(values))
+    await _keep(call, items, start, stop)
+    return values
+
+
+async def _pages(call: Call, indexes: range) -> AsyncIterator[Sequence[int]]:
+    yield indexes[:NEAR_ELEMENTS]
+    async for chunk in chunks(call, indexes[NEAR_ELEMENTS:], PAGE_PAIRS_MAX):
+        yield chunk
+
+
+async def _search(call: Call, items: Collection, indexes: range, wanted: bytes, count: int) -> list[int]:
+    """The first `count` of the indexes that have this element. 0: all of them."""
+    found: list[int] = []
+    async for page in _pages(call, indexes):
+        values = await items.get_many(_subkeys(items, page))
+        found += [index for index, value in zip(page, values, strict=True) if value == wanted]
+        if 0 < count <= len(found):
+            return found[:count]
+    return found
+
+
+# ---- the ends -------------------------------------------------------------------------------------------------------
+
+
+async def push(call: Call, request: Request) -> Reply:
+    """LPUSH, RPUSH, LPUSHX and RPUSHX."""
+    name = request[0].upper()
+    if name.endswith(b"X") and call.store.find(request[1], Kind.LIST) is None:
+        return 0
+    items = call.store.open(request[1], Kind.LIST)
+    await extend(call, items, request[2:], left=name.startswith(b"L"))
+    return items.length
+
+
+async def pop(call: Call, request: Request) -> Reply:
+    """LPOP and RPOP."""
+    if len(request) > 3:
+        raise CommandError(f"ERR wrong number of arguments for '{request[0].decode().lower()}' command")
+    left, count = _end_and_count(request)
+    if (items := call.store.find(request[1], Kind.LIST)) is None:
+        return NO_LIST if len(request) == 3 else None
+    values = await _take(call, items, count, left=left)
+    return values if len(request) == 3 else values[0]
+
+
+async def blocking_pop(call: Call, request: Request) -> Reply:
+    """BLPOP and BRPOP."""
+    keys, timeout_s = request[1:-1], timeout_in(request[-1])
+    for key in keys:
+        if (items := call.store.find(key, Kind.LIST)) is not None:
+            return [call.database.name_of(key), *await _take(call, items, 1, left=request[0].upper() == b"BLPOP")]
+    return Blocked(call, keys, timeout_s, request) if call.may_block else NO_LIST
+
+
+async def lmpop(call: Call, request: Request) -> Reply:
+    """LMPOP and BLMPOP."""
+    keys, left, count = _lmpop_arguments(request)
+    timeout_s = timeout_in(request[1]) if request[0].upper() == b"BLMPOP" else None
+    for key in keys:
+        if (items := call.store.find(key, Kind.LIST)) is not None:
+            return [call.database.name_of(key), await _take(call, items, count, left=left)]
+    return Blocked(call, keys, timeout_s, request) if call.may_block and timeout_s is not None else NO_LIST
+
+
+async def lmove(call: Call, request: Request) -> Reply:
+    """LMOVE, RPOPLPUSH, BLMOVE and BRPOPLPUSH."""
+    name = request[0].upper()
+    from_left, to_left = map(_is_left, request[3:5]) if name.endswith(b"MOVE") else (False, True)
+    timeout_s = timeout_in(request[-1]) if name.startswith(b"B") else None
+    if (source := call.store.find(request[1], Kind.LIST)) is None:
+        return Blocked(call, request[1:2], timeout_s, request) if call.may_block and timeout_s is not None else None
+    destination = call.store.open(request[2], Kind.LIST)
+    values = await _take(call, source, 1, left=from_left)
+    await extend(call, destination, values, left=to_left)
+    return values[0]
+
+
+def _is_left(word: bytes) -> bool:
+    if word.upper() not in (b"LEFT", b"RIGHT"):
+        raise CommandError(SYNTAX_ERROR)
+    return word.upper() == b"LEFT"
+
+
+def _lmpop_arguments(request: Request) -> tuple[Sequence[bytes], bool, int]:
+    """The keys, whether the end is the left end, and the count."""
+    number, *words = request[2 if request[0].upper() == b"BLMPOP" else 1 :]
+    if (key_count := count_in(number, 1, NO_KEYS)) >= len(words):
+        raise CommandError(SYNTAX_ERROR)
+    left, options, count = _is_left(words[key_count]), words[key_count + 1 :], 1
+    if len(options) >= 2 and options[0].upper() == b"COUNT":
+        count, options = count_in(options[1], 1, "ERR count should be greater than 0"), options[2:]
+    if options:
+        raise CommandError(SYNTAX_ERROR)
+    return words[:key_count], left, count
+
+
+def _end_and_count(request: Request) -> tuple[bool, int]:
+    """Whether a command takes elements from the left end, and how many."""
+    match name := request[0].upper():
+        case b"LPOP" | b"RPOP":
+            return name == b"LPOP", count_in(request[2]) if len(request) > 2 else 1
+        case b"LMPOP" | b"BLMPOP":
+            return _lmpop_arguments(request)[1:]
+        case b"LMOVE" | b"BLMOVE":
+            return _is_left(request[3]), 1
+    return name == b"BLPOP", 1
+
+
+# ---- indexes --------------------------------------------------------------------------------------------------------
+
+
+async def llen(call: Call, request: Request) -> Reply:
+    items = call.store.find(request[1], Kind.LIST)
+    return 0 if items is None else items.length
+
+
+async def lindex(call: Call, request: Request) -> Reply:
+    if (items := call.store.find(request[1], Kind.LIST)) is None:
+        return None
+    index = number_in(request[2])
+    values = await read(items, _between(items, index, index))
+    return values[0] if values else None
+
+
+async def lset(call: Call, request: Request) -> Reply:
+    if (items := call.store.find(request[1], Kind.LIST)) is None:
+        raise CommandError("ERR no such key")
+    index = number_in(request[2])
+    if not (indexes := _between(items, index, index)):
+        raise CommandError("ERR index out of range")
+    await _write(call, items, indexes, request[3:])
+    return OK
+
+
+async def lrange(call: Call, request: Request) -> Reply:
+    first, last = map(number_in, request[2:])
+    items = call.store.find(request[1], Kind.LIST)
+    return [] if items is None else await read(items, _between(items, first, last))
+
+
+async def ltrim(call: Call, request: Request) -> Reply:
+    first, last = map(number_in, request[2:])
+    if (items := call.store.find(request[1], Kind.LIST)) is None:
+        return OK
+    kept = _between(items, first, last) or range(0)
+    if items.length - len(kept) <= max(len(kept), TRIM_DELETES_MAX):
+        await _keep(call, items, kept.start, kept.stop)
+    else:  # `discard` is no choice, because later pushes use the positions again
+        values = await read(items, kept)
+        trimmed = call.store.create(request[1], Kind.LIST)
+        trimmed.expire_ms = items.expire_ms
+        await extend(call, trimmed, values)
+    return OK
+
+
+# ---- searches -------------------------------------------------------------------------------------------------------
+
+
+async def lpos(call: Call, request: Request) -> Reply:
+    rank, count, compared = _lpos_options(request[3:])
+    found: list[int] = []
+    if (items := call.store.find(request[1], Kind.LIST)) is not None:
+        skipped, wanted = abs(rank) - 1, 1 if count is None else count or items.length
+        indexes = _from_end(items, left=rank > 0)[: compared or None]
+        found = (await _search(call, items, indexes, request[2], skipped + wanted))[skipped:]
+    return next(iter(found), None) if count is None else found
+
+
+def _lpos_options(arguments: Sequence[bytes]) -> tuple[int, int | None, int]:
+    """RANK, COUNT and MAXLEN."""
+    rank, count, compared = 1, None, 0
+    for option, number in zip(map(bytes.upper, arguments[::2]), arguments[1::2], strict=False):
+        if option == b"COUNT":
+            count = count_in(number, 0, "ERR COUNT can't be negative")
+        elif option == b"MAXLEN":
+            compared = count_in(number, 0, "ERR MAXLEN can't be negative")
+        elif option != b"RANK":
+            raise CommandError(SYNTAX_ERROR)
+        elif not (rank := signed_count_in(number)):
+            raise CommandError(
+                "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... "
+                "or use negative to start from the end of the list"
+            )
+    if len(arguments) % 2:
+        raise CommandError(SYNTAX_ERROR)
+    return rank, count, compared
+
+
+async def linsert(call: Call, request: Request) -> Reply:
+    _name, key, side, pivot, value = request
+    if side.upper() not in (b"BEFORE", b"AFTER"):
+        raise CommandError(SYNTAX_ERROR)
+    if (items := call.store.find(key, Kind.LIST)) is None:
+        return 0
+    length = items.length
+    if not (found := await _search(call, items, range(length), pivot, 1)):
+        return -1
+    index = found[0] + (side.upper() == b"AFTER")
+    if 2 * index <= length:
+        await _write(call, items, range(-1, index), [*await read(items, range(index)), value])
+        _set_bounds(items, -1, length)
+    else:
+        await _write(call, items, range(index, length + 1), [value, *await read(items, range(index, length))])
+        _set_bounds(items, 0, length + 1)
+    return items.length
+
+
+async def lrem(call: Call, request: Request) -> Reply:
+    count = number_in(request[2])
+    if (items := call.store.find(request[1], Kind.LIST)) is None:
+        return 0
+    if not (removed := set(await _search(call, items, _from_end(items, left=count >= 0), request[3], abs(count)))):
+        return 0
+    unmoved = max((range(low + 1, high) for low, high in pairwise([-1, *sorted(removed), items.length])), key=len)
+    before, after = [
+        [value for index, value in enumerate(await read(items, side), side.start) if index not in removed]
+        for side in (range(unmoved.start), range(unmoved.stop, items.length))
+    ]
+    start, stop = unmoved.start - len(before), unmoved.stop + len(after)
+    await _write(call, items, range(start, unmoved.start), before)
+    await _write(call, items, range(unmoved.stop, stop), after)
+    await _keep(call, items, start, stop)
+    return len(removed)
+
+
+# ---- prefetching ----------------------------------------------------------------------------------------------------
+
+
+def _popped(items: Collection, requests: Sequence[Request], *, only_source: bool = False) -> Iterator[bytes]:
+    if items.kind is not Kind.LIST:
+        return
+    counts = {True: 0, False: 0}
+    for request in requests:
+        if not only_source or request[1] == items.name:
+            with suppress(CommandError):
+                left, count = _end_and_count(request)
+                counts[left] += min(count, PAGE_PAIRS_MAX)
+    for left, count in counts.items():
+        yield from _subkeys(items, _from_end(items, left=left)[:count])
+
+
+def _indexed(items: Collection, requests: Sequence[Request]) -> Iterator[bytes]:
+    for request in requests if items.kind is Kind.LIST else ():
+        with suppress(CommandError):
+            if len(indexes := _between(items, number_in(request[2]), number_in(request[-1]))) <= PAGE_PAIRS_MAX:
+                yield from _subkeys(items, indexes)
+
+
+def _searched(items: Collection, requests: Sequence[Request]) -> Iterator[bytes]:
+    if items.kind is Kind.LIST:
+        for left in {not any(word.startswith(b"-") for word in request[2::2]) for request in requests}:  # count or RANK
+            yield from _subkeys(items, _from_end(items, left=left)[: NEAR_ELEMENTS + len(requests) - 1])
+
+
+COMMANDS: Final = {
+    **dict.fromkeys((b"LPUSH", b"RPUSH", b"LPUSHX", b"RPUSHX"), Command(push)),
+    **dict.fromkeys((b"LPOP", b"RPOP"), Command(pop, _popped)),
+    **dict.fromkeys((b"BLPOP", b"BRPOP"), Command(blocking_pop, _popped)),
+    **dict.fromkeys((b"LMPOP", b"BLMPOP"), Command(lmpop, _popped)),
+    **dict.fromkeys(
+        (b"LMOVE", b"BLMOVE", b"RPOPLPUSH", b"BRPOPLPUSH"), Command(lmove, partial(_popped, only_source=True))
+    ),
+    b"LLEN": Command(llen),
+    b"LINDEX": Command(lindex, _indexed),
+    b"LSET": Command(lset),
+    b"LRANGE": Command(lrange, _indexed),
+    b"LTRIM": Command(ltrim),
+    b"LPOS": Command(lpos, _searched),
+    b"LINSERT": Command(linsert, _searched),
+    b"LREM": Command(lrem, _searched),
+}

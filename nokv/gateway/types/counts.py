@@ -1,0 +1,69 @@
+"""The counts that commands on collections take, and the loops whose length a client chooses with them."""
+
+from collections.abc import AsyncIterator, Sequence
+from typing import Final, TypeVar
+
+from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, ScanOptions, number_in, scan_options
+from nokv.gateway.call import Call
+from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, integer_of
+
+T = TypeVar("T")
+
+CHUNK_ITEMS: Final = 256
+"""Items that a loop handles before it looks at the clock."""
+SMALL_LENGTH_MAX: Final = 512
+"""Redis keeps hashes and sets of integers up to this length in one piece, in order, and scans them in one step."""
+SCAN_ELEMENTS_MAX: Final = 10_000
+"""Elements that one step of a scan examines, so that it ends before its deadline."""
+REPEATED_DRAWS_MAX: Final = 1 << 18
+"""Random elements that a negative count may request. The size of the collection does not limit this reply."""
+NO_KEYS: Final = "ERR numkeys should be greater than 0"
+
+
+async def chunks(call: Call, items: Sequence[T], size: int = CHUNK_ITEMS) -> AsyncIterator[Sequence[T]]:
+    """The items in chunks, between which other connections run."""
+    time_slice = call.session.share.time_slice()
+    for at in range(0, len(items), size):
+        if at and time_slice.is_over:
+            await time_slice.pause()
+        yield items[at : at + size]
+
+
+def count_in(text: bytes, least: int = 0, error: str = "ERR value is out of range, must be positive") -> int:
+    """Parse an integer of at least `least`. Raises CommandError with the text `error`."""
+    if (count := integer_of(text)) is None or count < least:
+        raise CommandError(error)
+    return count
+
+
+def signed_count_in(text: bytes) -> int:
+    """Parse a count whose sign selects a mode. Raises CommandError."""
+    if (count := number_in(text)) == INTEGER_MIN:
+        raise CommandError(f"ERR value is out of range, value must between {-INTEGER_MAX} and {INTEGER_MAX}")
+    return count
+
+
+async def random_indexes(call: Call, length: int, count: int) -> list[int]:
+    """At most `count` distinct indexes, or `-count` indexes that may repeat. Raises CommandError."""
+    random = call.services.cursors.random
+    if count >= 0:
+        return list(range(length)) if count >= length else random.sample(range(length), count)
+    if -count > REPEATED_DRAWS_MAX:
+        raise CommandError(f"ERR value is out of range: the count is {count}, the limit is {-REPEATED_DRAWS_MAX}")
+    return [at async for chunk in chunks(call, range(-count)) for at in random.choices(range(length), k=len(chunk))]
+
+
+def cursor_in(text: bytes) -> int:
+    """Parse a cursor as C's strtoul does. Raises CommandError."""
+    digits = text[1:] if text[:1] in (b"+", b"-") else text or b"0"
+    if not digits.isdigit() or len(digits) > 20 or int(digits) >> 64:
+        raise CommandError("ERR invalid cursor")
+    return int(text or b"0") % (1 << 64)
+
+
+def element_scan_options(arguments: Sequence[bytes]) -> ScanOptions:
+    """Parse the options of HSCAN and SSCAN. Raises CommandError."""
+    options = scan_options(arguments)
+    if options.type is not None:
+        raise CommandError(SYNTAX_ERROR)
+    return ScanOptions(options.pattern, min(options.count, SCAN_ELEMENTS_MAX))

@@ -5,6 +5,7 @@ the same seeds, so that only the commit itself can cause a failure. New seeds fi
 - Each lane alternates between kinds of tests, so that a short run does some of each.
 - A rolling upgrade from the last release, each other Python and the oldest dependencies are tested once. Each of these
   runs is skipped if its version is not available. So is the backup to S3, without the program `weed` of SeaweedFS.
+- The programs for Redis run once. They install their libraries into ~/.cache/nokv, and some need npm.
 - No command starts after the time of the run is over.
 - A failure prints the command that repeats it.
 """
@@ -28,6 +29,7 @@ import psutil
 from msgspec import Struct
 
 from ops.cluster_tests.program import SKIPPED
+from ops.redis_programs.catalog import PROGRAMS as REDIS_PROGRAMS
 from tests.other_versions import installed_pythons, other_pythons
 
 ROOT = Path(__file__).parents[1]
@@ -184,6 +186,15 @@ def object_storage(rng: Random) -> Iterator[Command]:
     yield *CLUSTER_TESTS, "point-in-time", "--s3", "--seconds=60", "--kills=1", f"--seed={rng.randrange(SEED_MAX)}"
 
 
+def redis_programs(rng: Random) -> Iterator[Command]:
+    """Run each program that was written for Redis once, while the leader is killed."""
+    # Programs for Node.js run apart, so that a machine without npm skips only them.
+    for installer in ("pip", "npm"):
+        names = [name for name, program in REDIS_PROGRAMS.items() if program.libraries.installer == installer]
+        rng.shuffle(names)
+        yield ".venv/bin/python", "-m", "ops.redis_programs", *names
+
+
 def long_computations(rng: Random) -> Iterator[Command]:
     """Run each test without real processes that is marked `soak` once."""
     files = tests_marked("soak and not processes")
@@ -238,6 +249,7 @@ COMPUTING: Mapping[str, Kind] = {
 WITH_PROCESSES: Mapping[str, Kind] = {
     "upgrade": upgrade,
     "object storage": object_storage,
+    "redis programs": redis_programs,
     "chaos": chaos,
     "long tests": long_tests,
     "other versions": other_versions,

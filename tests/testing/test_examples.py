@@ -1,6 +1,8 @@
 """The example programs work, both with the store in memory and with a real cluster."""
 
 import importlib.util
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
@@ -8,9 +10,11 @@ from types import ModuleType
 import pytest
 
 from nokv.testing import LocalCluster, ManualClock, MemoryClient
+from ops.redis_programs.servers import gateway
 
 FOLDER = Path(__file__).parents[2] / "ops" / "examples"
-NAMES = sorted(path.stem for path in FOLDER.glob("*.py"))
+CELERY = FOLDER / "celery_tasks.py"
+NAMES = sorted(path.stem for path in FOLDER.glob("*.py") if path != CELERY)
 
 
 def example(name: str) -> ModuleType:
@@ -123,3 +127,12 @@ def test_all_examples_run_twice_on_a_real_cluster(capsys: pytest.CaptureFixture[
             example(name).main(cluster.url)
             example(name).main(cluster.url)  # an example can run again on the data of its first run
             assert capsys.readouterr().out, f"{name} has printed nothing"
+
+
+@pytest.mark.processes
+@pytest.mark.soak
+@pytest.mark.xdist_group("examples")
+def test_celery_returns_the_results_of_its_tasks_through_a_gateway(tmp_path: Path) -> None:
+    with LocalCluster(nodes=1, workers=1) as cluster, gateway(cluster.url, tmp_path) as port:
+        output = subprocess.check_output([sys.executable, CELERY, f"redis://127.0.0.1:{port}/0"], text=True)
+    assert {"words in the first line: 5", "words in all lines: 16"} <= set(output.splitlines())

@@ -1,0 +1,6 @@
+"""Runs programs that were written for Redis against a cluster, and kills its leader meanwhile.
+
+- `catalog` lists the programs, and `libraries` installs their libraries.
+- `failover` runs the programs and checks their journals. `servers` starts the cluster, or redis-server for comparison.
+- `programs` contains the programs. They run in the environments of their libraries and do not import NoKV.
+"""

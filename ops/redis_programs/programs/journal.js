@@ -1,0 +1,31 @@
+// Paces a program and records its work in files. journal.py describes the files and the functions.
+
+const { AssertionError } = require("node:assert");
+const fs = require("node:fs");
+const { setTimeout: sleep } = require("node:timers/promises");
+
+const PAUSE_MS = 100;
+
+function record(journal, event) {
+  fs.appendFileSync(journal, `${event}\n`);
+}
+
+async function repeat(step) {
+  const results = new Map([[1, await step(1)]]);
+  record("acknowledged", 1);
+  while (!fs.existsSync("../go")) await sleep(PAUSE_MS);
+  for (let number = 2; !fs.existsSync("../stop"); number++) {
+    try {
+      results.set(number, await step(number));
+      record("acknowledged", number);
+    } catch (error) {
+      if (error instanceof AssertionError) throw error;
+      console.error(error);
+      record("errors", `step ${number}: ${JSON.stringify(String(error))}`);
+    }
+    await sleep(PAUSE_MS);
+  }
+  return results;
+}
+
+module.exports = { url: process.env.REDIS_URL, record, repeat };

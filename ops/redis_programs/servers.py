@@ -1,0 +1,112 @@
+"""Starts the server of a run on loopback: three nodes with a separate gateway, or redis-server."""
+
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import psutil
+from msgspec import Struct
+
+import nokv
+from nokv.testing.cluster import READY_TIMEOUT_S, ClusterError, LocalCluster
+from nokv.testing.faults import kill_processes, suspended
+from nokv.testing.ports import PortLease
+from ops.cluster_tests.program import Skipped
+
+POLL_S: Final = 0.1
+
+
+class Server(Struct, frozen=True):
+    """A server that accepts connections."""
+
+    port: int
+    kill_leader: Callable[[], None]
+
+
+@contextmanager
+def cluster(directory: Path, outage_s: float) -> Iterator[Server]:
+    """Run three nodes and a gateway. After the kill, the nodes have no majority for `outage_s`."""
+    with LocalCluster(nodes=3, workers=1, data_dir=directory) as nodes, gateway(nodes.url, directory) as port:
+        yield Server(port, lambda: _kill_leader(nodes, outage_s))
+
+
+@contextmanager
+def gateway(url: str, directory: Path) -> Iterator[int]:
+    """Run a gateway to the cluster at `url`, and yield its port."""
+    with closing(PortLease(1)) as lease:
+        port = lease.ports[0]
+        command = [sys.executable, "-m", "nokv.cli.node", "redis", "--url", url, "--metrics-addr", ""]
+        with running([*command, "--addr", f"127.0.0.1:{port}"], directory / "gateway.log") as server:
+            _wait_for_port(server, port)
+            yield port
+
+
+@contextmanager
+def redis(directory: Path) -> Iterator[Server]:
+    """Run redis-server, which has no leader to kill."""
+    if shutil.which("redis-server") is None:
+        raise Skipped("redis-server is missing: apt install redis-server")
+    with closing(PortLease(1)) as lease:
+        port = lease.ports[0]
+        command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+        with running(command, directory / "redis.log") as server:
+            _wait_for_port(server, port)
+            yield Server(port, lambda: None)
+
+
+@contextmanager
+def running(
+    command: Sequence[str], log: Path, environment: Mapping[str, str] | None = None
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a command in the directory of its log. At the end, kill it with all its children."""
+    with log.open("wb") as output:
+        process = subprocess.Popen(
+            command,
+            cwd=log.parent,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            process_group=0,
+        )
+    try:
+        yield process
+    finally:
+        # The group contains the orphans of a worker that has crashed. RQ's children leave the group.
+        children = psutil.Process(process.pid).children(recursive=True) if process.poll() is None else []
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        kill_processes(children)
+        process.wait()
+
+
+def _kill_leader(nodes: LocalCluster, outage_s: float) -> None:
+    """Make the node that serves timestamps the leader of all regions, and kill it. Every program then needs it."""
+    status = nodes.admin.status(nodes.nodes[0].address, timeout_ms=int(READY_TIMEOUT_S * 1000))
+    leader = nodes.node(status.node.control_leader)
+    with nokv.Client(nodes.url, timeout=READY_TIMEOUT_S) as db:
+        for route in db.cluster.regions():
+            db.cluster.transfer_leader(route.region.id, leader.store_id)
+    with ExitStack() as outage:
+        if outage_s:
+            for process in next(node for node in nodes.nodes if node is not leader).processes():
+                outage.enter_context(suspended(process))
+        leader.kill()
+        time.sleep(outage_s)
+
+
+def _wait_for_port(server: subprocess.Popen[bytes], port: int) -> None:
+    deadline = time.monotonic() + READY_TIMEOUT_S
+    while server.poll() is None and time.monotonic() < deadline:
+        with suppress(ConnectionError), socket.create_connection(("127.0.0.1", port)):
+            return
+        time.sleep(POLL_S)
+    raise ClusterError(f"the server does not listen on port {port}; its exit code is {server.poll()}")

@@ -1,0 +1,54 @@
+"""The runner of the Redis programs detects lost jobs, failed calls and ended workers."""
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from ops.redis_programs.catalog import PROGRAMS
+from ops.redis_programs.failover import Run
+from ops.redis_programs.servers import running
+from tests import soak
+
+
+@pytest.fixture
+def worker(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
+    with running(["sleep", "300"], tmp_path / "worker.log") as process:
+        yield process
+
+
+@pytest.fixture
+def run(tmp_path: Path, worker: subprocess.Popen[bytes]) -> Run:
+    (tmp_path / "acknowledged").write_text("1\n2\n")
+    (tmp_path / "executed").write_text("2\n1\n2\n3\n")
+    return Run(tmp_path, {"worker": worker})
+
+
+def test_repeated_and_unacknowledged_jobs_are_allowed(run: Run) -> None:
+    assert run.result().passed(calls_may_fail=False)
+    assert run.result().repeated == 1
+
+
+def test_an_acknowledged_job_that_was_not_executed_fails_the_program(run: Run) -> None:
+    (run.directory / "executed").write_text("1\n1\n3\n")
+    assert run.result().faults == ["1 acknowledged jobs were not executed, first 2"]
+    assert not run.result().passed(calls_may_fail=True)
+
+
+def test_a_failed_call_is_allowed_only_on_request(run: Run) -> None:
+    (run.directory / "errors").write_text("step 3: TRYAGAIN\n")
+    assert not run.result().passed(calls_may_fail=False)
+    assert run.result().passed(calls_may_fail=True)
+
+
+def test_a_worker_that_has_ended_fails_the_program(run: Run, worker: subprocess.Popen[bytes]) -> None:
+    worker.kill()
+    worker.wait()
+    assert not run.result().passed(calls_may_fail=True)
+
+
+def test_soak_runs_each_program_once() -> None:
+    commands = soak.WITH_PROCESSES["redis programs"](Random(1))
+    assert sorted(name for command in commands for name in command[3:]) == sorted(PROGRAMS)

@@ -134,6 +134,7 @@ class Batches:
     Args:
         bulk_db: the client for large transactions. Nodes then let the small ones of `db` go first.
         prefetch: reads what these requests will need from their loaded keys.
+        committed: is called after each transaction, before its jobs get their results.
     """
 
     def __init__(
@@ -143,12 +144,14 @@ class Batches:
         now_ms: Callable[[], int],
         random: Random,
         prefetch: Callable[[Keyspace, Iterable[Request]], Awaitable[None]],
+        committed: Callable[[Keyspace], None],
     ) -> None:
         self._db: Final = db
         self._bulk_db: Final = bulk_db
         self._now_ms: Final = now_ms
         self._random: Final = random
         self._prefetch: Final = prefetch
+        self._committed: Final = committed
         self._arrived: list[Job] = []
         self._owners: Final[dict[Hashable, _Batch]] = {}
         self._tasks: Final[set[asyncio.Task[None]]] = set()
@@ -325,6 +328,7 @@ class Batches:
             await commit_ts_of(db, error)  # raises unless the transaction was committed
         if store.tx.expiry_delay_ms is not None:
             self._expiry_delay_ms = min(EXPIRY_DELAY_MS_MAX, store.tx.expiry_delay_ms)
+        self._committed(store)
         for function in store.after_commit:
             function()
         return results

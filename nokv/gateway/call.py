@@ -11,10 +11,13 @@ from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.keyspace import Keyspace, KeyState
 from nokv.gateway.databases import DEFAULT, Cursors, Database
 from nokv.gateway.fairness.share import Share
+from nokv.gateway.lua.cache import ScriptCache
+from nokv.gateway.lua.pool import LuaPool
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.resp import NoList, Reply
 from nokv.gateway.security.login import Login
+from nokv.gateway.waiting.channels import Channels, Outlet, Subscriber
 
 Request: TypeAlias = Sequence[bytes]
 """A request: the name of the command and its arguments."""
@@ -39,6 +42,7 @@ class SessionState:
         sessions: "Mapping[int, SessionState] | None",
         started_ms: int,
         server_started_ms: int,
+        outlet: Outlet,
     ) -> None:
         # These attributes never change
         self.metrics: Final = metrics
@@ -50,6 +54,10 @@ class SessionState:
         self._addresses: Final = addresses
         self.server_started_ms: Final = server_started_ms
         self._started_ms: Final = started_ms
+        self.subscriber: Final = Subscriber(login, share, outlet)
+
+        self.unblock: Callable[[Reply], None] | None = None
+        """While a command is blocked: ends it with this reply."""
 
         # The client sets these attributes
         self.protocol = 2
@@ -73,7 +81,7 @@ class SessionState:
     @property
     def state_bytes(self) -> int:
         """About the memory that the connection keeps between its requests."""
-        names_bytes = len(self.name) + len(self.library) + len(self.library_version)
+        names_bytes = len(self.name) + len(self.library) + len(self.library_version) + self.subscriber.size_bytes
         return names_bytes + (self._queue_bytes if self._queue else 0) + (self._watched_bytes if self._watched else 0)
 
     @property
@@ -84,14 +92,18 @@ class SessionState:
     def description(self, now_ms: int) -> bytes:
         """The line of this connection in CLIENT LIST."""
         queued = -1 if self._queue is None else len(self._queue)
+        topics = self.subscriber.topics
+        patterns = sum(topic.is_pattern for topic in topics)
         fields: dict[str, object] = {
             "id": self.id,
             "addr": self._addresses[0],
             "laddr": self._addresses[1],
             "name": self.name.decode(),
             "age": max(0, now_ms - self._started_ms) // 1000,
-            "flags": "N" if self._queue is None else "x",
+            "flags": "P" * bool(topics) + "x" * (queued >= 0) + "b" * (self.unblock is not None) or "N",
             "db": self.database.number,
+            "sub": len(topics) - patterns,
+            "psub": patterns,
             "multi": queued,
             "watch": len(self._watched),
             "user": self.login.name,
@@ -108,6 +120,11 @@ class Services:
 
     db: AsyncClient
     cursors: Cursors
+    scripts: ScriptCache
+    lua: LuaPool
+    prefetch: Callable[[Keyspace, Iterable[Request]], Awaitable[None]]
+    """Reads the elements that requests on loaded keys will probably need."""
+    channels: Channels
     run: "Callable[[Call, Request], Awaitable[Reply]]"
     """Loads the keys of a checked request, and runs it as a part of the call's transaction."""
     execute: Callable[[SessionState, Request], Awaitable[Reply]]

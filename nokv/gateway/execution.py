@@ -17,10 +17,14 @@ from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.keyspace import Keyspace, KeyState
 from nokv.gateway.databases import Cursors, Database
 from nokv.gateway.fairness.share import Buffer
+from nokv.gateway.lua.cache import ScriptCache
+from nokv.gateway.lua.pool import LuaPool
 from nokv.gateway.metrics import OTHER, GatewayMetrics
 from nokv.gateway.outcomes import error_reply
 from nokv.gateway.requests import can_repeat, check_words
 from nokv.gateway.resp import NO_LIST, ErrorReply, Reply, size_of
+from nokv.gateway.waiting.channels import Channels
+from nokv.gateway.waiting.waiters import Waiters
 
 CLOCK_SKEW_MS_MAX: Final = 5000
 """Times since 1970 refer to the oracle's clock, by which values expire. If it differs from the wall clock by more than
@@ -60,10 +64,15 @@ class Commands:
         self._metrics: Final = metrics
         self.now_ms: Final = now_ms
         self.started_ms: Final = now_ms()
-        self._batches: Final = Batches(db, bulk_db, now_ms, random, _prefetch)
+        self.waiters: Final = Waiters(db)
+        self._batches: Final = Batches(db, bulk_db, now_ms, random, _prefetch, self.waiters.committed)
         self.services: Final = Services(
             db=bulk_db,
             cursors=Cursors(random),
+            scripts=ScriptCache(),
+            lua=LuaPool(),
+            prefetch=_prefetch,
+            channels=Channels(db),
             run=_load_and_run,
             execute=self._execute_one,
         )

@@ -24,6 +24,8 @@ class GatewayMetrics(Collector):
         self.errors = 0
         self.accepted = 0
         self.active = 0
+        self.blocked = 0
+        """Number of connections that wait in a blocking command."""
         self.refused = 0
         """Number of connections that were refused because of the limit."""
         self.handshake_failures = 0

@@ -7,7 +7,8 @@ cluster. Requests that have not started by the deadline are refused, and no requ
 disconnected.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final
 
 from nokv.gateway.resp import ClusterError, Reply
@@ -31,6 +32,17 @@ class RequestTimer:
         self._progress_s = now()
         self._is_closed = False
         self._is_lost = False
+        self._wake: Callable[[], None] | None = None
+
+    @contextmanager
+    def blocked(self, wake: Callable[[], None] | None) -> Iterator[None]:
+        """The time of a command that blocks (None: it does not). A client that closes its side then counts as
+        disconnected at once, so that it takes no element, and `wake` is called."""
+        self._wake = wake
+        try:
+            yield
+        finally:
+            self._wake = None
 
     def received(self) -> None:
         """Record that bytes have arrived."""
@@ -49,10 +61,13 @@ class RequestTimer:
         """Record that the client sends no more data. The client may have closed the connection, or only its side of
         the connection."""
         self._is_closed = True
+        if self._wake is not None:
+            self._wake()
 
     def lost(self) -> None:
         """Record that the connection was lost."""
         self._is_lost = True
+        self.closed()
 
     def left_s(self) -> float:
         """Seconds that the next request may take. 0: the request must not start."""
@@ -64,7 +79,7 @@ class RequestTimer:
         Raises:
             ConnectionError: the client has disconnected.
         """
-        if self._is_lost or (self._is_closed and self._now() - self._active_s() > CLOSED_S):
+        if self._is_lost or (self._is_closed and (self._wake is not None or self._now() - self._active_s() > CLOSED_S)):
             raise ConnectionError("the client has disconnected")
 
     def _active_s(self) -> float:

@@ -32,15 +32,18 @@ from nokv.gateway.resp import (
     REQUEST_BYTES_MAX,
     ErrorReply,
     ProtocolError,
+    Push,
     Reply,
     Requests,
     encode,
     encode_parts,
+    encode_short,
 )
 from nokv.gateway.security.login import Login, Logins
 from nokv.gateway.security.tls import Tls
 from nokv.gateway.security.users import Users
 from nokv.gateway.session import Session
+from nokv.gateway.waiting.channels import Outlet
 
 CONNECTIONS_MAX: Final = 10_000
 """Maximum number of connections, as in Redis. A low limit of open files reduces this number, because a failing
@@ -63,6 +66,8 @@ HTTP: Final = frozenset({b"POST", b"HOST:"})
 send commands as lines of a form."""
 WRITE_S: Final = 30.0
 """A client is disconnected if replies are waiting and it reads none for this long."""
+MESSAGES_BYTES_MAX: Final = 32 << 20
+"""A subscriber with more unsent messages is disconnected, as in Redis."""
 CLOSE_S: Final = REQUEST_S + OUTCOME_S + 0.5
 
 
@@ -114,13 +119,15 @@ class Server:
             for task in late:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+        await self._commands.waiters.changes.close()
+        await self._commands.services.channels.close()
 
     def _admit(self, host: str) -> Share | None:
         """Until its login, a connection counts for its host. No name of a user contains a space."""
         share = Share(self._resources)
         return share if share.assign(f"host {host}" if self._logins.users.login_required else EVERYBODY) else None
 
-    def session(self, timer: RequestTimer, share: Share, addresses: tuple[str, str]) -> Session:
+    def session(self, timer: RequestTimer, share: Share, addresses: tuple[str, str], outlet: Outlet) -> Session:
         """The session of a new connection."""
         session_id = next(self._ids)
         session = Session(
@@ -132,6 +139,7 @@ class Server:
             session_id=session_id,
             addresses=addresses,
             sessions=self.sessions,
+            outlet=outlet,
         )
         self.sessions[session_id] = session
         return session
@@ -163,6 +171,12 @@ class Connection(asyncio.Protocol):
         self._is_lost = False
         self._is_reading = True
         self._can_write = True
+        self._is_replying = False
+        """Whether a reply is partly sent."""
+        self._messages: Final = bytearray()
+        """Published messages that wait for the end of that reply, or for the client to read."""
+        self._unsent_bytes = 0
+        """What the transport still held after the last messages were passed to it."""
         self._login_due_s: float | None = None
         """When the connection is closed unless it logs in. None: it does not have to."""
 
@@ -175,7 +189,7 @@ class Connection(asyncio.Protocol):
         metrics.accepted += 1
         metrics.active += 1
         addresses = _address(transport.get_extra_info("peername")), _address(transport.get_extra_info("sockname"))
-        self._session = self._server.session(self._timer, self._share, addresses)
+        self._session = self._server.session(self._timer, self._share, addresses, Outlet(self._push, self.abort))
         self._server.connections[self._session.id] = self
         self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -215,6 +229,33 @@ class Connection(asyncio.Protocol):
         """Continue to send replies, because the client has read some."""
         self._can_write = True
         self._changed.set()
+        if self._messages or self._unsent_bytes:
+            asyncio.get_running_loop().call_soon(self._send_messages)
+
+    def _push(self, message: Push) -> None:
+        """Send a published message between two replies."""
+        if self._transport.is_closing():
+            return
+        self._messages.extend(encode(message, self._session.protocol))
+        if self._can_write:
+            self._send_messages()
+        try:
+            self._share.hold(Buffer.MESSAGES, self._unsent_bytes + len(self._messages))
+            is_full = self._unsent_bytes + len(self._messages) > MESSAGES_BYTES_MAX
+        except LimitError:
+            is_full = True
+        if is_full:
+            self._messages.clear()
+            self.abort()
+
+    def _send_messages(self) -> None:
+        if not self._is_replying and not self._transport.is_closing():
+            messages = bytes(self._messages)
+            self._messages.clear()
+            self._transport.write(messages)
+            self._unsent_bytes = 0 if self._can_write else self._transport.get_write_buffer_size()
+            if self._can_write:
+                self._share.hold(Buffer.MESSAGES, 0)
 
     def abort(self) -> "asyncio.Task[None]":
         """Close the connection at once. Returns the task, which ends after its current request."""
@@ -277,7 +318,7 @@ class Connection(asyncio.Protocol):
         """
         if not self._session.login.is_missing:
             self._login_due_s = None
-            return self._idle_s
+            return None if self._session.subscriber.topics else self._idle_s
         now_s = asyncio.get_running_loop().time()
         self._login_due_s = self._login_due_s or now_s + LOGIN_S
         if now_s >= self._login_due_s:
@@ -294,6 +335,12 @@ class Connection(asyncio.Protocol):
             ConnectionError: the client has disconnected.
             TimeoutError: see `_wait_for_reader`.
         """
+        if self._messages:  # they must precede the confirmation of UNSUBSCRIBE
+            self._send_messages()
+        if (short := encode_short(replies)) is not None:
+            await self._write([short])
+            return
+        self._is_replying = True
         chunk: list[bytes] = []
         chunk_bytes = 0
         time_slice = self._share.time_slice()
@@ -307,6 +354,9 @@ class Connection(asyncio.Protocol):
             chunk.append(part)
             chunk_bytes += len(part)
         await self._write(chunk)
+        self._is_replying = False
+        if self._messages or self._unsent_bytes:
+            self._send_messages()
 
     async def _write(self, parts: list[bytes]) -> None:
         if self._is_lost:
@@ -327,8 +377,10 @@ class Connection(asyncio.Protocol):
         before_login = self._session.login.is_missing
         count_max = 1 if before_login else PIPELINE_MAX  # the request after AUTH has the usual limits
         try:
-            while len(batch) < count_max and batch_bytes < READ_AHEAD_BYTES:
-                if self._requests.pending_bytes and self._time_slice.is_over:
+            if not before_login:  # these requests fit into the memory that each connection has
+                batch = self._requests.next_short(count_max)
+            while self._requests.pending_bytes and len(batch) < count_max and batch_bytes < READ_AHEAD_BYTES:
+                if self._time_slice.is_over:
                     await self._time_slice.pause()
                 request = self._requests.next(before_login=before_login, steps_max=STEPS)
                 if request is None:
@@ -362,6 +414,7 @@ class Connection(asyncio.Protocol):
 
     async def _close(self) -> None:
         """Close the connection. Replies that are not sent within WRITE_S are dropped."""
+        self._session.commands.services.channels.remove(self._session.subscriber)
         self._transport.close()
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + WRITE_S

@@ -22,6 +22,7 @@ from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
 from nokv.gateway.call import Request, Scope, SessionState
 from nokv.gateway.commands.connection import checked_name
 from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.commands.publish import SUBSCRIBING, answer_subscriber
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.databases import DEFAULT, Database, database_of
 from nokv.gateway.execution import Commands
@@ -34,6 +35,8 @@ from nokv.gateway.resp import OBJECT_BYTES, OK, REQUEST_BYTES_MAX, ClusterError,
 from nokv.gateway.security.commands import PermissionRefusedError, check_keys
 from nokv.gateway.security.login import DEFAULT_USER, OUTDATED, Login, Logins
 from nokv.gateway.security.users import Users
+from nokv.gateway.waiting.blocking import BLOCKING, execute_blocking
+from nokv.gateway.waiting.channels import NO_OUTLET, Outlet
 
 QUEUE_BYTES_MAX: Final = REQUEST_BYTES_MAX
 QUEUED: Final = Status("QUEUED")
@@ -54,6 +57,7 @@ _JOINED: Final = {
     if command.scope is Scope.KEYS and "blocking" not in COMMAND_INFO[name].flags and not name.startswith(b"EVAL")
 }
 """Commands whose consecutive requests in a pipeline are executed together."""
+_WAITING: Final = BLOCKING | SUBSCRIBING
 
 
 class Session(SessionState):
@@ -70,11 +74,21 @@ class Session(SessionState):
         session_id: int = 1,
         addresses: tuple[str, str] = ("", ""),
         sessions: Mapping[int, SessionState] | None = None,
+        outlet: Outlet = NO_OUTLET,
     ) -> None:
         login = login or Login(Logins(Users(time.monotonic), metrics), addresses[0])
         share = share or Share(Resources(1))
         super().__init__(
-            metrics, timer, login, share, session_id, addresses, sessions, commands.now_ms(), commands.started_ms
+            metrics,
+            timer,
+            login,
+            share,
+            session_id,
+            addresses,
+            sessions,
+            commands.now_ms(),
+            commands.started_ms,
+            outlet,
         )
         self.commands: Final = commands
         self._time_slice = share.time_slice()
@@ -97,7 +111,11 @@ class Session(SessionState):
             self.timer.check()
             end = at + 1
             name = requests[at][0].upper()
-            if name in _SESSION_COMMANDS and (self._queue is None or name != b"UNWATCH"):
+            if (name in _WAITING and self._queue is None) or (self.subscriber.topics and self._is_restricted(name)):
+                async for reply in self._answer_waiting(name, requests[at]):
+                    self.timer.answered([reply])
+                    yield [reply]
+            elif name in _SESSION_COMMANDS and (self._queue is None or name != b"UNWATCH"):
                 yield [await self._execute(name, requests[at])]
             elif self._queue is not None:
                 yield [self._enqueue(requests[at])]
@@ -113,9 +131,39 @@ class Session(SessionState):
                 yield replies
             at = end
 
-    async def _execute_group(self, name: bytes, requests: Sequence[Request]) -> Sequence[Reply] | None:
+    def _is_restricted(self, name: bytes) -> bool:
+        """Whether the subscribed mode of RESP2 changes or forbids a command."""
+        return self.protocol == 2 and bool(self.subscriber.topics) and name not in (b"QUIT", b"RESET")
+
+    async def _answer_waiting(self, name: bytes, request: Request) -> AsyncIterator[Reply]:
+        """Execute a blocking command, a change of subscriptions, or a command in the subscribed mode."""
+
+        async def attempt(prefixed: Request) -> Reply:
+            replies = await self._execute_group(name, [prefixed], has_prefix=True)
+            assert replies is not None
+            return replies[0]
+
+        request = with_prefix(request, self.database)
+        if name in BLOCKING and not self._is_restricted(name):
+            yield await execute_blocking(self, self.commands.waiters, request, attempt)
+            return
+        self.commands.count(name)
+        try:
+            self._check(request, self.database)
+            async for reply in answer_subscriber(self, self.commands.services.channels, request):
+                yield reply
+        except CommandError as error:
+            yield self._refused(name, error)
+        except nokv.NokvError as error:
+            self.metrics.errors += 1
+            yield self.login.shown(error_reply(error))
+
+    async def _execute_group(
+        self, name: bytes, requests: Sequence[Request], *, has_prefix: bool = False
+    ) -> Sequence[Reply] | None:
         """Execute requests within the time that is left; see `Commands.execute`. `name` is the first command."""
-        if self.database.prefix or any(len(request) > 4 for request in requests):  # COPY may name a database
+        # COPY may name a database
+        if not has_prefix and (self.database.prefix or any(len(request) > 4 for request in requests)):
             requests = [with_prefix(request, self.database) for request in requests]
         is_valid = name in COMMANDS and COMMAND_INFO[name].accepts(requests[0])
         scope, began_s = COMMANDS[name].scope if is_valid else Scope.LOCAL, time.perf_counter()
@@ -348,6 +396,7 @@ class Session(SessionState):
     async def _reset(self, _request: Request) -> Reply:
         self._queue, self._watched = None, {}
         self.protocol, self.database, self.name = 2, DEFAULT, b""
+        self.commands.services.channels.remove(self.subscriber)
         self.login.log_out()
         return Status("RESET")
 

@@ -12,7 +12,7 @@ from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.databases import DATABASES, database_of
 from nokv.gateway.fairness.share import Buffer
 from nokv.gateway.patterns import pattern_of
-from nokv.gateway.resp import ARGUMENT_BYTES_MAX, OK, Reply, Status, Text
+from nokv.gateway.resp import ARGUMENT_BYTES_MAX, NO_LIST, OK, ErrorReply, Reply, Status, Text
 from nokv.proto.kv import integer_of
 
 REDIS_VERSION: Final = "7.0.0"
@@ -115,6 +115,8 @@ async def client(call: Call, request: Request) -> Reply:
         case b"LIST", options:
             found = _listed(_visible_to(session), [word.upper() for word in options])
             return await _descriptions(call, list(found))
+        case b"UNBLOCK", [number, *reason] if len(reason) < 2:
+            return _unblock(session, number, reason[0].upper() if reason else b"TIMEOUT")
         case b"NO-EVICT" | b"NO-TOUCH", [switch]:  # the store never evicts keys
             if switch.upper() not in (b"ON", b"OFF"):
                 raise CommandError(SYNTAX_ERROR)
@@ -122,11 +124,27 @@ async def client(call: Call, request: Request) -> Reply:
             pass
         case b"HELP", []:
             return _help(request)
-        case b"ID" | b"GETNAME" | b"SETNAME" | b"SETINFO" | b"INFO" | b"NO-EVICT" | b"NO-TOUCH" | b"HELP", _:
+        case (
+            b"ID" | b"GETNAME" | b"SETNAME" | b"SETINFO" | b"INFO" | b"NO-EVICT" | b"NO-TOUCH" | b"UNBLOCK" | b"HELP",
+            _,
+        ):
             raise _wrong_number(request)
         case _:
             raise _unknown_subcommand(request)
     return OK
+
+
+def _unblock(session: SessionState, word: bytes, reason: bytes) -> int:
+    """CLIENT UNBLOCK, for the connections of the same user."""
+    if reason not in (b"TIMEOUT", b"ERROR"):
+        raise CommandError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+    if (number := integer_of(word)) is None:
+        raise CommandError("ERR value is not an integer or out of range")
+    other, login = session.sessions.get(number), session.login
+    if other is None or other.unblock is None or (login.users.login_required and not login.is_same_user(other.login)):
+        return 0
+    other.unblock(NO_LIST if reason == b"TIMEOUT" else ErrorReply("UNBLOCKED client unblocked via CLIENT UNBLOCK"))
+    return 1
 
 
 async def _descriptions(call: Call, sessions: Iterable[SessionState]) -> Text:
@@ -155,7 +173,7 @@ def _listed(sessions: Mapping[int, SessionState], options: Request) -> Collectio
         case [b"TYPE", kind]:
             if kind not in (b"NORMAL", b"MASTER", b"REPLICA", b"SLAVE", b"PUBSUB"):
                 raise CommandError(f"ERR Unknown client type '{kind.decode('utf-8', 'replace').lower()}'")
-            return sessions.values() if kind == b"NORMAL" else ()
+            return [one for one in sessions.values() if kind == (b"PUBSUB" if one.subscriber.topics else b"NORMAL")]
         case [b"ID", _, *_]:
             ids = [number for word in options[1:] if (number := integer_of(word)) is not None]
             if len(ids) < len(options) - 1:
@@ -238,7 +256,7 @@ async def info(call: Call, request: Request) -> Reply:
             "uptime_in_seconds": uptime_s,
             "uptime_in_days": uptime_s // 86_400,
         },
-        "Clients": {"connected_clients": metrics.active, "blocked_clients": 0},
+        "Clients": {"connected_clients": metrics.active, "blocked_clients": metrics.blocked},
         "Memory": {"maxmemory": 0, "maxmemory_policy": "noeviction"},
         "Persistence": {"loading": 0, "aof_enabled": 1},
         "Stats": {
@@ -265,7 +283,15 @@ async def info(call: Call, request: Request) -> Reply:
 
 SUBCOMMANDS: Final = {
     b"ACL": ("WHOAMI",),
-    b"CLIENT": ("GETNAME", "ID", "INFO", "LIST [ID id ... | TYPE type]", "SETINFO option value", "SETNAME name"),
+    b"CLIENT": (
+        "GETNAME",
+        "ID",
+        "INFO",
+        "LIST [ID id ... | TYPE type]",
+        "SETINFO option value",
+        "SETNAME name",
+        "UNBLOCK id [TIMEOUT | ERROR]",
+    ),
     b"COMMAND": ("COUNT", "GETKEYS command ...", "INFO [command ...]", "LIST [FILTERBY ACLCAT | PATTERN word]"),
     b"CONFIG": ("GET pattern ...",),
 }

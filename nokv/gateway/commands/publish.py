@@ -1,3 +1,110 @@
-from nokv.gateway.call import Command
+"""The commands of publish/subscribe. Messages reach all gateways (waiting/channels.py), but the numbers of PUBLISH and
+PUBSUB count only the subscribers of this gateway, as on a node of Redis Cluster."""
 
-COMMANDS: dict[bytes, Command] = {}
+from collections.abc import AsyncIterator
+from typing import Final
+
+from nokv.gateway.arguments import CommandError
+from nokv.gateway.call import Call, Command, Request, Scope, SessionState
+from nokv.gateway.patterns import pattern_of
+from nokv.gateway.resp import Push, Reply, Status
+from nokv.gateway.waiting.channels import CHANNEL_BYTES_MAX, Channels, Topic, check_channel
+
+SUBSCRIBING: Final = frozenset({b"SUBSCRIBE", b"PSUBSCRIBE", b"UNSUBSCRIBE", b"PUNSUBSCRIBE"})
+"""Commands with one reply for each channel. The session passes them to `answer_subscriber`."""
+_WITH_SUBCOMMANDS: Final = frozenset(
+    {b"ACL", b"CLIENT", b"COMMAND", b"CONFIG", b"OBJECT", b"PUBSUB", b"SCRIPT", b"XGROUP", b"XINFO"}
+)
+
+
+async def publish(call: Call, request: Request) -> Reply:
+    return await call.services.channels.publish(call.store, request[1], request[2], call.session.share.time_slice())
+
+
+async def pubsub(call: Call, request: Request) -> Reply:
+    """PUBSUB. It shows only what the user may read."""
+    subscribers, readable = call.services.channels.subscribers, call.session.login.rights.read
+    time_slice = call.session.share.time_slice()
+    found: list[Reply] = []
+    match request[1].upper(), request[2:]:
+        case b"CHANNELS" | b"NUMPAT" as name, globs if len(globs) <= (name == b"CHANNELS"):
+            pattern = pattern_of(globs[0] if globs else b"*", CHANNEL_BYTES_MAX)
+            for topic in list(subscribers):
+                if time_slice.is_over:
+                    await time_slice.pause()
+                if (
+                    topic.is_pattern == (name == b"NUMPAT")
+                    and readable.has(topic.name)
+                    and pattern.fullmatch(topic.name)
+                ):
+                    found.append(topic.name)
+            return len(found) if name == b"NUMPAT" else found
+        case b"NUMSUB", channels:
+            for channel in channels:
+                if time_slice.is_over:
+                    await time_slice.pause()
+                found += channel, len(subscribers.get(Topic(channel, False), ())) if readable.has(channel) else 0
+            return found
+        case b"HELP", []:
+            return [Status(f"PUBSUB {usage}") for usage in ("CHANNELS [pattern]", "NUMPAT", "NUMSUB [channel ...]")]
+        case b"NUMPAT" | b"HELP" as name, _:
+            raise CommandError(f"ERR wrong number of arguments for 'pubsub|{name.decode().lower()}' command")
+    fault = " or wrong number of arguments for" if request[1].upper() == b"CHANNELS" else ""
+    shown = request[1][:128].decode("utf-8", "replace")
+    raise CommandError(f"ERR unknown subcommand{fault} '{shown}'. Try PUBSUB HELP.")
+
+
+async def answer_subscriber(session: SessionState, channels: Channels, request: Request) -> AsyncIterator[Reply]:
+    """The replies to a checked request of SUBSCRIBING, or to any request in the subscribed mode of RESP2. The caller
+    must pass each reply on without waiting, so that no message passes its confirmation.
+
+    Raises:
+        CommandError: the request is refused. NokvError: the gateway cannot begin to read messages.
+    """
+    name, subscriber = request[0].upper(), session.subscriber
+    if name not in SUBSCRIBING:
+        _check_ping(request)
+        await channels.catch_up(subscriber, session.timer.left_s())
+        yield [b"pong", b"".join(request[1:])]
+        return
+    is_pattern, adds, names = name.startswith(b"P"), b"UN" not in name, request[1:]
+    if adds:
+        check_channel(max(names, key=len))
+    else:
+        await channels.catch_up(subscriber, session.timer.left_s())
+        names = names or [topic.name for topic in subscriber.topics if topic.is_pattern == is_pattern]
+        if not names:
+            yield Push([name.lower(), None, len(subscriber.topics)])
+    time_slice = session.share.time_slice()
+    for channel in names:
+        if time_slice.is_over:
+            await time_slice.pause()
+        if adds:
+            await channels.listen()
+            channels.subscribe(subscriber, Topic(channel, is_pattern))
+        else:
+            channels.unsubscribe(subscriber, Topic(channel, is_pattern))
+        yield Push([name.lower(), channel, len(subscriber.topics)])
+
+
+def _check_ping(request: Request) -> None:
+    if request[0].upper() != b"PING":
+        words = request[: 2 if request[0].upper() in _WITH_SUBCOMMANDS else 1]
+        raise CommandError(
+            f"ERR Can't execute '{b'|'.join(words)[:128].decode('utf-8', 'replace').lower()}': only (P|S)SUBSCRIBE / "
+            "(P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
+        )
+    if len(request) > 2:
+        raise CommandError("ERR wrong number of arguments for 'ping' command")
+
+
+async def refuse_in_transaction(_call: Call, _request: Request) -> Reply:
+    """A command of SUBSCRIBING between MULTI and EXEC. Its several replies would not fit into the reply of EXEC."""
+    raise CommandError("ERR Command not allowed inside a transaction")
+
+
+COMMANDS: Final = {
+    b"PUBLISH": Command(publish),
+    b"PUBSUB": Command(pubsub, scope=Scope.LOCAL),
+    **dict.fromkeys(sorted(SUBSCRIBING), Command(refuse_in_transaction, scope=Scope.LOCAL)),
+}

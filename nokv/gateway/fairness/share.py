@@ -48,6 +48,7 @@ class Buffer(StrEnum):
     RECEIVED = "bytes that are not yet a complete request"
     REQUESTS = "requests that are being executed"
     STATE = "names, watched values, and requests that wait for EXEC"
+    MESSAGES = "published messages that the client has not read"
     VALUES = "values and keys that the current command has read"
     REPLIES = "replies that the current command has computed"
 

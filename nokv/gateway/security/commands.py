@@ -2,6 +2,7 @@
 
 - A key needs the right to write, unless the entry marks it as read-only.
 - A command that writes without naming keys needs the right to write all keys of its databases.
+- A channel counts as a key of database 0: publishing needs the right to write, and subscribing the right to read.
 - Commands that list keys need no right: they read only the ranges that the user may read (commands/keys.py).
 """
 
@@ -46,6 +47,13 @@ def check_rights(rights: Rights, request: Sequence[bytes], database: Database) -
     for spec in entry.specs:  # XREADGROUP writes, although Redis marks its keys as read-only
         is_read = "RO" in spec.flags and name != b"XREADGROUP"
         check_keys(rights.read if is_read else rights.write, request[spec.positions(request)])
+    if name in (b"PUBLISH", b"SUBSCRIBE"):
+        allowed, channels = (rights.write, request[1:2]) if name == b"PUBLISH" else (rights.read, request[1:])
+        if (channel := allowed.first_missing(channels)) is not None:
+            raise PermissionRefusedError(
+                "NOPERM this user has no permissions to access one of the channels used as arguments",
+                key=printable(channel),
+            )
     if name in _WRITES_ALL:
         ranges = database.ranges() if name == b"FLUSHDB" else [(b"", None)]
         if not all(rights.write.has_range(start, end or b"") for start, end in ranges):

@@ -1,0 +1,140 @@
+"""Repeats a blocking command until it has a result. Each attempt is an ordinary request with its own deadline and its
+own check of the rights, and holds nothing in the cluster afterwards.
+
+- An attempt is never interrupted, because it may have taken an element. Its result wins over a timeout.
+- No attempt starts after the client has closed its side of the connection.
+- An attempt that the cluster has certainly not applied is repeated until the timeout of the command.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from hashlib import blake2b
+from math import inf
+from random import uniform
+from typing import Final
+
+from nokv.gateway.call import Blocked, Request, SessionState
+from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.data.layout import Kind, encode
+from nokv.gateway.fairness.share import PAGE_KEYS, Buffer
+from nokv.gateway.resp import ClusterError, Reply
+from nokv.gateway.waiting.waiters import Waiter, Waiters, Want
+
+BLOCKING: Final = frozenset(name for name, entry in COMMAND_INFO.items() if "blocking" in entry.flags)
+KEY_BYTES: Final = 1024
+"""About the memory for waiting on one key."""
+RETRY_S_MIN: Final = 0.05
+RETRY_S_MAX: Final = 2.0
+"""The pause after a failure of the cluster doubles between these."""
+_OPTION_WORDS: Final = {b"GROUP": 3, b"COUNT": 2, b"BLOCK": 2, b"NOACK": 1}
+
+
+async def execute_blocking(
+    session: SessionState, waiters: Waiters, request: Request, attempt: Callable[[Request], Awaitable[Reply]]
+) -> Reply:
+    """Execute a command of BLOCKING whose keys have their prefix.
+
+    Raises:
+        ConnectionError: the client has disconnected.
+        LimitError: the user may not hold the memory for that many keys.
+    """
+    now, timeout_s = asyncio.get_running_loop().time, _timeout_s_of(request)
+    began_s, ended = now(), asyncio.Event()
+    with session.timer.blocked(None if timeout_s is None else ended.set):
+        reply, pause_s = await attempt(request), RETRY_S_MIN
+        while _can_retry(reply) and timeout_s is not None and now() + pause_s < began_s + (timeout_s or inf):
+            await _wait(session, ended, now() + uniform(pause_s / 2, pause_s))
+            reply, pause_s = await attempt(request), min(2 * pause_s, RETRY_S_MAX)
+    if isinstance(reply, Blocked):
+        return await _block(session, waiters, reply, began_s + (reply.timeout_s or inf), attempt)
+    return reply
+
+
+async def _block(
+    session: SessionState,
+    waiters: Waiters,
+    blocked: Blocked,
+    due_s: float,
+    attempt: Callable[[Request], Awaitable[Reply]],
+) -> Reply:
+    now, waiter = asyncio.get_running_loop().time, Waiter(_want_of(blocked.request))
+    reply: Reply = blocked
+    last_reply: Reply = blocked
+    pause_s = RETRY_S_MIN
+
+    def unblock(forced: Reply) -> None:
+        nonlocal last_reply, due_s
+        last_reply, due_s = forced, now()
+        waiter.awake.set()
+
+    session.share.hold(Buffer.STATE, session.state_bytes + KEY_BYTES * len(blocked.keys))
+    session.unblock = unblock
+    session.metrics.blocked += 1
+    try:
+        with session.timer.blocked(waiter.awake.set):
+            while isinstance(reply, Blocked) or _can_retry(reply):
+                waiter.awake.clear()
+                session.share.hold(Buffer.VALUES, 0)
+                if isinstance(reply, Blocked):
+                    for at in range(0, len(reply.keys), PAGE_KEYS):
+                        if at:
+                            await session.share.time_slice().pause()
+                        waiters.found_nothing(waiter, reply.keys[at : at + PAGE_KEYS], reply.read_ts)
+                    blocked, pause_s, retry_s = reply, RETRY_S_MIN, inf
+                else:
+                    pause_s, retry_s = min(2 * pause_s, RETRY_S_MAX), now() + uniform(pause_s / 2, pause_s)
+                is_woken = await _wait(session, waiter.awake, min(due_s, retry_s))
+                if due_s <= (now() if is_woken else retry_s):
+                    return last_reply
+                reply = await attempt(blocked.request)
+            return reply
+    finally:
+        session.unblock = None
+        session.metrics.blocked -= 1
+        waiters.remove(waiter, was_served=not isinstance(reply, Blocked))
+
+
+async def _wait(session: SessionState, event: asyncio.Event, due_s: float) -> bool:
+    """Wait for an event or a time, and begin the deadline of the next request. Returns whether the event is set."""
+    session.timer.check()
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(None if due_s == inf else due_s):
+            await event.wait()
+    session.timer.check()
+    session.timer.resumed()
+    return event.is_set()
+
+
+def _can_retry(reply: Reply) -> bool:
+    return isinstance(reply, ClusterError) and reply.startswith(("TRYAGAIN", "CLUSTERDOWN"))
+
+
+def _want_of(request: Request) -> Want:
+    name = request[0].upper()
+    if name == b"XREADGROUP":
+        return Want(Kind.STREAM, _option(request, b"GROUP"), is_group=True)
+    if name == b"XREAD":
+        return Want(Kind.STREAM, blake2b(encode(request)).digest())
+    return Want(Kind.ZSET if name.startswith(b"BZ") else Kind.LIST)
+
+
+def _timeout_s_of(request: Request) -> float | None:
+    """The timeout of a request that has not run yet. None: it does not block, or is invalid."""
+    name = request[0].upper()
+    try:
+        if name.startswith(b"X"):
+            return float(_option(request, b"BLOCK")) / 1000
+        return float(request[1 if name.endswith(b"MPOP") else -1])
+    except (ValueError, IndexError):
+        return None
+
+
+def _option(request: Request, name: bytes) -> bytes:
+    """The first argument of an option of XREAD or XREADGROUP. Empty if the option is missing."""
+    at, found = 1, b""
+    while at + 1 < len(request) and (option := request[at].upper()) in _OPTION_WORDS:
+        if option == name:
+            found = request[at + 1]
+        at += _OPTION_WORDS[option]
+    return found

@@ -1,0 +1,250 @@
+"""Publish/subscribe over all gateways. A message is a record that its transaction writes, and each gateway with
+subscribers has one watch of all these records:
+
+    MESSAGES gateway number    [channel, message] in MessagePack; `gateway` is random, and `number` counts up
+
+- A watch returns each commit once and in order, whatever happens to nodes. `number` orders the messages of one commit.
+- The watch begins before the first subscription is confirmed. Further subscriptions need no request.
+- No message is skipped silently: if the watch cannot continue, the subscribers are disconnected.
+- The right to read a channel is checked for each message.
+"""
+
+import asyncio
+import logging
+import os
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import Context
+from itertools import count
+from typing import Final, NamedTuple
+
+import msgspec
+
+import nokv
+from nokv.gateway.arguments import CommandError
+from nokv.gateway.data.keyspace import Keyspace
+from nokv.gateway.data.layout import RECORDS, encode
+from nokv.gateway.fairness.share import Share
+from nokv.gateway.fairness.turns import TimeSlice
+from nokv.gateway.patterns import pattern_of
+from nokv.gateway.resp import Push
+from nokv.gateway.security.login import Login
+from nokv.gateway.waiting.changes import LINGER_S
+
+log = logging.getLogger("nokv.gateway")
+
+MESSAGES: Final = RECORDS + b"message:"
+MESSAGE_TTL_S: Final = 5.0
+"""It only frees the space. A watch that is behind also returns records that have expired."""
+CHANNEL_BYTES_MAX: Final = 4096
+"""Maximum length of a channel or a pattern, which bounds the time of a match."""
+SUBSCRIPTION_BYTES: Final = 512
+PATTERN_FACTOR: Final = 16
+"""About the memory for a subscription, and for each byte of a compiled pattern."""
+RIGHTS_PAUSE_S: Final = 0.1
+"""Messages wait in steps of this while the gateway cannot read the current rights."""
+
+_decode: Final = msgspec.msgpack.Decoder(tuple[bytes, bytes]).decode
+
+
+class Topic(NamedTuple):
+    """A channel or a pattern."""
+
+    name: bytes
+    is_pattern: bool
+
+    @property
+    def size_bytes(self) -> int:
+        """About the memory for a subscription."""
+        return SUBSCRIPTION_BYTES + len(self.name) * (PATTERN_FACTOR if self.is_pattern else 1)
+
+
+class Outlet(NamedTuple):
+    """The ways to reach a client without a request."""
+
+    push: Callable[[Push], object]
+    disconnect: Callable[[], object]
+
+
+NO_OUTLET: Final = Outlet(lambda _message: None, lambda: None)
+
+
+class Subscriber:
+    """The subscriptions of one connection."""
+
+    __slots__ = ("expected_ts", "login", "outlet", "share", "size_bytes", "topics")
+
+    def __init__(self, login: Login, share: Share, outlet: Outlet) -> None:
+        self.login: Final = login
+        self.share: Final = share
+        self.outlet: Final = outlet
+        self.topics: Final[dict[Topic, int]] = {}
+        """Each topic, and the timestamp above which its messages are delivered."""
+        self.size_bytes = 0
+        self.expected_ts = 0
+        """The last commit of this gateway that has counted the connection as a receiver."""
+
+
+class Channels:
+    """The subscriptions of one gateway."""
+
+    def __init__(self, db: nokv.AsyncClient) -> None:
+        self._db: Final = db
+        self._prefix: Final = MESSAGES + os.urandom(12)
+        self._numbers: Final = count()
+        self.subscribers: Final[dict[Topic, set[Subscriber]]] = {}
+        self._patterns: Final[dict[Topic, re.Pattern[bytes]]] = {}
+        self._published_ts = self._delivered_ts = 0
+        self._delivered: Final = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        self._begun: asyncio.Future[nokv.NokvError | None] | None = None
+        """The result of beginning the current watch. None: there is no watch."""
+        self._linger: asyncio.TimerHandle | None = None
+
+    async def publish(self, store: Keyspace, channel: bytes, message: bytes, time_slice: TimeSlice) -> int:
+        """Add a message to a transaction. Returns the number of its receivers on this gateway."""
+        check_channel(channel)
+        await store.start()  # so the commit is above the earlier commits of the publisher
+        store.write_record(self._prefix + next(self._numbers).to_bytes(8), encode((channel, message)), MESSAGE_TTL_S)
+        topics = await self._topics_of(channel, time_slice)
+
+        def committed() -> None:
+            ts = store.tx.commit_ts or store.tx.start_ts
+            self._published_ts = max(self._published_ts, ts)
+            for topic in topics:
+                for subscriber in self.subscribers.get(topic, ()):
+                    subscriber.expected_ts = max(subscriber.expected_ts, ts)
+
+        store.after_commit.append(committed)
+        return sum(one.login.rights.read.has(channel) for topic in topics for one in self.subscribers.get(topic, ()))
+
+    async def listen(self) -> None:
+        """Begin the watch, unless it runs. Raises NokvError if it cannot begin."""
+        while self._begun is None or not self._begun.done():
+            if self._begun is None:
+                self._begun = asyncio.get_running_loop().create_future()
+                self._task = asyncio.create_task(self._watch(self._begun), context=Context())
+            if (error := await asyncio.shield(self._begun)) is not None:
+                raise error.copy()
+
+    def subscribe(self, subscriber: Subscriber, topic: Topic) -> None:
+        """Add a subscription. REQUIRES: `listen` has just returned."""
+        if topic not in subscriber.topics:
+            if topic.is_pattern and topic not in self._patterns:
+                self._patterns[topic] = pattern_of(topic.name, CHANNEL_BYTES_MAX)
+            self.subscribers.setdefault(topic, set()).add(subscriber)
+            subscriber.topics[topic] = self._published_ts
+            subscriber.size_bytes += topic.size_bytes
+
+    def unsubscribe(self, subscriber: Subscriber, topic: Topic) -> None:
+        """Remove a subscription, if it exists."""
+        if subscriber.topics.pop(topic, None) is not None:
+            subscriber.size_bytes -= topic.size_bytes
+            self.subscribers[topic].remove(subscriber)
+            if not self.subscribers[topic]:
+                del self.subscribers[topic]
+                self._patterns.pop(topic, None)
+            if not self.subscribers:
+                self._stop_later()
+
+    def remove(self, subscriber: Subscriber) -> None:
+        """Remove all subscriptions of a connection."""
+        for topic in list(subscriber.topics):
+            self.unsubscribe(subscriber, topic)
+
+    async def catch_up(self, subscriber: Subscriber, wait_s: float) -> None:
+        """Wait until a connection has got the messages that were published for it on this gateway."""
+        expected_ts = subscriber.expected_ts
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                while subscriber.topics and self._delivered_ts < expected_ts:
+                    self._delivered.clear()
+                    await self._delivered.wait()
+
+    async def close(self) -> None:
+        """End the watch."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+        if self._linger is not None:
+            self._linger.cancel()
+
+    def _stop_later(self) -> None:
+        if self._linger is not None:
+            self._linger.cancel()
+        self._linger = asyncio.get_running_loop().call_later(LINGER_S, self._stop_if_unused)
+
+    def _stop_if_unused(self) -> None:
+        if not self.subscribers and self._task is not None and self._begun is not None and self._begun.done():
+            self._begun = None
+            self._task.cancel()
+
+    async def _watch(self, begun: asyncio.Future[nokv.NokvError | None]) -> None:
+        try:
+            async with self._db.watch(prefix=MESSAGES, batches=True) as commits:
+                self._delivered_ts = self._published_ts = commits.position
+                begun.set_result(None)
+                self._stop_later()
+                async for changes in commits:
+                    ts = changes[0].commit_ts
+                    for _key, record in sorted((one.key, one.value) for one in changes if one.value is not None):
+                        await self._deliver(record, ts)
+                    self._delivered_ts = ts
+                    self._delivered.set()
+        except nokv.NokvError as error:
+            if begun.done():
+                log.warning("subscribers are disconnected, because messages cannot be read: %s", error)
+            else:
+                begun.set_result(error)
+        finally:
+            begun.cancel()
+            if self._begun is begun:
+                self._begun = None
+                for subscriber in {one for group in self.subscribers.values() for one in group}:
+                    self._disconnect(subscriber)
+
+    async def _deliver(self, record: bytes, ts: int) -> None:
+        if not self.subscribers:
+            return
+        try:
+            channel, message = _decode(record)
+        except msgspec.DecodeError as error:
+            log.warning("a record under %r is not a message: %s", MESSAGES, error)
+            return
+        first = next(iter(next(iter(self.subscribers.values()))))
+        users, time_slice = first.login.users, first.share.time_slice()
+        while users.login_required and users.is_outdated:
+            await asyncio.sleep(RIGHTS_PAUSE_S)
+        for topic in await self._topics_of(channel, time_slice):
+            words = [b"pmessage", topic.name] if topic.is_pattern else [b"message"]
+            push = Push([*words, channel, message])
+            for subscriber in list(self.subscribers.get(topic, ())):
+                if time_slice.is_over:
+                    await time_slice.pause()
+                if ts <= subscriber.topics.get(topic, ts):
+                    continue
+                if subscriber.login.rights.read.has(channel):
+                    subscriber.outlet.push(push)
+                elif not topic.is_pattern or subscriber.login.is_missing:
+                    self._disconnect(subscriber)
+        await asyncio.sleep(0)  # a backlog must not keep the loop from sending
+
+    def _disconnect(self, subscriber: Subscriber) -> None:
+        self.remove(subscriber)
+        subscriber.outlet.disconnect()
+
+    async def _topics_of(self, channel: bytes, time_slice: TimeSlice) -> list[Topic]:
+        topics = [Topic(channel, False)]
+        for topic, pattern in list(self._patterns.items()):
+            if time_slice.is_over:
+                await time_slice.pause()
+            if pattern.fullmatch(channel):
+                topics.append(topic)
+        return topics
+
+
+def check_channel(name: bytes) -> None:
+    """Raise CommandError if a channel or a pattern is too long."""
+    if len(name) > CHANNEL_BYTES_MAX:
+        raise CommandError(f"ERR the channel or pattern has {len(name)} bytes, the limit is {CHANNEL_BYTES_MAX}")

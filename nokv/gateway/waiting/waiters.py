@@ -1,0 +1,116 @@
+"""The blocked commands of each key, in the order of their arrival. A change wakes only as many as it can serve.
+
+- Commands that want the same from a key share a queue: if one of them finds nothing, so would the others.
+- The first commands of a queue are awake as long as the key has changed after the last read that found nothing. This is
+  a comparison of timestamps, so the order in which reads and changes are reported does not matter.
+- A command keeps its place until it ends. If it ends without taking an element, the next command is woken.
+"""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final, NamedTuple
+
+from nokv import AsyncClient
+from nokv.gateway.data.collection import Collection
+from nokv.gateway.data.keyspace import Keyspace
+from nokv.gateway.data.layout import NAME_BYTES_MAX, Kind
+from nokv.gateway.waiting.changes import Changes, Content
+
+AWAKE_MAX: Final = 64
+"""Commands of one queue that run at the same time. They fit into one batch."""
+
+
+class Want(NamedTuple):
+    """What a command waits for."""
+
+    kind: Kind
+    detail: bytes = b""
+    """For streams: the consumer group, or a digest of the request."""
+    is_group: bool = False
+    """Readers of a consumer group get an error when the stream is deleted."""
+
+
+class Waiter:
+    """One blocked command."""
+
+    __slots__ = ("awake", "keys", "want")
+
+    def __init__(self, want: Want) -> None:
+        self.want: Final = want
+        self.keys: Final[list[bytes]] = []
+        self.awake: Final = asyncio.Event()
+
+
+class _Queue:
+    __slots__ = ("empty_ts", "served", "waiters")
+
+    def __init__(self) -> None:
+        self.waiters: Final[OrderedDict[Waiter, None]] = OrderedDict()
+        self.empty_ts = 0
+        """The timestamp of the latest read that found nothing."""
+        self.served = 0
+        """Commands that have got a result since then. If no length tells how many to wake, each round doubles."""
+
+
+class Waiters:
+    """The blocked commands of one gateway."""
+
+    def __init__(self, db: AsyncClient) -> None:
+        self._queues: Final[dict[bytes, dict[Want, _Queue]]] = {}
+        self.changes: Final = Changes(db, self._wake_all_queues)
+
+    def found_nothing(self, waiter: Waiter, keys: Iterable[bytes], read_ts: int) -> None:
+        """Let a command wait for changes above `read_ts`. The first call gives it its place."""
+        for key in keys:
+            if len(key) > NAME_BYTES_MAX:  # it can never be a collection
+                continue
+            if key not in self._queues:
+                self._queues[key] = {}
+                self.changes.follow(key, read_ts)
+            queue = self._queues[key].setdefault(waiter.want, _Queue())
+            if waiter not in queue.waiters:
+                queue.waiters[waiter] = None
+                waiter.keys.append(key)
+            queue.empty_ts, queue.served = max(queue.empty_ts, read_ts), 0
+            self._wake(key, waiter.want, queue)
+
+    def remove(self, waiter: Waiter, *, was_served: bool) -> None:
+        """Remove a command that has ended."""
+        for key in waiter.keys:
+            queues = self._queues[key]
+            queue = queues[waiter.want]
+            del queue.waiters[waiter]
+            if queue.waiters:
+                queue.served += was_served
+                self._wake(key, waiter.want, queue)
+                continue
+            del queues[waiter.want]
+            if not queues:
+                del self._queues[key]
+                self.changes.release(key)
+
+    def committed(self, store: Keyspace) -> None:
+        """Learn of a commit of this gateway, before a watch reports it."""
+        if not (followed := self.changes.followed):
+            return
+        for name in store.loaded():
+            if name in followed and (commit_ts := store.tx.commit_ts):
+                if not isinstance(value := store.value(name), Collection):
+                    self.changes.learn(name, commit_ts, Content())
+                elif value.is_changed:
+                    self.changes.learn(name, commit_ts, Content(value.kind, value.length))
+
+    def _wake_all_queues(self, key: bytes) -> None:
+        for want, queue in self._queues.get(key, {}).items():
+            self._wake(key, want, queue)
+
+    def _wake(self, key: bytes, want: Want, queue: _Queue) -> None:
+        followed = self.changes.followed[key]
+        content = followed.content
+        if followed.ts <= queue.empty_ts or not (content is None or content.kind is want.kind or want.is_group):
+            return
+        count = queue.served + 1 if content is None or want.kind is Kind.STREAM else content.length
+        for waiter in islice(queue.waiters, min(count, AWAKE_MAX)):
+            waiter.awake.set()

@@ -123,9 +123,9 @@ def add_code(stage: Path) -> None:
 
 
 def needed(name: str) -> Iterator[metadata.Distribution]:
-    """The dependencies of `name` with its extra s3, and their dependencies, sorted by name."""
+    """The dependencies of `name` with its extras redis and s3, and their dependencies, sorted by name."""
     found: set[tuple[str, str]] = set()
-    waiting = [(name, "s3")]
+    waiting = [(name, "redis"), (name, "s3")]
     while waiting:
         current, extra = waiting.pop()
         for wanted in map(Requirement, metadata.distribution(current).requires or ()):

@@ -6,7 +6,7 @@ FROM python:3.12-slim AS build
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY nokv nokv
-RUN python -m venv /opt/nokv && /opt/nokv/bin/pip install --no-cache-dir ".[s3]"
+RUN python -m venv /opt/nokv && /opt/nokv/bin/pip install --no-cache-dir ".[redis,s3]"
 
 FROM python:3.12-slim
 RUN useradd --system --uid 6658 --home-dir /var/lib/nokv --create-home nokv

@@ -4,7 +4,7 @@
     strings      commands on values, such as GET, SET and INCR
     keys         deletion, renaming, expiry and listing of keys
     connection   commands about the connection and the server
-    scripts      the scripts of libraries that are supported without Lua
+    scripts      EVAL and SCRIPT
     lcs          the command LCS
     info         the information that COMMAND returns
 

@@ -1,24 +1,46 @@
-"""EVAL: executes the scripts of redis-py's Lock and of django-redis without Lua.
+"""EVAL and SCRIPT. A script runs in a Lua process (nokv.gateway.lua), and its commands run here, in its transaction.
 
-Authors of programs that use these libraries never see the scripts. So an author would not understand why a lock or a
-cache fails if the gateway refused these scripts. A script is recognised by the SHA1 of its text. Each script has one
-key.
+The scripts of redis-py's Lock and of django-redis are built in, so locks and caches work without the extra `redis`.
+Such a script is recognised by the SHA1 of its text, and has one key.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
+from copy import copy
 from functools import partial
-from hashlib import sha1
 from typing import Final, NamedTuple
 
 from nokv.gateway.arguments import CommandError, number_in
 from nokv.gateway.call import Call, Command, Request, Scope
-from nokv.gateway.resp import Reply
+from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.databases import database_of
+from nokv.gateway.lua.cache import TRACE_BYTES_MAX, Script, sha_of
+from nokv.gateway.requests import with_prefix
+from nokv.gateway.resp import OBJECT_BYTES, OK, ErrorReply, Reply, Status
+from nokv.gateway.security.commands import PermissionRefusedError
 
-SUPPORTED: Final = "the gateway executes only the scripts of redis-py's Lock and of django-redis"
+TRACED_WORDS_MAX: Final = 64
+"""Number of words of an EVAL request that a trace can refer to."""
+
+_FORBIDDEN: Final = {b"ACL", b"CLIENT", b"CONFIG", b"SCRIPT"} | {
+    name for name, info in COMMAND_INFO.items() if "noscript" in info.flags
+}
+_HELP: Final = (
+    "SCRIPT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "EXISTS <sha1> [<sha1> ...]",
+    "    Tell which of these scripts are loaded.",
+    "FLUSH [ASYNC|SYNC]",
+    "    Forget the scripts of this user.",
+    "KILL",
+    "    Stop the oldest running script of this user, and discard its changes.",
+    "LOAD <script>",
+    "    Keep a script for EVALSHA.",
+    "HELP",
+    "    Prints this help.",
+)
 
 
-class Script(NamedTuple):
-    """A supported script, as a Python function of its key and arguments. `arguments` is the minimum number of
+class Builtin(NamedTuple):
+    """A built-in script, as a Python function of its key and arguments. `arguments` is the minimum number of
     arguments."""
 
     run: Callable[[Call, bytes, Request], Awaitable[Reply]]
@@ -71,47 +93,173 @@ async def _increment_existing(call: Call, key: bytes, arguments: Request) -> Rep
     return await call.services.run(call, (b"INCRBY", key, arguments[0]))
 
 
-SCRIPTS: Final[Mapping[str, Script]] = {
-    "c3f8721cbb97f72bc19e972846bd7aaf91901658": Script(_release),
-    "a4e8783852e6b949f9ef3a97212805108459a890": Script(partial(_extend, can_delete=True), 3),
-    "f335028e570b0f7f958d558097d9857b8dd9b09b": Script(partial(_extend, can_delete=False), 3),
-    "1cac51482acf5858da00f6d685d68f886cd6b6b2": Script(partial(_reacquire, can_delete=True), 2),
-    "86adac77e1e4eac7090cbbe12386ad98a2b4124c": Script(partial(_reacquire, can_delete=False), 2),
-    "4d15273b16b10c15e1d9202cbe93c959ab7d250b": Script(_increment),
-    "f4a7da3e5d8ea3b46642af08427151cae0190400": Script(_increment_existing),
+SCRIPTS: Final[Mapping[str, Builtin]] = {
+    "c3f8721cbb97f72bc19e972846bd7aaf91901658": Builtin(_release),
+    "a4e8783852e6b949f9ef3a97212805108459a890": Builtin(partial(_extend, can_delete=True), 3),
+    "f335028e570b0f7f958d558097d9857b8dd9b09b": Builtin(partial(_extend, can_delete=False), 3),
+    "1cac51482acf5858da00f6d685d68f886cd6b6b2": Builtin(partial(_reacquire, can_delete=True), 2),
+    "86adac77e1e4eac7090cbbe12386ad98a2b4124c": Builtin(partial(_reacquire, can_delete=False), 2),
+    "4d15273b16b10c15e1d9202cbe93c959ab7d250b": Builtin(_increment),
+    "f4a7da3e5d8ea3b46642af08427151cae0190400": Builtin(_increment_existing),
 }
+
+# ---- Lua ------------------------------------------------------------------------------------------------------------
+
+
+class _Run:
+    """One execution of a Lua script."""
+
+    def __init__(self, call: Call, script: Script, request: Request) -> None:
+        self._call = call._replace(may_block=False)
+        self._script: Final = script
+        self._request: Final = request
+        self._is_read_only: Final = _is_read_only(request) or b"no-writes" in (script.flags or ())
+        self._positions: Final = {word: at for at, word in enumerate(request[3:TRACED_WORDS_MAX], 3)}
+        self._trace: Final[list[tuple[bytes | int, ...]]] = []
+        self._trace_bytes = 0
+
+    async def result(self, key_count: int) -> Reply:
+        call, session, words = self._call, self._call.session, self._request[3:]
+        await call.store.start()
+        await self._prefetch(set(words[:key_count]))
+        keys = list(map(call.database.name_of, words[:key_count]))
+        inputs: list[Reply] = [keys, words[key_count:], call.services.cursors.random.getrandbits(31)]
+        reply = await call.services.lua.run(
+            session.login.name, session.share, session.timer.left_s(), self._script, inputs, self._answer
+        )
+        self._script.trace = self._trace
+        return reply
+
+    async def _prefetch(self, keys: set[bytes]) -> None:
+        """Read in one round trip what the commands of the last run would need. It uses only declared keys, whose rights
+        are checked, and which the transaction has read anyway."""
+        words = dict(enumerate(self._request[:TRACED_WORDS_MAX]))
+        requests = [
+            [words.get(word, b"") if isinstance(word, int) else word for word in one] for one in self._script.trace
+        ]
+        await self._call.services.prefetch(
+            self._call.store, [one for one in requests if keys.issuperset(COMMAND_INFO[one[0]].keys_of(one))]
+        )
+
+    async def _answer(self, question: bytes, words: Request) -> tuple[Reply, int]:
+        session, protocol = self._call.session, 3 if question == b"call3" else 2
+        request = with_prefix([words[0].upper(), *words[1:]], self._call.database)
+        if session.protocol != protocol:  # the connection keeps its own version, for messages that arrive meanwhile
+            self._call = self._call._replace(session=copy(session))
+            self._call.session.protocol = protocol
+        try:
+            return self._is_permitted(request) if question == b"check" else await self._execute(request), protocol
+        except PermissionRefusedError as error:
+            session.login.log(request[0], error)
+            return ErrorReply(error), protocol
+        except CommandError as error:
+            return ErrorReply(error), protocol
+
+    def _is_permitted(self, request: Request) -> int:
+        if request[0] not in COMMAND_INFO:
+            raise CommandError("ERR Invalid command passed to redis.acl_check_cmd()")
+        if not COMMAND_INFO[request[0]].accepts(request):
+            raise CommandError("ERR Wrong number of args for redis.acl_check_cmd()")
+        try:
+            self._call.session.login.check(request, self._call.database)
+        except PermissionRefusedError:
+            return 0
+        return 1
+
+    async def _execute(self, request: Request) -> Reply:
+        call, name = self._call, request[0]
+        if (info := COMMAND_INFO.get(name)) is None:
+            raise CommandError("ERR Unknown Redis command called from script")
+        if not info.accepts(request):
+            raise CommandError("ERR Wrong number of args calling Redis command from script")
+        if name in _FORBIDDEN:
+            raise CommandError("ERR This Redis command is not allowed from script")
+        if call.session.login.users.login_required:
+            call.session.login.check(request, call.database)
+        if self._is_read_only and ("write" in info.flags or name.endswith(b"PUBLISH")):
+            raise CommandError("ERR Write commands are not allowed from read-only scripts.")
+        if name == b"SELECT":  # it does not change the database of the connection
+            self._call = call._replace(database=database_of(request[1]))
+            return OK
+        if len(request) > 1 and request[1] in self._positions and self._trace_bytes < TRACE_BYTES_MAX:
+            traced = (name, *[self._positions.get(word, word) for word in request[1:]])
+            self._trace_bytes += sum(OBJECT_BYTES + (len(word) if isinstance(word, bytes) else 0) for word in traced)
+            if self._trace_bytes <= TRACE_BYTES_MAX:
+                self._trace.append(traced)
+        return await call.services.run(call, request)
+
+
+def _is_read_only(request: Request) -> bool:
+    return request[0].upper().endswith(b"_RO")
+
+
+async def _load(call: Call, text: bytes) -> Script:
+    """Compile a script and put it into the cache."""
+    session, loaded = call.session, Script(text)
+    reply = await call.services.lua.run(session.login.name, session.share, session.timer.left_s(), loaded, [])
+    if isinstance(reply, ErrorReply):
+        raise CommandError(reply)
+    call.services.scripts.add(session.login.name, loaded)
+    return loaded
+
 
 # ---- commands -------------------------------------------------------------------------------------------------------
 
 
 async def evaluate(call: Call, request: Request) -> Reply:
-    """EVAL and EVALSHA."""
-    found = SCRIPTS.get(_sha1_of(request))
-    if found is None:
-        if request[0].upper() == b"EVALSHA":
-            raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
-        raise CommandError(f"ERR unknown command 'EVAL' for this script: {SUPPORTED}")
-    if request[2] != b"1" or len(request) < 4 + found.arguments:
-        raise CommandError("ERR wrong number of keys or arguments for this script")
-    return await found.run(call, request[3], request[4:])
+    """EVAL, EVALSHA and their read-only forms."""
+    key_count = number_in(request[2])
+    if key_count > len(request) - 3:
+        raise CommandError("ERR Number of keys can't be greater than number of args")
+    if key_count < 0:
+        raise CommandError("ERR Number of keys can't be negative")
+    has_text = b"SHA" not in request[0].upper()
+    sha = sha_of(request[1]) if has_text else request[1].lower()
+    if (builtin := SCRIPTS.get(sha.decode("latin-1"))) is not None:
+        if key_count != 1 or len(request) < 4 + builtin.arguments:
+            raise CommandError("ERR wrong number of keys or arguments for this script")
+        if _is_read_only(request):
+            raise CommandError("ERR Write commands are not allowed from read-only scripts.")
+        call.session.login.check((b"GETDEL", request[3]), call.database)  # all of them read and write their key
+        return await builtin.run(call, request[3], request[4:])
+    found = call.services.scripts.get(call.session.login.name, sha)
+    if found is None and not has_text:
+        raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
+    found = found or await _load(call, request[1])
+    if _is_read_only(request) and found.flags is not None and b"no-writes" not in found.flags:
+        raise CommandError("ERR Can not execute a script with write flag using *_ro command.")
+    return await _Run(call, found, request).result(key_count)
 
 
-async def script(_call: Call, request: Request) -> Reply:
-    """SCRIPT EXISTS and SCRIPT LOAD."""
+async def script(call: Call, request: Request) -> Reply:
+    """SCRIPT and its subcommands."""
+    cache, user = call.services.scripts, call.session.login.name
+
+    def exists(sha: bytes) -> bool:
+        return sha.decode("latin-1") in SCRIPTS or cache.get(user, sha) is not None
+
     match request[1].upper(), request[2:]:
         case b"EXISTS", [_, *_] as names:
-            return [int(name.decode("latin-1").lower() in SCRIPTS) for name in names]
-        case b"LOAD", [text] if sha1(text).hexdigest() in SCRIPTS:
-            return sha1(text).hexdigest().encode()
-    raise CommandError(f"ERR unknown command 'SCRIPT' for these arguments: {SUPPORTED}")
-
-
-def _sha1_of(request: Request) -> str:
-    return sha1(request[1]).hexdigest() if request[0].upper() == b"EVAL" else request[1].decode("latin-1").lower()
+            return [int(exists(name.lower())) for name in names]
+        case b"LOAD", [text]:
+            return sha if exists(sha := sha_of(text)) else (await _load(call, text)).sha
+        case b"FLUSH", options:
+            if [option.upper() for option in options] not in ([], [b"SYNC"], [b"ASYNC"]):
+                raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+            cache.flush(user)
+            return OK
+        case b"KILL", []:
+            if not call.services.lua.kill(user):
+                raise CommandError("NOTBUSY No scripts in execution right now.")
+            return OK
+        case b"HELP", []:
+            return list(map(Status, _HELP))
+        case b"EXISTS" | b"LOAD" | b"KILL" | b"HELP", _:
+            raise CommandError(f"ERR wrong number of arguments for 'script|{request[1].decode().lower()}' command")
+    raise CommandError(f"ERR unknown subcommand '{request[1][:128].decode(errors='replace')}'. Try SCRIPT HELP.")
 
 
 COMMANDS: Final = {
-    b"EVAL": Command(evaluate),
-    b"EVALSHA": Command(evaluate),
+    **dict.fromkeys((b"EVAL", b"EVALSHA", b"EVAL_RO", b"EVALSHA_RO"), Command(evaluate)),
     b"SCRIPT": Command(script, scope=Scope.CLUSTER),
 }

@@ -1,0 +1,212 @@
+"""Starts, limits and ends the processes that run scripts. A process runs one script at a time, and serves one user for
+its whole life, so that even a fault in Lua does not show the data of another user.
+
+A message has its length in four bytes. The gateway sends RESP: a task, or the answer to a question. The child sends a
+MessagePack array, whose first element is `result` or the name of a question.
+"""
+
+import asyncio
+import os
+import socket
+import subprocess
+import sys
+import weakref
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from importlib.util import find_spec
+from pathlib import Path
+from time import monotonic
+from typing import Any, Final
+
+import msgspec
+
+import nokv
+from nokv.gateway.arguments import CommandError
+from nokv.gateway.fairness.share import Share
+from nokv.gateway.lua.cache import Script, sha_of
+from nokv.gateway.resp import ErrorReply, Members, Reply, Status, Text, encode_parts
+
+PROCESSES_MAX: Final = 16
+"""A user gets a further process only while more are free than it uses, so it takes at most half of them."""
+MEMORY_BYTES_MAX: Final = 64 << 20
+"""Memory for Lua in one process, and so the maximum size of a message."""
+SCRIPT_MS_MAX: Final = 1500
+"""Half the time of a request, so that the commands that wait for the keys of an endless script still succeed."""
+COMMAND_S_MAX: Final = 0.0005
+"""A command counts with at most this time, because a slow cluster is not the fault of the script."""
+RECEIVE_BYTES: Final = 64 << 10
+
+Answer = Callable[[bytes, list[bytes]], Awaitable[tuple[Reply, int]]]
+"""Answers a question of a script. Returns the reply and its protocol version."""
+
+
+def _stopped(reason: str) -> nokv.LimitError:
+    """The error for a script that did not finish. After a LimitError, a batch runs again without the script."""
+    error = nokv.LimitError("script", 0, 0)
+    error.args = (reason,)
+    return error
+
+
+def _out_of_memory() -> nokv.LimitError:
+    return _stopped(f"the script needs more memory than script_memory_bytes_max, which is {MEMORY_BYTES_MAX}")
+
+
+def _extension(code: int, data: memoryview) -> Reply:
+    """The replies for which MessagePack has no type; see replies.lua."""
+    if code == ord("~"):
+        return Members(msgspec.msgpack.decode(data, ext_hook=_extension))
+    if code == ord("="):
+        return Text(data)
+    text = str(data, "utf-8", "replace").replace("\r", " ").replace("\n", " ")
+    return Status(text) if code == ord("+") else ErrorReply(text)
+
+
+def _end(child: subprocess.Popen[bytes], connection: socket.socket) -> None:
+    child.kill()
+    child.wait()
+    connection.close()
+
+
+class _Process:
+    """One child process."""
+
+    def __init__(self, user: str, lupa_path: Path) -> None:
+        self.user: Final = user
+        self._socket, other = socket.socketpair()
+        environment = {name: os.environ[name] for name in ("LD_LIBRARY_PATH", "PYTHONHOME") if name in os.environ}
+        with other:
+            self.child: Final = subprocess.Popen(
+                [sys.executable, "-SPB", str(Path(__file__).with_name("child.py")), str(MEMORY_BYTES_MAX)],
+                stdin=other.fileno(),
+                stdout=other.fileno(),
+                env={**environment, "PYTHONPATH": str(lupa_path)},
+                process_group=0,  # Ctrl-C is for the gateway
+            )
+        self._socket.setblocking(False)
+        self.close: Final = weakref.finalize(self, _end, self.child, self._socket)
+        self._is_new = True
+        self._end_reason = "the Lua process has crashed: the script had no effect"
+
+    def kill(self) -> None:
+        self._end_reason = "Script killed by user with SCRIPT KILL..."
+        self.child.kill()
+
+    async def run(self, script: Script, task: Reply, answer: Answer | None, share: Share, due_s: float) -> Reply:
+        """Send a task, and answer questions until the result arrives. After an exception the process is unusable."""
+        if self._is_new:  # the start does not count as time of the script
+            async with asyncio.timeout(due_s - monotonic()):
+                await self._exchange(b"")
+            self._is_new = False
+        reply, protocol, left_s, time_slice = task, 2, SCRIPT_MS_MAX / 1000, share.time_slice()
+        while left_s > 0:
+            message = bytearray()
+            for part in encode_parts([reply], protocol):
+                message += part
+                if len(message) > MEMORY_BYTES_MAX:
+                    raise _out_of_memory()
+                if time_slice.is_over:
+                    await time_slice.pause()
+            if (sent_s := monotonic()) >= due_s:
+                raise TimeoutError
+            try:
+                async with asyncio.timeout(min(left_s, due_s - sent_s)):
+                    name, *words = await self._exchange(len(message).to_bytes(4) + message)
+            except TimeoutError:
+                if left_s > due_s - sent_s:
+                    raise
+                break
+            received_s = monotonic()
+            if name == b"result":
+                result: Reply = words[0]
+                return result
+            if name == b"memory":
+                raise _out_of_memory()
+            if name == b"source":
+                reply = script.source
+            elif name == b"sha1":
+                reply = sha_of(words[0])
+            else:
+                assert answer is not None, "compiling asks for nothing else"
+                reply, protocol = await answer(name, words)
+            left_s -= min(monotonic(), received_s + COMMAND_S_MAX) - sent_s
+        raise _stopped(f"the script ran longer than script_ms_max, which is {SCRIPT_MS_MAX}, and had no effect")
+
+    async def _exchange(self, message: bytes) -> Any:
+        loop, received = asyncio.get_running_loop(), bytearray()
+        with suppress(ConnectionError):  # the child may have sent the reason before it ended
+            await loop.sock_sendall(self._socket, message)
+        with suppress(ConnectionError):
+            while len(received) <= MEMORY_BYTES_MAX and (chunk := await loop.sock_recv(self._socket, RECEIVE_BYTES)):
+                received += chunk
+                if len(received) >= 4 + int.from_bytes(received[:4]):
+                    try:
+                        return msgspec.msgpack.decode(memoryview(received)[4:], ext_hook=_extension)
+                    except (msgspec.DecodeError, TypeError) as error:  # such as a map that is the key of a map
+                        raise _stopped(f"the reply of the script is invalid: {error}") from None
+        raise _stopped(self._end_reason)
+
+
+class LuaPool:
+    """The processes of a gateway. They start on demand, and end with this object or with the gateway's process."""
+
+    def __init__(self) -> None:
+        spec = find_spec("lupa")
+        self._lupa_path: Final = Path(spec.origin).parents[1] if spec is not None and spec.origin else None
+        self._idle: Final[list[_Process]] = []
+        self._busy: Final[list[_Process]] = []
+        self._released: Final = asyncio.Event()
+
+    async def run(
+        self, user: str, share: Share, left_s: float, script: Script, inputs: list[Reply], answer: Answer | None = None
+    ) -> Reply:
+        """Run a script with `inputs`, which are KEYS, ARGV and a random seed. Without them, only compile it.
+
+        Raises:
+            CommandError: lupa is not installed.
+            NokvError: the script was stopped, so its changes must not be committed.
+        """
+        due_s = monotonic() + left_s
+        process = await self._take(user, left_s / 2)
+        try:
+            reply = await process.run(script, [script.sha, *inputs], answer, share, due_s)
+        except BaseException as error:
+            process.close()
+            if type(error) is TimeoutError:
+                raise nokv.TimeoutError("the deadline passed during the script, which had no effect") from None
+            raise
+        finally:
+            self._busy.remove(process)
+            self._released.set()
+        self._idle.append(process)
+        return reply
+
+    def kill(self, user: str) -> bool:
+        """Stop the oldest running script of a user. Returns whether there is one."""
+        for process in self._busy:
+            if process.user == user:
+                process.kill()
+                return True
+        return False
+
+    async def _take(self, user: str, wait_s: float) -> _Process:
+        if self._lupa_path is None:
+            raise CommandError("ERR this script needs Lua: run pip install 'nokv[redis]' and restart the gateway")
+        try:
+            async with asyncio.timeout(wait_s):
+                while sum(one.user == user for one in self._busy) >= PROCESSES_MAX - len(self._busy):
+                    self._released.clear()
+                    await self._released.wait()
+        except TimeoutError:
+            raise nokv.BusyError("too many scripts are running: this script was not executed") from None
+        process = next((one for one in reversed(self._idle) if one.user == user and one.child.poll() is None), None)
+        if process is not None:
+            self._idle.remove(process)
+        else:
+            if len(self._idle) + len(self._busy) >= PROCESSES_MAX:
+                self._idle.pop(0).close()
+            try:
+                process = _Process(user, self._lupa_path)
+            except OSError as error:
+                raise nokv.BusyError(f"cannot start a Lua process: {error.strerror}") from None
+        self._busy.append(process)
+        return process

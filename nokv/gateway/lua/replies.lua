@@ -1,0 +1,71 @@
+-- Converts RESP to Lua values, and Lua values to the MessagePack form of replies, by the rules of Redis.
+local msgpack, numbers = require("cmsgpack"), require("struct")
+local char, pack_integer = string.char, numbers.pack_integer
+local DEPTH_MAX = 100 -- the gateway formats replies recursively
+local VALUES_MAX = 2 ^ 20 -- a value takes about 64 bytes in the gateway
+
+-- Returns the value at `start`, and the position after it.
+local function decode(data, start)
+  local kind, line, at = data:match("^(.)([^\r]*)\r\n()", start)
+  local number = tonumber(line)
+  if kind == ":" then return number, at end
+  if kind == "+" then return {ok = line}, at end
+  if kind == "-" then return {err = line}, at end
+  if kind == "," then return {double = number}, at end
+  if kind == "_" then return nil, at end
+  if number < 0 then return false, at end
+  if kind == "$" or kind == "=" then
+    local text = data:sub(at, at + number - 1)
+    return kind == "$" and text or {verbatim_string = {format = "txt", string = text:sub(5)}}, at + number + 2
+  end
+  local values = {}
+  for index = 1, number do
+    local key, value = index, true
+    if kind ~= "*" then key, at = decode(data, at) end
+    if kind ~= "~" then value, at = decode(data, at) end
+    values[key] = value
+  end
+  return kind == "*" and values or {[kind == "~" and "set" or "map"] = values}, at
+end
+
+local function extension(kind, data) return "\201" .. pack_integer(#data, 4) .. kind .. data end
+local function array(parts) return msgpack.header(#parts, 0x90, 15, 0xDC) .. table.concat(parts) end
+
+local function field(value, name, kind)
+  local found = rawget(value, name)
+  return type(found) == kind and found
+end
+
+-- No metamethod is called, so the script does not run any more.
+local function encode(message, protocol)
+  local count = 0
+  local function convert(value, depth)
+    count = count + 1
+    if count > VALUES_MAX then error("not enough memory", 0) end
+    local kind = type(value)
+    if kind == "string" then return (#value < 256 and char(0xC4, #value) or "\198" .. pack_integer(#value, 4)) .. value end
+    if kind == "number" then return msgpack.pack_number(math.abs(value) < 2 ^ 63 and math.modf(value) or -2 ^ 63) end
+    if kind == "boolean" and (value or protocol == 3) then return value and "\1" or "\0" end
+    if kind ~= "table" then return "\192" end
+    if depth > DEPTH_MAX then return extension("-", "ERR reached lua stack limit") end
+    if field(value, "err", "string") then return extension("-", value.err) end
+    if field(value, "ok", "string") then return extension("+", value.ok) end
+    if field(value, "double", "number") then return "\203" .. numbers.pack_float(value.double, 8) end
+    if field(value, "big_number", "string") then return convert(value.big_number:gsub("[\r\n]", " "), depth) end
+    local verbatim, parts = field(value, "verbatim_string", "table"), {}
+    if verbatim and field(verbatim, "string", "string") then return extension("=", verbatim.string) end
+    if field(value, "map", "table") then
+      for key, element in pairs(value.map) do parts[#parts + 1] = convert(key, depth + 1) .. convert(element, depth + 1) end
+      return msgpack.header(#parts, 0x80, 15, 0xDE) .. table.concat(parts)
+    end
+    if field(value, "set", "table") then
+      for key in pairs(value.set) do parts[#parts + 1] = convert(key, depth + 1) end
+      return extension("~", array(parts))
+    end
+    for index, element in ipairs(value) do parts[index] = convert(element, depth + 1) end
+    return array(parts)
+  end
+  return convert(message, 0)
+end
+
+return {decode = decode, encode = encode}

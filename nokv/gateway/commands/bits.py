@@ -1,4 +1,4 @@
-"""Commands on the bits of a string. Bit 0 is the highest bit of the first byte, and each change writes the whole string."""
+"""Commands on the bits of a string. Bit 0 is the highest bit of the first byte. A change writes the whole string."""
 
 import operator
 from collections.abc import Callable, Sequence

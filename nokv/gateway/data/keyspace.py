@@ -276,7 +276,8 @@ class Keyspace:
 
     def create(self, name: bytes, kind: Kind) -> Collection:
         """Replace a value of any type and size by an empty collection. The former collection can still be read."""
-        self.delete(name)
+        if not self.delete(name) and self._slots[name].value is not None:
+            self._set(name, None, 0, _Expiry.TTL)  # a sweep may be due in the generation of an emptied collection
         return self.open(name, kind)
 
     # ---- the commit -------------------------------------------------------------------------------------------------

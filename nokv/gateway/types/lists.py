@@ -1,46 +1,96 @@
-"""Commands on lists. The elements have consecutive positions, so the metadata tells the subkey of each index.
+"""Commands on lists. A list consists of runs of consecutive positions, usually one, so the metadata tells the subkey
+of each index.
 
-    state                   the position of the first element, 8 bytes; empty for ORIGIN
-    position, 8 bytes       the element
+    state                       the _Runs in the order of the list, in MessagePack
+    lane position               an element; a lane is "l" and 8 random bytes, a position has 8 bytes
 
 - A push reads no element. A pop reads only its own elements, and never scans those that earlier pops have deleted.
-- LREM and LINSERT leave the longest unchanged part in place and move the other elements.
+- Near an end, LREM and LINSERT move the elements before that end. Elsewhere they split a run.
+- The runs of one lane are in the order of their positions, so the positions beyond the ends of the list are free.
 """
 
+import os
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
+
+import msgspec
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in, timeout_in
 from nokv.gateway.call import Blocked, Call, Command, Request
 from nokv.gateway.data.collection import PAGE_PAIRS_MAX, Collection
-from nokv.gateway.data.layout import Kind
+from nokv.gateway.data.layout import Kind, encode
 from nokv.gateway.resp import NO_LIST, OK, Reply
-from nokv.gateway.types.counts import NO_KEYS, chunks, count_in, signed_count_in
+from nokv.gateway.types.counts import NO_KEYS, chunks, count_in
 
 ORIGIN: Final = 1 << 63
 NEAR_ELEMENTS: Final = 16
 """Elements that a search reads first."""
-TRIM_DELETES_MAX: Final = 256
-"""If LTRIM removes more elements than this and than it keeps, it copies the kept elements to a new generation."""
+MOVES_MAX: Final = 256
+"""Elements that a command moves to avoid a further run."""
+DELETES_MAX: Final = 2048
+"""Elements that a command deletes from the ends itself. It leaves more to a sweep."""
+RUNS_MAX: Final = 512
+"""Each change writes about 25 bytes for each run. Beyond this number, commands move any number of elements instead."""
 
 # ---- positions ------------------------------------------------------------------------------------------------------
 
 
-def _head(items: Collection) -> int:
-    return int.from_bytes(items.state) or ORIGIN
+class _Run(NamedTuple):
+    lane: bytes
+    first: int
+    length: int
+    may_grow: bool = True
+    """False if a sweep may remove the neighbouring positions."""
+
+    def subkey(self, offset: int) -> bytes:
+        return self.lane + (self.first + offset).to_bytes(8)
 
 
-def _subkeys(items: Collection, indexes: Iterable[int]) -> list[bytes]:
-    head = _head(items)
-    return [(head + index).to_bytes(8) for index in indexes]
+_decode: Final = msgspec.msgpack.Decoder(list[_Run]).decode
 
 
-def _set_bounds(items: Collection, start: int, stop: int) -> None:
-    """Let the list consist of these indexes, which may lie beyond its ends."""
-    items.state, items.length = (_head(items) + start).to_bytes(8), stop - start
+def _new_run(length: int) -> _Run:
+    return _Run(b"l" + os.urandom(8), ORIGIN, length)
+
+
+def _runs(items: Collection, start: int, stop: int) -> list[_Run]:
+    """The parts of runs that have the indexes from `start` to before `stop`."""
+    parts = []
+    for lane, first, length, may_grow in _decode(items.state) if items.state else ():
+        if (low := max(start, 0)) < (high := min(stop, length)):
+            parts.append(_Run(lane, first + low, high - low, may_grow))
+        start, stop = start - length, stop - length
+    return parts
+
+
+def _set_runs(items: Collection, runs: list[_Run]) -> None:
+    items.state, items.length = encode(runs), sum([run.length for run in runs])
+
+
+def _may_split(items: Collection, count: int) -> bool:
+    return len(_decode(items.state)) + count <= RUNS_MAX
+
+
+def _grow(items: Collection, count: int, *, left: bool) -> None:
+    """Add indexes at an end, which the caller must write."""
+    runs, end = _runs(items, 0, items.length), 0 if left else -1
+    if runs and (run := runs[end]).may_grow:
+        runs[end] = _Run(run.lane, run.first - count if left else run.first, run.length + count)
+    else:
+        runs.insert(0 if left else len(runs), _new_run(count))
+    _set_runs(items, runs)
+
+
+def _subkeys(items: Collection, indexes: Sequence[int]) -> list[bytes]:
+    """The subkeys of consecutive indexes, in either direction."""
+    if not indexes:
+        return []
+    low, high = sorted((indexes[0], indexes[-1]))
+    subkeys = [run.subkey(offset) for run in _runs(items, low, high + 1) for offset in range(run.length)]
+    return subkeys if low == indexes[0] else subkeys[::-1]
 
 
 def _from_end(items: Collection, *, left: bool) -> range:
@@ -57,40 +107,46 @@ async def read(items: Collection, indexes: range) -> list[bytes]:
     if len(indexes) <= PAGE_PAIRS_MAX:
         values = [value for value in await items.get_many(_subkeys(items, indexes)) if value is not None]
     else:
-        low, high = sorted(_subkeys(items, (indexes[0], indexes[-1])))
-        values = [value for _subkey, value in await items.scan(low, high + b"\0", reverse=indexes.step < 0)]
+        low, high = sorted((indexes[0], indexes[-1]))
+        parts = [await items.scan(run.subkey(0), run.subkey(run.length)) for run in _runs(items, low, high + 1)]
+        values = [value for part in parts for _subkey, value in part][:: indexes.step]
     assert len(values) == len(indexes), "the list lacks an element"
     return values
 
 
-async def _write(call: Call, items: Collection, indexes: range, values: Iterable[bytes]) -> None:
+async def _write(
+    call: Call, items: Collection, indexes: range, values: Iterable[bytes], *, is_new: bool = False
+) -> None:
     remaining = iter(values)
     async for chunk in chunks(call, indexes):
-        for index, subkey in zip(chunk, _subkeys(items, chunk), strict=True):
-            items.put(subkey, next(remaining), is_new=not 0 <= index < items.length)
+        for subkey in _subkeys(items, chunk):
+            items.put(subkey, next(remaining), is_new=is_new)
 
 
-async def _keep(call: Call, items: Collection, start: int, stop: int) -> None:
+async def _trim(call: Call, items: Collection, start: int, stop: int) -> None:
     """Delete the elements before `start` and from `stop` on."""
+    if items.length - (stop - start) > DELETES_MAX and len(kept := _runs(items, start, stop)) < RUNS_MAX:
+        for run in _runs(items, 0, start) + _runs(items, stop, items.length):
+            items.discard(run.subkey(0), run.subkey(run.length))
+        _set_runs(items, [run._replace(may_grow=False) for run in kept])
+        return
     for dropped in filter(None, (range(start), range(stop, items.length))):
         async for chunk in chunks(call, dropped):
             for subkey in _subkeys(items, chunk):
                 items.delete(subkey)
-    _set_bounds(items, start, stop)
+    _set_runs(items, _runs(items, start, stop))
 
 
 async def extend(call: Call, items: Collection, values: Sequence[bytes], *, left: bool = False) -> None:
     """Push values one after the other."""
-    count, length = len(values), items.length
-    start, stop = (-count, length) if left else (0, length + count)
-    await _write(call, items, range(-1, start - 1, -1) if left else range(length, stop), values)
-    _set_bounds(items, start, stop)
+    _grow(items, len(values), left=left)
+    await _write(call, items, _from_end(items, left=left)[: len(values)][::-1], values, is_new=True)
 
 
 async def _take(call: Call, items: Collection, count: int, *, left: bool) -> list[bytes]:
     values = await read(items, _from_end(items, left=left)[:count])
     start, stop = (len(values), items.length) if left else (0, items.length - len(values))
-    await _keep(call, items, start, stop)
+    await _trim(call, items, start, stop)
     return values
 
 
@@ -235,9 +291,9 @@ async def ltrim(call: Call, request: Request) -> Reply:
     if (items := call.store.find(request[1], Kind.LIST)) is None:
         return OK
     kept = _between(items, first, last) or range(0)
-    if items.length - len(kept) <= max(len(kept), TRIM_DELETES_MAX):
-        await _keep(call, items, kept.start, kept.stop)
-    else:  # `discard` is no choice, because later pushes use the positions again
+    if items.length - len(kept) <= DELETES_MAX or len(kept) > MOVES_MAX:
+        await _trim(call, items, kept.start, kept.stop)
+    else:  # a new generation, so that COPY and RENAME do not meet elements that wait for the sweep
         values = await read(items, kept)
         trimmed = call.store.create(request[1], Kind.LIST)
         trimmed.expire_ms = items.expire_ms
@@ -268,7 +324,7 @@ def _lpos_options(arguments: Sequence[bytes]) -> tuple[int, int | None, int]:
             compared = count_in(number, 0, "ERR MAXLEN can't be negative")
         elif option != b"RANK":
             raise CommandError(SYNTAX_ERROR)
-        elif not (rank := signed_count_in(number)):
+        elif not (rank := number_in(number)):
             raise CommandError(
                 "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... "
                 "or use negative to start from the end of the list"
@@ -288,12 +344,13 @@ async def linsert(call: Call, request: Request) -> Reply:
     if not (found := await _search(call, items, range(length), pivot, 1)):
         return -1
     index = found[0] + (side.upper() == b"AFTER")
-    if 2 * index <= length:
-        await _write(call, items, range(-1, index), [*await read(items, range(index)), value])
-        _set_bounds(items, -1, length)
+    if min(index, length - index) > MOVES_MAX and _may_split(items, 2):
+        _set_runs(items, [*_runs(items, 0, index), run := _new_run(1), *_runs(items, index, length)])
+        items.put(run.subkey(0), value, is_new=True)
     else:
-        await _write(call, items, range(index, length + 1), [value, *await read(items, range(index, length))])
-        _set_bounds(items, 0, length + 1)
+        left = 2 * index <= length
+        moved = await _take(call, items, index if left else length - index, left=left)
+        await extend(call, items, [value, *reversed(moved)], left=left)
     return items.length
 
 
@@ -303,7 +360,13 @@ async def lrem(call: Call, request: Request) -> Reply:
         return 0
     if not (removed := set(await _search(call, items, _from_end(items, left=count >= 0), request[3], abs(count)))):
         return 0
-    unmoved = max((range(low + 1, high) for low, high in pairwise([-1, *sorted(removed), items.length])), key=len)
+    parts = [range(low + 1, high) for low, high in pairwise([-1, *sorted(removed), items.length])]
+    unmoved, parts = max(parts, key=len), list(filter(None, parts))
+    if items.length - len(removed) - len(unmoved) > MOVES_MAX and _may_split(items, len(parts) - 1):
+        async for [index] in chunks(call, list(removed), 1):
+            items.delete(*_subkeys(items, [index]))
+        _set_runs(items, [run async for [one] in chunks(call, parts, 1) for run in _runs(items, one.start, one.stop)])
+        return len(removed)
     before, after = [
         [value for index, value in enumerate(await read(items, side), side.start) if index not in removed]
         for side in (range(unmoved.start), range(unmoved.stop, items.length))
@@ -311,7 +374,7 @@ async def lrem(call: Call, request: Request) -> Reply:
     start, stop = unmoved.start - len(before), unmoved.stop + len(after)
     await _write(call, items, range(start, unmoved.start), before)
     await _write(call, items, range(unmoved.stop, stop), after)
-    await _keep(call, items, start, stop)
+    await _trim(call, items, start, stop)
     return len(removed)
 
 

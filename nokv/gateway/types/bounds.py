@@ -1,0 +1,70 @@
+"""The range of subkeys in which an ordered index has its elements. A scan of the store passes deleted keys until
+garbage collection removes them, so an index that serves as a queue must not be scanned from its beginning."""
+
+from typing import Final
+
+from msgspec import Struct
+
+from nokv.gateway.data.collection import Collection
+from nokv.gateway.data.layout import END
+
+SLACK_KEYS: Final = 128
+"""Passing this many deleted keys costs less than a round trip."""
+
+
+class Bounds(Struct, array_like=True):
+    """All elements have `low <= subkey < high`. This is stored data."""
+
+    low: bytes = END
+    high: bytes = b""
+    gap: tuple[bytes, bytes] | None = None
+    """A range without elements. It separates urgent elements from the rest of a queue, across the earlier pops."""
+    removals: int = 0
+    slack: int = 0
+    """Removals after which the bounds were not moved."""
+    pops_high: bool = False
+    """The end of the last pop, which is the urgent end."""
+
+    def include(self, subkey: bytes) -> None:
+        """Record a new element."""
+        after = subkey + b"\0"
+        if self.gap is not None and self.gap[0] <= subkey < self.gap[1]:
+            self.gap = (self.gap[0], subkey) if self.pops_high else (after, self.gap[1])
+        elif self.gap is None and self.low < self.high and self.removals >= SLACK_KEYS:
+            start, end = (self.high, subkey) if self.pops_high else (after, self.low)
+            self.gap = (start, end) if start < end else None
+        self.low, self.high = min(self.low, subkey), max(self.high, after)
+
+    async def removed(self, collection: Collection, count: int) -> None:
+        """Record removals at any position."""
+        self.removals += count
+        self.slack += count
+        if self.slack >= SLACK_KEYS:
+            self.slack = 0
+            await self._tighten(collection, reverse=False)
+            await self._tighten(collection, reverse=True)
+
+    async def popped(self, collection: Collection, count: int, *, reverse: bool) -> None:
+        """Record removals at one end, and move that bound to the next element."""
+        self.removals, self.pops_high = self.removals + count, reverse
+        await self._tighten(collection, reverse=reverse)
+
+    async def _tighten(self, collection: Collection, *, reverse: bool) -> None:
+        if not (found := await self.scan(collection, b"", END, 1, reverse=reverse)):
+            self.low, self.high = END, b""
+        elif reverse:
+            self.high = found[0][0] + b"\0"
+        else:
+            self.low = found[0][0]
+        if self.gap is not None and not self.low < self.gap[0] < self.high:
+            self.gap = None
+
+    async def scan(
+        self, collection: Collection, start: bytes, end: bytes, limit: int, *, reverse: bool = False
+    ) -> list[tuple[bytes, bytes]]:
+        """Like `Collection.scan`, without the ranges that are known to be empty."""
+        parts = [(self.low, self.high)] if self.gap is None else [(self.low, self.gap[0]), (self.gap[1], self.high)]
+        found: list[tuple[bytes, bytes]] = []
+        for low, high in reversed(parts) if reverse else parts:
+            found += await collection.scan(max(start, low), min(end, high), limit=limit - len(found), reverse=reverse)
+        return found

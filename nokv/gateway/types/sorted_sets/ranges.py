@@ -1,0 +1,161 @@
+"""The commands on a range of a sorted set, which is given by ranks, scores or members."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in
+from nokv.gateway.call import Call, Command, Request
+from nokv.gateway.data.collection import PAGE_PAIRS_MAX
+from nokv.gateway.resp import Reply
+from nokv.gateway.types.sorted_sets.scores import SCORE_BYTES, encode_score, score_in
+from nokv.gateway.types.sorted_sets.sorted_set import SCORES, SCORES_END, Item, SortedSet, reply_of, store, tie_of
+
+
+class _Range(ABC):
+    """A part of a sorted set."""
+
+    @abstractmethod
+    def is_all(self, zset: SortedSet) -> bool:
+        """Whether the metadata shows that the range contains all items."""
+
+    @abstractmethod
+    async def items(self, zset: SortedSet, limit: int, *, reverse: bool = False) -> list[Item]:
+        """The first items of the range."""
+
+
+_Parser = Callable[[bytes, bytes], _Range]
+
+
+class _Ranks(_Range):
+    def __init__(self, first: bytes, last: bytes) -> None:
+        self._slice: Final = slice(number_in(first), number_in(last) + 1 or None)
+
+    def is_all(self, zset: SortedSet) -> bool:
+        return len(range(zset.length)[self._slice]) == zset.length
+
+    async def items(self, zset: SortedSet, limit: int, *, reverse: bool = False) -> list[Item]:
+        ranks = range(zset.length)[self._slice][:limit]
+        return await zset.ranks(ranks.start, ranks.stop, reverse=reverse)
+
+
+class _Scores(_Range):
+    def __init__(self, low: bytes, high: bytes) -> None:
+        self._start: Final = self._position(low, after=low.startswith(b"("))
+        self._end: Final = self._position(high, after=not high.startswith(b"("))
+
+    @staticmethod
+    def _position(text: bytes, *, after: bool) -> bytes:
+        number = text.removeprefix(b"(").partition(b"\0")[0] or b"0"
+        score = score_in(number.lstrip(), "min or max is not a float", may_overflow=True)
+        return SCORES + (int.from_bytes(encode_score(score)) + after).to_bytes(SCORE_BYTES)
+
+    def is_all(self, zset: SortedSet) -> bool:
+        return zset.is_within(self._start, self._end)
+
+    async def items(self, zset: SortedSet, limit: int, *, reverse: bool = False) -> list[Item]:
+        items: list[Item] = []
+        async for page in zset.pages(self._start, self._end, limit, reverse=reverse):
+            items += page
+            if len(items) >= limit:
+                break
+        return items[:limit]
+
+
+class _Members(_Range):
+    """The members with `start <= member < end`. None is above all members."""
+
+    def __init__(self, low: bytes, high: bytes) -> None:
+        self._start: Final = self._member(low, after=low.startswith(b"("))
+        self._end: Final = self._member(high, after=high.startswith(b"["))
+
+    @staticmethod
+    def _member(text: bytes, *, after: bool) -> bytes | None:
+        if text not in (b"-", b"+") and not text.startswith((b"(", b"[")):
+            raise CommandError("ERR min or max not valid string range item")
+        return None if text == b"+" else text[1:] + b"\0" * after
+
+    def is_all(self, zset: SortedSet) -> bool:
+        return self._start == b"" and self._end is None
+
+    async def items(self, zset: SortedSet, limit: int, *, reverse: bool = False) -> list[Item]:
+        low, high, items = self._start, self._end, list[Item]()
+        if low is None:
+            return []
+        lowest, highest = zset.score_bounds()
+        start = tie_of(zset.position(Item(lowest, low)))[0]
+        end = SCORES_END if high is None else tie_of(zset.position(Item(highest, high)))[1]
+        async for page in zset.pages(start, end, limit, reverse=reverse):
+            items += [item for item in page if low <= item.member and (high is None or item.member < high)]
+            if len(items) >= limit:
+                break
+        return items[:limit]
+
+
+async def zrange(call: Call, request: Request, *, by: _Parser | None = None, reverse: bool | None = None) -> Reply:
+    """ZRANGE and ZRANGESTORE, and the older commands, whose names fix `by` and `reverse`."""
+    stores = request[0].upper() == b"ZRANGESTORE"
+    key, low, high, *options = request[1 + stores :]
+    offset, count, with_scores, words = 0, -1, False, map(bytes.upper, options)
+    for word in words:
+        if word == b"WITHSCORES" and not stores:
+            with_scores = True
+        elif word == b"LIMIT" and len(numbers := list(islice(words, 2))) == 2:
+            offset, count = map(number_in, numbers)
+        elif word == b"REV" and reverse is None:
+            reverse = True
+        elif word in (b"BYSCORE", b"BYLEX") and by is None:
+            by = _Scores if word == b"BYSCORE" else _Members
+        else:
+            raise CommandError(SYNTAX_ERROR)
+    if with_scores and by is _Members:
+        raise CommandError(f"{SYNTAX_ERROR}, WITHSCORES not supported in combination with BYLEX")
+    if by is not None and by is not _Ranks:
+        part = by(high, low) if reverse else by(low, high)
+    elif count == -1:
+        part, offset = _Ranks(low, high), 0
+    else:
+        raise CommandError(f"{SYNTAX_ERROR}, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+    items: list[Item] = []
+    if (zset := SortedSet.find(call, key)) is not None and count and 0 <= offset < zset.length:
+        items = (await part.items(zset, zset.length if count < 0 else offset + count, reverse=bool(reverse)))[offset:]
+    return await store(call, request[1], items) if stores else reply_of(call, items, with_scores=with_scores)
+
+
+async def zcount(call: Call, request: Request, *, by: _Parser) -> Reply:
+    """The number of items in a range."""
+    part = by(request[2], request[3])
+    if (zset := SortedSet.find(call, request[1])) is None:
+        return 0
+    return zset.length if part.is_all(zset) else len(await part.items(zset, zset.length))
+
+
+async def zremrange(call: Call, request: Request, *, by: _Parser) -> Reply:
+    """Remove a range."""
+    part = by(request[2], request[3])
+    if (zset := SortedSet.find(call, request[1])) is None:
+        return 0
+    if zset.length > PAGE_PAIRS_MAX and part.is_all(zset):
+        call.store.delete(request[1])
+        return zset.length
+    items = await part.items(zset, zset.length)
+    await zset.remove(call, items)
+    return len(items)
+
+
+COMMANDS: Final = {
+    b"ZRANGE": Command(zrange),
+    b"ZRANGESTORE": Command(zrange),
+    b"ZREVRANGE": Command(partial(zrange, by=_Ranks, reverse=True)),
+    b"ZRANGEBYSCORE": Command(partial(zrange, by=_Scores, reverse=False)),
+    b"ZREVRANGEBYSCORE": Command(partial(zrange, by=_Scores, reverse=True)),
+    b"ZRANGEBYLEX": Command(partial(zrange, by=_Members, reverse=False)),
+    b"ZREVRANGEBYLEX": Command(partial(zrange, by=_Members, reverse=True)),
+    b"ZCOUNT": Command(partial(zcount, by=_Scores)),
+    b"ZLEXCOUNT": Command(partial(zcount, by=_Members)),
+    b"ZREMRANGEBYRANK": Command(partial(zremrange, by=_Ranks)),
+    b"ZREMRANGEBYSCORE": Command(partial(zremrange, by=_Scores)),
+    b"ZREMRANGEBYLEX": Command(partial(zremrange, by=_Members)),
+}

@@ -1,3 +1,0 @@
-from nokv.gateway.call import Command
-
-COMMANDS: dict[bytes, Command] = {}

@@ -1,16 +1,13 @@
 """Commands on a store in memory that keeps the rules of nodes. test_replies.py compares their replies with Redis."""
 
 import asyncio
-from hashlib import sha1
 from random import Random
 
 import pytest
-from redis.lock import Lock
 
 import nokv
 from nokv.client.hooks import Hooks
 from nokv.gateway.commands.info import COMMAND_INFO
-from nokv.gateway.commands.scripts import SCRIPTS
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.execution import Commands
 from nokv.gateway.metrics import GatewayMetrics
@@ -257,67 +254,6 @@ async def test_databases_do_not_see_the_keys_of_each_other() -> None:
         assert await gateway("SELECT 2", "KEYS *", "SELECT 0", "KEYS *", "FLUSHDB") == [OK, [], OK, [b"a"], OK]
         assert await gateway("DBSIZE", "SELECT 1", "MGET a b") == [0, OK, [b"1", b"1"]]
         assert await gateway("FLUSHALL", "DBSIZE") == [OK, 0]
-
-
-# ---- scripts --------------------------------------------------------------------------------------------------------
-
-DJANGO_INCR = """
-                    local exists = redis.call('EXISTS', KEYS[1])
-                    if (exists == 1) then
-                        return redis.call('INCRBY', KEYS[1], ARGV[1])
-                    else return false end
-                    """
-OLD_EXTEND, OLD_REACQUIRE = "a4e8783852e6b949f9ef3a97212805108459a890", "1cac51482acf5858da00f6d685d68f886cd6b6b2"
-"""The scripts of redis-py until version 7."""
-
-
-def test_the_scripts_of_the_installed_redis_py_are_known() -> None:
-    for text in (Lock.LUA_RELEASE_SCRIPT, Lock.LUA_EXTEND_SCRIPT, Lock.LUA_REACQUIRE_SCRIPT):
-        assert sha1(text.encode()).hexdigest() in SCRIPTS
-
-
-@pytest.mark.parametrize(
-    ("script", "arguments", "left_ms"),
-    [
-        (Lock.LUA_RELEASE_SCRIPT, "", -2),
-        (Lock.LUA_EXTEND_SCRIPT, "20000 0", 30_000),
-        (Lock.LUA_EXTEND_SCRIPT, "20000 1", 20_000),
-        (Lock.LUA_EXTEND_SCRIPT, "-20000 0", 10_000),
-        (Lock.LUA_REACQUIRE_SCRIPT, "20000", 20_000),
-        (Lock.LUA_REACQUIRE_SCRIPT, "0", 10_000),
-        (OLD_EXTEND, "20000 0", 30_000),
-        (OLD_EXTEND, "-20000 0", -2),
-        (OLD_REACQUIRE, "20000", 20_000),
-        (OLD_REACQUIRE, "0", -2),
-    ],
-)
-async def test_the_scripts_of_a_lock_change_it_only_for_its_owner(script: str, arguments: str, left_ms: int) -> None:
-    name = script if len(script) == 40 else sha1(script.encode()).hexdigest()
-    gateway = MemoryGateway()
-    async with gateway.db:
-        await gateway("SET lock mine PX 10000")
-        assert await gateway(f"EVALSHA {name} 1 lock other {arguments}", "PTTL lock") == [0, 10_000]
-        assert await gateway(f"EVALSHA {name.upper()} 1 lock mine {arguments}", "PTTL lock") == [1, left_ms]
-        assert await gateway(f"EVALSHA {name} 1 missing mine {arguments}") == [0]
-
-
-async def test_the_script_of_django_redis_increments_only_existing_keys() -> None:
-    gateway = MemoryGateway()
-    async with gateway.db:
-        await gateway("SET n 1 PX 10000")
-        increments = [[b"EVAL", DJANGO_INCR.encode(), b"1", key, b"4"] for key in (b"n", b"missing")]
-        assert await answers(gateway.session, increments) == [5, None]
-        assert await gateway("PTTL n", "EXISTS missing") == [10_000, 0]
-
-
-async def test_other_scripts_are_refused() -> None:
-    gateway = MemoryGateway()
-    async with gateway.db:
-        [by_text, by_name, load] = await gateway('EVAL "return 1" 0', "EVALSHA abc 0", 'SCRIPT LOAD "return 1"')
-        assert str(by_text).startswith("ERR unknown command 'EVAL'")
-        assert by_name == "NOSCRIPT No matching script. Please use EVAL."
-        assert str(load).startswith("ERR unknown command 'SCRIPT'")
-        assert await gateway(f"SCRIPT EXISTS abc {next(iter(SCRIPTS))}") == [[0, 1]]
 
 
 # ---- failures of the cluster ----------------------------------------------------------------------------------------

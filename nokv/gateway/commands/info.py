@@ -75,7 +75,9 @@ class Info:
         """The keys in a request."""
         if self._fixed is not None:
             return request[self._fixed]
-        return [key for spec in self.specs for key in request[spec.positions(request)]]
+        keys = [key for spec in self.specs for key in request[spec.positions(request)]]
+        # BullMQ passes "" for the keys that a script does not need
+        return list(filter(None, keys)) if "no_mandatory_keys" in self.flags else keys
 
     def accepts(self, request: Sequence[bytes]) -> bool:
         """Whether the request has a valid number of words."""

@@ -9,11 +9,12 @@ from copy import copy
 from functools import partial
 from typing import Final, NamedTuple
 
+import nokv
 from nokv.gateway.arguments import CommandError, number_in
 from nokv.gateway.call import Call, Command, Request, Scope
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.databases import database_of
-from nokv.gateway.lua.cache import TRACE_BYTES_MAX, Script, sha_of
+from nokv.gateway.lua.cache import TRACE_BYTES_MAX, UNFINISHED_BYTES_MAX, Script, sha_of
 from nokv.gateway.requests import with_prefix
 from nokv.gateway.resp import OBJECT_BYTES, OK, ErrorReply, Reply, Status
 from nokv.gateway.security.commands import PermissionRefusedError
@@ -116,17 +117,25 @@ class _Run:
         self._is_read_only: Final = _is_read_only(request) or b"no-writes" in (script.flags or ())
         self._positions: Final = {word: at for at, word in enumerate(request[3:TRACED_WORDS_MAX], 3)}
         self._trace: Final[list[tuple[bytes | int, ...]]] = []
-        self._trace_bytes = 0
+        self._executed: Final[list[Request]] = []
+        self._trace_bytes = self._executed_bytes = 0
 
     async def result(self, key_count: int) -> Reply:
         call, session, words = self._call, self._call.session, self._request[3:]
         await call.store.start()
-        await self._prefetch(set(words[:key_count]))
+        await self._prefetch(set(words[:key_count]) - {b""})
         keys = list(map(call.database.name_of, words[:key_count]))
         inputs: list[Reply] = [keys, words[key_count:], call.services.cursors.random.getrandbits(31)]
-        reply = await call.services.lua.run(
-            session.login.name, session.share, session.timer.left_s(), self._script, inputs, self._answer
-        )
+        identity = session.login.name, self._script.sha, words[0] if key_count else b""
+        if unfinished := call.services.scripts.take_unfinished(identity):
+            await self._prefetch_unfinished(unfinished)
+        try:
+            reply = await call.services.lua.run(
+                session.login.name, session.share, session.timer.left_s(), self._script, inputs, self._answer
+            )
+        except nokv.NokvError:
+            call.services.scripts.keep_unfinished(identity, self._executed)
+            raise
         self._script.trace = self._trace
         return reply
 
@@ -140,6 +149,13 @@ class _Run:
         await self._call.services.prefetch(
             self._call.store, [one for one in requests if keys.issuperset(COMMAND_INFO[one[0]].keys_of(one))]
         )
+
+    async def _prefetch_unfinished(self, requests: list[Request]) -> None:
+        """Read together what a stopped run has read one by one. Otherwise a script with more dependent reads than fit
+        into a deadline would never succeed, such as BullMQ's for a thousand delayed jobs."""
+        store, permitted = self._call.store, list(filter(self._is_permitted, requests))
+        await store.load(key for one in permitted for key in COMMAND_INFO[one[0]].keys_of(one))
+        await self._call.services.prefetch(store, permitted)
 
     async def _answer(self, question: bytes, words: Request) -> tuple[Reply, int]:
         session, protocol = self._call.session, 3 if question == b"call3" else 2
@@ -178,15 +194,31 @@ class _Run:
             call.session.login.check(request, call.database)
         if self._is_read_only and ("write" in info.flags or name.endswith(b"PUBLISH")):
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")
+        if name in (b"XREAD", b"XREADGROUP") and _has_block_option(request):
+            raise CommandError(f"ERR {name.decode().lower()} command is not allowed with BLOCK option from scripts")
         if name == b"SELECT":  # it does not change the database of the connection
             self._call = call._replace(database=database_of(request[1]))
             return OK
+        reply = await call.services.run(call, request)
+        self._record(request)
+        return reply
+
+    def _record(self, request: Request) -> None:
+        self._executed_bytes += sum(map(len, request)) + OBJECT_BYTES * len(request)
+        if self._executed_bytes <= UNFINISHED_BYTES_MAX:
+            self._executed.append(request)
         if len(request) > 1 and request[1] in self._positions and self._trace_bytes < TRACE_BYTES_MAX:
-            traced = (name, *[self._positions.get(word, word) for word in request[1:]])
+            traced = (request[0], *[self._positions.get(word, word) for word in request[1:]])
             self._trace_bytes += sum(OBJECT_BYTES + (len(word) if isinstance(word, bytes) else 0) for word in traced)
             if self._trace_bytes <= TRACE_BYTES_MAX:
                 self._trace.append(traced)
-        return await call.services.run(call, request)
+
+
+def _has_block_option(request: Request) -> bool:
+    at, lengths = 1, {b"GROUP": 3, b"COUNT": 2, b"NOACK": 1}
+    while at < len(request) and request[at].upper() in lengths:
+        at += lengths[request[at].upper()]
+    return at + 1 < len(request) and request[at].upper() == b"BLOCK"
 
 
 def _is_read_only(request: Request) -> bool:
@@ -216,7 +248,7 @@ async def evaluate(call: Call, request: Request) -> Reply:
     has_text = b"SHA" not in request[0].upper()
     sha = sha_of(request[1]) if has_text else request[1].lower()
     if (builtin := SCRIPTS.get(sha.decode("latin-1"))) is not None:
-        if key_count != 1 or len(request) < 4 + builtin.arguments:
+        if key_count != 1 or not request[3] or len(request) < 4 + builtin.arguments:
             raise CommandError("ERR wrong number of keys or arguments for this script")
         if _is_read_only(request):
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")

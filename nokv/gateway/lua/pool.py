@@ -32,7 +32,7 @@ MEMORY_BYTES_MAX: Final = 64 << 20
 """Memory for Lua in one process, and so the maximum size of a message."""
 SCRIPT_MS_MAX: Final = 1500
 """Half the time of a request, so that the commands that wait for the keys of an endless script still succeed."""
-COMMAND_S_MAX: Final = 0.0005
+COMMAND_S_MAX: Final = 0.0002
 """A command counts with at most this time, because a slow cluster is not the fault of the script."""
 RECEIVE_BYTES: Final = 64 << 10
 
@@ -97,9 +97,9 @@ class _Process:
             async with asyncio.timeout(due_s - monotonic()):
                 await self._exchange(b"")
             self._is_new = False
-        reply, protocol, left_s, time_slice = task, 2, SCRIPT_MS_MAX / 1000, share.time_slice()
+        reply, protocol, left_s = task, 2, SCRIPT_MS_MAX / 1000
         while left_s > 0:
-            message = bytearray()
+            message, time_slice = bytearray(), share.time_slice()
             for part in encode_parts([reply], protocol):
                 message += part
                 if len(message) > MEMORY_BYTES_MAX:
@@ -135,6 +135,7 @@ class _Process:
         loop, received = asyncio.get_running_loop(), bytearray()
         with suppress(ConnectionError):  # the child may have sent the reason before it ended
             await loop.sock_sendall(self._socket, message)
+        await asyncio.sleep(0)  # receiving does not yield if the child is fast
         with suppress(ConnectionError):
             while len(received) <= MEMORY_BYTES_MAX and (chunk := await loop.sock_recv(self._socket, RECEIVE_BYTES)):
                 received += chunk

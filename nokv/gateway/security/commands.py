@@ -46,7 +46,10 @@ def check_rights(rights: Rights, request: Sequence[bytes], database: Database) -
     entry = COMMAND_INFO[name]
     for spec in entry.specs:  # XREADGROUP writes, although Redis marks its keys as read-only
         is_read = "RO" in spec.flags and name != b"XREADGROUP"
-        check_keys(rights.read if is_read else rights.write, request[spec.positions(request)])
+        keys = request[spec.positions(request)]
+        if "no_mandatory_keys" in entry.flags:  # an empty key is a placeholder; the commands of a script are checked
+            keys = [key for key in keys if key != database.prefix]
+        check_keys(rights.read if is_read else rights.write, keys)
     if name in (b"PUBLISH", b"SUBSCRIBE"):
         allowed, channels = (rights.write, request[1:2]) if name == b"PUBLISH" else (rights.read, request[1:])
         if (channel := allowed.first_missing(channels)) is not None:

@@ -1,0 +1,101 @@
+"""Random commands have the same replies and effects as in Redis 7.0. `--hypothesis-seed` repeats a run."""
+
+import re
+import sys
+from random import Random
+from typing import Final
+
+import pytest
+from hypothesis import HealthCheck, Phase, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
+
+from nokv.gateway.commands.info import COMMAND_INFO
+from tests.gateway.reference.grammar import GRAMMAR, SUBJECTS, WORDS, Request, initial_requests, random_request
+from tests.gateway.reference.servers import CALLS, Servers
+
+# One draw for each word would take more time than the servers do.
+RANDOMS: Final = st.binary(min_size=4, max_size=4).map(Random)
+WEIGHTED_SUBJECTS: Final = [name for name, lines in SUBJECTS.items() if name != "database" for _ in lines.choices]
+
+
+def related_requests(random: Random) -> list[Request]:
+    """Some requests, most of which are for one type."""
+    subjects = [random.choice(WEIGHTED_SUBJECTS)] * 7 + ["key"]
+    return [random_request(random.choice(subjects), random) for _ in range(random.randint(1, 10))]
+
+
+REQUESTS: Final = RANDOMS.map(related_requests)
+
+
+class Comparison(RuleBasedStateMachine):
+    """Each rule is a way to send commands, or an event between commands."""
+
+    def __init__(self, redis_path: str) -> None:
+        super().__init__()
+        self.servers = Servers(redis_path)
+
+    @initialize(requests=RANDOMS.map(initial_requests), protocol=st.sampled_from([2, 3]))
+    def begin(self, requests: list[Request], protocol: int) -> None:
+        self.servers.use_protocol(protocol)
+        self.servers.send(*requests)
+
+    @rule(requests=REQUESTS)
+    def one_by_one(self, requests: list[Request]) -> None:
+        for request in requests:
+            self.servers.send(request)
+
+    @rule(requests=REQUESTS, last=RANDOMS.map(lambda random: random_request("database", random)))
+    def pipeline(self, requests: list[Request], last: Request) -> None:
+        self.servers.send(*requests, last)
+
+    @rule(requests=REQUESTS)
+    def transaction(self, requests: list[Request]) -> None:
+        self.servers.send_transaction(*requests)
+
+    @rule(requests=REQUESTS, script=st.sampled_from(CALLS))
+    def scripts(self, requests: list[Request], script: bytes) -> None:
+        self.servers.send(*([b"EVAL", script, b"0", *request] for request in requests))
+
+    @rule(key=st.sampled_from(WORDS["key"]), requests=REQUESTS)
+    def after_expiry(self, key: bytes, requests: list[Request]) -> None:
+        self.servers.let_expire(key)
+        self.servers.send(*requests)
+
+    @rule(requests=REQUESTS)
+    def after_sweep(self, requests: list[Request]) -> None:
+        self.servers.check_sweep()
+        self.servers.send(*requests)
+
+    @rule(count=st.integers(1, 3))
+    def pop_random_members(self, count: int) -> None:
+        [size] = self.servers.send([b"SCARD", b"set"])
+        if size.startswith(b":") and size != b":0":
+            popped = [member[1:] for member in self.servers.ask_gateway([b"SPOP", b"set", b"%d" % count])[0][1:]]
+            assert len(popped) == min(count, int(size[1:]))
+            assert self.servers.ask_redis([b"SREM", b"set", *popped]) == [b":%d" % len(popped)]
+
+    def teardown(self) -> None:
+        try:
+            if sys.exception() is None:  # a second failure would hide the first
+                self.servers.check_sweep()
+                self.servers.compare_contents()
+        finally:
+            self.servers.close()
+
+
+@pytest.mark.parametrize("examples", [40, pytest.param(1000, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
+def test_random_commands_have_the_same_replies_and_effects_as_in_redis(redis_path: str, examples: int) -> None:
+    options = settings(
+        max_examples=examples,
+        stateful_step_count=25,
+        suppress_health_check=[HealthCheck.too_slow],
+        phases=[Phase.generate, Phase.shrink],
+        report_multiple_bugs=False,
+    )
+    run_state_machine_as_test(lambda: Comparison(redis_path), settings=options)  # type: ignore[no-untyped-call]
+
+
+def test_the_grammar_has_all_commands_that_read_or_write_data() -> None:
+    names = {name.decode() for name, info in COMMAND_INFO.items() if {"readonly", "write"} & set(info.flags)}
+    assert names - set(re.findall(r"\w+", GRAMMAR)) <= {"FLUSHALL", "EVALSHA_RO"}

@@ -45,9 +45,9 @@ from nokv.gateway.security.users import Users
 from nokv.gateway.session import Session
 from nokv.gateway.waiting.channels import Outlet
 
-CONNECTIONS_MAX: Final = 10_000
-"""Maximum number of connections, as in Redis. A low limit of open files reduces this number, because a failing
-accept() would block all clients."""
+CONNECTIONS_MAX: Final = 16_384
+"""Maximum number of connections. One user can have the 10,000 that Redis allows, and others still connect. A low limit
+of open files reduces this number, because a failing accept() would block all clients."""
 OTHER_FILES: Final = 64
 """Number of files that the process needs besides the connections of clients."""
 PIPELINE_MAX: Final = 256

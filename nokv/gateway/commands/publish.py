@@ -90,8 +90,10 @@ async def answer_subscriber(session: SessionState, channels: Channels, request: 
 def _check_ping(request: Request) -> None:
     if request[0].upper() != b"PING":
         words = request[: 2 if request[0].upper() in _WITH_SUBCOMMANDS else 1]
+        shown = b"|".join(words)[:128].decode("utf-8", "replace").lower()
+        code = "EXECABORT Transaction discarded because of:" if shown == "exec" else "ERR"
         raise CommandError(
-            f"ERR Can't execute '{b'|'.join(words)[:128].decode('utf-8', 'replace').lower()}': only (P|S)SUBSCRIBE / "
+            f"{code} Can't execute '{shown}': only (P|S)SUBSCRIBE / "
             "(P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
         )
     if len(request) > 2:

@@ -152,6 +152,31 @@ class ListenSection(Struct, frozen=True, forbid_unknown_fields=True):
     http_token_file: str = ""
     """File with the tokens of the status page, one on each line. All requests except health probes then need a token.
     The node reads a changed file within a second. "": requests need no token."""
+    redis: str = ""
+    """Address of a Redis gateway that runs with the node. An address outside loopback needs `redis.tls_cert` or
+    `listen.insecure_bind`. "": no gateway."""
+
+
+class RedisSection(Struct, frozen=True, forbid_unknown_fields=True):
+    """The Redis gateway at `listen.redis`."""
+
+    tls_cert: str = ""
+    """Serve TLS only, with the certificate chain in this file (PEM). Needs `redis.tls_key`."""
+    tls_key: str = ""
+    """File with the private key of `redis.tls_cert` (PEM, without a passphrase)."""
+    tls_client_ca: str = ""
+    """Clients need a certificate of one of the authorities in this file (PEM)."""
+    require_auth: bool = False
+    """Require AUTH even while the cluster's access rights are disabled."""
+    metrics_addr: str = ""
+    """HTTP address of the gateway's /metrics, /debug/vars and /livez. "": none."""
+    metrics_hosts: str = ""
+    """Further host names for `redis.metrics_addr`, separated by commas."""
+    metrics_token_file: str = ""
+    """Requests to `redis.metrics_addr` need one of the tokens in this file."""
+    key_file: str = ""
+    """CURVE key file of the user as which the gateway connects. "": the node's key, which has all rights, so that the
+    limits of bytes of roles do not apply to Redis clients."""
 
 
 class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):
@@ -543,6 +568,7 @@ class NodeConfig(Struct, frozen=True, forbid_unknown_fields=True):
     chaos: ChaosSection = field(default_factory=ChaosSection)
     log: LogSection = field(default_factory=LogSection)
     labels: LabelsSection = field(default_factory=LabelsSection)
+    redis: RedisSection = field(default_factory=RedisSection)
 
 
 # ---- derived values --------------------------------------------------------------------------------------------------
@@ -607,6 +633,12 @@ def http_addr(config: NodeConfig) -> str:
         return text
     port = int(config.listen.client.rpartition(":")[2]) + HTTP_AUTO_STEP
     return f"127.0.0.1:{port}" if port <= PORT_MAX else ""
+
+
+def gateway_addresses(config: NodeConfig) -> dict[str, str]:
+    """The addresses on which the node's Redis gateway listens, by the paths of their settings."""
+    addresses = {"listen.redis": config.listen.redis, "redis.metrics_addr": config.redis.metrics_addr}
+    return {path: text for path, text in addresses.items() if text and config.listen.redis}
 
 
 def router_count(config: NodeConfig) -> int:
@@ -743,6 +775,7 @@ def check(config: NodeConfig) -> None:
     for name, value in labels_of(config).given().items():
         _check_label(f"labels.{name}", value)
     _check_listen(config.listen)
+    _check_redis(config)
     _check_raft(config.raft)
     _check_storage(config.storage)
     _check_limits(config)
@@ -804,6 +837,24 @@ def _check_listen(listen: ListenSection) -> None:
         told: str = getattr(listen, f"advertise_{name}") or bound
         reason = f"others cannot connect to {told}: give the host:port at which they reach listen.{name}"
         _require(parse_address(path, told)[0] != _EVERYWHERE, path, reason)
+
+
+def _check_redis(config: NodeConfig) -> None:
+    others = {
+        "listen.client": config.listen.client,
+        "listen.peer": config.listen.peer,
+        "listen.http": http_addr(config),
+    }
+    used = {path: parse_address(path, text) for path, text in others.items() if text}
+    for path, text in gateway_addresses(config).items():
+        host, port = parse_address(path, text)
+        for other, (other_host, other_port) in used.items():
+            hosts = {host, other_host}
+            overlap = len(hosts) == 1 or _EVERYWHERE in hosts or hosts == {"localhost", "127.0.0.1"}
+            _require(port != other_port or not overlap, path, f"{text} is also {other}: choose another port")
+        used[path] = host, port
+    has_use = bool(config.curve.dir) or not config.redis.key_file
+    _require(has_use, "redis.key_file", "the node has no CURVE keys: set curve.dir too")
 
 
 def _check_raft(raft: RaftSection) -> None:

@@ -22,7 +22,7 @@ from nokv.proto.control import TsoRequest
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import Kind
 from nokv.proto.stats import UserLoad
-from nokv.region.structures import defines_table
+from nokv.region.structures import defines_table, tracks_collection
 from nokv.settings.units import size_text
 
 TIMESTAMPS_PER_S: Final = 128_000
@@ -44,7 +44,8 @@ UNMEASURED_BYTES_MIN: Final = 1 << 20
 """Writes wait for the next measurement if they may have exceeded a limit by a tenth and by this much."""
 UNMEASURED_WAIT_MS: Final = 200
 CLEANUP_BYTES_MAX: Final = 16 << 20
-"""Bytes beyond a limit for writes that precede deletions: claims of jobs, and changes of the definitions of tables."""
+"""Bytes beyond a limit for writes that precede deletions: claims of jobs, changes of the definitions of tables, and
+the metadata and sweeps of Redis collections."""
 
 COUNTED_USERS_MAX: Final = 512
 """Users with their own counters, which must fit into the router's status file."""
@@ -96,7 +97,7 @@ class _RoleBytes:
             return None
         claim = request.claim if isinstance(request, kv.SequenceRequest) else None
         cleanup_bytes = self._cleanup_bytes + size_bytes * (1 if claim is None else claim.limit)
-        if cleanup_bytes <= CLEANUP_BYTES_MAX and (claim is not None or all(map(defines_table, keys))):
+        if cleanup_bytes <= CLEANUP_BYTES_MAX and (claim is not None or _precedes_deletion(request, keys)):
             self._cleanup_bytes = cleanup_bytes
             return None
         return over_quota(
@@ -250,6 +251,13 @@ def _key_count(request: object) -> int:
     if isinstance(request, kv.BatchGetRequest | kv.LookupRequest):
         return len(request.keys) or 1
     return len(request.appended) or 1 if isinstance(request, kv.SequenceRequest) else 1
+
+
+def _precedes_deletion(request: object, keys: Iterable[bytes]) -> bool:
+    """Whether a write stores only such values under these keys as are needed to delete data."""
+    mutations = request.mutations if isinstance(request, kv.OnePhaseRequest | kv.PrewriteRequest) else ()
+    tracking = {one.key for one in mutations if tracks_collection(one.key, one.value)}
+    return all(key in tracking or defines_table(key) for key in keys)
 
 
 def _stored_keys(request: object) -> Iterable[bytes]:

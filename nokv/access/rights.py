@@ -6,6 +6,7 @@ from itertools import zip_longest
 from typing import Final
 
 from nokv.proto.access import AccessPolicy, Role, User
+from nokv.proto.gateway_keys import RECORDS
 
 
 class KeySet:
@@ -67,7 +68,7 @@ class KeySet:
 
 class Rights:
     """What the holder of several roles may do. Administration includes all other rights, and writing includes
-    reading."""
+    reading. The right `gateway` includes writing the gateways' own records."""
 
     __slots__ = ("admin", "gateway", "is_empty", "monitor", "read", "write")
 
@@ -77,9 +78,11 @@ class Rights:
         self.admin: Final = admin
         self.monitor: Final = admin or any(role.monitor for role in roles)
         self.gateway: Final = admin or any(role.gateway for role in roles)
+        if self.gateway:
+            written.append(RECORDS)
         self.write: Final = KeySet(written)
         self.read: Final = KeySet([*written, *(prefix for role in roles for prefix in role.read)])
-        self.is_empty: Final = self.read.is_empty and not self.monitor and not self.gateway
+        self.is_empty: Final = self.read.is_empty and not self.monitor
 
 
 NO_RIGHTS: Final = Rights()

@@ -75,7 +75,7 @@ COMMANDS = {
     ),
     "redis": (
         "nokv.cli.local.redis:redis",
-        "Serve the Redis protocol in front of a cluster: strings, counters, expiry, transactions.",
+        "Serve the Redis protocol in front of a cluster.",
     ),
     "bench": ("nokv.cli.bench.command:bench", "Measure a running cluster."),
     "completion": (

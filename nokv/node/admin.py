@@ -215,13 +215,17 @@ class AdminClient:
 
     # ---- common requests --------------------------------------------------------------------------------------------
 
-    def status(self, address: Address, *, regions: bool = False, timeout_ms: int = TIMEOUT_MS) -> StatusReply:
+    def status(
+        self, address: Address, *, regions: bool = False, summary: bool = False, timeout_ms: int = TIMEOUT_MS
+    ) -> StatusReply:
         """Request the status of a node.
 
         Raises:
             AdminError: there was no reply in time, or the node refused.
         """
-        return self.request(status_request(address, regions=regions), StatusReply, timeout_ms=timeout_ms)
+        return self.request(
+            status_request(address, regions=regions, summary=summary), StatusReply, timeout_ms=timeout_ms
+        )
 
     def routes(self, address: Address, *, timeout_ms: int = TIMEOUT_MS) -> RoutesReply:
         """Request the whole directory of regions, as the node knows it.

@@ -31,7 +31,7 @@ from nokv.node.runtime_settings import CHANGEABLE
 from nokv.node.settings import Settings, with_changes
 from nokv.node.startup import joining, preflight, readmission, rehoming, separate_recovery, summary
 from nokv.node.startup.seeds import SeedDiscovery
-from nokv.node.supervision.children import ChildSpec, node_children
+from nokv.node.supervision.children import ChildSpec, gateway_child, node_children
 from nokv.node.supervision.code_changes import CodeChanges, node_trial, run_or_replace
 from nokv.node.supervision.console import Console
 from nokv.node.supervision.hanging_routers import HangingRouters
@@ -58,6 +58,9 @@ STATUS_TIMEOUT_MS: Final = 200
 FOUNDERS_WAIT_MS: Final = 15_000
 """A node that has waited this long for the other founders counts as started. Otherwise `systemctl start` on the first
 machine would not return until all machines are started."""
+GATEWAY_WAIT_MS: Final = 15_000
+"""A single node waits this long for its Redis gateway before it counts as started. The gateway may depend on an
+administrator, who needs the running node to add the gateway's user."""
 
 
 def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_only: bool = False) -> int:
@@ -66,6 +69,7 @@ def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_onl
         process.check_interpreter()
         settings = load()
         preflight.check_bind(settings.config)
+        preflight.check_gateway(settings.config)
         _check_found_without(settings)
         if settings.config.listen.http_token_file:
             read_tokens(settings.config.listen.http_token_file)
@@ -189,6 +193,8 @@ class _Node:
             self._move_regions(data)
             data.make_parts(self._config.node.workers)
             children = node_children(str(self._effective), self._plan.cpu_of, self._config.node.routers)
+            if self._config.listen.redis:
+                children.append(gateway_child(str(self._effective)))
             directories = [data.path, *(data.path / child.part for child in children)]
             for warning in (*self._settings.warnings, *preflight.warn_of_network_file_systems(directories)):
                 self._log("warning", warning)
@@ -357,7 +363,7 @@ class _Node:
     def _why_not_ready(self) -> str | None:
         """Why the node is not ready yet, from its own status; None if it is ready."""
         try:
-            status = self._admin.status(self._address(), regions=True, timeout_ms=STATUS_TIMEOUT_MS)
+            status = self._admin.status(self._address(), regions=True, summary=True, timeout_ms=STATUS_TIMEOUT_MS)
         except AdminError as error:
             return error.reason
         node = status.node
@@ -373,6 +379,10 @@ class _Node:
         alone = not joined if topology is None else len(topology.stores) == 1
         if alone and node.regions_without_leader:
             return f"{node.regions_without_leader} regions have no leader"
+        gateway = None if status.summary is None else status.summary.gateway
+        awaits_gateway = alone and node.uptime_ms < GATEWAY_WAIT_MS
+        if awaits_gateway and gateway is not None and gateway.state not in SERVING:
+            return f"the Redis gateway is {gateway.state}"
         self._status = status
         return None
 

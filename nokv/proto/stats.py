@@ -404,6 +404,17 @@ class Event(Struct, array_like=True, frozen=True, gc=False):
     text: str
 
 
+class GatewaySummary(Struct, array_like=True, frozen=True, gc=False):
+    """The Redis gateway of a node in the last second. state: up, starting, down or stalled."""
+
+    address: str
+    state: str
+    restarts: int = 0
+    clients: int = 0
+    commands_per_s: float = 0.0
+    cpu: float = 0.0
+
+
 class NodeSummary(Struct, array_like=True, frozen=True):
     """Statistics of a node for the last second, which the heartbeats of its manifest contain. The histograms cover
     only the last second."""
@@ -441,3 +452,4 @@ class NodeSummary(Struct, array_like=True, frozen=True):
     """Busy regions whose requests no split can divide, with the reason."""
     users: tuple[UserLoad, ...] = ()
     """The busiest users."""
+    gateway: GatewaySummary | None = None

@@ -1,7 +1,8 @@
-"""Recognises the keys of tables, queues and locks, so that automatic splits can keep each of them in one region.
+"""Recognises the keys of tables, queues, locks and Redis collections, so that automatic splits keep each in one region.
 
 A call on such a *structure* is cheapest if all its keys lie in one region. A node has no list of structures, and knows
-them only by the form of their keys (nokv.tables.definition, nokv.recipes.queue_layout, nokv.recipes._async.lock).
+them only by the form of their keys (nokv.tables.definition, nokv.recipes.queue_layout, nokv.recipes._async.lock,
+nokv.gateway.data.layout).
 
 - A split key inside a structure moves to an end of the structure, if this still divides the region usefully.
 - Otherwise the structure has most of the region's bytes or requests, and the key stays.
@@ -13,7 +14,11 @@ from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from nokv.proto.gateway_keys import MARK, SWEEPS
 from nokv.proto.region import KEY_BYTES_MAX
+
+GATEWAY_RECORD_BYTES_MAX: Final = 1024
+"""The largest metadata or sweep of a collection that counts as part of a deletion. A sweep has up to 540 bytes."""
 
 _TABLE: Final = re.compile(rb"_table/[A-Za-z0-9_.-]{1,64}/")
 _LOCK_SUFFIX: Final = b"\0nokv:"
@@ -29,10 +34,11 @@ class StructureKind(Enum):
     TABLE = auto()
     QUEUE = auto()
     LOCK = auto()
+    COLLECTION = auto()
 
 
 class Structure(NamedTuple):
-    """A table, queue or lock, whose keys are `start <= key < end`."""
+    """A table, queue, lock or collection, whose keys are `start <= key < end`."""
 
     kind: StructureKind
     start: bytes
@@ -51,6 +57,13 @@ def defines_table(key: bytes) -> bool:
     return found is not None and key[found.end() :] in (b"", b"a")
 
 
+def tracks_collection(key: bytes, value: bytes) -> bool:
+    """Whether a pair is the metadata or a sweep of a collection, which a gateway writes when it removes elements. The
+    deletes may be in another region, and so in another request."""
+    is_metadata = key.endswith(MARK) and key.count(MARK) == 1  # the key of an element may end with any bytes
+    return len(value) <= GATEWAY_RECORD_BYTES_MAX and (is_metadata or key.startswith(SWEEPS))
+
+
 def most_even(shares: Mapping[bytes, float], share_min: float) -> bytes:
     """The key that divides a region most evenly, or b"" if each key leaves one part less than `share_min`.
 
@@ -63,6 +76,8 @@ def most_even(shares: Mapping[bytes, float], share_min: float) -> bytes:
 def _structure_of(key: bytes) -> Structure | None:
     if table := _TABLE.match(key):
         return Structure(StructureKind.TABLE, table[0], _after(table[0]))
+    if (at := key.find(MARK)) > 0:
+        return Structure(StructureKind.COLLECTION, key[:at], _after(key[:at] + MARK))
     if (at := key.find(_LOCK_SUFFIX, 1)) > 0:
         return Structure(StructureKind.LOCK, key[:at], _after(key[:at] + _LOCK_SUFFIX))
     if (queue := _QUEUE_PREFIX.match(key)) and len(start := queue[0] + b"claim:") <= KEY_BYTES_MAX:

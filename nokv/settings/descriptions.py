@@ -23,6 +23,7 @@ USUAL: Final = (
     "listen.insecure_bind",
     "listen.http",
     "listen.http_token_file",
+    "listen.redis",
     "curve.dir",
     "labels.zone",
     "log.level",

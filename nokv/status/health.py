@@ -49,6 +49,7 @@ UNKNOWN: Final = "unknown"
 """The states of a node without a status."""
 NODE_DOWN: Final = "node-down"
 CONTROL_LEADER: Final = "control-leader"
+GATEWAY_DOWN: Final = "gateway-down"
 REPORTS_MAX: Final = 2
 """Maximum number of reported problems in the one-sentence summary. `problems` has all of them."""
 ENDED_BY_DAMAGE: Final = frozenset({"code 6", "SIGBUS"})
@@ -283,7 +284,7 @@ def _assess(
         faults.append(f"{leaderless} regions without a leader")
     if leaderless:
         problems.append(_leaderless(leaderless, no_quorum, is_certain=is_certain))
-    ready = not faults
+    ready = not faults and not any(problem.kind == GATEWAY_DOWN for _by, problem in reported)
     reports = combine_reports(reported, {row.store_id: row.up_ms for row in rows if row.answers})
     faults += [problem.cause for problem in reports[:REPORTS_MAX]]
     if len(reports) > REPORTS_MAX:
@@ -371,7 +372,16 @@ def _reports(stores: Sequence[StoreInfo], answers: Answers) -> list[tuple[int, P
     replies = [answer for store in stores if isinstance(answer := answers.get(store.client_addr), StatusReply)]
     included = {0, *(store.id for store in stores), *(reply.node.store_id for reply in replies)}
     reports = [(reply.node.store_id, problem) for reply in replies for problem in reply.node.problems]
+    reports += [(problem.store_id, problem) for problem in map(_gateway_problem, replies) if problem is not None]
     return [(by, problem) for by, problem in reports if problem.store_id in included]
+
+
+def _gateway_problem(reply: StatusReply) -> Problem | None:
+    gateway, store_id = None if reply.summary is None else reply.summary.gateway, reply.node.store_id
+    if gateway is None or gateway.state == "up":
+        return None
+    cause = f"the Redis gateway of node {store_id} at {gateway.address} is {gateway.state}"
+    return Problem(GATEWAY_DOWN, cause, "the node starts its gateway by itself; if this lasts, read its log", store_id)
 
 
 # ---- problems that follow from which nodes answer -------------------------------------------------------------------

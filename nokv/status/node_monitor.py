@@ -23,6 +23,7 @@ from nokv.proto.kv import COMMIT_KINDS, READ_KINDS, WRITE_KINDS
 from nokv.proto.stats import (
     ChildStatus,
     Event,
+    GatewaySummary,
     Histogram,
     NodeSummary,
     RegionTraffic,
@@ -33,12 +34,14 @@ from nokv.proto.stats import (
 )
 from nokv.status.buckets import difference, mean_us, merge, percentile_us
 from nokv.status.process_status import (
+    GATEWAY_NAME,
     OK_OUTCOME,
     LinkMetrics,
     ManifestMetrics,
     OpMetrics,
     ProcessStatus,
     RaftMetrics,
+    RedisMetrics,
     RouterMetrics,
     SupervisorMetrics,
     WorkerMetrics,
@@ -93,10 +96,12 @@ class StatusInterval(Struct, frozen=True):
 class NodeMonitor:
     """The last statuses of a node's processes. All times are milliseconds of the boot clock."""
 
-    def __init__(self, workers: int, http_addr: str = "", routers: int = 1) -> None:
+    def __init__(self, workers: int, http_addr: str = "", routers: int = 1, redis_addr: str = "") -> None:
         self.router_names: Final = tuple(map(router_name, range(routers)))
         self._worker_names: Final = tuple(map(worker_name, range(workers)))
-        self.names: Final = ("supervisor", "manifest", *self.router_names, *self._worker_names)
+        gateways = [GATEWAY_NAME] if redis_addr else []
+        self.names: Final = ("supervisor", "manifest", *self.router_names, *self._worker_names, *gateways)
+        self._redis_addr: Final = redis_addr
         self._workers: Final = workers
         self._http_addr: Final = http_addr
 
@@ -238,9 +243,24 @@ class NodeMonitor:
             skewed=tuple(one for worker in metrics for one in worker.skewed),
             disk_total_bytes=disk_total_bytes,
             users=_busiest_users(load for interval in routers for load in _user_rates(interval)),
+            gateway=self._gateway() if self._redis_addr else None,
         )
 
     # ---- helpers ----------------------------------------------------------------------------------------------------
+
+    def _gateway(self) -> GatewaySummary:
+        idle = GatewaySummary(self._redis_addr, self.state_of(GATEWAY_NAME)[0], self._child(GATEWAY_NAME).restarts)
+        interval = self._live(GATEWAY_NAME)
+        if interval is None or idle.state != UP:
+            return idle
+        new, old = interval.new.metrics, interval.old.metrics
+        assert isinstance(new, RedisMetrics)
+        assert isinstance(old, RedisMetrics)
+        per_s, cpu_us = (
+            interval.rate(new.commands - old.commands),
+            interval.rate(interval.new.cpu_us - interval.old.cpu_us),
+        )
+        return replace(idle, clients=new.clients, commands_per_s=round(per_s, 1), cpu=round(cpu_us / 1e6, 3))
 
     def _router_metrics(self) -> list[RouterMetrics]:
         statuses = [status for name in self.router_names if (status := self.status(name)) is not None]

@@ -33,6 +33,9 @@ TRAFFIC_REGIONS_MAX: Final = 2048
 """Maximum number of regions in the status of a worker; those with the most traffic are chosen. Each takes about 40
 bytes, so all take 80 KiB of a slot."""
 
+GATEWAY_NAME: Final = "redis"
+"""The name of the Redis gateway's process and status file."""
+
 OK_OUTCOME: Final = 0
 """Outcome of a successful request. Other outcomes are the tags of nokv.proto.errors."""
 OUTCOMES: Final = {OK_OUTCOME: "ok"} | {
@@ -190,7 +193,14 @@ class SupervisorMetrics(Struct, array_like=True, frozen=True, tag=4):
     events: tuple[Event, ...]
 
 
-ProcessMetrics = WorkerMetrics | RouterMetrics | ManifestMetrics | SupervisorMetrics
+class RedisMetrics(Struct, array_like=True, frozen=True, tag=5):
+    """The Redis gateway."""
+
+    clients: int
+    commands: int
+
+
+ProcessMetrics = WorkerMetrics | RouterMetrics | ManifestMetrics | SupervisorMetrics | RedisMetrics
 
 
 class ProcessStatus(Struct, array_like=True, frozen=True):

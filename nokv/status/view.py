@@ -99,7 +99,9 @@ def view_of(
     for node in nodes:
         heard = "no heartbeat so far" if node.age_ms == NEVER_MS else f"silent for {node.age_ms / 1000:.0f} s"
         answers[node.info.client_addr] = (
-            StatusReply(node.node, layout=cluster.own.layout) if node.alive and node.node is not None else heard
+            StatusReply(node.node, summary=node.summary, layout=cluster.own.layout)
+            if node.alive and node.node is not None
+            else heard
         )
     return ClusterView(own.wall_ms, cluster, nodes, assess_health(cluster.stores, answers, cluster.routes, count))
 

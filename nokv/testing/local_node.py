@@ -144,7 +144,7 @@ class LocalNode:
 
     def children(self, kind: str) -> list[psutil.Process]:
         """The child processes of one kind, workers in the order of their index."""
-        assert kind in KINDS
+        assert kind in (*KINDS, "gateway")
         found = []
         for process in self.processes():
             name = _kind_and_index(process)
@@ -185,6 +185,8 @@ def _kind_and_index(process: psutil.Process) -> tuple[str, int] | None:
     text = " ".join(words)
     if text.startswith("nokv: manifest") or "-m nokv.manifest" in text:
         return "manifest", 0
+    if text.startswith("nokv: redis node") or "-m nokv.node.gateway" in text:
+        return "gateway", 0
     if text.startswith("nokv: router"):
         return "router", int(words[2]) if words[2].isdigit() else 0
     if "-m nokv.router" in text:

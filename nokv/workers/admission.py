@@ -63,7 +63,7 @@ from nokv.proto.kv import (
     TxnHeartbeatRequest,
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region
-from nokv.region.structures import defines_table
+from nokv.region.structures import defines_table, tracks_collection
 from nokv.workers.effects import Effects
 from nokv.workers.issued_timestamps import IssuedTimestamps
 from nokv.workers.metrics.meter import Meter
@@ -534,11 +534,14 @@ DEFINITION_BYTES_MAX: Final = 64 << 10
 
 def frees_space(request: KvRequest) -> bool:
     """Whether a write deletes data or ends a transaction. Such writes are accepted even when the disk is nearly
-    full. The drop of a table or an index begins with a change of its definition, so that counts too."""
+    full. The drop of a table or an index begins with a change of its definition, so that counts too, as do the
+    records that a Redis gateway writes when it removes elements."""
     match request:
         case OnePhaseRequest() | PrewriteRequest():
             return all(
-                one.op == MutationOp.DELETE or (len(one.value) <= DEFINITION_BYTES_MAX and defines_table(one.key))
+                one.op == MutationOp.DELETE
+                or (len(one.value) <= DEFINITION_BYTES_MAX and defines_table(one.key))
+                or tracks_collection(one.key, one.value)
                 for one in request.mutations
             )
         case CommitRequest() | BatchRollbackRequest() | ResolveLockRequest() | DeleteRangeRequest() | GcRequest():

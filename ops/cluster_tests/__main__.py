@@ -27,6 +27,7 @@ PROGRAMS: Final = {
     "orders": "the rules of the example order service hold with many processes, while a node is killed",
     "index-build": "an index is added to a large table under writes, and its builder is killed",
     "point-in-time": "restores to random moments equal snapshots, while the follower and nodes are killed",
+    "redis-types": "histories of Redis lists, sorted sets and scripts are checked, while gateways and nodes are killed",
     "access": "two applications with access rights share a cluster while it changes and processes are killed",
     "access-cost": "checking access rights takes at most 5 % of the CPU time of a request",
     "watch-cost": "only measures: how soon changes reach watchers, and what watchers cost",

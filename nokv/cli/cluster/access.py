@@ -170,7 +170,11 @@ def _rights_options(command: Command) -> Command:
         click.option("--write-all", is_flag=True, help="Read and write all keys."),
         click.option("--monitor", is_flag=True, help="See the state of the cluster."),
         click.option("--admin", is_flag=True, help="Do everything, including changes of users and of the cluster."),
-        click.option("--gateway", is_flag=True, help="Read all users and password hashes, as nokv-node redis does."),
+        click.option(
+            "--gateway",
+            is_flag=True,
+            help="Read all users and password hashes, and write the records of Redis gateways.",
+        ),
     ]
     for option in reversed(options):
         command = option(command)

@@ -52,7 +52,7 @@ def status(url: str, topology: str, cluster: bool, watch: float | None, timeout:
 def wait_ready(url: str, topology: str, cluster: bool, timeout: float, as_json: bool) -> int:
     """Wait until all nodes are up, and the control plane and every region have a leader.
 
-    Exit code 4 if that takes too long, or if a node refuses the key.
+    This includes the gateways of nodes with --redis. Exit code 4 if that takes too long, or if a node refuses the key.
     """
     deadline, unrefused_at = time.monotonic() + timeout, time.monotonic()
     with Reach(url, topology) as reach:
@@ -74,7 +74,7 @@ def ask_health(reach: Reach, *, cluster: bool, timeout_ms: int) -> ClusterHealth
         stores = tuple(store for store in stores if store.client_addr in reach.seeds)
         if not stores:  # the URL names another address than the node advertises
             stores = found.stores if len(found.stores) == 1 else (reach.seed_stores or found.stores)[:1]
-    answers = reach.statuses(stores, regions=False, timeout_ms=timeout_ms)
+    answers = reach.statuses(stores, regions=False, timeout_ms=timeout_ms, summary=True)
     whole = cluster or len(found.stores) == 1  # a single node does not know the regions of the others
     return assess_health(stores, answers, found.routes if whole else ())
 

@@ -25,6 +25,7 @@ FLAGS = {
     "peer_listen": "listen.peer",
     "advertise": "listen.advertise_client",
     "peer_advertise": "listen.advertise_peer",
+    "redis": "listen.redis",
     "insecure_bind": "listen.insecure_bind",
     "curve_dir": "curve.dir",
     "election_tick": "raft.election_ticks",
@@ -71,6 +72,7 @@ FLAGS = {
 @click.option("--peer-listen", metavar="HOST:PORT", help="Address for other nodes.")
 @click.option("--advertise", metavar="HOST:PORT", help="Address by which clients reach this node.")
 @click.option("--peer-advertise", metavar="HOST:PORT", help="Address by which other nodes reach this node.")
+@click.option("--redis", metavar="HOST:PORT", help="Also run a Redis gateway at this address, e.g. 127.0.0.1:6379.")
 @click.option("--insecure-bind", is_flag=True, help="Allow addresses outside loopback without encryption.")
 @click.option("--curve-dir", metavar="DIR", help="Directory with keys made by nokv-node keygen node.")
 @click.option("--election-tick", metavar="TICKS", help="Ticks without a leader before an election.")

@@ -152,7 +152,7 @@ class Output:
     def _table(self, board: Board, rows: Sequence[Row], health: ClusterHealth) -> None:
         ops = sum(row.ops_per_s for row in board.workers)
         down = sum(row.state != "up" for row in board.workers)
-        click.echo(f"{len(board.workers)} workers, {down} not up   ops {ops:,.0f}/s")
+        click.echo(f"{len(board.workers)} workers, {down} not up   ops {ops:,.0f}/s{board.gateways_text()}")
         header = [column.title for column in self._columns]
         cells = [[_cell(column, row) for column in self._columns] for row in rows]
         click.echo(table(header, cells))

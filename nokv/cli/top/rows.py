@@ -17,6 +17,7 @@ from nokv.proto.control import RegionRoute, RegionStatus, StatusReply, StoreInfo
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region, printable
 from nokv.proto.stats import (
+    GatewaySummary,
     NodeStatus,
     NodeSummary,
     RegionTraffic,
@@ -216,6 +217,7 @@ class NodeRow(Struct, frozen=True):
     control_role: str
     peer_age_ms_max: int
     note: str
+    gateway: GatewaySummary | None = None
 
 
 class UserRow(Struct, frozen=True):
@@ -240,6 +242,12 @@ class Board(Struct, frozen=True):
     txns: tuple[TxnRow, ...]
     nodes: tuple[NodeRow, ...]
     users: tuple[UserRow, ...] = ()
+
+    def gateways_text(self) -> str:
+        """The Redis gateways of all nodes, to append to the first line of each view; "" if there are none."""
+        gateways = [row.gateway for row in self.nodes if row.gateway is not None]
+        up, per_s = sum(one.state == "up" for one in gateways), sum(one.commands_per_s for one in gateways)
+        return f"   redis {up}/{len(gateways)} up, {per_s:,.0f} commands/s" if gateways else ""
 
 
 def compare(before: ClusterSample, after: ClusterSample, last: Board | None = None) -> Board:
@@ -515,7 +523,8 @@ def node_rows(
         answer = replies[store]
         if isinstance(answer, StatusReply):
             node = answer.node
-            rows.append(_node_row(store, node, old.get(node.store_id), by_store.get(node.store_id, []), seconds))
+            row = _node_row(store, node, old.get(node.store_id), by_store.get(node.store_id, []), seconds)
+            rows.append(_with_gateway(row, (answer.summary or NO_SUMMARY).gateway))
         else:
             rows.append(_silent_row(store, answer))
     return tuple(rows)
@@ -549,6 +558,17 @@ def _node_row(
         peer_age_ms_max=max((age for _store, age in node.peers_seen_ms), default=0),
         note=routers_down(node, "the router"),
     )
+
+
+def _with_gateway(row: NodeRow, gateway: GatewaySummary | None) -> NodeRow:
+    if gateway is None:
+        return row
+    note = f"redis {gateway.address} {gateway.state}"
+    if gateway.state == "up":
+        note += f", {gateway.clients} clients, {gateway.commands_per_s:,.0f} commands/s, CPU {gateway.cpu:.0%}"
+    if gateway.restarts:
+        note += f", restart {gateway.restarts}"
+    return msgspec.structs.replace(row, note=f"{row.note}; {note}" if row.note else note, gateway=gateway)
 
 
 def _silent_row(store: StoreInfo, why: str) -> NodeRow:

@@ -237,7 +237,7 @@ class Top(App[None]):
             parts.append(f"filter {self.wanted}")
         if self._problem:
             parts.append(self._problem)
-        self.query_one("#head", Static).update("   ".join(parts))
+        self.query_one("#head", Static).update("   ".join(parts) + self.board.gateways_text())
 
     def _show_health(self, health: ClusterHealth) -> None:
         """Show the problems of the cluster and their remedies, or nothing if it is healthy."""

@@ -32,9 +32,14 @@ SPLIT_GAIN_MIN: Final = 0.05
 OTHER_NODE_FACTOR: Final = 3
 """If only other nodes have room, the worker must use this many times `schedule.worker_busy_min`. These nodes apply all
 writes as it is, so they relieve a worker less than another worker of its node does."""
-FIRST_CUT_FACTORS: Final = {StructureKind.TABLE: 3.0, StructureKind.QUEUE: 4.5, StructureKind.LOCK: 4.5}
+FIRST_CUT_FACTORS: Final = {
+    StructureKind.TABLE: 3.0,
+    StructureKind.QUEUE: 4.5,
+    StructureKind.LOCK: 4.5,
+    StructureKind.COLLECTION: 4.5,
+}
 """For the first split inside a structure, the worker must use this many times `schedule.worker_busy_min`. Afterwards,
-some calls on a table need more requests, and nearly all calls on a queue or a lock."""
+some calls on a table need more requests, and nearly all calls on a queue, a lock or a collection."""
 
 
 def split_by_size(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:

@@ -18,11 +18,9 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-MARK: Final = b"\0\xffnokv"
-"""No UTF-8 text contains these bytes, and two occurrences cannot overlap."""
-RECORDS: Final = b"\xff\xffdb."
-"""Prefix of the gateways' own records. It lies among the prefixes of the databases, which database 0 does not list."""
-SWEEPS: Final = RECORDS + b"sweep:"
+from nokv.proto.gateway_keys import MARK as MARK
+from nokv.proto.gateway_keys import RECORDS as RECORDS
+from nokv.proto.gateway_keys import SWEEPS as SWEEPS
 
 NAME_BYTES_MAX: Final = 256
 GENERATION_BYTES: Final = 8

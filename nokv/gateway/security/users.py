@@ -113,6 +113,8 @@ class Users:
             log.warning("other users cannot log in: the gateway's user %s lacks the right gateway", own.name)
         elif self.login_required and not self.accounts:
             log.warning("no user has a password: set one with `nokv-node access user password`")
+        if policy.enabled and own is None and any(role.max_bytes for role in policy.roles):
+            log.warning("limits of bytes do not apply to a gateway with a node's key: give it a user (redis.key_file)")
         self._reply = reply
 
 

@@ -17,8 +17,18 @@ from typing import Final
 
 import psutil
 
-from nokv.config import HTTP_AUTO, HTTP_OFF, NodeConfig, http_addr, is_loopback, parse_address, router_count
+from nokv.config import (
+    HTTP_AUTO,
+    HTTP_OFF,
+    NodeConfig,
+    gateway_addresses,
+    http_addr,
+    is_loopback,
+    parse_address,
+    router_count,
+)
 from nokv.node.supervision.children import ChildSpec
+from nokv.router.curve import read_key_file
 from nokv.runtime import clocks, ports
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_PORT, EXIT_UNREACHABLE
 from nokv.runtime.process import ProcessRefused
@@ -81,6 +91,21 @@ def check_bind(config: NodeConfig) -> None:
             )
 
 
+def check_gateway(config: NodeConfig) -> None:
+    """Check the protection and the files of the Redis gateway, if the node has one.
+
+    Raises:
+        ProcessRefused, KeyFileError: the gateway could not start.
+    """
+    if not config.listen.redis:
+        return
+    from nokv.node.gateway.service import GatewayService  # other nodes need not load the gateway
+
+    GatewayService.of_node(config)
+    if config.redis.key_file:
+        read_key_file(Path(config.redis.key_file))
+
+
 def wait_for_ports(config: NodeConfig, *, log: Callable[[str], None], on_wait: Callable[[int], None]) -> None:
     """Like `check_ports`, but wait for addresses that this machine does not have yet. `on_wait` is called about every
     second with the monotonic time in milliseconds.
@@ -114,15 +139,15 @@ def check_ports(config: NodeConfig) -> None:
     names = ["client", "peer"]
     if config.listen.http not in (HTTP_AUTO, HTTP_OFF):
         names.append("http")  # the default address may be in use: the node then runs without a status page
-    for name in names:
-        address: str = getattr(config.listen, name)
-        host, port = parse_address(f"listen.{name}", address)
+    addresses = {f"listen.{name}": getattr(config.listen, name) for name in names} | gateway_addresses(config)
+    for path, address in addresses.items():
+        host, port = parse_address(path, address)
         with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 probe.bind((host, port))
             except OSError as error:
-                raise _port_refusal(name, host, port, error) from error
+                raise _port_refusal(path, host, port, error) from error
 
 
 @contextmanager
@@ -138,17 +163,17 @@ def claimed_ports(config: NodeConfig, *, log: Callable[[str], None]) -> Iterator
             try:
                 holder = holders.enter_context(ports.claim(address))
             except OSError as error:
-                raise _port_refusal(name, *address, error) from error
+                raise _port_refusal(f"listen.{name}", *address, error) from error
             if not ports.can_share(address):
                 holder.close()
                 log(f"this system cannot reserve listen.{name}: do not start a second node with the same address")
         yield
 
 
-def _port_refusal(name: str, host: str, port: int, error: OSError) -> ProcessRefused:
+def _port_refusal(path: str, host: str, port: int, error: OSError) -> ProcessRefused:
     why = _process_on(port) if error.errno == errno.EADDRINUSE else (error.strerror or str(error))
     code = EXIT_PORT if error.errno in _PERMANENT else EXIT_UNREACHABLE
-    return ProcessRefused(f"listen.{name} {host}:{port} cannot be used: {why}", code)
+    return ProcessRefused(f"{path} {host}:{port} cannot be used: {why}", code)
 
 
 def warn_of_network_file_systems(

@@ -41,12 +41,14 @@ def opening(
     encryption = "" if config.curve.dir else "   no encryption"
     routers = f"   {config.node.routers} routers" if config.node.routers > 1 else ""
     listen = f"client {config.listen.client}   peer {config.listen.peer}{routers}{encryption}"
+    scheme = "rediss" if config.redis.tls_cert else "redis"
     data = f"{config.node.data_dir} ({'new' if data_is_new else 'found'})"
     return [
         f"nokv-node {__version__}  node {config.node.store_id}  pid {pid}   {libraries}",
         line("config", f"{' < '.join(sources)}       data {data}"),
         line("cpus", cpus),
         line("listen", listen + (f"   page http://{page}/" if page else "")),
+        *([line("redis", f"{scheme}://{config.listen.redis}")] if config.listen.redis else []),
         line("cluster", cluster),
         *([line("labels", labels_text(labels))] if labels else []),
     ]

@@ -27,7 +27,7 @@ from nokv.node.supervision.log_relay import LineRelay
 from nokv.node.supervision.restarts import GiveUp, RestartPolicy
 from nokv.proto.ids import WorkerId
 from nokv.runtime.process import FAULT_SITE
-from nokv.status.process_status import router_name
+from nokv.status.process_status import GATEWAY_NAME, router_name
 from nokv.storage.datadir import MANIFEST_PART, worker_directory
 
 READ_BYTES: Final = 1 << 16
@@ -134,6 +134,11 @@ def node_children(config_path: str, cpu_of: Sequence[int | None], routers: int) 
         command = module_command("nokv.workers", *config, "--worker", str(index))
         specs.append(ChildSpec("worker", f"worker {index}", command, cpu, worker_directory(WorkerId(index))))
     return specs
+
+
+def gateway_child(config_path: str) -> ChildSpec:
+    """The Redis gateway of a node."""
+    return ChildSpec("gateway", GATEWAY_NAME, module_command("nokv.node.gateway", "--config", config_path))
 
 
 def die_with_parent(parent_pid: int) -> None:

@@ -342,12 +342,12 @@ class Supervisor:
             self._kill_at_ms = clocks.monotonic_ms()
 
     def _drain(self, exit_code: int, kill_at_ms: int) -> None:
-        """Tell the manifest to end. The other children follow when it has ended."""
+        """Tell the gateway and the manifest to end. The other children follow when the manifest has ended."""
         self.phase = Phase.DRAINING
         self._exit_code = exit_code
         self._kill_at_ms = kill_at_ms
         self._children.cancel_starts()
-        for slot in self._children.of_kind("manifest"):
+        for slot in (*self._children.of_kind("gateway"), *self._children.of_kind("manifest")):
             assert slot.child is not None
             slot.child.signal(signal.SIGTERM)
 

@@ -54,7 +54,7 @@ class StatusService:
         self._exchange: Final = exchange
         self._address: Final = http_addr(config)
         store_id = StoreId(config.node.store_id)
-        self._monitor: Final = NodeMonitor(workers, self._address, router_count(config))
+        self._monitor: Final = NodeMonitor(workers, self._address, router_count(config), config.listen.redis)
         self._events: Final = EventDetector(store_id)
         self._store_id: Final = store_id
         self._readers: Final = {name: StatusFileReader(config.node.run_dir, name) for name in self._monitor.names}

@@ -27,7 +27,9 @@ from nokv.proto.access import (
 )
 from nokv.proto.control import TsoRequest
 from nokv.proto.frame import Kind
+from nokv.proto.gateway_keys import MARK, SWEEPS
 from nokv.proto.replication.cluster_records import ClusterRecords
+from nokv.workers.admission import frees_space
 from tests.server.access.samples import EPOCH, TS
 
 NOW_MS = 1_000_000
@@ -113,6 +115,23 @@ def test_a_full_role_refuses_only_new_values_of_its_users_under_its_prefixes() -
     assert router.passed("ann", Kind.KV_ONE_PHASE, write(b"a/1", kv.MutationOp.DELETE))
     assert router.passed("ann", Kind.KV_COMMIT, COMMIT)
     assert router.passed("ann", Kind.KV_ONE_PHASE, write(b"_table/t/"), 100, MIB) == CLEANUP_BYTES_MAX // MIB
+
+
+@pytest.mark.parametrize(
+    ("key", "size_bytes", "passes"),
+    [
+        (b"a/list" + MARK, 60, True),
+        (SWEEPS + b"1", 540, True),
+        (b"a/list" + MARK, 2000, False),
+        (b"a/list" + MARK + b"element", 1, False),
+        (b"a/list" + MARK + b"element" + MARK, 1, False),
+    ],
+)
+def test_a_full_role_and_a_full_disk_accept_the_records_of_a_pop(key: bytes, size_bytes: int, passes: bool) -> None:
+    mutations = kv.Mutation(kv.MutationOp.DELETE, b"a/1"), kv.Mutation(kv.MutationOp.PUT, key, bytes(size_bytes))
+    request = kv.OnePhaseRequest(EPOCH, mutations, TS)
+    assert Router(max_bytes=MIB, stored_bytes=MIB).passed("gw", Kind.KV_ONE_PHASE, request) == passes
+    assert frees_space(request) == passes
 
 
 def test_fast_writes_wait_for_the_measurement_instead_of_running_far_beyond_the_limit() -> None:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 import nokv
+from nokv.proto.gateway_keys import MARK
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.recipes import Lock, Queue
 from nokv.recipes._sync.lock import SUFFIX
@@ -39,6 +40,11 @@ def assert_one_structure(keys: list[bytes], kind: StructureKind, neighbours: lis
         assert structure.start <= key < structure.end
         assert structure_cut_by(key) == (None if key == structure.start else structure), key
     assert not any(structure.start <= key < structure.end for key in neighbours)
+
+
+def test_the_name_metadata_and_elements_of_a_collection_are_one_structure() -> None:
+    keys = [b"jobs", b"jobs" + MARK, b"jobs" + MARK + b"\1member", b"jobs" + MARK + b"\1member\0nokv:" + MARK]
+    assert_one_structure(keys, StructureKind.COLLECTION, [b"job", b"jobs:1", b"jobs2" + MARK])
 
 
 @pytest.mark.parametrize("name", ["users", "A-z_0.9", "n" * 63])

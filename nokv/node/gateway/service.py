@@ -1,0 +1,172 @@
+"""Runs a Redis gateway with its clients, servers and background tasks. `nokv-node redis` and the gateway of a node
+share this module, so the same rules protect both.
+
+- An address outside loopback needs TLS, and either logins or client certificates. Metrics there need a token.
+- The gateway listens only after it has read the users. Before that, it does not know whether clients have to log in.
+"""
+
+import asyncio
+import logging
+import signal
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from itertools import count
+from typing import Final
+
+import uvloop
+
+import nokv
+from nokv.config import PORT_MAX, NodeConfig, RedisSection, is_loopback
+from nokv.gateway.data.sweeper import sweep_for_ever
+from nokv.gateway.execution import Commands
+from nokv.gateway.metrics import GatewayMetrics
+from nokv.gateway.security.tls import Tls, TlsFileError, TlsFiles
+from nokv.gateway.security.users import Users
+from nokv.gateway.server import Server
+from nokv.runtime import clocks
+from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_PORT, EXIT_UNREACHABLE, EXIT_USAGE
+from nokv.runtime.process import ProcessRefused, raise_descriptor_limit
+from nokv.status.server.http import HttpServer
+from nokv.status.server.tokens import TokenFileError, Tokens, read_tokens
+
+log = logging.getLogger("nokv.gateway")
+
+OPERATION_S: Final = 3.0
+"""Timeout of one command including its retries."""
+START_ATTEMPTS: Final = 3
+"""Number of requests for the users at the start, when the control plane may be electing a leader."""
+RETRY_S: Final = 0.2
+ATTEMPTS_PER_WARNING: Final = 10
+
+
+class GatewayService:
+    """A gateway with valid settings. `in_node`: it waits for its cluster, and errors name settings instead of flags.
+
+    Raises:
+        ProcessRefused: a setting or a file is invalid, or an address lacks protection.
+    """
+
+    def __init__(self, addr: str, settings: RedisSection, *, insecure_bind: bool, in_node: bool = False) -> None:
+        self._in_node: Final = in_node
+        self._host, self._port = _place(addr)
+        self._tls: Final = self._load_tls(TlsFiles(settings.tls_cert, settings.tls_key, settings.tls_client_ca))
+        is_exposed = not is_loopback(self._host) and not insecure_bind
+        if is_exposed and self._tls is None:
+            raise _unprotected(self._host, f"{self._name('tls_cert')} and {self._name('tls_key')}")
+        needs_login = settings.require_auth or (is_exposed and not settings.tls_client_ca)
+        self._users: Final = Users(lambda: clocks.boot_ms() / 1000, always_required=needs_login)
+        self.metrics: Final = GatewayMetrics()
+        self._page: Final = self._page_of(settings, insecure_bind=insecure_bind) if settings.metrics_addr else None
+
+    @classmethod
+    def of_node(cls, config: NodeConfig) -> "GatewayService":
+        """The gateway of a node with `listen.redis`."""
+        return cls(config.listen.redis, config.redis, insecure_bind=config.listen.insecure_bind, in_node=True)
+
+    def run(self, url: str, topology: str, on_listening: Callable[[str], Awaitable[None]]) -> None:
+        """Serve until SIGINT or SIGTERM. `on_listening` gets the bound address, and may run as long as the gateway.
+
+        Raises:
+            ProcessRefused: the URL is invalid, the cluster cannot be used, or an address cannot be bound.
+        """
+        try:
+            db, bulk_db = (nokv.AsyncClient(url, timeout=OPERATION_S, topology=topology or None) for _ in range(2))
+        except nokv.UsageError as error:
+            raise ProcessRefused(str(error), EXIT_USAGE) from error
+        raise_descriptor_limit()  # each client needs one
+        logging.getLogger("nokv.net").setLevel(logging.WARNING)  # it reports every attempt to reach a node that is down
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.run(self._serve_until_signal(db, bulk_db, on_listening))
+
+    async def _serve_until_signal(
+        self, db: "nokv.AsyncClient", bulk_db: "nokv.AsyncClient", on_listening: Callable[[str], Awaitable[None]]
+    ) -> None:
+        commands = Commands(db, self.metrics, clocks.wall_ms, bulk_db=bulk_db)
+        server = Server(self._host, self._port, commands, self.metrics, tls=self._tls, users=self._users)
+
+        async def serve(stack: AsyncExitStack) -> None:
+            await self._connect(db)
+            port = await self._listen(stack, server)
+            async with asyncio.TaskGroup() as tasks:  # a bug in a task must end the gateway
+                tasks.create_task(self._users.follow(db.access.read))
+                tasks.create_task(sweep_for_ever(bulk_db))
+                await on_listening(f"{self._host}:{port}")
+
+        async with db, bulk_db, AsyncExitStack() as stack:
+            serving = asyncio.create_task(serve(stack))
+            for number in (signal.SIGINT, signal.SIGTERM):
+                asyncio.get_running_loop().add_signal_handler(number, serving.cancel)
+            with suppress(asyncio.CancelledError):
+                await serving
+
+    async def _connect(self, db: "nokv.AsyncClient") -> None:
+        for attempt in count(1):
+            try:
+                await self._read_users(db)
+                return
+            except nokv.NokvError as error:
+                if not self._in_node:
+                    is_denied = isinstance(error, nokv.PermissionDeniedError)
+                    raise ProcessRefused(str(error), EXIT_CONFIG if is_denied else EXIT_UNREACHABLE) from error
+                if attempt % ATTEMPTS_PER_WARNING == START_ATTEMPTS:
+                    log.warning("waiting for the cluster: %s", error)
+            await asyncio.sleep(min(OPERATION_S, attempt * RETRY_S))
+
+    async def _read_users(self, db: "nokv.AsyncClient") -> None:
+        await db.connect()
+        for _ in range(START_ATTEMPTS - 1):
+            with suppress(nokv.UnreachableError):
+                await self._users.refresh(db.access.read)
+                return
+        await self._users.refresh(db.access.read)
+
+    async def _listen(self, stack: AsyncExitStack, server: Server) -> int:
+        """Start the servers, which `stack` then closes. Returns the port for Redis clients."""
+        try:
+            port = await server.start()
+            stack.push_async_callback(server.close)
+            if self._page is not None:
+                await self._page.start()
+                stack.push_async_callback(self._page.close)
+        except OSError as error:
+            names = f"{'listen.redis' if self._in_node else '--addr'} or {self._name('metrics_addr')}"
+            raise ProcessRefused(f"{error.strerror or error}: change {names}", EXIT_PORT) from error
+        return port
+
+    def _load_tls(self, files: TlsFiles) -> Tls | None:
+        if not any(files):
+            return None
+        if not files.certificate or not files.key:
+            text = f"TLS needs both {self._name('tls_cert')} and {self._name('tls_key')}"
+            raise ProcessRefused(text, EXIT_CONFIG if self._in_node else EXIT_USAGE)
+        try:
+            return Tls(files)
+        except TlsFileError as error:
+            raise ProcessRefused(str(error), EXIT_CONFIG) from error
+
+    def _page_of(self, settings: RedisSection, *, insecure_bind: bool) -> HttpServer:
+        host, tokens = _place(settings.metrics_addr)[0], None
+        if path := settings.metrics_token_file:
+            try:
+                read_tokens(path)
+            except TokenFileError as error:
+                raise ProcessRefused(str(error), EXIT_CONFIG) from error
+            tokens = Tokens(path, clocks.boot_ms)
+        elif not is_loopback(host) and not insecure_bind:
+            raise _unprotected(host, self._name("metrics_token_file"))
+        hosts, name = settings.metrics_hosts, self._name("metrics_hosts")
+        return HttpServer(settings.metrics_addr, hosts, self.metrics.page, hosts_setting=name, tokens=tokens)
+
+    def _name(self, setting: str) -> str:
+        return f"redis.{setting}" if self._in_node else f"--{setting.replace('_', '-')}"
+
+
+def _unprotected(host: str, remedy: str) -> ProcessRefused:
+    return ProcessRefused(f"{host} is not loopback: give {remedy}, or --insecure-bind", EXIT_CONFIG)
+
+
+def _place(text: str) -> tuple[str, int]:
+    host, _, port = text.rpartition(":")
+    if not host or not port.isdecimal() or int(port) > PORT_MAX:
+        raise ProcessRefused(f"{text!r:.80} is not an address: give HOST:PORT", EXIT_USAGE)
+    return host, int(port)

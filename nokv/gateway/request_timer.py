@@ -35,8 +35,8 @@ class RequestTimer:
         self._wake: Callable[[], None] | None = None
 
     @contextmanager
-    def blocked(self, wake: Callable[[], None] | None) -> Iterator[None]:
-        """The time of a command that blocks (None: it does not). A client that closes its side then counts as
+    def blocked(self, wake: Callable[[], None]) -> Iterator[None]:
+        """The time of a blocking command. A client that closes its side then counts as
         disconnected at once, so that it takes no element, and `wake` is called."""
         self._wake = wake
         try:

@@ -31,7 +31,7 @@ _OPTION_WORDS: Final = {b"GROUP": 3, b"COUNT": 2, b"BLOCK": 2, b"NOACK": 1}
 
 
 async def execute_blocking(
-    session: SessionState, waiters: Waiters, request: Request, attempt: Callable[[Request], Awaitable[Reply]]
+    session: SessionState, waiters: Waiters, request: Request, execute: Callable[[Request], Awaitable[Reply]]
 ) -> Reply:
     """Execute a command of BLOCKING whose keys have their prefix.
 
@@ -40,10 +40,22 @@ async def execute_blocking(
         LimitError: the user may not hold the memory for that many keys.
     """
     now, timeout_s = asyncio.get_running_loop().time, _timeout_s_of(request)
+    if timeout_s is None:
+        return await execute(request)
+
+    async def attempt(current: Request) -> Reply:
+        admission = waiters.admission[session.share.user]
+        has_to_wait = admission.locked()
+        async with admission:
+            session.timer.check()
+            if has_to_wait:
+                session.timer.resumed()
+            return await execute(current)
+
     began_s, ended = now(), asyncio.Event()
-    with session.timer.blocked(None if timeout_s is None else ended.set):
+    with session.timer.blocked(ended.set):
         reply, pause_s = await attempt(request), RETRY_S_MIN
-        while _can_retry(reply) and timeout_s is not None and now() + pause_s < began_s + (timeout_s or inf):
+        while _can_retry(reply) and now() + pause_s < began_s + (timeout_s or inf):
             await _wait(session, ended, now() + uniform(pause_s / 2, pause_s))
             reply, pause_s = await attempt(request), min(2 * pause_s, RETRY_S_MAX)
     if isinstance(reply, Blocked):
@@ -120,14 +132,14 @@ def _want_of(request: Request) -> Want:
 
 
 def _timeout_s_of(request: Request) -> float | None:
-    """The timeout of a request that has not run yet. None: it does not block, or is invalid."""
+    """The timeout of a request that has not run yet. None: it does not block."""
     name = request[0].upper()
     try:
         if name.startswith(b"X"):
-            return float(_option(request, b"BLOCK")) / 1000
+            return float(word) / 1000 if (word := _option(request, b"BLOCK")) else None
         return float(request[1 if name.endswith(b"MPOP") else -1])
     except (ValueError, IndexError):
-        return None
+        return -1.0  # the command itself judges the word
 
 
 def _option(request: Request, name: bytes) -> bytes:

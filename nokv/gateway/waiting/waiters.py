@@ -7,7 +7,7 @@
 """
 
 import asyncio
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final, NamedTuple
@@ -18,6 +18,8 @@ from nokv.gateway.data.keyspace import Keyspace
 from nokv.gateway.data.layout import NAME_BYTES_MAX, Kind
 from nokv.gateway.waiting.changes import Changes, Content
 
+ATTEMPTS_MAX: Final = 128
+"""Attempts of one user that run at the same time. Thousands at once would all miss their deadlines, and be repeated."""
 AWAKE_MAX: Final = 64
 """Commands of one queue that run at the same time. They fit into one batch."""
 
@@ -59,6 +61,7 @@ class Waiters:
 
     def __init__(self, db: AsyncClient) -> None:
         self._queues: Final[dict[bytes, dict[Want, _Queue]]] = {}
+        self.admission: Final = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(ATTEMPTS_MAX))
         self.changes: Final = Changes(db, self._wake_all_queues)
 
     def found_nothing(self, waiter: Waiter, keys: Iterable[bytes], read_ts: int) -> None:

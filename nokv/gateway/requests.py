@@ -24,6 +24,10 @@ def check_words(request: Request) -> None:
     if entry is None:
         raise CommandError(_unknown(request))
     if not entry.accepts(request):
+        if entry.lacks_subcommand(request):
+            shown = request[1][:SHOWN_BYTES_MAX].decode(errors="replace")
+            raise CommandError(f"ERR unknown subcommand '{shown}'. Try {name.decode()} HELP.")
+        name = b"|".join(request[: 2 if entry.subcommands else 1])
         raise CommandError(f"ERR wrong number of arguments for '{name.decode().lower()}' command")
 
 

@@ -7,11 +7,13 @@ first. It prints the medians as a Markdown table. Exit code 0 if each ratio reac
 import argparse
 import csv
 import multiprocessing
+import os
 import shutil
 import statistics
 import subprocess
 import sys
 import time
+import warnings
 from collections import defaultdict
 from typing import Any, Final, NamedTuple
 
@@ -101,6 +103,8 @@ def celery_app(port: int) -> Any:
 
 def run_celery_worker(port: int) -> None:
     """Execute tasks until SIGTERM."""
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # standard output is for the table
+    warnings.filterwarnings("ignore", message=".*superuser privileges")
     options = f"--quiet worker --concurrency {CELERY_PROCESSES} --loglevel ERROR --without-mingle"
     celery_app(port).worker_main(options.split())
 

@@ -13,7 +13,7 @@ from nokv.testing.ports import PortLease
 @contextmanager
 def gateway() -> Iterator[int]:
     """Run one node and a gateway, and yield the port of the gateway."""
-    with LocalCluster(nodes=1) as cluster, closing(PortLease(1)) as lease:
+    with LocalCluster(nodes=1, fixed_layout=False) as cluster, closing(PortLease(1)) as lease:
         command = [sys.executable, "-m", "nokv.cli.node", "redis", "--url", cluster.url, "--metrics-addr", ""]
         with _running([*command, "--addr", f"127.0.0.1:{lease.ports[0]}"], ready=b""):
             yield lease.ports[0]

@@ -14,6 +14,10 @@ _NOTES: Final = {
     b"SET": b"RW and ACCESS due to the optional `GET` argument",
     b"GETEX": b"RW and UPDATE because it changes the TTL",
 }
+_SUBCOMMAND_WORDS: Final = {
+    b"XGROUP": {b"CREATE": -5, b"CREATECONSUMER": 5, b"DELCONSUMER": 5, b"DESTROY": 4, b"SETID": -5, b"HELP": 2},
+    b"XINFO": {b"CONSUMERS": 4, b"GROUPS": 3, b"STREAM": -3, b"HELP": 2},
+}
 
 
 class KeySpec:
@@ -64,6 +68,8 @@ class Info:
         self.name: Final = name.strip().encode()
         self.words: Final = int(words)
         """The number of words in a request. A negative number is a minimum."""
+        self.subcommands: Final = _SUBCOMMAND_WORDS.get(self.name, {})
+        """The same for each subcommand, unless the command checks its subcommands itself."""
         self.flags: Final = flags.split()
         self.categories: Final = categories.split()
         self.specs: Final = [KeySpec(spec) for spec in specs.split(";") if spec.strip()]
@@ -81,7 +87,12 @@ class Info:
 
     def accepts(self, request: Sequence[bytes]) -> bool:
         """Whether the request has a valid number of words."""
-        return len(request) == self.words if self.words > 0 else len(request) >= -self.words
+        words = self.subcommands.get(request[1].upper(), 0) if self.subcommands and len(request) > 1 else self.words
+        return len(request) == words if words >= 0 else len(request) >= -words
+
+    def lacks_subcommand(self, request: Sequence[bytes]) -> bool:
+        """Whether the request names an unknown subcommand."""
+        return bool(self.subcommands) and len(request) > 1 and request[1].upper() not in self.subcommands
 
     def reply(self) -> Reply:
         """The entry of this command in the reply to COMMAND INFO."""

@@ -1,7 +1,8 @@
 """Runs programs with unmodified Redis libraries against three nodes and a gateway, and kills the leader meanwhile.
 
-The libraries have their default settings. A program passes if every acknowledged job was executed, its results are
-correct, its workers still run, and no call has failed. The first run installs the newest libraries with pip and npm.
+A program passes if every acknowledged job was executed, its results are correct, its worker still runs, and no call has
+failed. The first run installs the newest libraries with pip and npm. They have their default settings, except for one
+timeout of Django Channels.
 
 Exit code: 0 if all programs have passed, 3 if not, 77 if a tool is missing.
 """

@@ -34,7 +34,8 @@ class Server(Struct, frozen=True):
 @contextmanager
 def cluster(directory: Path, outage_s: float) -> Iterator[Server]:
     """Run three nodes and a gateway. After the kill, the nodes have no majority for `outage_s`."""
-    with LocalCluster(nodes=3, workers=1, data_dir=directory) as nodes, gateway(nodes.url, directory) as port:
+    nodes = LocalCluster(nodes=3, workers=1, data_dir=directory, settings={"schedule.spread_leaders": False})
+    with nodes, gateway(nodes.url, directory) as port:
         yield Server(port, lambda: _kill_leader(nodes, outage_s))
 
 

@@ -11,6 +11,8 @@ from channels.layers import get_channel_layer
 from django.conf import settings
 
 BACKENDS = {"core": "channels_redis.core.RedisChannelLayer", "pubsub": "channels_redis.pubsub.RedisPubSubChannelLayer"}
+HOST = {"address": journal.URL, "socket_timeout": 15}
+"""An idle consumer blocks for 5 s, which is the default timeout of redis-py 8. It would fail with Redis too."""
 CHANNEL_FILE = Path("channel")
 
 
@@ -45,7 +47,7 @@ async def send(number: int) -> None:
 
 if __name__ == "__main__":
     layer, role = sys.argv[1:]
-    settings.configure(CHANNEL_LAYERS={"default": {"BACKEND": BACKENDS[layer], "CONFIG": {"hosts": [journal.URL]}}})
+    settings.configure(CHANNEL_LAYERS={"default": {"BACKEND": BACKENDS[layer], "CONFIG": {"hosts": [HOST]}}})
     with asyncio.Runner() as runner:
         if role == "receive":
             runner.run(receive())

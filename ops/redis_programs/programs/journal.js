@@ -5,9 +5,15 @@ const fs = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
 
 const PAUSE_MS = 100;
+const BACKLOG_MAX = 8;
 
 function record(journal, event) {
   fs.appendFileSync(journal, `${event}\n`);
+}
+
+function hasBacklog(number) {
+  if (!fs.existsSync("executed")) return false;
+  return number - Math.max(...fs.readFileSync("executed", "utf8").split("\n").map(Number)) > BACKLOG_MAX;
 }
 
 async function repeat(step) {
@@ -23,9 +29,16 @@ async function repeat(step) {
       console.error(error);
       record("errors", `step ${number}: ${JSON.stringify(String(error))}`);
     }
-    await sleep(PAUSE_MS);
+    do await sleep(PAUSE_MS);
+    while (hasBacklog(Math.max(...results.keys())));
   }
   return results;
 }
+
+// Without this, the log would end with the text of a failed script instead of the error.
+process.on("uncaughtException", (error) => {
+  console.error(`${error.stack}\n${error}`);
+  process.exit(1);
+});
 
 module.exports = { url: process.env.REDIS_URL, record, repeat };

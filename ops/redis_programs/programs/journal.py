@@ -20,6 +20,8 @@ URL = os.environ["REDIS_URL"]
 PAUSE_S = 0.1
 DELAY_S = 1
 """Delay of a scheduled job."""
+BACKLOG_MAX = 8
+"""Jobs by which a client may be ahead of its worker, so that a slow worker finishes soon after the client."""
 T = TypeVar("T")
 
 
@@ -46,6 +48,12 @@ def wait_until(condition: Callable[[], object]) -> None:
         time.sleep(PAUSE_S)
 
 
+def has_backlog(number: int) -> bool:
+    """Whether there is a worker that is far behind this job."""
+    path = Path("executed")
+    return path.exists() and number - max(map(int, path.read_text().split()), default=0) > BACKLOG_MAX
+
+
 def repeat(step: Callable[[int], T]) -> dict[int, T]:
     """Call `step` with 1, 2, 3 and so on. Returns the results of the acknowledged steps.
 
@@ -55,6 +63,9 @@ def repeat(step: Callable[[int], T]) -> dict[int, T]:
     record("acknowledged", 1)
     wait_until(Path("../go").exists)
     while not Path("../stop").exists():
+        time.sleep(PAUSE_S)
+        if has_backlog(max(results)):
+            continue
         number += 1
         try:
             results[number] = step(number)
@@ -65,5 +76,4 @@ def repeat(step: Callable[[int], T]) -> dict[int, T]:
             record("errors", f"step {number}: {type(error).__name__}: {str(error)!r}")
         else:
             record("acknowledged", number)
-        time.sleep(PAUSE_S)
     return results

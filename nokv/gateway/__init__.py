@@ -6,26 +6,28 @@
     listener              accepts connections: their number, keepalive, TLS handshakes
     server                one connection: bytes and their limits
     session               the requests of a connection: pipelining, MULTI and WATCH
-    commands/             the table of commands, their execution, and the function of each command
+    requests              checks a request, and puts its keys into their database
+    execution             turns requests into jobs, and runs their commands
+    batches               lets the jobs that wait for the same keys share a transaction
+    commands/, types/     the table of commands, and the function of each command
+    data/                 strings and collections as keys of the store
+    lua/                  scripts, in child processes
+    waiting/              blocked commands and subscribers
     security/             certificates, passwords, and the rights of the user who has logged in
     call                  the arguments of these functions, with the state of the connection
     outcomes              finds out whether a write without an answer was applied
-    transaction           the keys that the commands of one transaction see
     request_timer         one deadline for requests that arrive together
     fairness/             divides time, memory and connections between users and connections
 
-INCR and SET NX never lose updates, because the store evaluates them.
-
 Guarantees
-- NoKV clients and Redis clients see the same keys, values, counters and expiry times.
+- NoKV clients and Redis clients see the same strings, counters and expiry times.
 - A connection gets one reply per request, in order. At the time of the reply, the effect is durable on a
   majority. An error says whether the request may have been applied.
-- The requests of one connection take effect in their order. Consecutive reads are sent together, and so are
-  consecutive SETs without a condition and consecutive increments, which take effect at the same time.
+- The requests of one connection take effect in their order. Consecutive commands on keys share a commit.
 - The commands between MULTI and EXEC take effect together or not at all. As in Redis, a command on a value of the wrong
   type fails without affecting the others.
 - A connection can do no more than its user may, and a withdrawn right ends within 5 s (security/).
-- A request starts within 3 s after its arrival, or it is refused. Each reply restarts these 3 s. No request starts
+- A request starts within a time limit (request_timer.py), or it is refused. No request starts
   after its client has disconnected. So clients can repeat requests after a timeout.
 
 Unknown commands lead to the same error as in Redis.

@@ -28,7 +28,7 @@ from nokv.gateway.call import Request, SessionState
 from nokv.gateway.data.keyspace import Keyspace, read_strings
 from nokv.gateway.fairness.share import EXECUTION_S, SMALL_KEYS_MAX, Demand
 from nokv.gateway.fairness.turns import START_S
-from nokv.gateway.outcomes import commit_ts_of
+from nokv.gateway.outcomes import commit_ts_of, is_disk_full
 from nokv.gateway.resp import Reply
 
 BATCH_COMMANDS_MAX: Final = 1024
@@ -40,7 +40,9 @@ UNRELATED_MIN: Final = 4
 SHARED_READ_S: Final = 0.25
 """Time for the first read of jobs with different keys."""
 PATIENCE_S: Final = 2.0
-"""Longest wait for a batch with several keys, which may hang because of another key."""
+"""Longest wait for a batch. It may hang because of another key, and may have a later deadline."""
+RETRY_S: Final = 0.05
+"""Pause after a failure of the cluster."""
 CROWD_JOBS: Final = 8
 """More jobs on one key are bulk work. They get their replies in turns of this many."""
 EXPIRY_DELAY_MS_MAX: Final = 1000
@@ -223,9 +225,7 @@ class Batches:
     async def _run(self, batches: list[_Batch]) -> None:
         jobs = [job for batch in batches for job in batch.jobs]
         tenant.set(jobs[0].user)
-        timer = asyncio.get_running_loop().call_later(
-            PATIENCE_S, self._release, (batch for batch in batches if len(batch.lanes) > 1 or len(batches) > 1)
-        )
+        timer = asyncio.get_running_loop().call_later(PATIENCE_S, self._release, batches)
         try:
             if len(batches) == 1:
                 await self._execute(jobs)
@@ -235,9 +235,10 @@ class Batches:
             except (_SeparateError, nokv.NokvError):
                 while batches:
                     self._start([batches.pop()])
-        except Exception as error:  # noqa: BLE001  # a bug ends the connections that wait for the result
+        except Exception as error:  # a bug ends the connections that wait for the result
             for job in jobs:
                 job.fail(error)
+            raise
         finally:
             timer.cancel()
             self._release(batches)
@@ -252,13 +253,17 @@ class Batches:
             except _SeparateError:
                 continue
             except nokv.NokvError as error:
-                if len(jobs) > 1 and not error.retryable:
+                is_final = not error.retryable or is_disk_full(error)
+                has_time = all(job.session.timer.left_s() > EXECUTION_S for job in jobs)
+                if len(jobs) > 1 and (not error.retryable or (is_final and has_time)):
                     await self._execute(jobs[: len(jobs) // 2])
                     continue
                 ended_s = max(2 * EXECUTION_S, min(job.session.timer.left_s() for job in jobs))
                 for job in jobs:
-                    if job.session.timer.left_s() <= ended_s:
+                    if is_final or (job.session.timer.left_s() <= ended_s and not job.session.timer.may_wait):
                         job.fail(error)
+                if not all(job.result.done() for job in jobs):
+                    await asyncio.sleep(RETRY_S)
 
     async def _commit(self, jobs: list[Job], *, are_unrelated: bool = False) -> None:
         """Run jobs in one transaction, and give them their results. After an exception, nothing was written."""
@@ -325,7 +330,7 @@ class Batches:
             else:
                 await self._run_without_reserving(db, attempt, session)
         except nokv.CommitUnknownError as error:
-            await commit_ts_of(db, error)  # raises unless the transaction was committed
+            await _confirm_commit(db, error, jobs)
         if store.tx.expiry_delay_ms is not None:
             self._expiry_delay_ms = min(EXPIRY_DELAY_MS_MAX, store.tx.expiry_delay_ms)
         self._committed(store)
@@ -347,6 +352,21 @@ class Batches:
                 if error.outcome != "not_applied" or delay_s >= session.timer.left_s():
                     raise
             await asyncio.sleep(delay_s)
+
+
+async def _confirm_commit(db: AsyncClient, error: nokv.CommitUnknownError, jobs: Sequence[Job]) -> None:
+    """Ask for the outcome of a commit as long as one of its jobs may wait. Raises as `commit_ts_of`."""
+    while True:
+        try:
+            await commit_ts_of(db, error)
+            return
+        except nokv.CommitUnknownError:
+            for job in jobs:
+                if not job.session.timer.may_wait:
+                    job.fail(error)
+            if all(job.result.done() for job in jobs):
+                raise
+        await asyncio.sleep(RETRY_S)
 
 
 def _may_start(job: Job) -> bool:

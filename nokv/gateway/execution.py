@@ -21,6 +21,7 @@ from nokv.gateway.lua.cache import ScriptCache
 from nokv.gateway.lua.pool import LuaPool
 from nokv.gateway.metrics import OTHER, GatewayMetrics
 from nokv.gateway.outcomes import error_reply
+from nokv.gateway.request_timer import QUEUE_REQUEST_S
 from nokv.gateway.requests import can_repeat, check_words
 from nokv.gateway.resp import NO_LIST, ErrorReply, Reply, size_of
 from nokv.gateway.waiting.channels import Channels
@@ -35,6 +36,11 @@ REPLY_BYTES_MAX: Final = 128 << 20
 _METRIC_NAMES: Final = {name: name.decode().lower() for name in COMMAND_INFO}
 _READS: Final = frozenset(
     name for name, command in COMMANDS.items() if command.scope is Scope.LOCAL or "readonly" in COMMAND_INFO[name].flags
+)
+_OF_QUEUES: Final = frozenset(
+    name
+    for name, info in COMMAND_INFO.items()
+    if {"hash", "list", "set", "sortedset", "stream", "pubsub"} & {*info.categories}
 )
 _SCRIPTS: Final = frozenset(name for name in COMMANDS if name.startswith(b"EVAL"))
 
@@ -83,7 +89,7 @@ class Commands:
         None: several requests had no effect, and must be executed one by one, so that each gets its own error.
         """
         run = partial(self._run_all, session, requests, None)
-        keys, access = _needs(requests)
+        keys, access = _needs(session, requests)
         only_gets = access is Access.READ and {request[0] for request in requests} <= {b"GET", b"get"}
         try:
             replies = await self._batches.submit(Job(session, requests, keys, access, check, run, only_gets=only_gets))
@@ -95,7 +101,9 @@ class Commands:
 
     async def _execute_one(self, session: SessionState, request: Request) -> Reply:
         run = partial(self._run_all, session, [request], None)
-        return (await self._batches.submit(Job(session, [request], *_needs([request]), session.timer.check, run)))[0]
+        return (
+            await self._batches.submit(Job(session, [request], *_needs(session, [request]), session.timer.check, run))
+        )[0]
 
     async def execute_directly(self, session: SessionState, request: Request) -> Reply:
         """Execute a request of another scope, or refuse an invalid one."""
@@ -121,8 +129,7 @@ class Commands:
         `watched`: key -> the state that it must still have. If a key has changed, the reply is NO_LIST.
         """
         requests, databases = [request for request, _ in queue], [database for _, database in queue]
-        if not watched and len(queue) < 2 and all(COMMANDS[one[0].upper()].scope is not Scope.KEYS for one in requests):
-            return [await self.execute_directly(session, request) for request in requests]
+        is_direct = len(queue) < 2 and all(COMMANDS[one[0].upper()].scope is not Scope.KEYS for one in requests)
 
         async def run(store: Keyspace) -> list[Reply]:
             if any(store.state(key) != state for key, state in watched.items()):
@@ -130,7 +137,12 @@ class Commands:
             return [await self._run_all(session, requests, databases, store)]
 
         try:
-            [reply] = await self._batches.submit(Job(session, requests, *_needs(requests, watched), check, run))
+            check()
+            if is_direct and not watched:
+                return [await self.execute_directly(session, request) for request in requests]
+            [reply] = await self._batches.submit(
+                Job(session, requests, *_needs(session, requests, watched), check, run)
+            )
         except nokv.NokvError as error:
             self._metrics.errors += 1
             return error_reply(error)
@@ -198,12 +210,16 @@ class Commands:
         return replies
 
 
-def _needs(requests: Sequence[Request], watched: Iterable[bytes] = ()) -> tuple[list[bytes], Access]:
-    """The distinct keys of requests, and what the requests do with them."""
+def _needs(
+    session: SessionState, requests: Sequence[Request], watched: Iterable[bytes] = ()
+) -> tuple[list[bytes], Access]:
+    """The distinct keys of requests, and what the requests do with them. It also adjusts the connection's timer."""
     keys, names = list(watched), set()
     for request in requests:
         names.add(name := request[0].upper())
         keys += COMMAND_INFO[name].keys_of(request)
+    if not names.isdisjoint(_OF_QUEUES):
+        session.timer.limit_s = QUEUE_REQUEST_S
     if not names.isdisjoint(_SCRIPTS):
         access = Access.SCRIPT
     elif names <= _READS:
@@ -232,6 +248,8 @@ async def _prefetch(store: Keyspace, requests: Iterable[Request]) -> None:
 async def _load_and_run(call: Call, request: Request) -> Reply:
     """See Services.run."""
     name = request[0].upper()
+    if name in _OF_QUEUES:
+        call.session.timer.limit_s = QUEUE_REQUEST_S
     await call.store.load(COMMAND_INFO[name].keys_of(request))
     try:
         return await COMMANDS[name].run(call, request)

@@ -39,6 +39,11 @@ async def commit_ts_of(db: AsyncClient, error: nokv.NokvError) -> int:
     return commit_ts
 
 
+def is_disk_full(error: nokv.NokvError) -> bool:
+    """Whether a call has failed because the disks are full."""
+    return getattr(error.__cause__ or error, "code", "") == "disk_full"
+
+
 def error_reply(error: nokv.NokvError, *, can_repeat: bool = False) -> ErrorReply:
     """The reply for an error of the NoKV client, with an error code that client libraries know.
 
@@ -54,7 +59,7 @@ def error_reply(error: nokv.NokvError, *, can_repeat: bool = False) -> ErrorRepl
     if not error.retryable:
         return ErrorReply(f"ERR {text}")
     cause = error if error.__cause__ is None else error.__cause__
-    if getattr(cause, "code", "") == "disk_full":
+    if is_disk_full(error):
         code = "OOM"
     elif unknown and not can_repeat:
         code = "ERR"

@@ -14,6 +14,9 @@ from typing import Final
 from nokv.gateway.resp import ClusterError, Reply
 
 REQUEST_S: Final = 3.0
+QUEUE_REQUEST_S: Final = 30.0
+"""The limit for a connection that has used a collection or a channel. Job queues repeat no command after an error:
+their workers exit, and Celery loses the job that it has just popped. So their requests wait through an outage."""
 CLOSED_S: Final = 0.25
 """A client may close its side right after its last request and still read the replies (`cat commands | nc`). If a
 client closes its side long after its last request and reply, the client has probably given up."""
@@ -28,6 +31,7 @@ class RequestTimer:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now: Final = now
+        self.limit_s = REQUEST_S
         self._received_s = now()
         self._progress_s = now()
         self._is_closed = False
@@ -69,9 +73,14 @@ class RequestTimer:
         self._is_lost = True
         self.closed()
 
+    @property
+    def may_wait(self) -> bool:
+        """Whether a request that has failed without an effect has time for another attempt."""
+        return self.left_s() > REQUEST_S + CLOSED_S
+
     def left_s(self) -> float:
         """Seconds that the next request may take. 0: the request must not start."""
-        return max(0.0, self._active_s() + REQUEST_S - self._now())
+        return max(0.0, self._active_s() + self.limit_s - self._now())
 
     def check(self) -> None:
         """Check that the client is still connected.

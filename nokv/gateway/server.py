@@ -378,7 +378,7 @@ class Connection(asyncio.Protocol):
         count_max = 1 if before_login else PIPELINE_MAX  # the request after AUTH has the usual limits
         try:
             if not before_login:  # these requests fit into the memory that each connection has
-                batch = self._requests.next_short(count_max)
+                batch += self._requests.next_short(count_max)
             while self._requests.pending_bytes and len(batch) < count_max and batch_bytes < READ_AHEAD_BYTES:
                 if self._time_slice.is_over:
                     await self._time_slice.pause()

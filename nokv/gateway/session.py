@@ -34,7 +34,7 @@ from nokv.gateway.requests import check_words, with_prefix
 from nokv.gateway.resp import OBJECT_BYTES, OK, REQUEST_BYTES_MAX, ClusterError, ErrorReply, Reply, Status
 from nokv.gateway.security.commands import PermissionRefusedError, check_keys
 from nokv.gateway.security.login import DEFAULT_USER, OUTDATED, Login, Logins
-from nokv.gateway.security.users import Users
+from nokv.gateway.security.users import RETRY_S, Users
 from nokv.gateway.waiting.blocking import BLOCKING, execute_blocking
 from nokv.gateway.waiting.channels import NO_OUTLET, Outlet
 
@@ -203,8 +203,10 @@ class Session(SessionState):
     async def _wait_for_rate(self, requests: Sequence[Request]) -> ErrorReply | None:
         """Wait until the rates of the user's roles allow requests. Returns their reply if they cannot start."""
         if self.login.users.login_required:
-            if self.login.users.is_outdated:
-                return OUTDATED
+            while self.login.users.is_outdated:
+                if not self.timer.may_wait:
+                    return OUTDATED
+                await asyncio.sleep(RETRY_S)
             keys = sum(len(COMMAND_INFO[request[0].upper()].keys_of(request)) for request in requests)
             try:
                 if wait_s := self.login.reserve_rate(keys, int(time.monotonic() * 1000), self.timer.left_s()):
@@ -223,7 +225,7 @@ class Session(SessionState):
             for request, database in zip(requests, databases, strict=False):
                 self.login.check(request, database)
             if self.login.users.is_outdated:
-                raise CommandError(OUTDATED)
+                raise nokv.BusyError(OUTDATED) if self.timer.may_wait else CommandError(OUTDATED)
 
     async def _execute(self, name: bytes, request: Request) -> Reply:
         """Execute a command that concerns the state of the connection."""
@@ -299,7 +301,6 @@ class Session(SessionState):
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
         requests = [request for request, _database in queue]
         check = partial(self._check_start, requests, [database for _request, database in queue], watched)
-        check()
         reply: Reply = await self._wait_for_rate(requests)
         if reply is None:
             database = self.database

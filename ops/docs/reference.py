@@ -19,6 +19,7 @@ import click
 from nokv.cli.data import data
 from nokv.cli.node import node
 from nokv.config import NodeConfig
+from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.node.runtime_settings import CHANGEABLE
 from nokv.runtime import exit_codes
 from nokv.settings.descriptions import USUAL, descriptions
@@ -245,6 +246,36 @@ def metrics_page() -> str:
 # ---- all ------------------------------------------------------------------------------------------------------------
 
 
+REDIS_PAGE: Final = PAGES.parent / "redis.md"
+REDIS_SUBJECTS: Final = {
+    "string": "strings",
+    "bitmap": "bits",
+    "keyspace": "keys",
+    "hash": "hashes",
+    "list": "lists",
+    "set": "sets",
+    "sortedset": "sorted sets",
+    "stream": "streams",
+    "transaction": "transactions",
+    "scripting": "scripts",
+    "pubsub": "publish/subscribe",
+    "": "connection, server",
+}
+"""A command belongs to the first of these categories that it has."""
+_CONTAINERS: Final = {"SCRIPT": ["scripting"], "PUBSUB": ["pubsub"]}
+
+
+def redis_page() -> str:
+    """The page on the Redis protocol, with its current table of commands."""
+    names: dict[str, list[str]] = {category: [] for category in REDIS_SUBJECTS}
+    for info in COMMAND_INFO.values():
+        categories = (*_CONTAINERS.get(info.name.decode(), info.categories), "")
+        names[next(one for one in names if one in categories)].append(info.name.decode())
+    rows = "".join(f"| {subject} | {', '.join(names[category])} |\n" for category, subject in REDIS_SUBJECTS.items())
+    head = "| subject | commands |\n|---|---|\n"
+    return re.sub(re.escape(head) + r"(\|.*\n)*", head + rows, REDIS_PAGE.read_text(encoding="utf-8"))
+
+
 def cell(text: str) -> str:
     """Text for a cell of a table."""
     return text.replace("|", "\\|").replace("*", "\\*").replace("<", "&lt;")
@@ -253,7 +284,7 @@ def cell(text: str) -> str:
 def pages() -> dict[Path, str]:
     """All pages by their paths."""
     made = {"configuration": settings_page(), "commands": commands_page(), "metrics": metrics_page()}
-    return {PAGES / f"{name}.md": text for name, text in made.items()}
+    return {PAGES / f"{name}.md": text for name, text in made.items()} | {REDIS_PAGE: redis_page()}
 
 
 def main(arguments: list[str]) -> int:

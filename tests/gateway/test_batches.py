@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+import nokv
 from nokv.client.hooks import Hooks
 from nokv.gateway import batches
 from nokv.gateway.call import Command
@@ -97,3 +98,16 @@ async def test_a_waiting_command_is_not_executed_without_its_right_or_its_client
         with pytest.raises(ConnectionError):
             await lost
         assert await gateway.db.get(b"hot") is None
+
+
+@pytest.mark.parametrize(("line", "code"), [("LPUSH k 1", 1), ("INCR k", "TRYAGAIN")])
+async def test_a_connection_that_uses_collections_waits_through_an_outage(line, code, monkeypatch):
+    gateway = MemoryGateway()
+
+    async def fail_once(_function):
+        monkeypatch.undo()
+        raise nokv.TimeoutError("no answer")
+
+    monkeypatch.setattr(gateway.db, "run", fail_once)
+    async with gateway.db:
+        assert codes(await gateway(line)) == [code]

@@ -523,8 +523,8 @@ def node_rows(
         answer = replies[store]
         if isinstance(answer, StatusReply):
             node = answer.node
-            row = _node_row(store, node, old.get(node.store_id), by_store.get(node.store_id, []), seconds)
-            rows.append(_with_gateway(row, (answer.summary or NO_SUMMARY).gateway))
+            node_row = _node_row(store, node, old.get(node.store_id), by_store.get(node.store_id, []), seconds)
+            rows.append(_with_gateway(node_row, (answer.summary or NO_SUMMARY).gateway))
         else:
             rows.append(_silent_row(store, answer))
     return tuple(rows)

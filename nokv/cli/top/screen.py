@@ -229,7 +229,9 @@ class Top(App[None]):
             silent = sum(node.state == "DOWN" for node in self.board.nodes)
             parts.append(f"{len(self.board.nodes)} nodes" + (f" ({silent} DOWN)" if silent else ""))
             parts.append(f"{len(workers)} workers" + (f" ({down} not up)" if down else ""))
-            parts.append(f"ops {brief(reads + writes)}/s (r {brief(reads)} w {brief(writes)}){self.board.gateways_text()}")
+            parts.append(
+                f"ops {brief(reads + writes)}/s (r {brief(reads)} w {brief(writes)}){self.board.gateways_text()}"
+            )
             points = [value or 0.0 for value in self._history.buckets("ops", self.board.at_s, 60)]
             self.query_one(Sparkline).data = points
         parts.append("PAUSED" if self.paused else f"every {self.delay_s:g} s")

@@ -1,10 +1,13 @@
 """The Redis commands that the gateway supports. The table names the function of each command.
 
-    table        the table of commands, and their execution alone, in batches, or in a transaction
+    table        the table of commands
     strings      commands on values, such as GET, SET and INCR
     keys         deletion, renaming, expiry and listing of keys
     connection   commands about the connection and the server
     scripts      EVAL and SCRIPT
+    bits         strings as bitmaps
+    sort         the command SORT
+    publish      PUBLISH and PUBSUB
     lcs          the command LCS
     info         the information that COMMAND returns
 

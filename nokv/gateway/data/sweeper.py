@@ -13,7 +13,16 @@ from msgspec.structs import replace
 
 import nokv
 from nokv import AsyncClient, AsyncTxn
-from nokv.gateway.data.layout import MARK, SWEEPS, Sweep, decode_metadata, decode_sweep, encode, sweeps_at
+from nokv.gateway.data.layout import (
+    GENERATION_BYTES,
+    MARK,
+    SWEEPS,
+    Sweep,
+    decode_metadata,
+    decode_sweep,
+    encode,
+    sweeps_at,
+)
 from nokv.proto.ids import Ts, physical_ms
 
 log = logging.getLogger("nokv.gateway")
@@ -50,6 +59,9 @@ async def sweep(db: AsyncClient) -> None:
 
 async def _carry_out(db: AsyncClient, key: bytes, planned: Sweep, now_ms: int) -> None:
     with suppress(nokv.PermissionDeniedError), nokv.low_priority():  # another gateway serves this prefix
+        if len(planned.generation) != GENERATION_BYTES:
+            await db.delete(key)  # no gateway has written it, and its range could include any collection
+            return
         is_whole = planned == Sweep(planned.name, planned.generation)
         if not is_whole or await db.run(_end_generation, key, planned, now_ms):
             prefix = planned.name + MARK + planned.generation

@@ -2,7 +2,7 @@
 
 A program passes if every acknowledged job was executed, its results are correct, its worker still runs, and no call has
 failed. The first run installs the newest libraries with pip and npm. They have their default settings, except for one
-timeout of Django Channels.
+timeout of Django Channels and, with --outage-s, the timeouts of huey and dramatiq.
 
 Exit code: 0 if all programs have passed, 3 if not, 77 if a tool is missing.
 """

@@ -44,3 +44,6 @@ PROGRAMS: Final = {
     "ioredis": Program(NODE, "node {programs}/ioredis_calls.js"),
     "node-redis": Program(NODE, "node {programs}/node_redis_calls.js"),
 }
+OUTAGE_QUERIES: Final = dict.fromkeys(("huey", "dramatiq"), "?socket_timeout=60")
+"""Additions to the URL for an outage that is longer than an election. By default these workers give up after 5 s, and
+never get a job that the gateway has taken for them."""

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from ops.redis_programs.catalog import PROGRAMS
+from ops.redis_programs.catalog import OUTAGE_QUERIES, PROGRAMS
 from ops.redis_programs.servers import POLL_S, Server, running
 
 SOURCES: Final = Path(__file__).parent / "programs"
@@ -92,7 +92,7 @@ def run(environments: Mapping[str, dict[str, str]], server: Server, directory: P
     """Run the programs named in `environments`, each on its own database."""
     with ExitStack() as stack:
         runs = [
-            _start(stack, directory / name, f"redis://127.0.0.1:{server.port}/{database}", environment)
+            _start(stack, directory / name, _url(server, database, name), environment)
             for database, (name, environment) in enumerate(environments.items())
         ]
 
@@ -113,6 +113,11 @@ def run(environments: Mapping[str, dict[str, str]], server: Server, directory: P
         (directory / "stop").touch()
         wait("the results", Run.has_finished)
         return [one.result() for one in runs]
+
+
+def _url(server: Server, database: int, name: str) -> str:
+    query = OUTAGE_QUERIES.get(name, "") if server.has_outage else ""
+    return f"redis://127.0.0.1:{server.port}/{database}{query}"
 
 
 def _start(stack: ExitStack, directory: Path, url: str, libraries: Mapping[str, str]) -> Run:

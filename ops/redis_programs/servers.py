@@ -29,6 +29,7 @@ class Server(Struct, frozen=True):
 
     port: int
     kill_leader: Callable[[], None]
+    has_outage: bool = False
 
 
 @contextmanager
@@ -36,7 +37,7 @@ def cluster(directory: Path, outage_s: float) -> Iterator[Server]:
     """Run three nodes and a gateway. After the kill, the nodes have no majority for `outage_s`."""
     nodes = LocalCluster(nodes=3, workers=1, data_dir=directory, settings={"schedule.spread_leaders": False})
     with nodes, gateway(nodes.url, directory) as port:
-        yield Server(port, lambda: _kill_leader(nodes, outage_s))
+        yield Server(port, lambda: _kill_leader(nodes, outage_s), has_outage=outage_s > 0)
 
 
 @contextmanager

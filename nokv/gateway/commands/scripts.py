@@ -164,7 +164,9 @@ class _Run:
             self._call = self._call._replace(session=copy(session))
             self._call.session.protocol = protocol
         try:
-            return self._is_permitted(request) if question == b"check" else await self._execute(request), protocol
+            if question == b"check":
+                return self._is_permitted(request), protocol
+            return await self._execute(request, words[0]), protocol
         except PermissionRefusedError as error:
             session.login.log(request[0], error)
             return ErrorReply(error), protocol
@@ -182,9 +184,9 @@ class _Run:
             return 0
         return 1
 
-    async def _execute(self, request: Request) -> Reply:
+    async def _execute(self, request: Request, sent_name: bytes) -> Reply:
         call, name = self._call, request[0]
-        if (info := COMMAND_INFO.get(name)) is None:
+        if (info := COMMAND_INFO.get(name)) is None or info.lacks_subcommand(request):
             raise CommandError("ERR Unknown Redis command called from script")
         if not info.accepts(request):
             raise CommandError("ERR Wrong number of args calling Redis command from script")
@@ -195,7 +197,7 @@ class _Run:
         if self._is_read_only and ("write" in info.flags or name.endswith(b"PUBLISH")):
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")
         if name in (b"XREAD", b"XREADGROUP") and _has_block_option(request):
-            raise CommandError(f"ERR {name.decode().lower()} command is not allowed with BLOCK option from scripts")
+            raise CommandError(f"ERR {sent_name.decode()} command is not allowed with BLOCK option from scripts")
         if name == b"SELECT":  # it does not change the database of the connection
             self._call = call._replace(database=database_of(request[1]))
             return OK

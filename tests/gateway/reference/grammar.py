@@ -130,7 +130,8 @@ def _is_comparable(request: Request) -> bool:
         return False  # pages and cursors differ
     if request[:2] == [b"ZADD", b"lexical"] and set(request[2::2]) != {b"0"}:
         return False  # see commands.txt
-    return all(0 < len(key) < NAME_BYTES_MAX and key not in INVALID for key in info.keys_of(request))
+    keys = request[3:5] if name.startswith(b"EVAL") else info.keys_of(request)
+    return all(0 < len(key) < NAME_BYTES_MAX and key not in INVALID for key in keys)
 
 
 def initial_requests(random: Random) -> list[Request]:

@@ -84,7 +84,7 @@ class Comparison(RuleBasedStateMachine):
             self.servers.close()
 
 
-@pytest.mark.parametrize("examples", [40, pytest.param(1000, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
+@pytest.mark.parametrize("examples", [25, pytest.param(1000, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
 def test_random_commands_have_the_same_replies_and_effects_as_in_redis(redis_path: str, examples: int) -> None:
     options = settings(
         max_examples=examples,

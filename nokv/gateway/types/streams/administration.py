@@ -23,22 +23,12 @@ _USAGE: Final = {
     },
     "XINFO": {"CONSUMERS": "<key> <group>", "GROUPS": "<key>", "STREAM": "<key> [FULL [COUNT count]]", "HELP": ""},
 }
-"""The arguments of the subcommands, for HELP and for the check of their number."""
+"""The arguments of the subcommands, for HELP."""
 
 
-def _subcommand(request: Request) -> str:
-    command, name = request[0].upper().decode(), request[1].upper().decode(errors="replace")
-    if (usage := _USAGE[command].get(name)) is None:
-        raise _misuse(request, "unknown subcommand")
-    extra = len(request) - 2 - usage.count("<")
-    if extra < 0 or (extra and "[" not in usage):
-        raise CommandError(f"ERR wrong number of arguments for '{command.lower()}|{name.lower()}' command")
-    return name
-
-
-def _misuse(request: Request, fault: str = "unknown subcommand or wrong number of arguments for") -> CommandError:
-    name = request[1][:128].decode(errors="replace")
-    return CommandError(f"ERR {fault} '{name}'. Try {request[0].upper().decode()} HELP.")
+def _misuse(request: Request) -> CommandError:
+    command, name = request[0].upper().decode(), request[1].decode()
+    return CommandError(f"ERR unknown subcommand or wrong number of arguments for '{name}'. Try {command} HELP.")
 
 
 def _help(command: str) -> Reply:
@@ -56,7 +46,7 @@ async def _group(call: Call, stream: Stream, name: bytes) -> Group:
 
 async def xgroup(call: Call, request: Request) -> Reply:
     """Create, change or remove a group or a consumer."""
-    if (name := _subcommand(request)) == "HELP":
+    if (name := request[1].upper().decode()) == "HELP":
         return _help("XGROUP")
     creates, read, words = False, UNKNOWN, iter(request[5:])
     for word in words:
@@ -115,7 +105,7 @@ async def _change(call: Call, group: Group, request: Request, read: int) -> Repl
 
 async def xinfo(call: Call, request: Request) -> Reply:
     """Describe a stream, its groups or the consumers of a group."""
-    if (name := _subcommand(request)) == "HELP":
+    if (name := request[1].upper().decode()) == "HELP":
         return _help("XINFO")
     if (stream := Stream.find(call, request[2])) is None:
         raise CommandError("ERR no such key")

@@ -140,6 +140,16 @@ async def _deliver_again(call: Call, group: Group, read: _Read, after: int) -> l
     return [entries[one].reply() if one in entries else [text_of(one), NO_LIST] for one in pending]
 
 
+class _RepeatedName(bytes):
+    """A key that a map has once more. Replacing its earlier value would drop entries that count as delivered."""
+
+    def __eq__(self, other: object) -> bool:
+        return self is other
+
+    def __hash__(self) -> int:
+        return id(self)
+
+
 class _Results:
     """The reply to a read. It counts the memory for a stream that the request names repeatedly."""
 
@@ -152,6 +162,7 @@ class _Results:
     async def add(self, stream: Stream, entries: Reply) -> None:
         call = self._call
         if (name := call.database.name_of(stream.collection.name)) in self._names:
+            name = _RepeatedName(name)
             self._repeated_bytes += size_of(entries)
             call.session.share.hold(Buffer.REPLIES, self._repeated_bytes)
             await call.session.share.time_slice().pause()

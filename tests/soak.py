@@ -156,6 +156,7 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("cached-space", "--seconds", "15", "--keys", "2000", *seed),
             ("point-in-time", "--moments", "6", "--seconds", "12", "--kills", "1", "--keys", "2000", *seed),
             ("orders", "--seconds", "20", *seed),
+            ("redis-types", "--seconds", "30", *seed),
             ("orders", "--rollout", *seed),
             ("index-build", "--records", "50000", "--lookup-ratio", "0", *seed),
             ("recovery-paths",),
@@ -187,12 +188,14 @@ def object_storage(rng: Random) -> Iterator[Command]:
 
 
 def redis_programs(rng: Random) -> Iterator[Command]:
-    """Run each program that was written for Redis once, while the leader is killed."""
+    """Run each program that was written for Redis while the leader is killed, and those with workers in an outage."""
+    command = ".venv/bin/python", "-m", "ops.redis_programs"
     # Programs for Node.js run apart, so that a machine without npm skips only them.
     for installer in ("pip", "npm"):
         names = [name for name, program in REDIS_PROGRAMS.items() if program.libraries.installer == installer]
         rng.shuffle(names)
-        yield ".venv/bin/python", "-m", "ops.redis_programs", *names
+        yield *command, *names
+        yield *command, "--outage-s=8", *(name for name in names if REDIS_PROGRAMS[name].worker)
 
 
 def long_computations(rng: Random) -> Iterator[Command]:

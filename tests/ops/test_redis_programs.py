@@ -49,6 +49,6 @@ def test_a_worker_that_has_ended_fails_the_program(run: Run, worker: subprocess.
     assert not run.result().passed(calls_may_fail=True)
 
 
-def test_soak_runs_each_program_once() -> None:
+def test_soak_runs_each_program() -> None:
     commands = soak.WITH_PROCESSES["redis programs"](Random(1))
-    assert sorted(name for command in commands for name in command[3:]) == sorted(PROGRAMS)
+    assert {word for command in commands for word in command[3:]} == {*PROGRAMS, "--outage-s=8"}

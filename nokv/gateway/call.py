@@ -153,7 +153,7 @@ class Call(NamedTuple):
 
 class Blocked(NoList):
     """The result of a blocking command that has found nothing. The session waits until one of the keys changes, and
-    then executes `request`. After `timeout_s` (0: never), this object is the reply."""
+    then executes `request`. After `timeout_s` (0: never), the reply is a missing array."""
 
     def __init__(self, call: Call, keys: Sequence[bytes], timeout_s: float, request: Request) -> None:
         self.keys: Final = keys

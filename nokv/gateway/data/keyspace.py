@@ -6,9 +6,9 @@ writers of a name always conflict: a new collection locks the key of the string,
 deletes its metadata.
 """
 
+import os
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
-from os import urandom
 from typing import Final, NamedTuple
 
 from nokv import AsyncClient, AsyncTxn
@@ -270,7 +270,7 @@ class Keyspace:
                 raise LimitError("collection_name_bytes_max", layout.NAME_BYTES_MAX, len(name))
             if slot.value is not None and slot.metadata is not None:
                 self._set(name, None, 0, _Expiry.TTL)
-            generation = b"\1" + urandom(layout.GENERATION_BYTES - 1)
+            generation = b"\1" + os.urandom(layout.GENERATION_BYTES - 1)
             slot.value = Collection(self, name, Metadata(kind, generation))
         return slot.value
 

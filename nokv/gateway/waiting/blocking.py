@@ -18,7 +18,7 @@ from nokv.gateway.call import Blocked, Request, SessionState
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.data.layout import Kind, encode
 from nokv.gateway.fairness.share import PAGE_KEYS, Buffer
-from nokv.gateway.resp import ClusterError, Reply
+from nokv.gateway.resp import NO_LIST, ClusterError, Reply
 from nokv.gateway.waiting.waiters import Waiter, Waiters, Want
 
 BLOCKING: Final = frozenset(name for name, entry in COMMAND_INFO.items() if "blocking" in entry.flags)
@@ -72,7 +72,7 @@ async def _block(
 ) -> Reply:
     now, waiter = asyncio.get_running_loop().time, Waiter(_want_of(blocked.request))
     reply: Reply = blocked
-    last_reply: Reply = blocked
+    last_reply: Reply = NO_LIST
     pause_s = RETRY_S_MIN
 
     def unblock(forced: Reply) -> None:

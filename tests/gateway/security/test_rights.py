@@ -142,7 +142,7 @@ async def test_a_command_is_refused_if_one_of_its_keys_lacks_the_right(name: str
 async def test_with_the_rights_for_its_keys_a_command_works_as_for_an_administrator(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nokv.gateway.data.keyspace.urandom", bytes)  # so that both get the same generations
+    monkeypatch.setattr("os.urandom", bytes)  # so that both get the same generations
     for line in lines(name, "shared/k", "app/new"):
         results = []
         for user in ("app", "root"):

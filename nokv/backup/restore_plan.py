@@ -29,6 +29,7 @@ from nokv.backup.source import Source, open_source
 from nokv.client.limits import Limits
 from nokv.client.routing.key_range import EVERYTHING, KeyRange
 from nokv.client.watching.tail import history_of
+from nokv.proto.gateway_keys import MARK, NAME_BYTES_MAX
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.key_text import escaped
 from nokv.proto.region import KEY_BYTES_MAX
@@ -190,7 +191,8 @@ async def plan_restore(
             "the right admin: restore as an administrator, or give --reset-clock (fencing tokens then decrease)"
         )
     live = LivePairs(source.chain, ranges, source_ms, renaming)
-    keys, value_bytes = await asyncio.to_thread(_check_pairs, live.between(), rights.write, setup.limits(db.limits))
+    limits = setup.limits(db.limits)
+    keys, value_bytes, collections = await asyncio.to_thread(_check_pairs, live.between(), rights.write, limits)
     expired, overwritten, lacking, first_deleted = live.expired, 0, 0, list[bytes]()
     async for found, is_in_backup in cluster_keys(db, live):
         if is_in_backup:
@@ -198,6 +200,11 @@ async def plan_restore(
             continue
         lacking += 1
         if not replace:
+            if (name := found.key.partition(MARK)[0]) in collections:
+                raise BackupRefusedError(
+                    f"the Redis key {escaped(name):.80} has changed since the backup, and --overwrite would mix both "
+                    "states: give --replace, or delete this key first"
+                )
             _check_life(found, jump_ms)
         elif not rights.write.has(found.key):
             raise _denied("delete", found.key)
@@ -260,14 +267,20 @@ def _first_in_backup(directory: Directory, source: Source, selected: KeySet, key
 # ---- rights and limits ----------------------------------------------------------------------------------------------
 
 
-def _check_pairs(pairs: Iterator[Pair], writable: KeySet, limits: Limits) -> tuple[int, int]:
-    """Returns the number and size of the pairs. A LimitError has the largest size, so one change of a limit helps."""
+def _check_pairs(pairs: Iterator[Pair], writable: KeySet, limits: Limits) -> tuple[int, int, set[bytes]]:
+    """Returns the number and size of the pairs, and the names of the Redis collections among them. A LimitError has the
+    largest size, so one change of a limit helps."""
+    collections: set[bytes] = set()
     count = size_bytes = key_bytes_max = value_bytes_max = 0
     for key, value, _expire_ms in pairs:
         if not writable.has(key):
             raise _denied("write", key)
-        if len(key) > KEY_BYTES_MAX:
-            text = f"the key {escaped(key):.80} would have {len(key)} bytes, and no key can exceed {KEY_BYTES_MAX}"
+        name, bytes_max = key.removesuffix(MARK), KEY_BYTES_MAX
+        if name != key:
+            collections.add(name)
+            bytes_max = NAME_BYTES_MAX
+        if len(name) > bytes_max:
+            text = f"the key {escaped(name):.80} would have {len(name)} bytes, and cannot exceed {bytes_max}"
             raise BackupRefusedError(f"{text}: restore under a shorter prefix")
         count += 1
         size_bytes += len(key) + len(value)
@@ -276,7 +289,7 @@ def _check_pairs(pairs: Iterator[Pair], writable: KeySet, limits: Limits) -> tup
         raise nokv.LimitError("key_bytes_max", limits.key_bytes_max, key_bytes_max)
     if value_bytes_max > limits.value_bytes_max:
         raise nokv.LimitError("value_bytes_max", limits.value_bytes_max, value_bytes_max)
-    return count, size_bytes
+    return count, size_bytes, collections
 
 
 def _denied(verb: str, key: bytes) -> "nokv.PermissionDeniedError":

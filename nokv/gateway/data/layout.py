@@ -19,13 +19,13 @@ import msgspec
 from msgspec import Struct
 
 from nokv.proto.gateway_keys import MARK as MARK
+from nokv.proto.gateway_keys import NAME_BYTES_MAX as NAME_BYTES_MAX
 from nokv.proto.gateway_keys import RECORDS as RECORDS
 from nokv.proto.gateway_keys import SWEEPS as SWEEPS
 
-NAME_BYTES_MAX: Final = 256
 GENERATION_BYTES: Final = 8
 SUBKEY_BYTES_MAX: Final = 130
-"""With MARK, these three fill the longest key of the store."""
+"""With a name and MARK, these two fill the longest key of the store."""
 END: Final = b"\xff"
 """All subkeys and generations are below this."""
 PLAIN_BYTES_MAX: Final = 80

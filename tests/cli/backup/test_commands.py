@@ -19,6 +19,7 @@ from nokv.cli import node as node_cli
 from nokv.cli.common import entry, questions
 from nokv.cli.data import data
 from nokv.client.limits import Limits
+from nokv.proto.gateway_keys import MARK
 from nokv.recipes import Queue
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
 from nokv.testing.ports import PortLease
@@ -151,6 +152,16 @@ def test_a_new_prefix_that_makes_a_key_too_long_is_refused(run: Run, db: MemoryC
 def test_a_key_that_is_given_instead_of_its_file_is_not_printed(run: Run) -> None:
     code, output = run("backup b --encryption-key-file 5ec2e7")
     assert (code, "5ec2e7" in output) == (2, False)
+
+
+@pytest.mark.parametrize("later", [b"h" + MARK + b"new element", b"h"])
+def test_a_restore_does_not_mix_two_states_of_a_redis_collection(run: Run, db: MemoryClient, later: bytes) -> None:
+    db.put_many({b"h" + MARK: b"metadata", b"h" + MARK + b"element": b""})
+    run("backup b")
+    assert run("restore b --overwrite")[0] == 0
+    db.put(later, b"")
+    code, output = run("restore b --overwrite")
+    assert (code, "give --replace" in output) == (3, True), output
 
 
 def test_an_export_has_every_prefix(run: Run) -> None:

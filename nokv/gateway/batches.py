@@ -43,6 +43,8 @@ PATIENCE_S: Final = 2.0
 """Longest wait for a batch. It may hang because of another key, and may have a later deadline."""
 RETRY_S: Final = 0.05
 """Pause after a failure of the cluster."""
+REQUEST_ITERATIONS: Final = 5
+"""Iterations of the event loop from a result until the next request of a fast client has become a job."""
 CROWD_JOBS: Final = 8
 """More jobs on one key are bulk work. They get their replies in turns of this many."""
 EXPIRY_DELAY_MS_MAX: Final = 1000
@@ -229,6 +231,8 @@ class Batches:
         try:
             if len(batches) == 1:
                 await self._execute(jobs)
+                if len(jobs) > 1:
+                    await _await_next_requests(batches[0])
                 return
             try:
                 await self._commit(jobs, are_unrelated=True)
@@ -352,6 +356,15 @@ class Batches:
                 if error.outcome != "not_applied" or delay_s >= session.timer.left_s():
                     raise
             await asyncio.sleep(delay_s)
+
+
+async def _await_next_requests(batch: _Batch) -> None:
+    """Keep the keys while the clients that have just got their replies send further requests. Otherwise the clients of
+    a busy key would form two groups, with a commit for each (ops/bench/compare_redis.py)."""
+    expected, idle = min(BATCH_JOBS_MAX, len(batch.jobs) + len(batch.waiting)), 0
+    while (count := len(batch.waiting)) < expected and idle < REQUEST_ITERATIONS:
+        await asyncio.sleep(0)
+        idle = idle + 1 if len(batch.waiting) == count else 0
 
 
 async def _confirm_commit(db: AsyncClient, error: nokv.CommitUnknownError, jobs: Sequence[Job]) -> None:

@@ -7,7 +7,7 @@ from unittest.mock import patch
 from nokv.config import election_timeout_ms
 from nokv.proto.ids import LogIndex
 from nokv.proto.kv import ReadMode
-from nokv.proto.raft import Message
+from nokv.proto.raft import Message, MessageType
 from nokv.workers.effects import Effects
 from nokv.workers.replica.freshness import Freshness
 from nokv.workers.replica.lease import Lease
@@ -89,7 +89,7 @@ def votes_right_after_a_restart() -> Patches:
     return [patch.object(Replica, "step", patched)]
 
 
-@mutant(faults="isolate,partial,slow-link", workload="hot", seed=3, seconds=5)
+@mutant(faults="", workload="hot", anomaly="not linearizable", seed=1, seconds=5)
 def followers_answer_unproven() -> Patches:
     """A follower answers reads without asking the leader for the index that it must have applied."""
     add = ReadQueue.add
@@ -99,7 +99,31 @@ def followers_answer_unproven() -> Patches:
         if read.mode is ReadMode.FOLLOWER:
             read.round = 0
 
-    return [patch.object(ReadQueue, "add", patched)]
+    return [patch.object(ReadQueue, "add", patched), *_late_read_indexes()]
+
+
+def _late_read_indexes() -> Patches:
+    """No bug: followers get each read index some ticks late, and apply nothing until their reads have had a chance.
+    Random faults seldom let a write and another read happen while a read index is on its way."""
+    step, tick, apply = Replica.step, Replica.tick, Replica.apply
+    delayed: dict[Replica, tuple[int, Message]] = {}
+
+    def late_step(self: Replica, message: Message, now_ms: int) -> bool:
+        if message.type is not MessageType.READ_INDEX_RESP:
+            return step(self, message, now_ms)
+        delayed.setdefault(self, (now_ms + 150, message))
+        return False
+
+    def late_tick(self: Replica, effects: Effects, now_ms: int) -> None:
+        if self in delayed and delayed[self][0] <= now_ms:
+            step(self, delayed.pop(self)[1], now_ms)
+        tick(self, effects, now_ms)
+
+    def late_apply(self: Replica, effects: Effects) -> bool:
+        waits = not self.leads and len(self.reads) > 0 and (self in delayed or self.reads.has_proven(self.applied))
+        return not waits and apply(self, effects)
+
+    return [patch.multiple(Replica, step=late_step, tick=late_tick, apply=late_apply)]
 
 
 @mutant(faults="isolate,partial,slow-link", workload="stale", seed=0, seconds=4)

@@ -151,7 +151,7 @@ def locked_update_ignores_its_bounds() -> Patches:
     return [patch.object(prewrite_updates, "decode_steps", patched)]
 
 
-@mutant(faults="", workload="serial-lists", anomaly="commit after an outdated read", seed=58, seconds=3)
+@mutant(faults="", workload="serial-lists", anomaly="commit after an outdated read", seed=20, seconds=3)
 def read_misses_an_expiry() -> Patches:
     """A read adds its keys to the read set, but not that their values expire."""
     add_key = ReadSet.add_key

@@ -81,7 +81,7 @@ def locks_not_seen_by_readers() -> Patches:
     return [patch.object(reader, "blocks", patched), patch("nokv.mvcc.scan.blocks", patched)]
 
 
-@mutant(faults="net", workload="counter", seed=19, seconds=5)
+@mutant(faults="net", workload="counter", seed=24, seconds=5)
 def retry_not_recognised() -> Patches:
     """A repeated write does not find the commit record of its first attempt."""
 
@@ -152,7 +152,7 @@ def late_request_joins_a_combined_request() -> Patches:
     return [patch.object(TimestampCombiner, "answered", postponed), patch.object(TimestampCombiner, "take", joining)]
 
 
-@mutant(faults="kill-client", workload="bank", seed=0, seconds=5)
+@mutant(faults="kill-client", workload="bank", seed=8, seconds=5)
 def locks_of_the_dead_stay() -> Patches:
     """Leaders do not look for expired locks, so locks that no reader finds are never resolved."""
     return [patch.object(LockCleanup, "scan_expired", lambda *_given: None)]

@@ -116,6 +116,7 @@ def test_the_help_of_a_command_contains_its_line_in_the_list(name: str, capsys: 
 
 NO_REPORTS = {
     "start",
+    "access role limit",
     "access enable",
     "access disable",
     "access user password",

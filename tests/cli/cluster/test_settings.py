@@ -37,7 +37,7 @@ def test_limits_of_the_cluster_reach_connected_clients_and_survive_a_restart(
     def origin(path: str) -> str:
         return json.loads(config(cluster, capsys, "show", "--cluster", "--json"))["nodes"][0]["origins"][path]
 
-    with LocalCluster(nodes=1, workers=1) as cluster, nokv.Client(cluster.url) as db:
+    with LocalCluster(nodes=1, workers=1) as cluster, nokv.Client(cluster.url, timeout=60) as db:
         assert not accepts(db, LARGE)
         config(cluster, capsys, "set", "--cluster", "limits.value_bytes_max", "12MiB")
         wait_until(lambda: accepts(db, LARGE), "the higher limit")

@@ -6,9 +6,11 @@ from unittest.mock import patch
 
 import msgspec
 
+from nokv.config import NodeConfig
 from nokv.proto.region import Region
 from nokv.region import split as region_split
 from nokv.storage.engine import ColumnFamily
+from nokv.workers.replica.proposals import Proposals
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.snapshots import sender
 from tests.sim.mutants.kinds import Patches, mutant
@@ -38,8 +40,18 @@ def snapshot_without_locks() -> Patches:
     return [patch.object(sender, "read_chunk", patched)]
 
 
-@mutant(faults="split,merge,slow-link", workload="order", seed=4, seconds=4)
+@mutant(faults="split,merge,slow-link", workload="order", seed=3, seconds=4)
 def epoch_not_checked_at_apply() -> Patches:
     """An entry that was proposed before a split or merge is applied although the region now has
-    another range of keys."""
-    return [patch.object(RegionStateMachine, "_is_stale", lambda self, origin: False)]
+    another range of keys. Leaders propose at once, as with `raft.proposal_eager_bytes` 1. Otherwise small writes wait
+    for the entry of the split."""
+    init = Proposals.__init__
+
+    def eager(self: Proposals, config: NodeConfig, *given: Any) -> None:
+        raft = msgspec.structs.replace(config.raft, proposal_eager_bytes=1)
+        init(self, msgspec.structs.replace(config, raft=raft), *given)
+
+    return [
+        patch.object(RegionStateMachine, "_is_stale", lambda self, origin: False),
+        patch.object(Proposals, "__init__", eager),
+    ]

@@ -26,7 +26,7 @@ from nokv.gateway.resp import OBJECT_BYTES
 from nokv.proto.ids import Ts, physical_ms
 
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
-MANY_KEYS: Final = 10_000
+MANY_KEYS: Final = 2000
 """This many keys are read in larger pages, because all round trips must fit into one deadline."""
 SMALL_LENGTH_MAX: Final = 32
 SMALL_DROPS_MAX: Final = 4

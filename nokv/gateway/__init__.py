@@ -8,7 +8,7 @@
     session               the requests of a connection: pipelining, MULTI and WATCH
     requests              checks a request, and puts its keys into their database
     execution             turns requests into jobs, and runs their commands
-    batches               lets the jobs that wait for the same keys share a transaction
+    batching/             lets the jobs that wait for the same keys share a transaction
     commands/, types/     the table of commands, and the function of each command
     data/                 strings and collections as keys of the store
     lua/                  scripts, in child processes

@@ -159,7 +159,8 @@ class Blocked(NoList):
         self.keys: Final = keys
         self.timeout_s: Final = timeout_s
         self.request: Final = request
-        self.read_ts: Final = call.store.tx.start_ts
+        self.read_ts = 0
+        """The snapshot in which the command has found nothing. It is set when the command has returned."""
 
 
 class Scope(Enum):

@@ -1,4 +1,4 @@
-"""Executes requests: those on keys as jobs of a batch (batches.py), and all others at once."""
+"""Executes requests: those on keys as jobs of a batch (batching/), and all others at once."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -8,8 +8,10 @@ from typing import Final
 import nokv
 from nokv import AsyncClient
 from nokv.gateway.arguments import CommandError
-from nokv.gateway.batches import Access, Batches, Job
-from nokv.gateway.call import Call, Request, Scope, Services, SessionState
+from nokv.gateway.batching.jobs import Access, Job
+from nokv.gateway.batching.queues import Queues
+from nokv.gateway.batching.transactions import Transactions
+from nokv.gateway.call import Blocked, Call, Request, Scope, Services, SessionState
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.commands.strings import overwrites
 from nokv.gateway.commands.table import COMMANDS
@@ -42,7 +44,11 @@ _OF_QUEUES: Final = frozenset(
     for name, info in COMMAND_INFO.items()
     if {"hash", "list", "set", "sortedset", "stream", "pubsub"} & {*info.categories}
 )
+_ON_ELEMENTS: Final = frozenset(
+    name for name, info in COMMAND_INFO.items() if {"hash", "list", "set", "sortedset"} & {*info.categories}
+)
 _SCRIPTS: Final = frozenset(name for name in COMMANDS if name.startswith(b"EVAL"))
+_GET: Final = frozenset({b"GET"})
 
 Check = Callable[[], None]
 """See Job."""
@@ -71,7 +77,7 @@ class Commands:
         self.now_ms: Final = now_ms
         self.started_ms: Final = now_ms()
         self.waiters: Final = Waiters(db)
-        self._batches: Final = Batches(db, bulk_db, now_ms, random, _prefetch, self.waiters.committed)
+        self._queues: Final = Queues(Transactions(db, bulk_db, now_ms, random, _prefetch, self.waiters.committed))
         self.services: Final = Services(
             db=bulk_db,
             cursors=Cursors(random),
@@ -90,9 +96,8 @@ class Commands:
         """
         run = partial(self._run_all, session, requests, None)
         keys, access = _needs(session, requests)
-        only_gets = access is Access.READ and {request[0] for request in requests} <= {b"GET", b"get"}
         try:
-            replies = await self._batches.submit(Job(session, requests, keys, access, check, run, only_gets=only_gets))
+            replies = await self._queues.submit(Job(session, requests, keys, access, check, run))
         except nokv.NokvError as error:
             if len(requests) > 1 and error.outcome == "not_applied" and not error.retryable:
                 return None
@@ -102,7 +107,7 @@ class Commands:
     async def _execute_one(self, session: SessionState, request: Request) -> Reply:
         run = partial(self._run_all, session, [request], None)
         return (
-            await self._batches.submit(Job(session, [request], *_needs(session, [request]), session.timer.check, run))
+            await self._queues.submit(Job(session, [request], *_needs(session, [request]), session.timer.check, run))
         )[0]
 
     async def execute_directly(self, session: SessionState, request: Request) -> Reply:
@@ -140,9 +145,7 @@ class Commands:
             check()
             if is_direct and not watched:
                 return [await self.execute_directly(session, request) for request in requests]
-            [reply] = await self._batches.submit(
-                Job(session, requests, *_needs(session, requests, watched), check, run)
-            )
+            [reply] = await self._queues.submit(Job(session, requests, *_needs(session, requests, watched), check, run))
         except nokv.NokvError as error:
             self._metrics.errors += 1
             return error_reply(error)
@@ -160,7 +163,7 @@ class Commands:
             states.update((key, store.state(key)) for key in keys)
             return []
 
-        await self._batches.submit(Job(session, (), keys, Access.READ, session.timer.check, run))
+        await self._queues.submit(Job(session, (), keys, Access.READ, session.timer.check, run))
         return states
 
     async def _run_all(
@@ -189,6 +192,9 @@ class Commands:
             except CommandError as error:
                 reply = ErrorReply(error)
             replies.append(reply)
+            if isinstance(reply, Blocked):
+                await store.start()
+                reply.read_ts = store.tx.start_ts
             if not isinstance(reply, (int, str)) and name not in (b"GET", b"MGET"):  # these refer to the values
                 reply_bytes += size_of(reply)
                 if reply_bytes > REPLY_BYTES_MAX + store.read_bytes:
@@ -211,10 +217,11 @@ class Commands:
 
 
 def _needs(
-    session: SessionState, requests: Sequence[Request], watched: Iterable[bytes] = ()
+    session: SessionState, requests: Sequence[Request], watched: Iterable[bytes] | None = None
 ) -> tuple[list[bytes], Access]:
-    """The distinct keys of requests, and what the requests do with them. It also adjusts the connection's timer."""
-    keys, names = list(watched), set()
+    """The distinct keys of requests, and what the requests do with them. It also adjusts the connection's timer.
+    `watched` is None outside a MULTI block."""
+    keys, names = list(watched or ()), set()
     for request in requests:
         names.add(name := request[0].upper())
         keys += COMMAND_INFO[name].keys_of(request)
@@ -223,7 +230,9 @@ def _needs(
     if not names.isdisjoint(_SCRIPTS):
         access = Access.SCRIPT
     elif names <= _READS:
-        access = Access.READ
+        access = Access.GET if names == _GET and watched is None else Access.READ
+    elif names <= _ON_ELEMENTS:
+        access = Access.ELEMENTS
     else:
         access = Access.OVERWRITE if not watched and all(map(overwrites, requests)) else Access.UPDATE
     return list(dict.fromkeys(keys)) if len(keys) > 1 else keys, access

@@ -4,7 +4,7 @@ Client libraries wait for some seconds (redis-py: 5) and then repeat the request
 executed a request after the client has repeated it, the request would take effect twice. So all requests that arrive
 together have one deadline: REQUEST_S after their arrival, or after the last reply that was not a failure of the
 cluster. Requests that have not started by the deadline are refused, and no request starts after the client has
-disconnected.
+disconnected. execution.py raises the limit of a connection to QUEUE_REQUEST_S when it uses a collection or a channel.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -19,26 +19,30 @@ from nokv.testing import AsyncMemoryClient, ManualClock, MemoryStore
 
 
 class MemoryGateway:
-    """Commands on a store of three regions whose clock stands still. Calls use one connection."""
+    """Commands on a store whose clock stands still. Calls use one connection."""
 
-    def __init__(self, *hooks: Hooks) -> None:
+    def __init__(self, *hooks: Hooks, regions: int = 3) -> None:
         self.clock = ManualClock()
-        self.store = MemoryStore(regions=3, clock=self.clock)
+        self.store = MemoryStore(regions=regions, clock=self.clock)
         self.db = AsyncMemoryClient(self.store, hooks=hooks)
         self.metrics = GatewayMetrics()
         self.sessions: dict[int, Session] = {}
-        self.commands = Commands(self.db, self.metrics, lambda: int(self.clock() * 1000), Random(1))
+        self.commands = self.other_gateway()
         self.users = Users(self.clock)
         self.logins = Logins(self.users, self.metrics)
         self.resources = Resources(10_000)
         self.session = self.connect()
 
-    def connect(self) -> Session:
-        """A new connection."""
+    def other_gateway(self) -> Commands:
+        """A gateway that shares only the client with the earlier ones."""
+        return Commands(self.db, self.metrics, lambda: int(self.clock() * 1000), Random(1))
+
+    def connect(self, commands: Commands | None = None) -> Session:
+        """A new connection, by default to the first gateway."""
         number, login = len(self.sessions) + 1, Login(self.logins, "192.0.2.1:5000")
         timer = RequestTimer(lambda: 0.0)
         session = Session(
-            self.commands,
+            commands or self.commands,
             self.metrics,
             timer,
             login=login,

@@ -7,7 +7,7 @@ import pytest
 
 import nokv
 from nokv.client.hooks import Hooks
-from nokv.gateway import batches
+from nokv.gateway.batching import queues
 from nokv.gateway.call import Command
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.resp import OK
@@ -56,7 +56,7 @@ async def test_commands_that_wait_for_a_key_share_a_commit_and_delay_no_other_ke
 
 
 async def test_a_transaction_that_hangs_delays_others_only_for_a_limited_time(monkeypatch):
-    monkeypatch.setattr(batches, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(queues, "PATIENCE_S", 0.01)
     gateway = MemoryGateway()
     async with gateway.db, hanging(gateway, "a b"):
         assert await gateway("INCR b") == [1]

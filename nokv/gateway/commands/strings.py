@@ -52,11 +52,11 @@ async def getrange(call: Call, request: Request) -> Reply:
 
 
 def overwrites(request: Request) -> bool:
-    """Whether a request only sets strings, independently of the old values."""
+    """Whether a request only publishes a message or sets strings, independently of the old values."""
     name = request[0].upper()
     if name == b"SET":
         return len(request) == 3 or (len(request) == 5 and request[3].upper() in (b"EX", b"PX"))
-    return name in (b"SETEX", b"PSETEX", b"MSET")
+    return name in (b"SETEX", b"PSETEX", b"MSET", b"PUBLISH")
 
 
 async def set_(call: Call, request: Request) -> Reply:

@@ -1,8 +1,9 @@
 """The keys of Redis as keys of the store.
 
-layout       which stored keys a string or a collection has
-keyspace     the strings and collections that the commands of one transaction see
-collection   the elements of one collection, as an ordered map
-listing      the names of all keys of a range
-sweeper      removes the elements of deleted and expired collections
+layout           which stored keys a string or a collection has
+keyspace         the strings and collections that the commands of one transaction see
+collection       the elements of one collection, as an ordered map
+metadata_cache   lets a transaction skip its first read
+listing          the names of all keys of a range
+sweeper          removes the elements of deleted and expired collections
 """

@@ -4,10 +4,12 @@ written after the last command.
 The transaction is serializable, although its commit checks only the names that it has read and not written. Two
 writers of a name always conflict: a new collection locks the key of the string, and a string that replaces a collection
 deletes its metadata.
+
+A transaction may *assume* the metadata of names instead of reading it. Its first read, or else its commit, checks this.
 """
 
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from typing import Final, NamedTuple
 
@@ -17,10 +19,12 @@ from nokv.client.limits import Limits, checked_key
 from nokv.client.lookup import Found, Query
 from nokv.client.results import KV
 from nokv.client.routing.key_range import KeyRange
+from nokv.client.transactions.read_set import Isolation
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.data import layout
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.layout import END, MARK, Kind, Metadata, Sweep, stored_keys
+from nokv.gateway.data.metadata_cache import MetadataChange
 from nokv.gateway.fairness.share import PAGE_KEYS, Buffer, Share
 from nokv.gateway.resp import OBJECT_BYTES
 from nokv.proto.ids import Ts, physical_ms
@@ -32,6 +36,10 @@ SMALL_LENGTH_MAX: Final = 32
 SMALL_DROPS_MAX: Final = 4
 """A transaction deletes the elements of this many short collections itself, with one read for each. A sweep would take
 a second region and three more requests."""
+
+
+class OutdatedError(Exception):
+    """An assumption of the transaction is wrong. It must run again without assumptions."""
 
 
 class KeyState(NamedTuple):
@@ -52,12 +60,14 @@ class _Expiry(Enum):
 class _Slot:
     """All that is known about one name."""
 
-    __slots__ = ("change", "expire_ms", "had_string", "metadata", "value")
+    __slots__ = ("change", "expire_ms", "had_string", "metadata", "new_record", "record", "value")
 
-    def __init__(self, string: bytes | None, expire_ms: int, metadata: Metadata | None) -> None:
+    def __init__(self, string: bytes | None, expire_ms: int, record: bytes | None) -> None:
         self.had_string: Final = string is not None
-        self.metadata: Final = metadata
+        self.record: Final = record
+        self.metadata: Final = None if record is None else layout.decode_metadata(record)
         """The stored metadata, even if it is hidden or has expired."""
+        self.new_record = record
         self.value: bytes | Collection | None = string
         self.expire_ms = expire_ms
         self.change: _Expiry | None = None
@@ -70,6 +80,11 @@ class _Slot:
         if isinstance(value, Collection) and not value.length and not (value.kind is Kind.STREAM and value.state):
             return None
         return value
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether a command has changed the value."""
+        return self.change is not None or (isinstance(self.value, Collection) and self.value.is_changed)
 
 
 class Keyspace:
@@ -90,15 +105,26 @@ class Keyspace:
         self.after_commit: Final[list[Callable[[], object]]] = []
         """Functions that are called if this attempt succeeds."""
         self._slots: Final[dict[bytes, _Slot]] = {}
+        self._assumed: Final[dict[bytes, bytes | None]] = {}
+        """Stored keys with the values that nothing has checked yet."""
         self._records: Final[dict[bytes, tuple[bytes | None, float | None]]] = {}
         self._written_bytes = self._written_keys = self._small_drops = 0
 
     # ---- reading from the store -------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Take the snapshot, unless a read has taken it."""
+        """Take the snapshot, unless a read has taken it. Raises OutdatedError."""
+        if self._assumed:
+            await self._lookup(Query())
         await self.tx.start()
         self.now_ms = physical_ms(Ts(self.tx.start_ts))
+
+    def assume(self, records: Mapping[bytes, bytes | None]) -> None:
+        """Load names without a read: they have no string, and these metadata records, which have no expiry time.
+        `now_ms` then stays as it is, and each later read and `write` may raise OutdatedError."""
+        for name, record in records.items():
+            self._assumed.update(zip(stored_keys(name), (None, record), strict=False))
+            self._add(name, None, 0, record)
 
     async def load(self, names: Iterable[bytes]) -> None:
         """Read the strings and the metadata of names, unless they are loaded.
@@ -122,9 +148,8 @@ class Keyspace:
             self._add(name, None, 0, found.values.get(name + MARK))
 
     def _add(self, name: bytes, string: bytes | None, expire_ms: int, record: bytes | None) -> None:
-        metadata = None if record is None else layout.decode_metadata(record)
-        slot = self._slots[name] = _Slot(string, expire_ms, metadata)
-        if string is None and metadata is not None and not metadata.has_expired(self.now_ms):
+        slot = self._slots[name] = _Slot(string, expire_ms, record)
+        if string is None and (metadata := slot.metadata) is not None and not metadata.has_expired(self.now_ms):
             slot.value = Collection(self, name, metadata)
 
     async def prefetch(self, wanted: Iterable[tuple[Collection, Iterable[bytes]]]) -> None:
@@ -141,22 +166,35 @@ class Keyspace:
 
     async def read_page(self, start: bytes, end: bytes, limit: int, *, reverse: bool = False) -> list[KV]:
         """The first stored pairs of a range."""
-        found = await self.tx.lookup(Query((), KeyRange(start, end), limit, reverse), isolation="snapshot")
+        found = await self._lookup(Query((), KeyRange(start, end), limit, reverse))
         await self._count_read([pair.value for pair in found.pairs])
         return found.pairs
 
     async def _read(self, keys: Sequence[bytes], *, guess: bool = False) -> Found:
         page_keys = PAGE_KEYS if len(keys) < MANY_KEYS else 4 * PAGE_KEYS
         expected = dict.fromkeys(keys) if guess and len(keys) <= page_keys else None
-        found = await self.tx.lookup(Query(keys[:page_keys]), expected=expected, isolation="snapshot")
-        self.now_ms = physical_ms(found.ts) or self.now_ms
+        found = await self._lookup(Query(keys[:page_keys]), expected)
         await self._count_read(list(found.values.values()))
         for at in range(page_keys, len(keys), page_keys):
-            page = await self.tx.lookup(Query(keys[at : at + page_keys]), isolation="snapshot")
+            page = await self._lookup(Query(keys[at : at + page_keys]))
             await self._count_read(list(page.values.values()))
             found.values.update(page.values)
             found.expiries.update(page.expiries)
         return found
+
+    async def _lookup(self, query: Query, expected: Mapping[bytes, bytes | None] | None = None) -> Found:
+        """Read from the snapshot, and check the assumptions in the same request."""
+        if assumed := self._assumed:
+            query = query._replace(keys=[*query.keys, *assumed])
+        found = await self.tx.lookup(query, expected=expected, isolation="snapshot")
+        self.now_ms = physical_ms(found.ts) or self.now_ms
+        if assumed:
+            self._check_assumed(list(assumed), found)
+        return found
+
+    def _check_assumed(self, keys: Iterable[bytes], found: Found) -> None:
+        if any(found.values.pop(key) != self._assumed.pop(key) for key in keys):
+            raise OutdatedError
 
     async def _count_read(self, values: list[bytes | None]) -> None:
         self.read_bytes += sum([len(value) + 2 * OBJECT_BYTES for value in values if value is not None])
@@ -306,6 +344,7 @@ class Keyspace:
         of many transactions on one key do not add up.
         """
         tx, only_read, time_slice = self.tx, list[bytes](), self._share.time_slice()
+        protected = await self._pass_assumptions() if self._assumed else ()
         for at, (name, slot) in enumerate(self._slots.items()):
             if at > PAGE_KEYS and time_slice.is_over:
                 await time_slice.pause()
@@ -316,15 +355,34 @@ class Keyspace:
                 await self._drop_stored(name, slot)
                 await (tx.delete(name) if slot.had_string else tx.lock(name))
                 await self._write_collection(value)
-            elif slot.change is not None or (isinstance(slot.value, Collection) and slot.value.is_changed):
+            elif slot.is_changed:
                 await self._drop_stored(name, slot)
                 await self._write_string(name, slot, value, delay_ms)
-            if tx.size_bytes == size_bytes:
+            if tx.size_bytes == size_bytes and name not in protected:
                 only_read += (name,) if slot.had_string else stored_keys(name)
         for key, (record, ttl_s) in self._records.items():
             await (tx.delete(key) if record is None else tx.put(key, record, ttl=ttl_s))
         if only_read and tx.size_bytes:
             await tx.lookup(Query(only_read), isolation="serializable")
+
+    async def _pass_assumptions(self) -> list[bytes]:
+        """Let the commit check the assumptions. Returns the unchanged names, on which it now depends."""
+        changed = [key for name, slot in self._slots.items() if slot.is_changed for key in stored_keys(name)]
+        unchanged = [name for name, slot in self._slots.items() if not slot.is_changed]
+        await self._expect(changed, "snapshot")
+        await self._expect(list(self._assumed), "serializable")
+        return unchanged
+
+    async def _expect(self, keys: list[bytes], isolation: Isolation) -> None:
+        if keys:  # the client reads them if it cannot guess
+            self._check_assumed(keys, await self.tx.lookup(Query(keys), expected=self._assumed, isolation=isolation))
+
+    def metadata_changes(self) -> Iterator[MetadataChange]:
+        """What the transaction has done to the metadata of its names. REQUIRES: `write` has returned."""
+        for name, slot in self._slots.items():
+            is_string = isinstance(slot.live, bytes)
+            has_expiry = slot.new_record is not None and (slot.live is None or self.expire_ms(name) > 0)
+            yield MetadataChange(name, slot.record, slot.new_record, not is_string and not has_expiry)
 
     async def _write_string(self, name: bytes, slot: _Slot, value: bytes | None, delay_ms: int) -> None:
         if value is None:
@@ -350,7 +408,8 @@ class Keyspace:
         metadata = Metadata(
             stored.kind, stored.generation, version, collection.length, collection.state, expire_ms, sweep_ms
         )
-        await self.tx.put(collection.name + MARK, layout.encode(metadata))
+        self._slots[collection.name].new_record = record = layout.encode(metadata)
+        await self.tx.put(collection.name + MARK, record)
         await self._write_elements(collection)
 
     async def _write_elements(self, collection: Collection) -> None:
@@ -363,6 +422,7 @@ class Keyspace:
         if (metadata := slot.metadata) is None:
             return
         sweep = Sweep(name, metadata.generation)
+        slot.new_record = None
         await self.tx.delete(name + MARK)
         if metadata.sweep_ms:
             self.write_record(sweep.key(metadata.sweep_ms), None)

@@ -1,6 +1,6 @@
 """What one connection uses of the gateway, and when its commands may start.
 
-A small command starts at once. A command is bulk work and waits for a turn if it is large, if its key is crowded, or if
+A small command starts at once. A command is bulk work and waits for a turn if it is large, if its key is busy, or if
 its user has many commands in progress while another user is active. Waiting never affects correctness: a command
 that runs out of time here was not sent.
 """
@@ -33,8 +33,8 @@ PAGE_KEYS: Final = 256
 """Number of keys that are read together. Other connections wait while the gateway handles a page."""
 ACTIVE_S: Final = 1.0
 """A user or a key counts as active for this long after a command."""
-USER_CROWD: Final = 32
-"""A user with more transactions in progress is crowded."""
+USER_SMALL_MAX: Final = 32
+"""Further transactions of one user are bulk work while another user is active."""
 EXECUTION_S: Final = 0.25
 """A command leaves a queue this long before its deadline. A write that starts later risks an unknown outcome."""
 TOO_MANY_CONNECTIONS: Final = "ERR max number of clients reached"
@@ -59,7 +59,7 @@ class Demand(NamedTuple):
     keys: Sequence[bytes]
     only_reads: bool
     is_large: bool = False
-    is_crowd: bool = False
+    is_busy: bool = False
     """Whether many connections have waited for the keys."""
 
     @property
@@ -67,7 +67,7 @@ class Demand(NamedTuple):
         """How much of a window the commands take. Reads have one page in the cluster at a time."""
         if self.is_large and not self.keys:
             return WINDOW_KEYS
-        return WINDOW_KEYS // USER_CROWD + (min(PAGE_KEYS, len(self.keys)) if self.only_reads else len(self.keys))
+        return WINDOW_KEYS // USER_SMALL_MAX + (min(PAGE_KEYS, len(self.keys)) if self.only_reads else len(self.keys))
 
 
 ALL_KEYS: Final = Demand((), False, is_large=True)
@@ -104,11 +104,11 @@ class Resources:
             self._last_keys, self._keys_changed_s = demand.keys, now_s
         if not demand.is_large:
             self._small_command_s = now_s
-        return await self._run_for_user(user, demand, due_s, execute, is_bulk=demand.is_large or demand.is_crowd)
+        return await self._run_for_user(user, demand, due_s, execute, is_bulk=demand.is_large or demand.is_busy)
 
     @property
     def has_several_keys(self) -> bool:
-        """Whether recent commands had different keys. Otherwise a crowded key delays nobody."""
+        """Whether recent commands had different keys. Otherwise a busy key delays nobody."""
         return monotonic() - self._keys_changed_s < ACTIVE_S
 
     async def _run_for_user(
@@ -119,7 +119,9 @@ class Resources:
             if is_bulk and demand.is_large:
                 delays_others = monotonic() - max(self._small_command_s, self._user_changed_s) < ACTIVE_S
             else:
-                delays_others = self._user_commands[user] > USER_CROWD and monotonic() - self._user_changed_s < ACTIVE_S
+                delays_others = (
+                    self._user_commands[user] > USER_SMALL_MAX and monotonic() - self._user_changed_s < ACTIVE_S
+                )
             if not delays_others:
                 return await self._start(user, demand, due_s, execute, is_bulk=is_bulk)
             async with self._windows[user].entered(demand.weight, due_s - monotonic()):

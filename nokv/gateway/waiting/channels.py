@@ -105,7 +105,6 @@ class Channels:
     async def publish(self, store: Keyspace, channel: bytes, message: bytes, time_slice: TimeSlice) -> int:
         """Add a message to a transaction. Returns the number of its receivers on this gateway."""
         check_channel(channel)
-        await store.start()  # so the commit is above the earlier commits of the publisher
         store.write_record(self._prefix + next(self._numbers).to_bytes(8), encode((channel, message)), MESSAGE_TTL_S)
         topics = await self._topics_of(channel, time_slice)
 

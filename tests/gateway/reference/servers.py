@@ -56,6 +56,7 @@ class Servers:
         self._stream = self._socket.makefile("rb")
         self._runner = asyncio.Runner()
         self._gateway = MemoryGateway()
+        self._other = self._gateway.other_gateway()
         self.ask_redis([b"FLUSHALL"])
 
     def close(self) -> None:
@@ -95,6 +96,11 @@ class Servers:
             inner = request[3:] if len(request) > 3 and request[1] in CALLS else request
             gateway, redis = comparable(inner, own, self._gateway.clock()), comparable(inner, other, time.time())
             assert gateway == redis, f"{request}\n  gateway {gateway}\n  Redis   {redis}"
+
+    def switch_gateway(self) -> None:
+        """Let the other of two gateways serve the connection. It has missed the last changes."""
+        session = vars(self._gateway.session)
+        session["commands"], self._other = self._other, session["commands"]
 
     def use_protocol(self, version: int) -> None:
         """Switch both connections to a version of RESP."""

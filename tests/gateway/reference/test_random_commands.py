@@ -67,6 +67,13 @@ class Comparison(RuleBasedStateMachine):
         self.servers.check_sweep()
         self.servers.send(*requests)
 
+    @rule(requests=REQUESTS)
+    def on_both_gateways(self, requests: list[Request]) -> None:
+        for request in requests * 2:
+            self.servers.send(request)
+        self.servers.switch_gateway()
+        self.one_by_one(requests)
+
     @rule(count=st.integers(1, 3))
     def pop_random_members(self, count: int) -> None:
         [size] = self.servers.send([b"SCARD", b"set"])

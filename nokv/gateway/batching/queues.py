@@ -1,0 +1,158 @@
+"""Decides which jobs form a batch, and when the batch starts. The queues only improve speed: isolation comes from the
+transactions (data/keyspace.py).
+
+- A job waits while a batch of its user writes one of its keys. Reads wait only for reads of the same keys.
+- Under load, jobs with different keys share a transaction too. If its first read is slow, for example because of a lock
+  or a region without a leader, they continue separately.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Hashable, Iterable
+from contextvars import Context
+from typing import Final
+
+import nokv
+from nokv.client.transactions.contention import tenant
+from nokv.gateway.batching.jobs import Access, Job
+from nokv.gateway.batching.transactions import BATCH_KEYS_MAX, SMALL_JOBS_MAX, Transactions
+from nokv.gateway.fairness.share import EXECUTION_S, SMALL_KEYS_MAX
+from nokv.gateway.resp import Reply
+
+BATCH_COMMANDS_MAX: Final = 1024
+BATCH_JOBS_MAX: Final = 128
+"""A batch takes no further job beyond one of these, or beyond BATCH_KEYS_MAX."""
+UNRELATED_MIN: Final = 4
+"""Fewer jobs with different keys run separately, because a commit in several regions takes two phases."""
+PATIENCE_S: Final = 2.0
+"""Longest wait for a batch. It may hang because of another key, and may have a later deadline."""
+REQUEST_ITERATIONS: Final = 5
+"""Iterations of the event loop from a result until the next request of a fast client has become a job."""
+
+
+class _Batch:
+    """Jobs that share keys, and the jobs that wait for their end."""
+
+    __slots__ = ("commands", "is_open", "jobs", "keys", "queues", "waiting")
+
+    def __init__(self) -> None:
+        self.jobs: Final[list[Job]] = []
+        self.keys: Final[set[bytes]] = set()
+        self.commands = 0
+        self.is_open = True
+        self.queues: list[Hashable] = []
+        self.waiting: list[Job] = []
+
+    def add(self, job: Job) -> None:
+        self.jobs.append(job)
+        self.keys.update(job.keys)
+        self.commands += len(job.requests)
+        self.is_open = (
+            self.commands < BATCH_COMMANDS_MAX and len(self.jobs) < BATCH_JOBS_MAX and len(self.keys) < BATCH_KEYS_MAX
+        )
+
+    @property
+    def is_small(self) -> bool:
+        return len(self.jobs) <= SMALL_JOBS_MAX and len(self.keys) <= SMALL_KEYS_MAX
+
+
+class Queues:
+    """The jobs of all connections. The class is for one event loop only."""
+
+    def __init__(self, transactions: Transactions) -> None:
+        self._transactions: Final = transactions
+        self._arrived: list[Job] = []
+        self._owners: Final[dict[Hashable, _Batch]] = {}
+        """A queue, which is a user with a written key or with all keys of a read -> the batch at its head."""
+        self._tasks: Final[set[asyncio.Task[None]]] = set()
+
+    def submit(self, job: Job) -> Awaitable[list[Reply]]:
+        """Execute a job. The result raises NokvError, or the error of `job.check`."""
+        if not self._arrived:
+            asyncio.get_running_loop().call_soon(self._start_arrived)
+        self._arrived.append(job)
+        return job.result
+
+    def _start_arrived(self) -> None:
+        jobs, self._arrived = self._arrived, []
+        unrelated: dict[tuple[str, bool], list[_Batch]] = {}
+        for batch in self._form(jobs):
+            if batch.is_small and all(job.access is not Access.SCRIPT for job in batch.jobs):
+                unrelated.setdefault((batch.jobs[0].user, batch.jobs[0].only_reads), []).append(batch)
+            else:
+                self._start([batch])
+        for batches in unrelated.values():
+            count = 1 if len(batches) < UNRELATED_MIN else BATCH_KEYS_MAX // max(1, *(len(one.keys) for one in batches))
+            for at in range(0, len(batches), count):
+                self._start(batches[at : at + count])
+
+    def _form(self, jobs: Iterable[Job]) -> list[_Batch]:
+        """Put each job into a new batch, or behind a batch that has one of its keys. That batch also gets the other
+        keys of the job, so that later jobs cannot pass it for ever."""
+        owners, formed = self._owners, []
+        for job in jobs:
+            queues: list[Hashable] = (
+                [(job.user, None, *job.keys)] if job.only_reads else [(job.user, key) for key in job.keys]
+            )
+            found = [owners[queue] for queue in queues if queue in owners]
+            if not found:
+                formed.append(_Batch())
+            batch = found[0] if found else formed[-1]
+            if batch.is_open and found.count(batch) == len(found):
+                batch.add(job)
+            else:
+                batch = next((one for one in found if not one.is_open), batch)
+                batch.waiting.append(job)
+            for queue in queues:
+                if queue not in owners:
+                    owners[queue] = batch
+                    batch.queues.append(queue)
+        for batch in formed:
+            batch.is_open = False
+        return formed
+
+    def _release(self, batches: Iterable[_Batch]) -> None:
+        waiting: list[Job] = []
+        for batch in batches:
+            for queue in batch.queues:
+                del self._owners[queue]
+            waiting += batch.waiting
+            batch.queues, batch.waiting = [], []
+        for batch in self._form(waiting):
+            for job in batch.jobs:
+                if job.session.timer.left_s() < EXECUTION_S:
+                    job.fail(nokv.BusyError("too many commands wait for this key: this one was not executed"))
+            self._start([batch])
+
+    def _start(self, batches: list[_Batch]) -> None:
+        task = asyncio.create_task(self._run(batches), context=Context())  # without the deadline of any connection
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _run(self, batches: list[_Batch]) -> None:
+        jobs = [job for batch in batches for job in batch.jobs]
+        tenant.set(jobs[0].user)
+        timer = asyncio.get_running_loop().call_later(PATIENCE_S, self._release, batches)
+        try:
+            if len(batches) == 1:
+                await self._transactions.execute(jobs)
+                if len(jobs) > 1:
+                    await _await_next_requests(batches[0])
+            elif not await self._transactions.try_unrelated(jobs):
+                while batches:
+                    self._start([batches.pop()])
+        except Exception as error:  # a bug ends the connections that wait for the result
+            for job in jobs:
+                job.fail(error)
+            raise
+        finally:
+            timer.cancel()
+            self._release(batches)
+
+
+async def _await_next_requests(batch: _Batch) -> None:
+    """Keep the keys while the clients that have just got their replies send further requests. Otherwise the clients of
+    a busy key would form two groups, with a commit for each (ops/bench/compare_redis.py)."""
+    expected, idle = min(BATCH_JOBS_MAX, len(batch.jobs) + len(batch.waiting)), 0
+    while (count := len(batch.waiting)) < expected and idle < REQUEST_ITERATIONS:
+        await asyncio.sleep(0)
+        idle = idle + 1 if len(batch.waiting) == count else 0

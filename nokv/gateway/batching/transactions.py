@@ -1,0 +1,238 @@
+"""Runs a batch of jobs in one transaction, with as few round trips as their `Access` allows.
+
+A job never gets the error of another job: if a shared transaction fails without an effect, its jobs run again.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from math import inf
+from random import Random
+from typing import Final
+
+import nokv
+from nokv import AsyncClient, AsyncTxn
+from nokv.client.routing.backoff import Backoff
+from nokv.gateway.arguments import CommandError
+from nokv.gateway.batching.jobs import Access, Job
+from nokv.gateway.call import Request, SessionState
+from nokv.gateway.data.keyspace import Keyspace, OutdatedError, read_strings
+from nokv.gateway.data.metadata_cache import MetadataCache
+from nokv.gateway.fairness.share import EXECUTION_S, SMALL_KEYS_MAX, Demand
+from nokv.gateway.fairness.turns import START_S
+from nokv.gateway.outcomes import commit_ts_of, is_disk_full
+from nokv.gateway.resp import Reply
+
+BATCH_KEYS_MAX: Final = 256
+"""Nodes take a request with more keys for bulk work."""
+SMALL_JOBS_MAX: Final = 8
+"""More jobs on one key are bulk work. They get their replies in turns of this many."""
+SHARED_READ_S: Final = 0.25
+"""Time for the first read of jobs with different keys."""
+RETRY_S: Final = 0.05
+"""Pause after a failure of the cluster."""
+EXPIRY_DELAY_MS_MAX: Final = 1000
+"""A longer delay comes from a failure, and says nothing about the next commit."""
+
+
+class _SeparateError(Exception):
+    """A shared transaction ends without an effect, because of only some of its jobs."""
+
+
+class Transactions:
+    """The transactions of all connections. The class is for one event loop only.
+
+    Args:
+        bulk_db: the client for large transactions. Nodes then let the small ones of `db` go first.
+        prefetch: reads what these requests will need from their loaded keys.
+        committed: is called after each transaction like its `after_commit`, before its jobs get their results.
+    """
+
+    def __init__(
+        self,
+        db: AsyncClient,
+        bulk_db: AsyncClient,
+        now_ms: Callable[[], int],
+        random: Random,
+        prefetch: Callable[[Keyspace, Iterable[Request]], Awaitable[None]],
+        committed: Callable[[Keyspace], None],
+    ) -> None:
+        self._db: Final = db
+        self._bulk_db: Final = bulk_db
+        self._now_ms: Final = now_ms
+        self._random: Final = random
+        self._prefetch: Final = prefetch
+        self._committed: Final = committed
+        self._cache: Final = MetadataCache()
+        self._expiry_delay_ms = 0
+        """The `expiry_delay_ms` of the last transaction that wrote expiry times, as an estimate for the next one."""
+
+    async def execute(self, jobs: list[Job]) -> None:
+        """Give each job its result or its own error."""
+        while jobs := [job for job in jobs if not job.result.done()]:
+            try:
+                await self._commit(jobs)
+            except (_SeparateError, OutdatedError):
+                continue
+            except nokv.NokvError as error:
+                is_final = not error.retryable or is_disk_full(error)
+                has_time = all(job.session.timer.left_s() > EXECUTION_S for job in jobs)
+                if len(jobs) > 1 and (not error.retryable or (is_final and has_time)):
+                    await self.execute(jobs[: len(jobs) // 2])
+                    continue
+                ended_s = max(2 * EXECUTION_S, min(job.session.timer.left_s() for job in jobs))
+                for job in jobs:
+                    if is_final or (job.session.timer.left_s() <= ended_s and not job.session.timer.may_wait):
+                        job.fail(error)
+                if not all(job.result.done() for job in jobs):
+                    await asyncio.sleep(RETRY_S)
+
+    async def try_unrelated(self, jobs: list[Job]) -> bool:
+        """Run jobs with different keys once. False: this had no effect, and they must run separately."""
+        try:
+            await self._commit(jobs, are_unrelated=True)
+        except (_SeparateError, nokv.NokvError):
+            return False
+        return True
+
+    async def _commit(self, jobs: list[Job], *, are_unrelated: bool = False) -> None:
+        """Run jobs in one transaction, and give them their results. After an exception, nothing was written."""
+        share = jobs[0].session.share
+        keys = list({key: None for job in jobs for key in job.keys})
+        commands = sum([len(job.requests) for job in jobs])
+        is_busy = not are_unrelated and (len(jobs) > SMALL_JOBS_MAX or commands > SMALL_KEYS_MAX)
+        is_large = not are_unrelated and len(keys) > SMALL_KEYS_MAX
+        demand = Demand(keys, jobs[0].only_reads, is_large=is_large, is_busy=is_busy)
+        left_s = min(job.session.timer.left_s() for job in jobs)
+        try:
+            with nokv.deadline(left_s):
+                transact = partial(self._transact, jobs, keys, are_unrelated=are_unrelated)
+                results = await share.resources.run(share.user, demand, left_s, transact)
+        except nokv.NokvError as error:
+            if error.outcome != "unknown":
+                raise
+            for job in jobs:
+                job.fail(error)
+            return
+        for at, (job, replies) in enumerate(results):
+            if is_busy and at % SMALL_JOBS_MAX == SMALL_JOBS_MAX - 1 and share.resources.has_several_keys:
+                await share.resources.turns.wait(share.user, SMALL_JOBS_MAX * START_S)
+            if not job.result.done():
+                job.result.set_result(replies)
+
+    async def _transact(
+        self, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool
+    ) -> list[tuple[Job, list[Reply]]]:
+        session, db = jobs[0].session, self._bulk_db if len(keys) > 2 * BATCH_KEYS_MAX else self._db
+        results: list[tuple[Job, list[Reply]]] = []
+        store: Keyspace
+        access = jobs[0].access
+        if any(job.access is not access for job in jobs):
+            access = Access.READ if jobs[0].only_reads else Access.UPDATE
+        if access is Access.GET and len(keys) <= BATCH_KEYS_MAX:
+            with nokv.deadline(SHARED_READ_S if are_unrelated else inf):
+                values = await read_strings(db, keys, session.share)
+            if values is not None:
+                return [(job, [values[one[1]] for one in job.requests]) for job in jobs if _may_start(job)]
+
+        async def attempt(tx: AsyncTxn) -> None:
+            nonlocal store
+            results.clear()
+            store = Keyspace(tx, db.limits, self._now_ms(), session.share)
+            if are_unrelated and tx.attempt > 1:
+                raise _SeparateError
+            with nokv.deadline(SHARED_READ_S if are_unrelated else inf):
+                if access is Access.OVERWRITE and not are_unrelated:
+                    await store.load_to_overwrite(keys)
+                else:
+                    if access is Access.ELEMENTS and not are_unrelated and tx.attempt == 1:
+                        store.assume(self._cache.expected(keys))
+                    await store.load(keys)
+                    await self._prefetch(store, (request for job in jobs for request in job.requests))
+            time_slice = session.share.time_slice()
+            for job in jobs:
+                if len(results) > SMALL_JOBS_MAX and time_slice.is_over:
+                    await time_slice.pause()
+                if _may_start(job):
+                    results.append((job, await _run_job(job, store, is_alone=len(jobs) == 1)))
+            if not jobs[0].only_reads:
+                await store.write(self._expiry_delay_ms)
+
+        try:
+            if _may_reserve(jobs, keys):
+                await db.run(attempt)
+            else:
+                await self._run_without_reserving(db, attempt, session)
+        except nokv.CommitUnknownError as error:
+            await _confirm_commit(db, error, jobs)
+        except OutdatedError:
+            self._cache.distrust(keys)
+            raise
+        if not jobs[0].only_reads:
+            self._cache.learn(store.metadata_changes())
+        if store.tx.expiry_delay_ms is not None:
+            self._expiry_delay_ms = min(EXPIRY_DELAY_MS_MAX, store.tx.expiry_delay_ms)
+        self._committed(store)
+        for function in store.after_commit:
+            function()
+        return results
+
+    async def _run_without_reserving(
+        self, db: AsyncClient, attempt: Callable[[AsyncTxn], Awaitable[None]], session: SessionState
+    ) -> None:
+        """Like `AsyncClient.run`, for a transaction with keys that its user may only read. After a conflict `run` would
+        reserve these keys, which delays their writers."""
+        backoff = Backoff(self._random)
+        while True:
+            try:
+                return await db.attempts(max_attempts=1).run(attempt)
+            except nokv.TransientError as error:
+                delay_s = backoff.next(getattr(error, "retry_after", 0.0))
+                if error.outcome != "not_applied" or delay_s >= session.timer.left_s():
+                    raise
+            await asyncio.sleep(delay_s)
+
+
+def _may_reserve(jobs: Sequence[Job], keys: Sequence[bytes]) -> bool:
+    """Whether the user may write all keys that the transaction could reserve after a conflict."""
+    rights = jobs[0].session.login.rights
+    if jobs[0].only_reads or rights.write.is_everything:
+        return True
+    if any(job.access is Access.SCRIPT for job in jobs):  # it may read keys that it has not declared
+        return all(rights.write.has_range(start, end or b"") for start, end in rights.read.parts_of(b"", None))
+    return rights.write.first_missing(keys) is None
+
+
+async def _confirm_commit(db: AsyncClient, error: nokv.CommitUnknownError, jobs: Sequence[Job]) -> None:
+    """Ask for the outcome of a commit as long as one of its jobs may wait. Raises as `commit_ts_of`."""
+    while True:
+        try:
+            await commit_ts_of(db, error)
+            return
+        except nokv.CommitUnknownError:
+            for job in jobs:
+                if not job.session.timer.may_wait:
+                    job.fail(error)
+            if all(job.result.done() for job in jobs):
+                raise
+        await asyncio.sleep(RETRY_S)
+
+
+def _may_start(job: Job) -> bool:
+    try:
+        job.check()
+    except (CommandError, ConnectionError) as error:
+        job.fail(error)
+    return not job.result.done()
+
+
+async def _run_job(job: Job, store: Keyspace, *, is_alone: bool) -> list[Reply]:
+    """Run a job. If it exceeds a limit of its own, its changes cannot be undone, so the others must run again."""
+    try:
+        return await job.run(store)
+    except nokv.LimitError as error:
+        await store.start()  # the error must not depend on an assumption
+        if is_alone or error.what in ("txn_keys_max", "txn_bytes_max", "user_buffer_bytes"):
+            raise
+        job.fail(error)
+        raise _SeparateError from error

@@ -32,8 +32,8 @@ class RequestTimer:
     def __init__(self, now: Callable[[], float]) -> None:
         self._now: Final = now
         self.limit_s = REQUEST_S
-        self._received_s = now()
-        self._progress_s = now()
+        self._active_s = now()
+        """When bytes have last arrived, or requests have last made progress."""
         self._is_closed = False
         self._is_lost = False
         self._wake: Callable[[], None] | None = None
@@ -50,16 +50,18 @@ class RequestTimer:
 
     def received(self) -> None:
         """Record that bytes have arrived."""
-        self._received_s = self._now()
+        self._active_s = self._now()
 
     def answered(self, replies: Sequence[Reply]) -> None:
         """Record that requests have been executed."""
-        if not all(isinstance(reply, ClusterError) for reply in replies):
-            self.resumed()
+        for reply in replies:
+            if not isinstance(reply, ClusterError):
+                self.resumed()
+                return
 
     def resumed(self) -> None:
         """Record that the client has read replies, so that later requests can continue."""
-        self._progress_s = self._now()
+        self._active_s = self._now()
 
     def closed(self) -> None:
         """Record that the client sends no more data. The client may have closed the connection, or only its side of
@@ -80,7 +82,7 @@ class RequestTimer:
 
     def left_s(self) -> float:
         """Seconds that the next request may take. 0: the request must not start."""
-        return max(0.0, self._active_s() + self.limit_s - self._now())
+        return max(0.0, self._active_s + self.limit_s - self._now())
 
     def check(self) -> None:
         """Check that the client is still connected.
@@ -88,8 +90,5 @@ class RequestTimer:
         Raises:
             ConnectionError: the client has disconnected.
         """
-        if self._is_lost or (self._is_closed and (self._wake is not None or self._now() - self._active_s() > CLOSED_S)):
+        if self._is_lost or (self._is_closed and (self._wake is not None or self._now() - self._active_s > CLOSED_S)):
             raise ConnectionError("the client has disconnected")
-
-    def _active_s(self) -> float:
-        return max(self._received_s, self._progress_s)

@@ -13,15 +13,14 @@
 import asyncio
 import resource
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from itertools import count
 from typing import Final, cast
 
 from nokv import LimitError
-from nokv.gateway.call import Request
 from nokv.gateway.execution import Commands
 from nokv.gateway.fairness.pools import EVERYBODY
-from nokv.gateway.fairness.share import Buffer, Resources, Share
+from nokv.gateway.fairness.share import COUNTED_BYTES_MIN, Buffer, Resources, Share
 from nokv.gateway.listener import Listener
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.outcomes import OUTCOME_S
@@ -154,7 +153,8 @@ class Connection(asyncio.Protocol):
         self._share: Final = share
         self._idle_s: Final = idle_s
         self._requests: Final = Requests()
-        self._timer: Final = RequestTimer(asyncio.get_running_loop().time)
+        self._loop: Final = asyncio.get_running_loop()
+        self._timer: Final = RequestTimer(self._loop.time)
 
         # These attributes are set when the connection is made
         self._transport: asyncio.Transport
@@ -162,8 +162,8 @@ class Connection(asyncio.Protocol):
         self._task: asyncio.Task[None]
 
         # These attributes change
-        self._changed: Final = asyncio.Event()
-        """Set when bytes have arrived, when the client has closed the connection, and when it has read replies."""
+        self._changed: asyncio.Future[None] = self._loop.create_future()
+        """Done when bytes have arrived, when the client has closed the connection, and when it has read replies."""
         self._time_slice = share.time_slice()
         self._has_received = False
         """Whether bytes have arrived since the last requests were taken."""
@@ -191,16 +191,18 @@ class Connection(asyncio.Protocol):
         addresses = _address(transport.get_extra_info("peername")), _address(transport.get_extra_info("sockname"))
         self._session = self._server.session(self._timer, self._share, addresses, Outlet(self._push, self.abort))
         self._server.connections[self._session.id] = self
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._task = self._loop.create_task(self._run())
 
     def data_received(self, data: bytes) -> None:
         """Keep received bytes for the task."""
         self._requests.feed(data)
         self._has_received = True
         self._timer.received()
-        self._changed.set()
+        self._wake()
+        if (held_bytes := self._requests.held_bytes) < COUNTED_BYTES_MIN:
+            return
         try:
-            self._share.hold(Buffer.RECEIVED, self._requests.held_bytes)
+            self._share.hold(Buffer.RECEIVED, held_bytes)
             is_full = self._requests.pending_bytes > self._read_ahead_bytes()
         except LimitError:  # the task tries again, and reports the error after the replies to earlier requests
             is_full = True
@@ -212,14 +214,14 @@ class Connection(asyncio.Protocol):
         """Handle a client that sends no more data, but may still read replies. TLS connections always end."""
         self._is_closed = True
         self._timer.closed()
-        self._changed.set()
+        self._wake()
         return self._transport.get_extra_info("ssl_object") is None
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Let the task end after its current request."""
         self._is_closed = self._is_lost = True
         self._timer.lost()
-        self._changed.set()
+        self._wake()
 
     def pause_writing(self) -> None:
         """Stop sending replies, because the client does not read them."""
@@ -228,9 +230,9 @@ class Connection(asyncio.Protocol):
     def resume_writing(self) -> None:
         """Continue to send replies, because the client has read some."""
         self._can_write = True
-        self._changed.set()
+        self._wake()
         if self._messages or self._unsent_bytes:
-            asyncio.get_running_loop().call_soon(self._send_messages)
+            self._loop.call_soon(self._send_messages)
 
     def _push(self, message: Push) -> None:
         """Send a published message between two replies."""
@@ -275,29 +277,45 @@ class Connection(asyncio.Protocol):
             await self._close()
 
     async def _serve(self) -> None:
-        while not self._session.is_closing:
-            has_more = await self._answer_batch()
-            self._share.hold(Buffer.REQUESTS, 0)
+        session, requests, has_more = self._session, self._requests, False
+        while not session.is_closing:
+            # These requests fit into the memory that each connection has.
+            batch = [] if session.login.is_missing else requests.next_short(PIPELINE_MAX)
+            if len(batch) == 1 and not requests.pending_bytes and self._is_reading and session.is_plain(batch[0]):
+                self._has_received = has_more = False  # the usual case, without the layers for pipelines
+                await self._send(await session.answer_plain(batch[0]))
+                self._share.hold(Buffer.RECEIVED, requests.held_bytes)
+                self._share.release_command()
+            else:
+                if not has_more:
+                    self._time_slice = self._share.time_slice()
+                has_more = await self._answer_batch(batch)
+                self._share.hold(Buffer.REQUESTS, 0)
             patience_s = self._patience_s()
-            if has_more or self._session.is_closing:
-                continue
-            if not self._has_received:
+            if not (has_more or self._has_received or session.is_closing):
                 if self._is_closed:
                     return
-                self._changed.clear()
-                await asyncio.wait_for(self._changed.wait(), patience_s)
-            self._time_slice = self._share.time_slice()
+                await self._next_change(patience_s)
 
-    async def _answer_batch(self) -> bool:
-        """Answer the next complete requests. Returns whether the bytes that were received with them have more."""
-        batch, fault = await self._take()
+    def _next_change(self, patience_s: float | None) -> Awaitable[None]:
+        """Wait for the next `_wake`. Raises TimeoutError."""
+        self._changed = changed = self._loop.create_future()
+        return changed if patience_s is None else asyncio.wait_for(changed, patience_s)
+
+    def _wake(self) -> None:
+        if not self._changed.done():
+            self._changed.set_result(None)
+
+    async def _answer_batch(self, batch: list[list[bytes]]) -> bool:
+        """Answer these requests and the next complete ones. Returns whether the bytes that were received with them
+        have more."""
+        fault = await self._take(batch)
         self._has_received = False
         has_more = bool(batch and self._requests.pending_bytes)
         if batch:
             async for replies in self._session.answer(batch):
                 await self._send(replies)
-                self._share.hold(Buffer.VALUES, 0)
-                self._share.hold(Buffer.REPLIES, 0)
+                self._share.release_command()
                 self._share.hold(Buffer.STATE, self._session.state_bytes)
         if fault and not self._session.is_closing:
             self._refuse(f"ERR Protocol error: {fault}")
@@ -319,7 +337,7 @@ class Connection(asyncio.Protocol):
         if not self._session.login.is_missing:
             self._login_due_s = None
             return None if self._session.subscriber.topics else self._idle_s
-        now_s = asyncio.get_running_loop().time()
+        now_s = self._loop.time()
         self._login_due_s = self._login_due_s or now_s + LOGIN_S
         if now_s >= self._login_due_s:
             raise TimeoutError
@@ -338,7 +356,8 @@ class Connection(asyncio.Protocol):
         if self._messages:  # they must precede the confirmation of UNSUBSCRIBE
             self._send_messages()
         if (short := encode_short(replies)) is not None:
-            await self._write([short])
+            if not self._write(short):
+                await self._wait_for_reader()
             return
         self._is_replying = True
         chunk: list[bytes] = []
@@ -346,39 +365,38 @@ class Connection(asyncio.Protocol):
         time_slice = self._share.time_slice()
         for part in encode_parts(replies, self._session.protocol):
             if chunk_bytes >= CHUNK_BYTES:
-                await self._write(chunk)
+                if not self._write(b"".join(chunk)):
+                    await self._wait_for_reader()
                 self._timer.resumed()
                 chunk, chunk_bytes = [], 0
             if time_slice.is_over:
                 await time_slice.pause()
             chunk.append(part)
             chunk_bytes += len(part)
-        await self._write(chunk)
+        if not self._write(b"".join(chunk)):
+            await self._wait_for_reader()
         self._is_replying = False
         if self._messages or self._unsent_bytes:
             self._send_messages()
 
-    async def _write(self, parts: list[bytes]) -> None:
+    def _write(self, data: bytes) -> bool:
+        """Returns whether more data may follow at once."""
         if self._is_lost:
             raise ConnectionError("the client has disconnected")
-        self._transport.write(b"".join(parts))
-        if not self._can_write:
-            await self._wait_for_reader()
+        self._transport.write(data)
+        return self._can_write
 
-    async def _take(self) -> tuple[list[Request], str]:
-        """The next complete requests, and the error in the data that follows them.
+    async def _take(self, batch: list[list[bytes]]) -> str:
+        """Add the next complete requests to a batch. Returns the error in the data that follows them.
 
         Raises:
             LimitError: the user may not hold that much memory.
         """
-        batch: list[Request] = []
         batch_bytes = 0
         fault = ""
         before_login = self._session.login.is_missing
         count_max = 1 if before_login else PIPELINE_MAX  # the request after AUTH has the usual limits
         try:
-            if not before_login:  # these requests fit into the memory that each connection has
-                batch += self._requests.next_short(count_max)
             while self._requests.pending_bytes and len(batch) < count_max and batch_bytes < READ_AHEAD_BYTES:
                 if self._time_slice.is_over:
                     await self._time_slice.pause()
@@ -399,7 +417,7 @@ class Connection(asyncio.Protocol):
         if not self._is_reading and self._requests.pending_bytes <= self._read_ahead_bytes():
             self._is_reading = True
             self._transport.resume_reading()
-        return batch, fault
+        return fault
 
     async def _wait_for_reader(self) -> None:
         """Wait until the client has read replies.
@@ -408,24 +426,21 @@ class Connection(asyncio.Protocol):
             TimeoutError: the client has neither read nor sent any data for WRITE_S.
         """
         while not self._can_write and not self._is_lost:
-            self._changed.clear()
-            await asyncio.wait_for(self._changed.wait(), WRITE_S)
+            await self._next_change(WRITE_S)
         self._timer.resumed()
 
     async def _close(self) -> None:
         """Close the connection. Replies that are not sent within WRITE_S are dropped."""
         self._session.commands.services.channels.remove(self._session.subscriber)
         self._transport.close()
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + WRITE_S
+        deadline_s = self._loop.time() + WRITE_S
         server, session_id = self._server, self._session.id
         while not self._is_lost:
-            self._changed.clear()
             try:
-                await asyncio.wait_for(self._changed.wait(), max(0, deadline_s - loop.time()))
+                await self._next_change(max(0, deadline_s - self._loop.time()))
             except TimeoutError:
                 self._transport.abort()
-                deadline_s = loop.time() + WRITE_S
+                deadline_s = self._loop.time() + WRITE_S
         server.metrics.active -= 1
         self._share.close()
         del server.connections[session_id], server.sessions[session_id]

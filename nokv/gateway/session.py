@@ -131,6 +131,25 @@ class Session(SessionState):
                 yield replies
             at = end
 
+    def is_plain(self, request: Request) -> bool:
+        """Whether a request is a command on keys that needs no login, no prefix, no MULTI and no subscription."""
+        has_state = self._queue is not None or self.subscriber.topics or self.database.prefix
+        return not (has_state or self.login.users.login_required) and len(request) <= 4 and _can_join(request)
+
+    async def answer_plain(self, request: Request) -> Sequence[Reply]:
+        """Like `answer` for one request that `is_plain`, but faster (ops/bench/compare_redis.py)."""
+        requests = (request,)
+        if not self.timer.left_s():
+            return [TOO_LATE]
+        try:
+            replies = await self.commands.execute(self, requests, partial(self._check_start, requests, (DEFAULT,)))
+        except CommandError as error:
+            self.commands.count(name := request[0].upper())
+            return [self._refused(name, error)]
+        assert replies is not None
+        self.timer.answered(replies)
+        return list(map(self.login.shown, replies)) if self.login.users.login_required else replies
+
     def _is_restricted(self, name: bytes) -> bool:
         """Whether the subscribed mode of RESP2 changes or forbids a command."""
         return self.protocol == 2 and bool(self.subscriber.topics) and name not in (b"QUIT", b"RESET")

@@ -172,7 +172,7 @@ def test_redis_py_and_the_sdk_see_the_same_keys(gateway: Gateway) -> None:
         assert db.mget("hello", "none") == [b"world", None]
         assert (db.set("hello", "x", nx=True), db.delete("hello", "none"), db.exists("hello")) == (None, 1, 0)
         with pytest.raises(redis.ResponseError, match="WRONGTYPE"):
-            db.hgetall("hello")
+            db.hgetall("n")
         pipe = db.pipeline(transaction=False)
         for number in range(1000):
             pipe.set(f"k{number}", number)

@@ -23,6 +23,8 @@ BUFFER_BYTES_MAX: Final = 2 << 30
 """Memory for the requests and replies of all connections."""
 OWN_BYTES: Final = 64 << 10
 """Memory that each connection may use in addition, so that small commands are never refused."""
+COUNTED_BYTES_MIN: Final = 1024
+"""Memory is counted in steps of this size, so small commands change nothing."""
 REQUESTS_MAX: Final = 1024
 """Requests in flight for all users. It is the default of the client's `max_inflight`."""
 COMMAND_REQUESTS_MAX: Final = 16
@@ -180,7 +182,7 @@ class Share:
         Raises:
             LimitError: the buffer has grown beyond the user's share of the memory. The caller must drop it.
         """
-        size_bytes -= size_bytes % 1024  # so small commands change nothing
+        size_bytes -= size_bytes % COUNTED_BYTES_MIN
         growth = size_bytes - self._buffers.get(buffer, 0)
         if not growth:
             return
@@ -194,6 +196,12 @@ class Share:
             raise nokv.LimitError("user_buffer_bytes", pool.limit_of(self.user), pool.held.get(self.user, 0) + growth)
         self._buffers[buffer] = size_bytes
         self._bytes += growth
+
+    def release_command(self) -> None:
+        """Record that the replies of the current command are sent."""
+        if self._bytes:
+            self.hold(Buffer.VALUES, 0)
+            self.hold(Buffer.REPLIES, 0)
 
     def time_slice(self) -> TimeSlice:
         """The first slice for a loop that may take long."""

@@ -11,7 +11,7 @@ from nokv.access.policy import policy_of
 from nokv.access.rights import rights_of
 from nokv.proto.access import AccessPolicy
 from nokv.proto.replication.cluster_records import ClusterRecords
-from nokv.proto.replication.link import CALLER_TAG_BYTES, CLIENT_PREFIX_BYTES, caller_tag
+from nokv.proto.replication.link import CALLER_TAG_BYTES, CLIENT_PREFIX_BYTES, caller_key, caller_tag
 
 
 class Shares:
@@ -41,12 +41,18 @@ class LimitedUsers:
     def __init__(self) -> None:
         self.policy = AccessPolicy()
         self._by_tag: dict[bytes, str] = {}
+        self._by_key: dict[str, bytes] = {}
 
     def follow(self, records: ClusterRecords) -> None:
         """Use the users in these records."""
         policy = self.policy = policy_of(records)
         limited = (user for user in policy.users if policy.enabled and not rights_of(policy, user).admin)
         self._by_tag = {caller_tag(key, is_node=False): user.name for user in limited for key in user.keys}
+        self._by_key = {key: b"user " + user.name.encode() for user in policy.users for key in user.keys}
+
+    def queue_of(self, address: bytes) -> bytes:
+        """The name of the fair queue of a client: its user, whether limits apply or not, or else its address."""
+        return self._by_key.get(caller_key(address), address)
 
     def at(self, address: bytes) -> str:
         """The name of the user, or "" if no limits apply to the client."""

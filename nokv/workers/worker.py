@@ -43,7 +43,6 @@ from nokv.proto.replication.link import (
     FROM_STORE,
     FROM_WORKER,
     TO_MANIFEST,
-    caller_key,
 )
 from nokv.proto.stores import StoreStart
 from nokv.runtime.fault_sites import site
@@ -134,10 +133,8 @@ class Worker:
             host.changes.refusal_for_missing,
             clock_ms,
         )
-        self._users: dict[str, bytes] = {}
-        """CURVE key -> identity of its user."""
-        self._arrivals: Final = Arrivals(self._client_frame, self._user_of, self._refuse)
-        self._large: Final = LargeRequests(self._admit, self._user_of, self._refuse, clock_ms)
+        self._arrivals: Final = Arrivals(self._client_frame, self.users.queue_of, self._refuse)
+        self._large: Final = LargeRequests(self._admit, self.users.queue_of, self._refuse, clock_ms)
         self.gc: Final = GarbageCollector(config.gc, self.store_id, engine, host)
         self.compactions: Final = CompactionCommands(worker_id)
         self._reports: Final = RegionReports(host)
@@ -385,10 +382,6 @@ class Worker:
     def _refuse(self, address: bytes, frame: Frame, detail: ErrorDetail) -> None:
         self.admission.refuse(address, frame, detail, self.host.effects)
 
-    def _user_of(self, address: bytes) -> bytes:
-        """See fair_queue.UserOf."""
-        return self._users.get(caller_key(address), address)
-
     def _other_request(self, address: bytes, frame: Frame, now_ms: int) -> None:
         """Handle a request that neither reads nor writes keys."""
         host, kind = self.host, frame.kind
@@ -470,9 +463,7 @@ class Worker:
     def _follow_access(self) -> None:
         if self.stores.records.revision != self.users.policy.revision:
             self.users.follow(self.stores.records)
-            policy = self.users.policy
-            self._users = {key: b"user " + user.name.encode() for user in policy.users for key in user.keys}
-            self.sizes.set_roles(policy.roles)
+            self.sizes.set_roles(self.users.policy.roles)
         self.admission.oracle_clock = self.host.oracle_clock if is_enabled(self.stores.records) else None
 
     def _register(self, now_ms: int) -> None:

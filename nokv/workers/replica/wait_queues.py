@@ -44,7 +44,7 @@ from nokv.proto.kv import (
     ResolveLockRequest,
 )
 from nokv.proto.region import RegionEpoch
-from nokv.proto.replication.link import CALLER_TAG_BYTES, CLIENT_PREFIX_BYTES, parse_caller_tag
+from nokv.proto.replication.link import caller_key
 from nokv.proto.waiting.reservations import (
     CONTENDED_KEYS_MAX,
     RESERVED,
@@ -192,8 +192,7 @@ class _RegionQueues:
         self._priorities[request.address, trace] = body.priority
         if len(self._priorities) > WAITING_MAX:
             del self._priorities[next(iter(self._priorities))]
-        caller, _ = parse_caller_tag(request.address[CLIENT_PREFIX_BYTES:][:CALLER_TAG_BYTES])
-        place = body.priority, caller
+        place = body.priority, caller_key(request.address)
         keys, reservation = tuple(dict.fromkeys(body.keys)), self._reservations.get(place)
         if reservation is not None:
             if reservation.request is not None:

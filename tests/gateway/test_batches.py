@@ -111,3 +111,28 @@ async def test_a_connection_that_uses_collections_waits_through_an_outage(line, 
     monkeypatch.setattr(gateway.db, "run", fail_once)
     async with gateway.db:
         assert codes(await gateway(line)) == [code]
+
+
+async def test_on_a_full_disk_pops_wait_only_once_for_the_pushes_of_their_batch(monkeypatch):
+    gateway = MemoryGateway()
+
+    async def fail_once(_function):
+        monkeypatch.undo()
+        raise nokv.BusyError("the disk is full", code="disk_full")
+
+    async with gateway.db:
+        await gateway("RPUSH k a b")
+        monkeypatch.setattr(gateway.db, "run", fail_once)
+        replies = await together(gateway, ["RPUSH k c", "LPOP k"] * 2)
+        assert codes([reply for [reply] in replies]) == ["OOM", b"a", "OOM", b"b"]
+
+
+async def test_a_command_that_has_waited_too_long_for_its_key_is_not_executed():
+    gateway = MemoryGateway()
+    async with gateway.db:
+        async with hanging(gateway, "hot"):
+            late = asyncio.create_task(gateway("INCR hot"))
+            await asyncio.sleep(0)
+            gateway.session.timer.limit_s = 0.01
+        assert await late == ["TRYAGAIN too many commands wait for this key: this one was not executed"]
+        assert await gateway.db.get(b"hot") is None

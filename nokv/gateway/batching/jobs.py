@@ -8,6 +8,7 @@ from typing import Final
 
 import nokv
 from nokv.gateway.call import Request, SessionState
+from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.data.keyspace import Keyspace
 from nokv.gateway.resp import Reply
 
@@ -51,6 +52,11 @@ class Job:
         self.check: Final = check
         self.run: Final = run
         self.result: Final[asyncio.Future[list[Reply]]] = asyncio.Future()
+
+    @property
+    def adds_data(self) -> bool:
+        """Whether the job has a command that Redis refuses when its memory is full."""
+        return any("denyoom" in COMMAND_INFO[request[0].upper()].flags for request in self.requests)
 
     def fail(self, error: Exception) -> None:
         """End the job with an error."""

@@ -75,6 +75,10 @@ class Transactions:
             except (_SeparateError, OutdatedError):
                 continue
             except nokv.NokvError as error:
+                if is_disk_full(error) and (growing := [job for job in jobs if job.adds_data]):
+                    for job in growing:  # each further attempt with them would wait as long, and delay the pops
+                        job.fail(error)
+                    continue
                 is_final = not error.retryable or is_disk_full(error)
                 has_time = all(job.session.timer.left_s() > EXECUTION_S for job in jobs)
                 if len(jobs) > 1 and (not error.retryable or (is_final and has_time)):

@@ -125,7 +125,7 @@ class Transactions:
                 job.result.set_result(replies)
 
     async def _transact(
-        self, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool
+        self, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool, locks_reads: bool = False
     ) -> list[tuple[Job, list[Reply]]]:
         session, db = jobs[0].session, self._bulk_db if len(keys) > 2 * BATCH_KEYS_MAX else self._db
         results: list[tuple[Job, list[Reply]]] = []
@@ -149,7 +149,7 @@ class Transactions:
                 if access is Access.OVERWRITE and not are_unrelated:
                     await store.load_to_overwrite(keys)
                 else:
-                    if access is Access.ELEMENTS and not are_unrelated and tx.attempt == 1:
+                    if access is Access.ELEMENTS and not (are_unrelated or locks_reads) and tx.attempt == 1:
                         store.assume(self._cache.expected(keys))
                     await store.load(keys)
                     await self._prefetch(store, (request for job in jobs for request in job.requests))
@@ -160,7 +160,7 @@ class Transactions:
                 if _may_start(job):
                     results.append((job, await _run_job(job, store, is_alone=len(jobs) == 1)))
             if not jobs[0].only_reads:
-                await store.write(self._expiry_delay_ms)
+                await store.write(self._expiry_delay_ms, locks_reads=locks_reads)
 
         try:
             if _may_reserve(jobs, keys):
@@ -169,6 +169,10 @@ class Transactions:
                 await self._run_without_reserving(db, attempt, session)
         except nokv.CommitUnknownError as error:
             await _confirm_commit(db, error, jobs)
+        except nokv.UpgradeRequiredError:
+            if locks_reads:
+                raise
+            return await self._transact(jobs, keys, are_unrelated=are_unrelated, locks_reads=True)
         except OutdatedError:
             self._cache.distrust(keys)
             raise

@@ -337,11 +337,12 @@ class Keyspace:
         self.count_write(len(value or b""), len(value or b""), 1)
         self._records[key] = value, ttl_s
 
-    async def write(self, delay_ms: int) -> None:
+    async def write(self, delay_ms: int, *, locks_reads: bool = False) -> None:
         """Pass the changes to the client's transaction.
 
         `delay_ms`: the expected `expiry_delay_ms`. It is subtracted from expiry times that are kept, so that the delays
         of many transactions on one key do not add up.
+        `locks_reads`: lock the names that were only read, because the cluster has no serializable commits (format 1).
         """
         tx, only_read, time_slice = self.tx, list[bytes](), self._share.time_slice()
         protected = await self._pass_assumptions() if self._assumed else ()
@@ -363,7 +364,7 @@ class Keyspace:
         for key, (record, ttl_s) in self._records.items():
             await (tx.delete(key) if record is None else tx.put(key, record, ttl=ttl_s))
         if only_read and tx.size_bytes:
-            await tx.lookup(Query(only_read), isolation="serializable")
+            await (tx.lock(*only_read) if locks_reads else tx.lookup(Query(only_read), isolation="serializable"))
 
     async def _pass_assumptions(self) -> list[bytes]:
         """Let the commit check the assumptions. Returns the unchanged names, on which it now depends."""
